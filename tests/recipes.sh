@@ -21,7 +21,7 @@ trap 'exit 130' INT TERM
 
 # configure NAME: uses the documented configuration of this node.
 configure() {
-    sed -n "/^\[node\.$1\]/,/^\`/p" "$docs/reference/nodes.md" "$docs/guides/long-jobs.md" | grep -v '^`' | tee "$AFIELD_CONFIG"
+    sed -n "/^\[node\.$1\]/,/^\`/p" "$docs/reference/nodes.md" "$docs/guides/clusters.md" | grep -v '^`' | tee "$AFIELD_CONFIG"
 }
 
 # await COMMAND...: waits until the command succeeds.

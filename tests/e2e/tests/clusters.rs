@@ -44,3 +44,8 @@ fn a_shared_file_system_shows_local_changes_at_once() {
 fn a_shared_file_system_shows_other_clients_changes() {
     check(&["bindfs"], script!("clusters/other_client.sh"));
 }
+
+#[test]
+fn slurm_needs_no_configuration() {
+    check(&[], script!("clusters/slurm.sh"));
+}

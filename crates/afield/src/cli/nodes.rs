@@ -40,7 +40,7 @@ pub struct NodeAdd {
     /// Name for `run --on NAME`
     pub name: String,
     /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
-    #[arg(required_unless_present = "command", conflicts_with = "command")]
+    #[arg(required_unless_present_any = ["command", "slurm"], conflicts_with = "command")]
     pub address: Option<String>,
     /// Give the node only system files, the toolchain and the working tree
     #[arg(long)]
@@ -57,6 +57,9 @@ pub struct NodeAdd {
     /// Idle time after which COMMAND is stopped [default: 60]
     #[arg(long, value_name = "N", conflicts_with = "address")]
     pub idle_seconds: Option<u32>,
+    /// Request the node from Slurm; COMMAND is then the options of srun
+    #[arg(long, conflicts_with = "address")]
+    pub slurm: bool,
     /// Command that starts a shell on the node, such as `srun --unbuffered sh`
     #[arg(last = true)]
     pub command: Vec<String>,

@@ -21,7 +21,7 @@ use super::{nodes, output};
 use crate::cli::Nodes;
 use crate::cli::nodes::{NodeAdd, NodeAllow, NodeListCommand};
 use crate::config::views::ConfiguredPath;
-use crate::config::{Options, Settings, Source, edit};
+use crate::config::{Options, Settings, Source, edit, slurm};
 use crate::failure::{Failure, error_text};
 
 /// Maximum time that `afield node add` waits for the new node to report its CPUs and memory, after a test job
@@ -135,6 +135,10 @@ fn invitation_in(choice: &NodeAdd) -> Result<Option<Invitation>, Failure> {
 fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
     let mut keys = vec![match &choice.address {
         Some(address) => ("address", toml::Value::from(address.as_str()).to_string()),
+        None if choice.slurm => (
+            "command",
+            toml::Value::from(slurm::launcher(&choice.command)).to_string(),
+        ),
         None => ("command", toml::Value::from(choice.command.clone()).to_string()),
     }];
     keys.extend(choice.restrict.then(|| ("restrict", "true".to_owned())));
@@ -142,6 +146,7 @@ fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
         choice
             .options
             .as_deref()
+            .or(choice.slurm.then_some(slurm::OPTIONS))
             .map(|options| ("options", toml::Value::from(options).to_string())),
     );
     keys.extend(choice.count.map(|count| ("count", count.to_string())));

@@ -67,7 +67,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
     let mut wanted = names.to_vec();
     if names.is_empty() {
         let trusted = TrustedNodes::load(&settings.trusted_nodes()).map_err(ConfigError::from)?;
-        wanted.extend(settings.nodes.keys().cloned());
+        wanted.extend(settings.usable_nodes().cloned());
         wanted.extend(trusted.all().iter().map(|node| node.name.clone()));
         // The default node for jobs may be an address that has no named entry.
         wanted.extend((!settings.is_any()).then(|| settings.on.value.clone()));

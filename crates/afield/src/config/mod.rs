@@ -9,6 +9,7 @@ mod environment;
 mod file;
 mod log_aliases;
 mod scheduling;
+pub mod slurm;
 mod spelling;
 pub mod views;
 
@@ -211,6 +212,8 @@ pub struct Settings {
     pub restricted: BTreeMap<String, views::NodeRights>,
     /// The priority and limits of nodes that are reached by a login, by node name.
     node_options: BTreeMap<String, String>,
+    /// Whether this process runs in an allocation of Slurm, whose other machines are among `nodes`.
+    is_in_allocation: bool,
     /// The `[layers]` table: isolation options, such as `hide` and `scratch`, that apply to every job.
     pub layers: views::Layers,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
@@ -276,7 +279,17 @@ impl Settings {
         };
         let exists = source.is_some();
         let source = source.unwrap_or_default();
-        let file = file::parse(&path, &source)?;
+        let mut file = file::parse(&path, &source)?;
+
+        let allocated = slurm::allocated_nodes(environment)?;
+        let is_in_allocation = allocated.is_some();
+        for (name, node) in allocated.into_iter().flatten() {
+            if !file.nodes.contains_key(&name) {
+                file.node_options.insert(name.clone(), slurm::OPTIONS.to_owned());
+                file.nodes.insert(name, node);
+            }
+        }
+
         Ok(Self {
             file: (path, exists),
             on: choose(
@@ -422,6 +435,7 @@ impl Settings {
             nodes: file.nodes,
             restricted: file.restricted,
             node_options: file.node_options,
+            is_in_allocation,
             layers: file.layers,
             folder: folder(environment),
             state: folder_in(environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
@@ -471,7 +485,7 @@ impl Settings {
         }
         let trusted = TrustedNodes::load(&self.trusted_nodes())?;
         let trusted = trusted.all().iter().map(|node| node.name.as_str());
-        for name in self.nodes.keys().map(String::as_str).chain(trusted) {
+        for name in self.usable_nodes().map(String::as_str).chain(trusted) {
             match self.target_among(name, &mut loaded) {
                 // Skip nodes that are configured but have no trusted key.
                 Err(ConfigError::Untrusted { .. }) => {}
@@ -479,6 +493,14 @@ impl Settings {
             }
         }
         Ok(nodes)
+    }
+
+    /// Returns the names of the configured nodes that afield uses without being told to.
+    pub fn usable_nodes(&self) -> impl Iterator<Item = &String> {
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(|(_, node)| !(self.is_in_allocation && slurm::is_launcher(node)))
+            .map(|(name, _)| name)
     }
 
     fn target_of(&self, name: &str) -> Result<Target, ConfigError> {

@@ -13,7 +13,7 @@ use afield_e2e::{Arena, Backoff, Job, Mode};
 
 const PAGES: &str = concat!(
     include_str!("../../../../docs/reference/nodes.md"),
-    include_str!("../../../../docs/guides/long-jobs.md")
+    include_str!("../../../../docs/guides/clusters.md")
 );
 
 const TIME_MAX: Duration = Duration::from_secs(120);

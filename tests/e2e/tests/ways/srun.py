@@ -11,7 +11,7 @@ import time
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--unbuffered", action="store_true")
-for option in "ntasks", "cpus-per-task", "mem", "time", "signal":
+for option in "ntasks", "cpu-bind", "job-name", "cpus-per-task", "mem", "time", "signal":
     parser.add_argument(f"--{option}")
 parser.add_argument("command")
 options = parser.parse_args()

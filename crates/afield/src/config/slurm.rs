@@ -1,0 +1,159 @@
+//! Nodes from Slurm: the machines of the allocation in which afield runs, and the launcher for use outside one.
+//!
+//! # References
+//! srun(1), "OUTPUT ENVIRONMENT VARIABLES"
+
+use super::access::NodeAccess;
+use super::environment::text;
+use super::{ConfigError, Environment, Setting, Source};
+
+const NODE_LIST: &str = "SLURM_JOB_NODELIST";
+const CPU_LIST: &str = "SLURM_JOB_CPUS_PER_NODE";
+
+/// Maximum number of machines that are taken from an allocation.
+const MACHINES_MAX: usize = 4096;
+
+/// The `options` of a node whose CPUs are allocated, so that there is nobody to yield to.
+pub const OPTIONS: &str = "priority=normal";
+
+/// The start of every launcher. Without `--cpu-bind`, Slurm may bind the node to one of its CPUs.
+const SRUN: [&str; 5] = [
+    "srun",
+    "--unbuffered",
+    "--ntasks=1",
+    "--cpu-bind=none",
+    "--job-name=afield",
+];
+
+/// Returns a command that requests an allocation with these `options` of `srun`, which override its own.
+pub fn launcher(options: &[String]) -> Vec<String> {
+    let own = SRUN.into_iter().chain(["--signal=USR1@120"]).map(String::from);
+    own.chain(options.iter().cloned())
+        .chain(["sh".to_owned()])
+        .collect()
+}
+
+/// Returns whether `node` is a saved launcher. Inside an allocation, it would start a step instead of a job.
+pub(super) fn is_launcher(node: &Setting<NodeAccess>) -> bool {
+    let is_srun = |program: &String| program.rsplit('/').next() == Some("srun");
+    matches!(node.source, Source::File(_))
+        && matches!(&node.value, NodeAccess::Command { words, .. } if words.first().is_some_and(is_srun))
+}
+
+/// Returns a node for each machine of the current allocation except this one, or `None` outside an allocation.
+pub(super) fn allocated_nodes(
+    environment: Environment<'_>,
+) -> Result<Option<Vec<(String, Setting<NodeAccess>)>>, ConfigError> {
+    let variable = |name| text(environment, name);
+    let (Some(job), Some(names), Some(cpus)) = (
+        variable("SLURM_JOB_ID")?,
+        variable(NODE_LIST)?,
+        variable(CPU_LIST)?,
+    ) else {
+        return Ok(None);
+    };
+    let invalid = |name, text: &str| ConfigError::Value {
+        name,
+        message: format!(
+            "`{text}` is not a list as Slurm writes it: unset the variable to use saved nodes only"
+        ),
+    };
+    let names = host_names(&names).ok_or_else(|| invalid(NODE_LIST, &names))?;
+    let cpus = cpu_counts(&cpus).ok_or_else(|| invalid(CPU_LIST, &cpus))?;
+
+    // `salloc` usually runs its shell on the login machine, where this is not set.
+    let own = variable("SLURMD_NODENAME")?;
+    let others = names
+        .into_iter()
+        .zip(cpus)
+        .filter(|(name, _)| Some(name) != own.as_ref());
+    let node = |(name, cpus): (String, u32)| {
+        // These override the allocation's layout of tasks, which `srun` inherits.
+        let step = ["--overlap", "--nodes=1", "--ntasks-per-node=1", "--mpi=none"];
+        let mut words: Vec<String> = SRUN.into_iter().chain(step).map(String::from).collect();
+        words.extend([
+            format!("--jobid={job}"),
+            format!("--nodelist={name}"),
+            format!("--cpus-per-task={cpus}"),
+            "sh".to_owned(),
+        ]);
+        let value = NodeAccess::Command {
+            words,
+            count: 1,
+            // Stopping the node would not release its machine.
+            idle_seconds: 3600,
+        };
+        let source = Source::Environment(NODE_LIST);
+        (name, Setting { value, source })
+    };
+    Ok(Some(others.map(node).collect()))
+}
+
+/// Expands a list such as `a[01-03,07],b[1-2]n[1-2]`.
+fn host_names(list: &str) -> Option<Vec<String>> {
+    let mut is_in_brackets = false;
+    let patterns = list.split(|letter| {
+        is_in_brackets = letter == '[' || is_in_brackets && letter != ']';
+        letter == ',' && !is_in_brackets
+    });
+
+    let mut all = Vec::new();
+    for mut rest in patterns {
+        let mut names = vec![String::new()];
+        while let Some((text, after)) = rest.split_once('[') {
+            let (ranges, after) = after.split_once(']')?;
+            let numbers = numbers(ranges)?;
+            let longer = (names.iter())
+                .flat_map(|name| numbers.iter().map(move |number| format!("{name}{text}{number}")));
+            (names, rest) = (longer.take(MACHINES_MAX).collect(), after);
+        }
+        let room = MACHINES_MAX - all.len();
+        all.extend(names.into_iter().map(|name| name + rest).take(room));
+    }
+    all.iter().all(|name| !name.is_empty()).then_some(all)
+}
+
+/// Expands `08-10,15`, keeping the leading zeros.
+fn numbers(ranges: &str) -> Option<Vec<String>> {
+    let mut all = Vec::new();
+    for range in ranges.split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let values = (first.parse::<u64>().ok()?..=last.parse().ok()?).take(MACHINES_MAX - all.len());
+        all.extend(values.map(|value| format!("{value:0width$}", width = first.len().min(20))));
+    }
+    Some(all)
+}
+
+/// Expands `8(x2),4`.
+fn cpu_counts(list: &str) -> Option<Vec<u32>> {
+    let mut all = Vec::new();
+    for entry in list.split(',') {
+        let (cpus, times) = match entry.split_once("(x") {
+            Some((cpus, times)) => (cpus, times.strip_suffix(')')?.parse().ok()?),
+            None => (entry, 1),
+        };
+        all.extend(std::iter::repeat_n(cpus.parse::<u32>().ok()?, times).take(MACHINES_MAX - all.len()));
+    }
+    Some(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_are_expanded() {
+        let names = host_names("a[08-10,7],login,b[1-2]n[1-2]x").unwrap();
+        assert_eq!(names.join(" "), "a08 a09 a10 a7 login b1n1x b1n2x b2n1x b2n2x");
+        assert_eq!(
+            host_names("a[1-99999999][1-99999999],b").unwrap().len(),
+            MACHINES_MAX
+        );
+        for list in ["a[1", "a[x]", "a[]", "a,,b"] {
+            assert_eq!(host_names(list), None, "{list}");
+        }
+
+        assert_eq!(cpu_counts("8(x2),4"), Some(vec![8, 8, 4]));
+        assert_eq!(cpu_counts("8(x2"), None);
+    }
+}
