@@ -22,6 +22,9 @@ for name in b c d; do
 done
 job '[ ! -e shared/tree/late ]; : > server/tree/late; until [ -e shared/tree/late ]; do sleep 0.1; done'
 
+# Dropping a directory's names must not detach a working directory below it.
+[ "$(job 'cd shared/tree; for i in 1 2 3; do mkdir ../$i; touch ../../server/other$i; ls .. > /dev/null; /bin/pwd; done' | uniq)" = $W/shared/tree ]
+
 trips
 [ "$(trips)" -lt 100 ]
 afield agent stop

@@ -173,6 +173,8 @@ struct Watcher {
 struct Record {
     mark: Arc<Mark>,
     watchers: Vec<Watcher>,
+    /// Whether a change to one entry may concern other spellings of its name, which no event reports.
+    may_fold_case: bool,
 }
 
 /// The state that home needs to send file cache invalidations to one node.
@@ -414,6 +416,9 @@ impl Coherence {
                 directory,
                 name,
             });
+            if (state.records.get(directory)).is_some_and(|record| record.may_fold_case) {
+                notify_watchers(state, directory, author, |inode| Change::Contents { inode });
+            }
             if let Some(target) = &event.target {
                 notify_watchers(state, target, author, |inode| Change::Attributes { inode });
             } else if event.mask & libc::FAN_DELETE != 0 && event.mask & libc::FAN_ONDIR != 0 {

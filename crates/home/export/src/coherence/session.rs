@@ -174,11 +174,7 @@ impl Session {
         };
 
         let directory = kind == libc::S_IFDIR;
-        let folds = directory
-            && match on {
-                FileSystem::Shared(client) => client == Client::Loose,
-                _ => folds_case(file),
-            };
+        let folds = directory && !on.is_shared() && folds_case(file);
         let askable = self.coherence.root
             || rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
 
@@ -212,6 +208,7 @@ impl Session {
             Record {
                 mark: Arc::new(mark),
                 watchers: Vec::new(),
+                may_fold_case: on == FileSystem::Shared(Client::Loose),
             }
         });
         if !record.watchers.contains(&watcher) {
