@@ -63,7 +63,12 @@ pub fn state_directory(program: &Path, machine: &str) -> Result<PathBuf, BridgeE
 
 /// Returns a private directory on this machine if `path` is on a shared file system. A disk is preferred to memory.
 fn substitute_for(path: &Path) -> Option<PathBuf> {
-    if is_local(path) {
+    // A container's root may be FUSE or virtiofs, but is not shared.
+    let device = |path: &Path| {
+        path.ancestors()
+            .find_map(|path| Some(fs::metadata(path).ok()?.dev()))
+    };
+    if is_local(path) || device(path) == device(Path::new("/")) {
         return None;
     }
 
