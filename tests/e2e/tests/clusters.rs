@@ -49,3 +49,18 @@ fn a_shared_file_system_shows_other_clients_changes() {
 fn slurm_needs_no_configuration() {
     check(&[], script!("clusters/slurm.sh"));
 }
+
+#[test]
+fn a_pool_grows_and_shrinks_with_the_work() {
+    check(&[], script!("clusters/pool.sh"));
+}
+
+#[test]
+fn pending_nodes_count_as_cpus() {
+    check(&[], script!("clusters/pending.sh"));
+}
+
+#[test]
+fn a_job_is_frozen_until_its_node_has_a_successor() {
+    check(&[], script!("clusters/successor.sh"));
+}

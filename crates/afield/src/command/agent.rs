@@ -71,6 +71,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         profiles: settings.profiles(),
         pins: settings.pins(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,
+        awaits_successor: settings.scheduling.await_successor.value,
     }
 }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::environment::{choose, number, size};
+use super::environment::{boolean, choose, number, size};
 use super::file::with_line;
 use super::{ConfigError, Environment, Setting, line};
 
@@ -18,6 +18,7 @@ pub struct Table {
     slice_seconds: Option<Spanned<u64>>,
     #[serde(deserialize_with = "super::spelling::size")]
     reserve_bytes: Option<Spanned<u64>>,
+    await_successor: Option<Spanned<bool>>,
 }
 
 /// The effective values of the `[scheduling]` table.
@@ -31,6 +32,8 @@ pub struct Scheduling {
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
     /// when it runs short of memory. With 0, afield chooses the amount.
     pub reserve_bytes: Setting<u64>,
+    /// Whether the jobs of a launcher's node that has drained are frozen at home until its successor is granted.
+    pub await_successor: Setting<bool>,
 }
 
 impl Scheduling {
@@ -44,6 +47,7 @@ impl Scheduling {
                 .map(|value| choose(("", None), (variable, value), with_line(source, entry), default))
         };
         let reserve = "AFIELD_SCHEDULING_RESERVE_BYTES";
+        let successor = "AFIELD_SCHEDULING_AWAIT_SUCCESSOR";
         let drain = afield_daemon::listener::DRAIN_TIME_DEFAULT.as_secs();
         Ok(Self {
             drain_seconds: setting("AFIELD_SCHEDULING_DRAIN_SECONDS", table.drain_seconds, drain)?,
@@ -53,6 +57,12 @@ impl Scheduling {
                 (reserve, size(environment, reserve)?),
                 with_line(source, table.reserve_bytes),
                 0,
+            ),
+            await_successor: choose(
+                ("", None),
+                (successor, boolean(environment, successor)?),
+                with_line(source, table.await_successor),
+                false,
             ),
         })
     }
@@ -68,6 +78,12 @@ impl fmt::Display for Scheduling {
         ] {
             line(f, key, &setting.value.to_string(), &setting.source)?;
         }
-        Ok(())
+        let successor = &self.await_successor;
+        line(
+            f,
+            "await_successor",
+            &successor.value.to_string(),
+            &successor.source,
+        )
     }
 }

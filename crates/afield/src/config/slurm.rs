@@ -3,6 +3,8 @@
 //! # References
 //! srun(1), "OUTPUT ENVIRONMENT VARIABLES"
 
+use std::collections::BTreeMap;
+
 use super::access::NodeAccess;
 use super::environment::text;
 use super::{ConfigError, Environment, Setting, Source};
@@ -43,7 +45,7 @@ pub(super) fn is_launcher(node: &Setting<NodeAccess>) -> bool {
 /// Returns a node for each machine of the current allocation except this one, or `None` outside an allocation.
 pub(super) fn allocated_nodes(
     environment: Environment<'_>,
-) -> Result<Option<Vec<(String, Setting<NodeAccess>)>>, ConfigError> {
+) -> Result<Option<BTreeMap<String, Setting<NodeAccess>>>, ConfigError> {
     let variable = |name| text(environment, name);
     let (Some(job), Some(names), Some(cpus)) = (
         variable("SLURM_JOB_ID")?,

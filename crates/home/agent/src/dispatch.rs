@@ -4,35 +4,41 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 
 use afield_home_sys::thread::spawn;
+use afield_jobs::Freezer;
 
 use crate::connect::MainRequest;
 use crate::migration::{Migrator, cpu, home_calls, pressure, vacate};
-use crate::placement::rendezvous;
+use crate::placement::{rendezvous, successor};
 use crate::recovery;
 use crate::session::event_loop::EventLoop;
 use crate::session::events::Event;
 use crate::session::{Session, SessionError};
 
 /// Starts a thread for each session that is opened.
-pub(crate) fn serve(migrator: &Arc<Migrator>, opened: Receiver<EventLoop>) {
+pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Receiver<EventLoop>) {
     for events in opened {
         // The event loop is handed over afterwards, because a failed `spawn` would drop it.
         let (sender, receiver) = mpsc::sync_channel(1);
-        let shared = Arc::clone(migrator);
+        let shared = (Arc::clone(migrator), Arc::clone(freezer));
         let started = spawn("event loop", move || {
-            receiver.iter().for_each(|events| run(&shared, events))
+            receiver
+                .iter()
+                .for_each(|events| run(&shared.0, &shared.1, events))
         });
         events.session.end_on_error(started);
 
         // Without a thread the session has ended, and only has to dismiss its deputies.
         if let Err(unsent) = sender.send(events) {
-            run(migrator, unsent.0);
+            run(migrator, freezer, unsent.0);
         }
     }
 }
 
-fn run(migrator: &Arc<Migrator>, mut events: EventLoop) {
+fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, mut events: EventLoop) {
     while let Some(event) = events.next() {
+        if let Event::Drains(_) = event {
+            successor::begin(migrator, freezer, &events.session);
+        }
         events
             .session
             .end_on_error(handle(migrator, &events.session, event));

@@ -220,14 +220,17 @@ fn start_layers(
     let migrator = Migrator::new(&connections, departed);
     migrator.start_monitor().map_err(failed("thread"))?;
 
-    let shared = Arc::clone(&migrator);
-    spawn("sessions", move || dispatch::serve(&shared, event_loops)).map_err(failed("thread"))?;
+    let state = connections.options.state.clone();
+    let freezer = Freezer::new(Arc::clone(&migrator) as _, Arc::clone(&migrator.frozen), state);
+    let shared = (Arc::clone(&migrator), Arc::clone(&freezer));
+    spawn("sessions", move || {
+        dispatch::serve(&shared.0, &shared.1, event_loops)
+    })
+    .map_err(failed("thread"))?;
     let shared = Arc::clone(&migrator);
     let monitor = move |(session, job)| returning::follow(&shared, &session, job);
     spawn("departures", move || departures.iter().for_each(monitor)).map_err(failed("thread"))?;
 
-    let state = connections.options.state.clone();
-    let freezer = Freezer::new(Arc::clone(&migrator) as _, Arc::clone(&migrator.frozen), state);
     let queue =
         JobQueue::start(Arc::clone(&migrator) as _, Arc::clone(&freezer)).map_err(failed("the job queue"))?;
     let listener = Arc::new(Listener::new(&migrator, freezer, queue));

@@ -307,6 +307,14 @@ pub enum ToSupervisor {
         /// The node's CPU capacity and load, or the reason why the node is unusable.
         state: Result<Capacity, String>,
     },
+    /// A launcher's node is not available now, but can be.
+    Unallocated {
+        index: usize,
+        /// The number of CPUs to expect.
+        cpus: u32,
+        /// Whether the launcher is running. Otherwise it starts once programs wait for CPUs.
+        is_pending: bool,
+    },
     /// A sample of each of the job's guests on the node with this index.
     Progress {
         node: usize,
@@ -337,6 +345,15 @@ pub enum ToSupervisor {
     Guest(Pid, GuestEvent),
     /// The numbers of bytes that home has sent to and received from one of the job's nodes.
     Traffic(Traffic),
+}
+
+/// A message from a job's supervisor to the agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum FromSupervisor {
+    /// Entries for the event log.
+    Log(Vec<crate::activity::LogEntry>),
+    /// The number of the job's programs for which no machine has a CPU.
+    Waiting(u32),
 }
 
 /// The capacity and load of a usable node.

@@ -38,6 +38,36 @@ pub struct Shell {
     pub options: String,
 }
 
+impl Shell {
+    /// Returns the number of CPUs that a node will have, if the `options` limit them or the command is a Slurm
+    /// request that names them.
+    pub fn declared_cpus(&self) -> Option<u32> {
+        let limit = self
+            .options
+            .split([',', ' '])
+            .find_map(|option| option.strip_prefix("cpus="));
+        let is_srun = self
+            .words
+            .first()
+            .is_some_and(|program| program.ends_with("srun"));
+        let requested = (self.words.iter().enumerate().rev()).find_map(|(index, word)| {
+            let value = word
+                .strip_prefix("--cpus-per-task")
+                .or_else(|| word.strip_prefix("-c"))?;
+            match value {
+                "" => self.words.get(index + 1).map(String::as_str),
+                value => Some(value.trim_start_matches('=')),
+            }
+        });
+
+        let declared = [limit, requested.filter(|_| is_srun)].into_iter().flatten();
+        declared
+            .filter_map(|cpus| cpus.parse().ok())
+            .filter(|cpus| *cpus > 0)
+            .min()
+    }
+}
+
 impl fmt::Display for Shell {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.words.join(" "))
@@ -99,6 +129,24 @@ pub fn is_ssh(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpus_are_declared_by_options_or_by_srun() {
+        let cpus = |command: &str, options: &str| {
+            let shell = Shell {
+                words: command.split(' ').map(String::from).collect(),
+                instance: 1,
+                idle_seconds: 1,
+                options: options.to_owned(),
+            };
+            shell.declared_cpus()
+        };
+        for request in ["-c8", "-c 8", "--cpus-per-task=8", "-c2 --cpus-per-task 8"] {
+            assert_eq!(cpus(&format!("srun {request} sh"), ""), Some(8), "{request}");
+        }
+        assert_eq!(cpus("srun -c8 sh", "priority=normal,cpus=4"), Some(4));
+        assert_eq!(cpus("sh -c 8", ""), None);
+    }
 
     #[test]
     fn urls_of_ssh_have_a_host() {

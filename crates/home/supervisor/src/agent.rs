@@ -9,7 +9,7 @@ use afield_link::wire;
 use afield_linux::Pid;
 use afield_proto::activity::LogEntry;
 use afield_proto::channel::{self, ChannelError, Incoming, Outgoing, Received};
-use afield_proto::messages::{Greeting, Request};
+use afield_proto::messages::{FromSupervisor, Greeting, Request};
 use afield_proto::start;
 use serde::de::DeserializeOwned;
 
@@ -114,9 +114,15 @@ impl Connection {
     /// detects a broken connection.
     pub fn log(&mut self, entries: &[LogEntry]) {
         let _ = self.outgoing.flush(self.socket.as_fd());
-        if !entries.is_empty()
-            && self.outgoing.pending_bytes() < PENDING_BYTES_MAX
-            && let Ok(payload) = wire::encode(&entries)
+        if !entries.is_empty() {
+            self.send(&FromSupervisor::Log(entries.to_vec()));
+        }
+    }
+
+    /// Sends a message without blocking, or drops it if the agent is not reading.
+    pub fn send(&mut self, message: &FromSupervisor) {
+        if self.outgoing.pending_bytes() < PENDING_BYTES_MAX
+            && let Ok(payload) = wire::encode(message)
         {
             let _ = self
                 .outgoing

@@ -93,7 +93,7 @@ impl Supervisor {
             Jobs::Auto => {
                 self.handle_agent_messages();
                 self.await_nodes(crate::placing::Placer::count_time_left);
-                let cpus = self.placing.total_cpus();
+                let cpus = self.placing.promise_cpus();
                 (cpus > self.placing.home_cpus()).then_some(cpus.min(Jobs::MAX))
             }
         }?;

@@ -53,6 +53,8 @@ struct Node {
     is_connecting: bool,
     /// The time at which this node may be sent programs again, after it has rejected one.
     retry_at: Option<Instant>,
+    /// The CPUs that a launcher will provide, while the node is not allocated.
+    promised_cpus: u32,
 }
 
 impl Node {
@@ -72,7 +74,7 @@ pub struct Placer {
     began: Instant,
     nodes: Vec<Node>,
     home: Load,
-    /// The highest value of [`Self::total_cpus`] so far.
+    /// The highest number of CPUs that the job has had or been promised.
     cpus_max: u32,
     home_load: HomeLoad,
     /// The time at which home's CPU and memory load is next sampled.
@@ -104,6 +106,7 @@ impl Placer {
                 load: None,
                 is_connecting: true,
                 retry_at: None,
+                promised_cpus: 0,
             })
             .collect();
         if nodes.len() > 1
@@ -130,7 +133,7 @@ impl Placer {
         let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
-        node.is_connecting = false;
+        (node.is_connecting, node.promised_cpus) = (false, 0);
         if let Some(state) = &state {
             self.planner.set_cpu(node.id, state.cpu);
         }
@@ -147,6 +150,28 @@ impl Placer {
             None => self.planner.mark_unreachable(node.id),
         }
         self.cpus_max = self.cpus_max.max(self.total_cpus());
+    }
+
+    /// Records that a node is not allocated, and will have `cpus` when it is.
+    pub fn unallocated(&mut self, index: usize, cpus: u32, is_pending: bool) {
+        let was_connecting = self.nodes.get(index).is_some_and(|node| node.is_connecting);
+        self.node(index, None);
+        if let Some(node) = self.nodes.get_mut(index) {
+            (node.is_connecting, node.promised_cpus) = (was_connecting && is_pending, cpus);
+        }
+    }
+
+    /// Returns whether a launcher could provide more nodes.
+    pub fn can_grow(&self) -> bool {
+        self.nodes.iter().any(|node| node.promised_cpus > 0)
+    }
+
+    /// Returns the CPU count to size the job for, which includes the nodes that are not allocated yet.
+    pub fn promise_cpus(&mut self) -> u32 {
+        let promised = self.nodes.iter().map(|node| node.promised_cpus);
+        let cpus = promised.fold(self.total_cpus(), u32::saturating_add);
+        self.cpus_max = self.cpus_max.max(cpus);
+        cpus
     }
 
     pub fn home_cpus(&self) -> u32 {

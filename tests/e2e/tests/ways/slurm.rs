@@ -1,5 +1,5 @@
 //! Tests the documented Slurm setup with a mock `srun`: jobs waiting for the same allocation, cancelling that
-//! wait, and migrating home when the allocation ends.
+//! wait, and moving on when the allocation ends.
 
 use std::fs;
 
@@ -106,20 +106,28 @@ fn stopping_the_agent_withdraws_the_request() {
 /// Tests a node's shutdown at the end of its Slurm allocation.
 ///
 /// `notice` sends the node the termination warning. The running job must then migrate home, the allocation
-/// must end, and the next job must get a new one.
+/// must end, and the job must move on to a new one.
 fn drains(notice: impl FnOnce(&Arena)) {
     with_cluster(|arena| {
         touch(arena, "grant");
         let mut job = start(arena, UNTIL_END);
         job.until_output("started");
+        fs::remove_file(arena.work().join("grant")).unwrap();
         notice(arena);
         let left = arena.watch().until_none(TIME_MAX, is_of_node);
         assert!(left.is_empty(), "{left:?}");
+
+        touch(arena, "grant");
+        wait_until(|| arena.run(&arena.afield(&["ps"])).output().contains(" cluster.1 "));
         touch(arena, "end");
         let outcome = job.wait();
         outcome.expect_exit(4);
-        let expected = "started\nafield: node cluster.1 is shutting down; moving this job off it\nfinished\n";
-        assert!(outcome.output().ends_with(expected), "{}", outcome.output());
+        let expected = "started\nafield: node cluster.1 is shutting down; moving this job off it\n";
+        let output = outcome.output();
+        assert!(
+            output.contains(expected) && output.ends_with("finished\n"),
+            "{output}"
+        );
         start(arena, "exit 5").wait().expect_exit(5);
         assert_eq!(events(arena), "queued\ngranted\n".repeat(2));
     });

@@ -30,6 +30,8 @@ pub struct Instances {
     /// Home closes its idle connections to these nodes. An idle connection can hold an allocation in a batch
     /// system such as Slurm, which could keep the job from getting its own.
     allocating: Mutex<Vec<Shell>>,
+    /// The environment with which each node was last launched, for its successor.
+    pub environments: Mutex<HashMap<Place, Vec<Vec<u8>>>>,
 }
 
 /// A guard that prevents a node's idle shutdown. A job holds one while it starts on the node, or while it may
@@ -41,6 +43,19 @@ pub struct Reservation<'a> {
     /// Whether the job that holds this guard is starting and needs devices, such as GPUs. If so, dropping the
     /// guard removes the job's entry from [`Instances::allocating`].
     is_allocating: bool,
+}
+
+impl Reservation<'_> {
+    /// Ends the reservation of a node that has already been idle for its time. It stops in a second, unless a
+    /// program that was on its way there has arrived by then.
+    pub fn expire(self) {
+        let passed = Duration::from_secs(self.shell.idle_seconds.saturating_sub(1).into());
+        let (instances, shell) = (self.instances, self.shell.clone());
+        drop(self);
+        if let Some(since) = Instant::now().checked_sub(passed) {
+            lock(&instances.idle).insert(shell, since);
+        }
+    }
 }
 
 impl Drop for Reservation<'_> {

@@ -35,6 +35,9 @@ impl Connections {
     ) -> Connector {
         let (place, name) = (place.clone(), name.to_owned());
         let (environment, task) = (environment.to_vec(), Task::Bridge(home));
+        if let Place::Shell(_) = place {
+            lock(&self.instances.environments).insert(place.clone(), environment.clone());
+        }
         let kept = match &place {
             Place::Ssh(url, _) => self.options.runtime.ssh_connection(url),
             _ => PathBuf::new(),

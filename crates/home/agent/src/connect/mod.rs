@@ -28,6 +28,7 @@ use afield_view::View;
 
 use self::activity::Activity;
 use self::instances::Instances;
+pub(crate) use self::instances::Reservation;
 use self::management::Configuration;
 use self::views::Views;
 use crate::options::{Loader, Options};

@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use afield_confine::grant::Origin;
@@ -13,6 +14,7 @@ use afield_link::wire;
 use afield_linux::Pid;
 use afield_proto::activity::LogEntry;
 use afield_proto::channel::Incoming;
+use afield_proto::messages::FromSupervisor;
 use afield_proto::place::Place;
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -66,8 +68,8 @@ impl Listener {
         self.migrator.supervisors.insert(pid, &supervisor);
 
         std::thread::scope(|scope| {
-            let copy = || copy_to_log(&self.connections.journal, &supervisor.socket, incoming);
-            // Without this thread, the log only lacks the supervisor's entries.
+            let copy = || read_messages(&self.connections.journal, &supervisor, incoming);
+            // Without this thread, the log lacks the supervisor's entries, and pools do not grow.
             let _ = small_thread("supervisor log").spawn_scoped(scope, copy);
             if let Some(listener) = &listener {
                 let accept = || accept_jailed(self, &supervisor, listener);
@@ -100,16 +102,18 @@ fn accept_jailed(server: &Arc<Listener>, supervisor: &Arc<Supervisor>, listener:
     }
 }
 
-/// Copies log entries from a job's supervisor (`--spread`) into the event log of the agent. Returns when the
-/// scheduler closes `socket`.
-fn copy_to_log(journal: &Journal, socket: &UnixStream, mut incoming: Incoming) {
+/// Records the log entries and the demand that a job's supervisor sends, until it disconnects.
+fn read_messages(journal: &Journal, supervisor: &Supervisor, mut incoming: Incoming) {
+    let socket = &supervisor.socket;
     let _ = socket.set_read_timeout(None);
     while let Ok(frame) = incoming.wait_frame(socket.as_fd()) {
-        for entry in wire::decode::<Vec<LogEntry>>(&frame.payload).unwrap_or_default() {
-            match entry {
+        match wire::decode(&frame.payload) {
+            Ok(FromSupervisor::Log(entries)) => entries.into_iter().for_each(|entry| match entry {
                 LogEntry::Place(pid, text) => journal.record(Kind::Place, pid, text),
                 LogEntry::End(pid, text) => journal.record(Kind::End, pid, text),
-            }
+            }),
+            Ok(FromSupervisor::Waiting(count)) => supervisor.waiting.store(count, Ordering::Relaxed),
+            Err(error) => tracing::debug!("a supervisor's message: {error}"),
         }
     }
 }

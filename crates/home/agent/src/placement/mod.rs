@@ -2,7 +2,9 @@
 //! or spend most of their time on round trips.
 
 pub(crate) mod local_start;
+mod pool;
 pub(crate) mod readers;
 pub(crate) mod rendezvous;
 pub(crate) mod returning;
 pub(crate) mod sampling;
+pub(crate) mod successor;

@@ -1,10 +1,11 @@
 //! Polls the load of a `--spread` job's nodes, and reports it to the supervisor of the job. [`Sampler`]
-//! decides when each node is polled.
+//! decides when each node is polled, and [`Pool`] which nodes the job holds.
 //!
 //! Each poll runs in its own short-lived thread, so that a slow node does not delay the others.
 
 use std::collections::HashMap;
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
@@ -16,26 +17,48 @@ use afield_proto::trips::Cause;
 use afield_sched::Sampler;
 use afield_view::View;
 
+use super::pool::{Pool, State};
+use crate::connect::Reservation;
 use crate::migration::Migrator;
 use crate::process::supervisor::Supervisor;
 use crate::session::{Session, event_log, reachability};
 use crate::stats::now_ms;
 use crate::threads::small_thread;
 
+/// A time of an answer after which the [`Sampler`] does not choose that node again.
+const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
+
 /// A pending attempt by the agent to connect to a node on behalf of a `--spread` job.
 struct NodeRequest {
     supervisor: Arc<Supervisor>,
+    pool: Arc<Mutex<Pool>>,
     index: usize,
 }
 
 impl Requester for NodeRequest {
     fn is_waiting(&self) -> bool {
-        !self.supervisor.has_gone()
+        !self.supervisor.has_gone() && lock(&self.pool).state(self.index) != State::Withdrawn
     }
 
     fn show(&self, text: String) {
         self.supervisor.report_node(self.index, Err(text));
+        report_unallocated(&self.supervisor, &lock(&self.pool), self.index);
     }
+}
+
+/// Tells the supervisor what to expect of a launcher's node, unless that is granted or has failed.
+fn report_unallocated(supervisor: &Supervisor, pool: &Pool, index: usize) {
+    let is_pending = match pool.state(index) {
+        State::Wanted | State::Pending => true,
+        State::Unrequested | State::Withdrawn => false,
+        State::Granted | State::Failed => return,
+    };
+    let cpus = pool.cpus(index);
+    supervisor.send(&ToSupervisor::Unallocated {
+        index,
+        cpus,
+        is_pending,
+    });
 }
 
 /// Connects to `nodes` and keeps reporting their load to `supervisor`, the supervisor of a `--spread` job.
@@ -46,15 +69,20 @@ pub(crate) fn run(
     nodes: &[(Place, String)],
     environment: &[Vec<u8>],
 ) {
-    // Prevent the nodes' idle shutdown while the job may need them.
-    let _held: Vec<_> = nodes
-        .iter()
-        .map(|(place, _)| migrator.connections.instances.hold(place))
-        .collect();
+    let pool = &Arc::new(Mutex::new(Pool::new(nodes.iter().map(|(place, _)| place))));
+    let is_launched = |index: &usize| matches!(nodes[*index].0, Place::Shell(_));
+    let report_all = |pool: &Pool| {
+        let launched = (0..nodes.len()).filter(is_launched);
+        // A pending node's own thread may just have reported it as usable.
+        launched
+            .filter(|index| pool.state(*index) != State::Pending)
+            .for_each(|index| report_unallocated(supervisor, pool, index));
+    };
     let connect = &|index: usize| {
         let (place, name) = &nodes[index];
         let request = Arc::new(NodeRequest {
             supervisor: Arc::clone(supervisor),
+            pool: Arc::clone(pool),
             index,
         });
         let session = migrator
@@ -87,7 +115,14 @@ pub(crate) fn run(
 
     let (began, mut sampler) = (Instant::now(), Sampler::new(nodes.len(), now_ms()));
     let mut sessions: Vec<Option<Arc<Session>>> = vec![None; nodes.len()];
-    let (sender, results) = mpsc::sync_channel(nodes.len());
+    // These prevent the nodes' idle shutdown while the job needs them.
+    let mut held: Vec<Option<Reservation<'_>>> = nodes.iter().map(|_| None).collect();
+    (0..nodes.len())
+        .filter(|index| lock(pool).state(*index) == State::Unrequested)
+        .for_each(|index| sampler.answered(index, NEVER));
+    report_all(&lock(pool));
+
+    let (sender, results) = mpsc::sync_channel::<(usize, Result<Arc<Session>, ()>)>(nodes.len());
     std::thread::scope(|scope| {
         let (_running, end) = mpsc::sync_channel(0);
         let watch = move || super::readers::watch(migrator, supervisor, &end);
@@ -101,6 +136,11 @@ pub(crate) fn run(
                 match result {
                     Ok(session) => {
                         sampler.answered(index, now);
+                        let mut pool = lock(pool);
+                        let expected = pool.cpus(index);
+                        if pool.granted(index, session.welcome.cpus, now) && pool.cpus(index) != expected {
+                            report_all(&pool);
+                        }
                         sessions[index] = Some(session);
                     }
                     Err(()) => failures.push(index),
@@ -114,23 +154,52 @@ pub(crate) fn run(
                 }
             }
 
-            failures.into_iter().for_each(|index| sampler.failed(index, now));
+            let mut state = lock(pool);
+            for &index in &failures {
+                sampler.failed(index, now);
+                state.failed(index);
+            }
+
+            let has_guests = |index: usize| Some(sessions[index].as_ref()?.deputies.count() > 0);
+            let changed = state.step(now, supervisor.waiting.load(Ordering::Relaxed), has_guests);
+            for index in failures.into_iter().chain(changed) {
+                report_unallocated(supervisor, &state, index);
+                match state.state(index) {
+                    State::Wanted => sampler.answered(index, Duration::ZERO),
+                    State::Unrequested => {
+                        sampler.answered(index, NEVER);
+                        sessions[index] = None;
+                        held[index].take().into_iter().for_each(Reservation::expire);
+                    }
+                    State::Pending | State::Withdrawn | State::Failed | State::Granted => {}
+                }
+            }
+
             for index in sampler.round(now) {
                 let (known, sender) = (sessions[index].take(), &sender);
+                if known.is_none() && is_launched(&index) {
+                    held[index] = migrator.connections.instances.hold(&nodes[index].0);
+                    state.connecting(index);
+                    report_unallocated(supervisor, &state, index);
+                }
                 let query = move || {
                     let session = known
                         .map_or_else(|| connect(index), Ok)
                         .inspect(|session| report(supervisor, index, session));
+                    let complain = |why| {
+                        if lock(pool).state(index) != State::Withdrawn {
+                            supervisor.report_node(index, Err(why));
+                        }
+                    };
                     // The receiver outlives the scope.
-                    let _ = sender.send((
-                        index,
-                        session.map_err(|why| supervisor.report_node(index, Err(why))),
-                    ));
+                    let _ = sender.send((index, session.map_err(complain)));
                 };
                 if small_thread("sampling").spawn_scoped(scope, query).is_err() {
                     sampler.failed(index, now);
+                    state.failed(index);
                 }
             }
+            drop(state);
 
             if !supervisor.wait(Sampler::INTERVAL) {
                 return;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -41,6 +42,8 @@ pub struct Supervisor {
     pub(crate) denials: ShownDenials,
     pub(crate) verbose: bool,
     pub(crate) began: Instant,
+    /// The number of the job's programs that wait for a CPU.
+    pub(crate) waiting: AtomicU32,
     pub(crate) sharers: Mutex<Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
@@ -62,6 +65,7 @@ impl Supervisor {
             denials: ShownDenials::default(),
             verbose,
             began: Instant::now(),
+            waiting: AtomicU32::new(0),
             sharers: Mutex::default(),
             indexes: Mutex::default(),
             jailed,

@@ -4,6 +4,7 @@
 //! The `execve` blocks while the machine is chosen, and most programs are short, so non-essential work is
 //! deferred until a program has run for a while ([`programs`](super::programs)).
 
+mod demand;
 mod exec;
 mod lost;
 mod throttle;
@@ -158,6 +159,7 @@ pub struct Supervisor {
     semaphores: Semaphores,
     abandoned: Abandoned,
     throttle: throttle::Throttle,
+    demand: demand::Demand,
     /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
     /// warns if the compilers started by its background server cannot be sent to nodes.
     checked_tools: Vec<&'static str>,
@@ -239,6 +241,7 @@ impl Supervisor {
             semaphores: Semaphores::default(),
             abandoned: Abandoned::default(),
             throttle: throttle::Throttle::default(),
+            demand: demand::Demand::default(),
             checked_tools: Vec::new(),
             bypass_token: pass,
             signals,
@@ -597,6 +600,7 @@ impl Supervisor {
         }
         self.placing.try_again();
         self.check_delayed(now);
+        self.report_demand(now);
         self.balance(now);
         self.report
             .run_timers(self.agent.as_mut(), |process| self.running.get(process).is_some());

@@ -164,6 +164,11 @@ impl Supervisor {
 }
 
 impl Throttle {
+    /// Returns the number of delayed programs.
+    pub(super) fn len(&self) -> usize {
+        self.delayed.len()
+    }
+
     fn calls_of(&self, listener: &super::Listener) -> impl Iterator<Item = u64> {
         let own = self
             .delayed

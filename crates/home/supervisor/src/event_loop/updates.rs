@@ -78,6 +78,7 @@ impl Supervisor {
                 Ok(Some(ToSupervisor::Node { index, state })) => {
                     let index = index as usize;
                     self.placing.node(index, state.as_ref().ok().copied());
+                    self.report.set_pending(index, false);
                     match state {
                         Ok(capacity) => {
                             self.report.node(index, &capacity);
@@ -87,6 +88,14 @@ impl Supervisor {
                         }
                         Err(why) => self.warn_unusable(index, &why),
                     }
+                }
+                Ok(Some(ToSupervisor::Unallocated {
+                    index,
+                    cpus,
+                    is_pending,
+                })) => {
+                    self.placing.unallocated(index, cpus, is_pending);
+                    self.report.set_pending(index, is_pending);
                 }
                 Ok(Some(ToSupervisor::Progress { node, guests })) => {
                     guests.iter().for_each(|guest| self.sample_on_node(node, guest));

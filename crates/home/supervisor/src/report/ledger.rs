@@ -25,6 +25,8 @@ pub struct Machine {
     pub cpus: u32,
     /// The round-trip time between home and this machine.
     pub round_trip: Duration,
+    /// Whether the node has been requested, and not granted yet.
+    pub is_pending: bool,
     /// Number of programs that started on this machine.
     pub programs: u64,
     /// Number of forked workers that ended on this machine.

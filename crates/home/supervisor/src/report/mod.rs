@@ -128,6 +128,13 @@ impl Reporter {
         }
     }
 
+    /// Records whether a node's launcher is waiting for its allocation.
+    pub fn set_pending(&mut self, node: usize, is_pending: bool) {
+        if let Some(machine) = self.ledger.machines.get_mut(node + 1) {
+            machine.is_pending = is_pending;
+        }
+    }
+
     /// Records that a process is about to run `command` on a node, or at home if `node` is `None`.
     pub fn placed(&mut self, pid: Pid, command: String, node: Option<usize>, reason: Reason) {
         if Role::FullScreen.includes(program_name(&command)) {

@@ -25,11 +25,20 @@ pub fn status(ledger: &Ledger, now: Duration) -> String {
         ),
         false => by_name,
     };
+    let pending = match ledger
+        .machines
+        .iter()
+        .filter(|machine| machine.is_pending)
+        .count()
+    {
+        0 => String::new(),
+        count => format!(" | {} pending", counted(count, "node", "nodes")),
+    };
     let transferred = ledger
         .traffic()
         .map_or(ledger.payload_bytes, |(sent, received)| sent + received);
     format!(
-        "afield {}:{:02} | {running} | {} started | node CPU {:.1} s | {}",
+        "afield {}:{:02} | {running}{pending} | {} started | node CPU {:.1} s | {}",
         now.as_secs() / 60,
         now.as_secs() % 60,
         programs(ledger),
@@ -96,4 +105,17 @@ fn programs(ledger: &Ledger) -> u64 {
 fn list(ledger: &Ledger, machines: impl Iterator<Item = usize>, value: impl Fn(usize) -> String) -> String {
     let part = |machine: usize| format!("{} {}", value(machine), location(&ledger.machines[machine].name));
     machines.map(part).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_line_counts_pending_nodes() {
+        let mut ledger = Ledger::new(["a", "b"].into_iter(), false);
+        assert!(!status(&ledger, Duration::ZERO).contains("pending"));
+        ledger.machines[2].is_pending = true;
+        assert!(status(&ledger, Duration::ZERO).contains(" on b | 1 node pending | "));
+    }
 }

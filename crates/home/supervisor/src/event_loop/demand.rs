@@ -1,0 +1,38 @@
+//! Tells the agent how many of the job's programs wait for a CPU, so that it can request further nodes.
+
+use std::time::{Duration, Instant};
+
+use afield_proto::messages::FromSupervisor;
+
+use super::Supervisor;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub struct Demand {
+    next_report: Option<Instant>,
+    reported: u32,
+}
+
+impl Supervisor {
+    pub(super) fn report_demand(&mut self, now: Instant) {
+        let is_relevant = self.placing.can_grow() || self.demand.reported > 0;
+        if !is_relevant || self.demand.next_report.is_some_and(|next| now < next) {
+            return;
+        }
+
+        // The planner overcommits all machines alike, so a shortage always shows at home.
+        let computing =
+            (self.running.at_home()).filter(|(_, running)| !running.is_sampled || running.used.is_runnable);
+        let wanted = u32::try_from(computing.count() + self.throttle.len()).unwrap_or(u32::MAX);
+        let waiting = wanted.saturating_sub(self.placing.home_cpus() + self.placing.free_node_cpus());
+
+        self.demand = Demand {
+            next_report: Some(now + REPORT_INTERVAL),
+            reported: waiting,
+        };
+        if let Some(agent) = &mut self.agent {
+            agent.send(&FromSupervisor::Waiting(waiting));
+        }
+    }
+}
