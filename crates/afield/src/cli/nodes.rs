@@ -61,7 +61,7 @@ pub struct NodeAdd {
     #[arg(conflicts_with = "command")]
     pub address: Option<String>,
     /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` on each line
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds", "slurm"])]
     pub from: Option<PathBuf>,
     /// Give the node only system files, the toolchain and the working tree
     #[arg(long)]
@@ -78,6 +78,9 @@ pub struct NodeAdd {
     /// Idle time after which COMMAND is stopped [default: 60]
     #[arg(long, value_name = "N", conflicts_with = "address")]
     pub idle_seconds: Option<u32>,
+    /// Request the node from Slurm; COMMAND is then the options of srun
+    #[arg(long, conflicts_with = "address")]
+    pub slurm: bool,
     /// Command that starts a shell on the node, such as `srun --unbuffered sh`
     #[arg(last = true)]
     pub command: Vec<String>,

@@ -28,6 +28,7 @@ mod node_cache;
 mod node_lab;
 mod node_list;
 mod node_set;
+mod node_storage;
 mod nodes;
 mod password;
 mod preflight;

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::links::bytes;
 use super::preflight::{self, Need};
-use super::{apparmor, doctor, node, node_list, nodes, output};
+use super::{apparmor, doctor, node_list, node_storage, nodes, output};
 use crate::config::{Options, Settings};
 use crate::failure::{Failure, error_text};
 
@@ -124,7 +124,7 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
     let kept = bridge::uninstall(&program);
 
     let cache = HomeCache {
-        policy: node::cache_policy(settings),
+        policy: node_storage::cache_policy(settings),
         home,
         most_bytes: None,
     };

@@ -9,6 +9,7 @@ mod environment;
 mod file;
 mod log_aliases;
 mod scheduling;
+pub mod slurm;
 mod spelling;
 pub mod views;
 
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 
 use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
+use afield_proto::batch::BatchJob;
 use afield_proto::place::{Place, is_address, is_ssh};
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::Pins;
@@ -208,6 +210,8 @@ pub struct Settings {
     pub grace_seconds: Setting<u64>,
     /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
+    /// Whether that includes the files on shared file systems.
+    pub cache_shared: Setting<bool>,
     /// Maximum number of FUSE replies that home prefetches to a node per program.
     pub ahead_answers_max: Setting<u64>,
     /// Maximum bytes of FUSE replies that home prefetches to a node per program.
@@ -228,6 +232,8 @@ pub struct Settings {
     pub restricted: BTreeMap<String, views::NodeRights>,
     /// The priority and limits of nodes that are reached by a login, by node name.
     pub node_options: BTreeMap<String, String>,
+    /// Whether this process runs in an allocation of Slurm, whose other machines are among `nodes`.
+    is_in_allocation: bool,
     /// The `[layers]` table: isolation options, such as `hide` and `scratch`, that apply to every job.
     pub layers: views::Layers,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
@@ -293,7 +299,17 @@ impl Settings {
         };
         let exists = source.is_some();
         let source = source.unwrap_or_default();
-        let file = file::parse(&path, &source)?;
+        let mut file = file::parse(&path, &source)?;
+
+        let allocated = slurm::allocated_nodes(environment)?;
+        let is_in_allocation = allocated.is_some();
+        for (name, node) in allocated.into_iter().flatten() {
+            if !file.nodes.contains_key(&name) {
+                file.node_options.insert(name.clone(), slurm::OPTIONS.to_owned());
+                file.nodes.insert(name, node);
+            }
+        }
+
         Ok(Self {
             file: (path, exists),
             on: choose(
@@ -386,6 +402,15 @@ impl Settings {
                 with_line(&source, file.files.cache),
                 CACHE_DEFAULT,
             ),
+            cache_shared: choose(
+                ("", None),
+                (
+                    "AFIELD_FILES_CACHE_SHARED",
+                    boolean(environment, "AFIELD_FILES_CACHE_SHARED")?,
+                ),
+                with_line(&source, file.files.cache_shared),
+                true,
+            ),
             ahead_answers_max: choose(
                 ("", None),
                 (
@@ -436,6 +461,7 @@ impl Settings {
             nodes: file.nodes,
             restricted: file.restricted,
             node_options: file.node_options,
+            is_in_allocation,
             layers: file.layers,
             folder: folder(environment),
             state: folder_in(environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
@@ -490,7 +516,7 @@ impl Settings {
         }
         let trusted = TrustedNodes::load(&self.trusted_nodes())?;
         let trusted = trusted.all().iter().map(|node| node.name.as_str());
-        for name in self.nodes.keys().map(String::as_str).chain(trusted) {
+        for name in self.usable_nodes().map(String::as_str).chain(trusted) {
             match self.target_among(name, &mut loaded) {
                 // Skip nodes that are configured but have no trusted key.
                 Err(ConfigError::Untrusted { .. }) => {}
@@ -498,6 +524,14 @@ impl Settings {
             }
         }
         Ok(nodes)
+    }
+
+    /// Returns the names of the configured nodes that afield uses without being told to.
+    pub fn usable_nodes(&self) -> impl Iterator<Item = &String> {
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(|(_, node)| !(self.is_in_allocation && slurm::is_launcher(node)))
+            .map(|(name, _)| name)
     }
 
     fn target_of(&self, name: &str) -> Result<Target, ConfigError> {
@@ -610,8 +644,10 @@ impl Settings {
     /// Returns the directory with the sockets through which commands reach the agent.
     pub fn runtime(&self) -> RuntimeDir {
         match self.runtime_dir.source {
-            Source::Default => RuntimeDir::from_environment(),
-            _ => RuntimeDir::at(&self.runtime_dir.value),
+            Source::Default => RuntimeDir::from_environment().of_batch_job(BatchJob::current()),
+            // This is how an agent is told its own directory.
+            Source::Option(_) => RuntimeDir::at(&self.runtime_dir.value),
+            _ => RuntimeDir::at(&self.runtime_dir.value).of_batch_job(BatchJob::current()),
         }
     }
 }
@@ -658,6 +694,8 @@ impl fmt::Display for Settings {
         line(f, "grace_seconds", &grace.value.to_string(), &grace.source)?;
         writeln!(f, "\n[files]")?;
         line(f, "cache", &self.cache.value.to_string(), &self.cache.source)?;
+        let shared = &self.cache_shared;
+        line(f, "cache_shared", &shared.value.to_string(), &shared.source)?;
         let answers = &self.ahead_answers_max;
         line(
             f,

@@ -7,7 +7,7 @@
 //! A successful login authorizes home. The bridge adds home's key fingerprint to `authorized_homes`, and home
 //! learns the node's fingerprint.
 //!
-//! Each combination of afield version, machine and allocated GPUs has one directory in the account's cache:
+//! Each combination of afield version, machine, batch job and allocated GPUs has one directory:
 //!
 //! | file | purpose |
 //! |---|---|
@@ -417,6 +417,26 @@ fn remove_unused_copies(program: &Path, spares_own: bool) -> Vec<PathBuf> {
         );
     }
     kept
+}
+
+/// Keeps [`remove_other_versions`] from removing `program`. Call if its daemons have their state elsewhere, so that
+/// other machines cannot tell whether it is running.
+pub fn mark_shared(program: &Path) -> Result<(), BridgeError> {
+    // The file passes for a state directory that cannot be locked.
+    let path = program.with_extension("shared");
+    let created = File::options().append(true).create(true).open(&path);
+    created
+        .map(drop)
+        .map_err(|source| BridgeError::File { path, source })
+}
+
+/// Removes the state directory `bridge` unless a daemon is running or starting there.
+pub fn remove_unused(bridge: &Path) {
+    if let Some(_lock) = lock_unused(bridge)
+        && let Err(error) = std::fs::remove_dir_all(bridge)
+    {
+        debug!("{}: {error}", bridge.display());
+    }
 }
 
 /// Returns whether `name` is that of an installed copy of afield: `node-` followed by its SHA-256.

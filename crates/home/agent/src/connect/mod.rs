@@ -28,6 +28,7 @@ use afield_view::View;
 
 use self::activity::Activity;
 use self::instances::Instances;
+pub(crate) use self::instances::Reservation;
 use self::management::Configuration;
 use self::views::Views;
 use crate::options::{Loader, Options};
@@ -226,7 +227,9 @@ impl Connections {
                 .inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
                 .ok()
         };
-        self.coherence.get_or_init(make).as_ref()
+        let coherence = self.coherence.get_or_init(make).as_ref()?;
+        coherence.set_watches_shared(self.configuration.current().caches_shared);
+        Some(coherence)
     }
 
     fn begin_session(

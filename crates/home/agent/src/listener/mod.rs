@@ -541,6 +541,11 @@ impl Listener {
                 if request.supervisor.is_none() {
                     self.migrator.firsts.insert(pid, request.allows_lost_workers);
                 }
+                let began = supervisor
+                    .as_ref()
+                    .map_or_else(Instant::now, |supervisor| supervisor.began);
+                session.files.cache.revalidate_shared(began);
+
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
                 let sent = (!request.stay && !self.migrator.schedules.covers(pid) && request.view.is_plain())

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
@@ -43,6 +44,9 @@ pub struct Supervisor {
     pub(crate) verbose: bool,
     /// The directory of the module that the job's Python interpreters load on nodes.
     pub(crate) python_module: Option<Vec<u8>>,
+    pub(crate) began: Instant,
+    /// The number of the job's programs that wait for a CPU.
+    pub(crate) waiting: AtomicU32,
     pub(crate) sharers: Mutex<Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
@@ -66,6 +70,8 @@ impl Supervisor {
             denials: ShownDenials::default(),
             notices: Mutex::default(),
             verbose,
+            began: Instant::now(),
+            waiting: AtomicU32::new(0),
             sharers: Mutex::default(),
             indexes: Mutex::default(),
             jailed,

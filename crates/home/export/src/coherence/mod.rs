@@ -25,7 +25,7 @@
 //!
 //! - FIFOs, devices and sockets
 //! - files that the agent cannot read
-//! - file systems that can change without a local event (FUSE, `/proc`, `/sys`, network types but NFS)
+//! - file systems that can change without a local event (`/proc`, `/sys`), except shared ones
 //! - entries of directories that only some guests may search, once guests run with different credentials
 //!
 //! | module | purpose |
@@ -173,6 +173,8 @@ struct Watcher {
 struct Record {
     mark: Arc<Mark>,
     watchers: Vec<Watcher>,
+    /// Whether a change to one entry may concern other spellings of its name, which no event reports.
+    may_fold_case: bool,
 }
 
 /// The state that home needs to send file cache invalidations to one node.
@@ -245,6 +247,8 @@ struct State {
 /// Watches the files that nodes cache, and tells those nodes when the files change at home.
 /// See the module documentation.
 pub struct Coherence {
+    /// Whether files on shared file systems may be watched.
+    watches_shared: AtomicBool,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
     /// The pid of the agent, used to recognize the fanotify events that the agent itself caused.
@@ -275,6 +279,11 @@ impl fmt::Debug for Coherence {
 }
 
 impl Coherence {
+    /// Sets whether nodes may begin to cache files on shared file systems.
+    pub fn set_watches_shared(&self, watches: bool) {
+        self.watches_shared.store(watches, Ordering::Relaxed);
+    }
+
     /// Starts the thread that sends cache invalidations to idle nodes.
     pub fn start() -> io::Result<Arc<Self>> {
         let coherence = Self::new(Interface::from_environment())?;
@@ -295,6 +304,7 @@ impl Coherence {
             pid: Pid::current(),
             root: rustix::process::geteuid().is_root(),
             stamp: AtomicU64::new(1),
+            watches_shared: AtomicBool::new(true),
             marks: AtomicUsize::new(0),
             resets: AtomicU64::new(0),
             state: Mutex::new(State {
@@ -406,6 +416,9 @@ impl Coherence {
                 directory,
                 name,
             });
+            if (state.records.get(directory)).is_some_and(|record| record.may_fold_case) {
+                notify_watchers(state, directory, author, |inode| Change::Contents { inode });
+            }
             if let Some(target) = &event.target {
                 notify_watchers(state, target, author, |inode| Change::Attributes { inode });
             } else if event.mask & libc::FAN_DELETE != 0 && event.mask & libc::FAN_ONDIR != 0 {

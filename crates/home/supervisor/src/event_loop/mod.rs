@@ -4,6 +4,7 @@
 //! The `execve` blocks while the machine is chosen, and most programs are short, so non-essential work is
 //! deferred until a program has run for a while ([`programs`](super::programs)).
 
+mod demand;
 mod exec;
 mod lost;
 mod throttle;
@@ -161,6 +162,7 @@ pub struct Supervisor {
     /// Whether a deputy has reported that its guest is lost and does not run again.
     has_lost_worker: bool,
     throttle: throttle::Throttle,
+    demand: demand::Demand,
     /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
     /// warns if the compilers started by its background server cannot be sent to nodes.
     checked_tools: Vec<&'static str>,
@@ -244,6 +246,7 @@ impl Supervisor {
             abandoned: Abandoned::default(),
             has_lost_worker: false,
             throttle: throttle::Throttle::default(),
+            demand: demand::Demand::default(),
             checked_tools: Vec::new(),
             bypass_token: pass,
             signals,
@@ -606,6 +609,7 @@ impl Supervisor {
         }
         self.placing.try_again();
         self.check_delayed(now);
+        self.report_demand(now);
         self.balance(now);
         self.report
             .run_timers(self.agent.as_mut(), |process| self.running.get(process).is_some());

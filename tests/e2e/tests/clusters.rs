@@ -1,0 +1,66 @@
+//! Batch jobs, shared file systems and pools of nodes. A script stands for the batch system's launcher, and a
+//! FUSE mount for a cluster's file system; changes below that mount are another client's, and raise no events.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, need, script};
+
+/// Runs `script` at home, after the shared definitions.
+fn check(tools: &[&str], script: &str) {
+    if !tools.iter().all(|tool| need("clusters", tool)) {
+        return;
+    }
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let script = format!(
+        "PATH={}:$PATH\n{}\n{script}",
+        arena.bin().display(),
+        script!("clusters/common.sh")
+    );
+
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn batch_jobs_are_independent() {
+    check(&[], script!("clusters/batch_jobs.sh"));
+}
+
+#[test]
+fn a_node_keeps_its_files_off_a_shared_home() {
+    check(&["bindfs"], script!("clusters/shared_home.sh"));
+}
+
+#[test]
+fn a_shared_file_system_shows_local_changes_at_once() {
+    let caching = script!("file_systems/caching.sh");
+    let start = "share; launcher; cd shared; AF='afield run --stay --on cluster --'; set +ux";
+    check(&["bindfs"], &format!("{start}\n{caching}"));
+}
+
+#[test]
+fn a_shared_file_system_shows_other_clients_changes() {
+    check(&["bindfs"], script!("clusters/other_client.sh"));
+}
+
+#[test]
+fn slurm_needs_no_configuration() {
+    check(&[], script!("clusters/slurm.sh"));
+}
+
+#[test]
+fn a_pool_grows_and_shrinks_with_the_work() {
+    check(&[], script!("clusters/pool.sh"));
+}
+
+#[test]
+fn pending_nodes_count_as_cpus() {
+    check(&[], script!("clusters/pending.sh"));
+}
+
+#[test]
+fn a_job_is_frozen_until_its_node_has_a_successor() {
+    check(&[], script!("clusters/successor.sh"));
+}
