@@ -236,6 +236,12 @@ impl Reporter {
         }
     }
 
+    /// Adds `text` to the event log as a scheduling message about process `pid`. `node` is the machine
+    /// concerned, or `None` for home.
+    pub fn note(&mut self, pid: Pid, node: Option<usize>, text: &str) {
+        self.log_placement(pid, node.map_or(0, |node| node + 1), text);
+    }
+
     /// Logs the decision to migrate a running program in order to balance the load.
     pub fn rebalances(&mut self, pid: Pid, node: Option<usize>) {
         let name = &self.ledger.machines[node.map_or(0, |node| node + 1)].name;
