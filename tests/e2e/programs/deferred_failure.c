@@ -30,8 +30,7 @@ int main(void) {
     MUST(dup2(out[1], 11));
     step();
 
-    // The node learns that the name is free, and gets a lease for the directory.
-    access("d/contested", F_OK);
+    if (!is_rerun) MUST(mkdir("d", 0755));
     MUST(close(create("d/first")));
     // Only home knows the inode number, so this waits until it has created the file.
     MUST(stat("d/first", &(struct stat){0}));

@@ -176,7 +176,7 @@ fn unpacking_waits_once_or_twice_per_file() {
 fn layers_allow_deferral_except_above_protected_paths() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("mkdir out; tar xf src.tar -C out");
-    let script = format!("for n in $(seq {FILES}); do echo $n > out/$n; done");
+    let script = format!("mkdir new; for n in $(seq {FILES}); do echo $n > new/$n; done");
     expect_trips(&arena, ("--read-only src", &script), &["change"], FILES / 4);
 
     let script = "echo ready; read x < go; tar --overwrite -xf src.tar -C out";
@@ -209,8 +209,8 @@ fn only_a_build_step_defers_changes_to_names() {
     let Some(mut arena) = arena() else { return };
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
 
-    // Each round has one `mkdir`, two creations, and four other changes to names.
-    for (options, waits) in [("cc", 1), ("", 5)] {
+    // Each round has one `mkdir`, a creation in the new directory, and five other changes to names.
+    for (options, waits) in [("cc", 1), ("", 6)] {
         let (awaited, all) = trips(
             &arena,
             (options, "echo output; python3 -S temporary.py"),
@@ -280,7 +280,7 @@ fn a_new_file_is_copied_at_once() {
 /// Runs `deferred_failure` as `job`. While the agent is stopped, runs the script `interference` at home, and lets the
 /// guest create a file. So the node reports success before it learns of the conflict.
 fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
-    arena.prepare("chmod -f u+w d || :; rm -rf d raced; mkdir d; echo datum > original");
+    arena.prepare("chmod -f u+w d || :; rm -rf d raced; echo datum > original");
     let running = arena.start(job);
     let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
     let is_ready = |process: &Process| {

@@ -2,7 +2,7 @@
 //!
 //! | request | condition |
 //! |---|---|
-//! | create with `O_TRUNC` | Home has leased the directory. If another process creates the file first, both succeed. |
+//! | create with `O_TRUNC` | Home has leased the directory, and the job has made it or is a build step. If another process creates the file first, both succeed. |
 //! | attribute changes | The job has created the file. |
 //! | `unlink`, `rmdir`, `rename` to a free name | A build step has created the file, and it stays on its mount. |
 //!

@@ -72,14 +72,16 @@ struct Deferral<'a> {
 }
 
 impl Deferral<'_> {
-    fn create(&mut self, request: &Request<'_>) -> Option<Vec<u8>> {
+    fn create(&mut self, request: &Request<'_>, scope: Scope) -> Option<Vec<u8>> {
         let (name, mode) = replacing_creation(request)?;
         let (directory, inode) = (self.header.inode, assigned_id(&self.header));
         // Home can report the removal of a directory only while the node has cached its name.
         let is_named = !self.state.kernel_cache.parents(directory).is_empty();
         let parent = self.state.creations.tree.recent(directory, self.now)?;
         let lease_until = parent.lease_until;
-        if self.now >= lease_until || !is_named {
+        // In any other directory, a process at home may be about to take the name for a link, or to clean up.
+        let is_private = parent.creator == Some(self.job) || scope == Scope::OwnNames;
+        if self.now >= lease_until || !is_named || !is_private {
             return None;
         }
 
@@ -312,7 +314,7 @@ impl Coherence {
         };
         let body = match request.opcode {
             _ if must_wait => None,
-            Opcode::Create => deferral.create(request),
+            Opcode::Create => deferral.create(request, scope),
             // Changes to an open file are sent like its writes, which need no reply.
             Opcode::SetAttributes if !is_open => deferral.set_attributes(request),
             _ if scope < Scope::OwnNames => None,
