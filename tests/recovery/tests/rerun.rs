@@ -268,6 +268,22 @@ fn a_program_that_cannot_run_again_fails_with_the_reason() {
     arena.expect_clean();
 }
 
+#[test]
+fn two_runs_are_not_joined_into_one_result() {
+    let mut arena = cluster(1);
+    for (program, command) in [
+        ("date +%N; pause", "./spread './program > out 2>&1; exit'"),
+        (
+            "printf '\\0%s' $(date +%N); pause",
+            "$A run --retry 1 --on node ./program > out",
+        ),
+    ] {
+        lose(&arena, Fault::KillSession, program, command).expect_exit(125);
+    }
+    assert_eq!(read(&arena, "out").len(), 10);
+    arena.expect_clean();
+}
+
 /// Another job's guest shows at home only as a descriptor of the agent.
 #[test]
 fn a_file_that_another_job_is_reading_stays() {

@@ -1,4 +1,4 @@
-//! What this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove --purge`.
+//! Manages what this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove --purge`.
 
 use std::path::Path;
 use std::{fs, io, thread};

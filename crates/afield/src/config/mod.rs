@@ -645,7 +645,7 @@ impl Settings {
     pub fn runtime(&self) -> RuntimeDir {
         match self.runtime_dir.source {
             Source::Default => RuntimeDir::from_environment().of_batch_job(BatchJob::current()),
-            // This is how an agent is told its own directory.
+            // An agent receives its own directory this way.
             Source::Option(_) => RuntimeDir::at(&self.runtime_dir.value),
             _ => RuntimeDir::at(&self.runtime_dir.value).of_batch_job(BatchJob::current()),
         }

@@ -15,7 +15,7 @@ const CPU_LIST: &str = "SLURM_JOB_CPUS_PER_NODE";
 /// Maximum number of machines that are taken from an allocation.
 const MACHINES_MAX: usize = 4096;
 
-/// The `options` of a node whose CPUs are allocated, so that there is nobody to yield to.
+/// The `options` of a node whose CPUs are allocated, so that no other process competes for them.
 pub const OPTIONS: &str = "priority=normal";
 
 /// The start of every launcher. Without `--cpu-bind`, Slurm may bind the node to one of its CPUs.

@@ -29,6 +29,9 @@ pub(crate) const STREAM_BYTES: usize = 32 << 20;
 /// transfer even if the agent dies, but is too slow for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
+/// Number of bytes at the start of an output in which a NUL shows that it is not text.
+const SAMPLE_BYTES: usize = 4096;
+
 /// The device and inode number of a file.
 pub type FileId = (u64, u64);
 
@@ -73,6 +76,8 @@ enum Field {
     /// Number of reads or writes that the agent has begun on this inherited file. The count is reset when the
     /// program is restarted.
     Transfers,
+    /// Nonzero if the data of an earlier run is not text.
+    Binary,
     Count,
 }
 
@@ -150,9 +155,10 @@ impl<'a> Stream<'a> {
     }
 
     /// Returns true if a restarted program must reproduce its earlier output on this file. A write of
-    /// different bytes then fails. Diagnostics are exempt, and so is all output if `--retry` was given.
+    /// different bytes then fails. Diagnostics are exempt, and so is text if `--retry` was given. Repeated lines
+    /// are a repeated effect, but two runs' parts of an archive are corrupt.
     fn is_strict(self) -> bool {
-        self.is(Role::Data) && self.journal.get(Word::Retries) == 0
+        self.is(Role::Data) && (self.journal.get(Word::Retries) == 0 || self.get(Field::Binary) != 0)
     }
 
     fn rule_out(self, amount: &str) {
@@ -233,6 +239,10 @@ impl<'a> Stream<'a> {
     pub(crate) fn rewind(self) {
         let position = self.field(Field::Position).swap(0, SeqCst);
         self.field(Field::Replay).fetch_max(position, SeqCst);
+
+        let (offset, length) = self.stored(0, SAMPLE_BYTES.min(position as usize));
+        let is_binary = self.journal.memory.get(offset, length).contains(&0);
+        self.field(Field::Binary).fetch_or(is_binary.into(), SeqCst);
         self.field(Field::Unrecorded).store(0, SeqCst);
         self.field(Field::Transfers).store(0, SeqCst);
     }

@@ -7,7 +7,7 @@ use afield_proto::place::{Place, is_ssh};
 
 use super::{Session, SessionError};
 
-/// Handles a node's report that guest `pid` gets no CPU time. Each job is told once for each node.
+/// Handles a node's report that guest `pid` gets no CPU time. Each job is notified once for each node.
 pub(super) fn report(session: &Session, pid: Pid) -> Result<(), SessionError> {
     let Some(guest) = session.deputy(pid) else {
         return Ok(());

@@ -64,6 +64,9 @@ pub(crate) fn prepare(policy: &Policy, is_build_step: bool, descriptors: &[Descr
         let journal =
             Journal::create(policy, is_build_step, move_to_high_fd).map_err(|error| error.to_string())?;
         let server = JobServer::inherited().map(|server| JOB_SERVER.get_or_init(|| server).id);
+        // After `> FILE 2>&1`, the file holds a program's results. A build step's are elsewhere.
+        let messages = file_id(rustix::stdio::stderr())
+            .filter(|id| is_build_step || Some(*id) != file_id(rustix::stdio::stdout()));
         for descriptor in descriptors {
             let file = process::borrow(descriptor.number as i32);
             if let Inherited::Handle { flags, terminal, .. } = descriptor.object
@@ -73,9 +76,7 @@ pub(crate) fn prepare(policy: &Policy, is_build_step: bool, descriptors: &[Descr
                 match flags as i32 & libc::O_ACCMODE {
                     libc::O_RDONLY if kind == Ok(FileType::Fifo) => journal.add_stream(id, Role::Input),
                     libc::O_RDONLY => {}
-                    _ if terminal || Some(id) == file_id(rustix::stdio::stderr()) => {
-                        journal.add_stream(id, Role::Messages)
-                    }
+                    _ if terminal || Some(id) == messages => journal.add_stream(id, Role::Messages),
                     _ => journal.add_stream(id, Role::Data),
                 }
             }
@@ -173,7 +174,9 @@ impl Loss {
                 directory.display()
             );
         } else if !journal.may_rerun_unasked() {
-            lost.why += &format!("; the files of {name} stay as they are, and its effects may be repeated");
+            lost.why += &format!(
+                "; the files of {name} stay as they are, and its effects and output may be repeated"
+            );
         }
         IS_ROUTINE.store(journal.is_repeatable_step(), Ordering::Relaxed);
         journal.begin_rerun();
