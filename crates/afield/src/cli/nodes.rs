@@ -60,7 +60,7 @@ pub struct NodeAdd {
     /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
     #[arg(conflicts_with = "command")]
     pub address: Option<String>,
-    /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` on each line
+    /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` per line
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds", "slurm"])]
     pub from: Option<PathBuf>,
     /// Give the node only system files, the toolchain and the working tree
