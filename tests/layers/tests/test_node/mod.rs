@@ -445,6 +445,7 @@ fn call_every_procedure(s: &mut Scene) {
             "stop" => home.stop(afield_linux::Pid::new(pid), libc::SIGSTOP as u32),
             "ignores" => home.ignores(afield_linux::Pid::new(pid), libc::SIGTSTP as u32, true),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
+            "starves" => home.starves(afield_linux::Pid::new(pid)),
             "crashes" => home.crashes(afield_linux::Pid::new(own), u64::MAX),
             "needs_cpu" => home.needs_cpu(afield_linux::Pid::new(pid), CpuNeed::NativeFlag(String::new())),
             "unsupported" => home.unsupported(afield_linux::Pid::new(pid), 0, Errno::SUCCESS),
