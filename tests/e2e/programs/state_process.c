@@ -464,7 +464,7 @@ static int vdso_steps = 1;
 static void (*while_interrupted)(void);
 
 // Requests a move. Returns when it has happened, or when afield has stopped the process more often than one move
-// needs. Each such stop shows as a burst of context switches.
+// needs. Each such stop shows as a burst of context switches, of which a secondary thread has seven.
 static void await_attempt(void) {
     printf("@move %d %d\n", getpid(), getpid());
     int stops = 0;
@@ -473,7 +473,7 @@ static void await_attempt(void) {
         getrusage(RUSAGE_THREAD, &before);
         usleep(20000);
         getrusage(RUSAGE_THREAD, &after);
-        if (after.ru_nvcsw - before.ru_nvcsw > 8 && ++stops == 5)
+        if (after.ru_nvcsw - before.ru_nvcsw > 4 && ++stops == 5)
             break;
     }
 }
