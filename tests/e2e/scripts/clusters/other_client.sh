@@ -2,8 +2,9 @@
 share -o attr_timeout=0,entry_timeout=0,negative_timeout=0
 launcher
 job() { afield run --stay --on cluster -- bash -ec "$1"; }
+# The lookups far outnumber the waits for starting bash, which depend on what else the machine does.
 trips() {
-    pid=$(job 'echo $$; for i in {1..50}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done')
+    pid=$(job 'echo $$; for i in {1..400}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done')
     afield explain $pid | sed -n 's/^The job has waited for home \([0-9]*\) time.*/\1/p'
 }
 mkdir server/tree
@@ -26,8 +27,8 @@ job '[ ! -e shared/tree/late ]; : > server/tree/late; until [ -e shared/tree/lat
 [ "$(job 'cd shared/tree; for i in 1 2 3; do mkdir ../$i; touch ../../server/other$i; ls .. > /dev/null; /bin/pwd; done' | uniq)" = $W/shared/tree ]
 
 trips
-[ "$(trips)" -lt 100 ]
+[ "$(trips)" -lt 400 ]
 afield agent stop
 export AFIELD_FILES_CACHE_SHARED=0
 trips
-[ "$(trips)" -ge 200 ]
+[ "$(trips)" -ge 1600 ]
