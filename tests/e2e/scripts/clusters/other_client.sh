@@ -26,6 +26,9 @@ job '[ ! -e shared/tree/late ]; : > server/tree/late; until [ -e shared/tree/lat
 # Dropping a directory's names must not detach a working directory below it.
 [ "$(job 'cd shared/tree; for i in 1 2 3; do mkdir ../$i; touch ../../server/other$i; ls .. > /dev/null; /bin/pwd; done' | uniq)" = $W/shared/tree ]
 
+# Home distrusts a ctime that is younger than two seconds.
+has_aged() { [ $(($(date +%s) - $(stat -c %Z server))) -gt 2 ]; }
+await has_aged
 trips
 [ "$(trips)" -lt 400 ]
 afield agent stop
