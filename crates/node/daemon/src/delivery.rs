@@ -1,5 +1,5 @@
 //! Delivers frames from home in the order received. Each frame waits until the node's kernel has applied the
-//! cache invalidations that precede it ([`barrier`](afield_mount::fs::coherent::barrier)).
+//! cache invalidations that precede it ([`Delivery`]).
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +13,10 @@ use afield_link::shared_reader::{Next, SharedReader};
 use afield_link::stream::{LinkError, Reader, Writer};
 use afield_linux::Errno;
 use afield_mount::fs;
-use afield_mount::fs::coherent::barrier::{Gate, invalidate_kernel, page_invalidations};
-use afield_mount::fs::coherent::notifier::NotifierDescriptors;
+use afield_mount::fs::delivery::Delivery;
+use afield_mount::fs::notifier::NotifierDescriptors;
 use afield_mount::session::Shared;
 use afield_rpc::endpoint::Endpoint;
-use afield_trace::Order;
 
 use crate::server::Server;
 use crate::session::{SessionError, start};
@@ -83,7 +82,7 @@ pub fn read(
     })?;
 
     let ended = end.recv();
-    server.supervisor.mount.files.fail_unanswered();
+    fs::home::disconnect(&server.supervisor.mount);
     match ended {
         Ok(SessionError::Link(LinkError::Closed)) | Err(_) => Ok(()),
         Ok(error) => Err(error),
@@ -121,72 +120,32 @@ fn take(
     endpoint: &Arc<Endpoint<Writer>>,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
-    let files = &server.supervisor.mount.files;
-    files.home.read_ahead.invalidate();
-    let mut gate = files.coherent.barrier.gate();
-    let unique = frame.id & !FILE_ID;
-    let of_object = match frame.kind {
-        Kind::HandleReply if frame.id & FILE_ID != 0 => files.pages_of(unique),
-        _ => None,
-    };
-
-    if files.handles.mapped.has_pages() {
-        let read = || {
-            files
-                .coherent
-                .reads(unique)
-                .filter(|_| frame.kind == Kind::FileReply)
-        };
-        let outdated = files.handles.mapped.outdated(of_object.or_else(read));
-        invalidate_kernel(
-            &server.supervisor.mount,
-            &mut gate,
-            page_invalidations(outdated),
-            true,
-        );
+    let mut delivery = Delivery::begin(&server.supervisor.mount);
+    match delivery.admit(frame)? {
+        Some(frame) => deliver(server, endpoint, &mut delivery, frame),
+        None => Ok(None),
     }
-
-    // Page reads bypass the barrier: the kernel may need them to finish before it can apply an invalidation.
-    if !gate.is_closed() || of_object.is_some() {
-        return deliver(server, endpoint, &mut gate, frame);
-    }
-    if frame.kind == Kind::FileReply && files.coherent.may_overtake(unique) {
-        let notices = files.home_replied(&server.supervisor.mount, unique, frame.payload, true)?;
-        gate.queue_invalidations(notices);
-    } else {
-        gate.enqueue(frame)?;
-    }
-    Ok(None)
 }
 
 /// Delivers the frames from home that were queued behind a cache invalidation. Called once the node's kernel
 /// has applied that invalidation. Stops at the next invalidation in the queue.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let supervisor = &server.supervisor;
-    let barrier = &supervisor.mount.files.coherent.barrier;
-    let mut gate = barrier.gate();
-    loop {
-        let more = gate.take_invalidations();
-        if !more.is_empty() {
-            // This thread resumes delivery once these are applied.
-            let _ = barrier.apply(more, false);
-            return Ok(());
-        }
-        let Some(frame) = gate.next_frame() else {
-            supervisor.tracer.send(Order::EndInvalidation);
-            return Ok(());
-        };
-        if let Some(task) = deliver(server, endpoint, &mut gate, frame)? {
+    let mut delivery = Delivery::begin(&supervisor.mount);
+    delivery.invalidated();
+    while let Some(frame) = delivery.next_waiting() {
+        if let Some(task) = deliver(server, endpoint, &mut delivery, frame)? {
             supervisor.with_memory(task);
         }
     }
+    Ok(())
 }
 
 /// Passes a frame from home to its handler. Frames must be passed in the order in which they arrived.
 fn deliver(
     server: &Server,
     endpoint: &Arc<Endpoint<Writer>>,
-    gate: &mut Gate,
+    delivery: &mut Delivery<'_>,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
     let (supervisor, shared) = (&server.supervisor, &server.supervisor.mount);
@@ -197,19 +156,9 @@ fn deliver(
             .streams
             .apply_updates(shared, &frame.payload)?,
         Kind::CallReply => return Ok(calls::reply(supervisor, frame.id, frame.payload)?),
-        Kind::FileReply => {
-            let (unique, passing) = (frame.id & !FILE_ID, gate.is_closed());
-            let notices = shared
-                .files
-                .home_replied(shared, unique, frame.payload, passing)?;
-            // The thread that receives this reply holds a lock that the invalidation needs.
-            invalidate_kernel(shared, gate, notices, false);
-        }
-        Kind::Invalidate => {
-            let notices = shared.files.coherent.changed(shared, &frame.payload)?;
-            invalidate_kernel(shared, gate, notices, true);
-        }
-        Kind::Prefetch => fs::prefetch::receive(shared, &frame.payload, gate.is_closed())?,
+        Kind::FileReply => delivery.reply(frame)?,
+        Kind::Invalidate => delivery.changes(&frame)?,
+        Kind::Prefetch => delivery.prefetch(&frame)?,
         Kind::HandleReply if frame.id & FILE_ID == 0 => {
             return Ok(calls::handle_reply(supervisor, frame.id, frame.payload)?);
         }

@@ -103,7 +103,7 @@ impl Node for Server {
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {
-        self.supervisor.mount.files.coherent.rights_differ();
+        self.supervisor.mount.files.home.client().set_rights_differ();
         Ok(())
     }
 

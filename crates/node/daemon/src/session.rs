@@ -293,7 +293,7 @@ fn serve_sandbox(
         memory,
     );
     let mount = Arc::clone(&supervisor.mount);
-    mount.files.mount_points.begin(&hello.mounts);
+    mount.files.begin_mounts(&hello.mounts);
     writer.start_maintenance()?;
     writer.start_holding()?;
     let tracer = Arc::clone(&supervisor.tracer);
@@ -336,7 +336,7 @@ fn serve_sandbox(
     })?;
     let fuse_server = Arc::clone(&mount);
     start("files", move || fs::serve(&fuse_server))?;
-    fs::contents::start(&mount)?;
+    fs::start(&mount)?;
     let titles = Arc::clone(&mount);
     start("titles", move || crate::titles::watch(&titles))?;
     let (loads, questions) = channel();
@@ -371,7 +371,7 @@ fn serve_sandbox(
                 warn!("cannot start the descriptor installer: {error}");
             }
             match sandbox.start_revalidator() {
-                Ok(()) => spawning.mount.files.coherent.revalidation.begin(),
+                Ok(()) => spawning.mount.files.home.client().set_can_revalidate(true),
                 Err(error) => warn!("cannot start revalidating changed files: {error}"),
             }
         }
@@ -403,7 +403,7 @@ fn serve_sandbox(
     {
         // Kill the guests first, so that they do not run while the content cache is flushed.
         let _ = pidfd_send_signal(init, Signal::KILL);
-        contents.finish();
+        contents.finish(&mount);
     }
     ended
 }

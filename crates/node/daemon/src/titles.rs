@@ -52,8 +52,7 @@ pub fn watch(shared: &Arc<Shared>) {
     let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {
         std::thread::sleep(PERIOD);
-        shared.files.coherent.trim(shared);
-        shared.files.home.wake_pollers(&shared.files.connections);
+        afield_mount::fs::home::tick(shared);
         let guests = executed(shared);
         seen.retain(|serial, _| guests.iter().any(|guest| guest.serial == *serial));
         for guest in guests {

@@ -401,7 +401,7 @@ impl KernelCache {
     /// Returns the directories in which the kernel may have an entry for `inode`.
     pub fn parents(&self, inode: u64) -> Vec<u64> {
         match self.inodes.get(&inode) {
-            Some(known) if known.parents.len() > PARENTS_MAX => self.directories.keys().copied().collect(),
+            Some(known) if known.parents.len() > PARENTS_MAX => sorted(self.directories.keys().copied()),
             Some(known) => known.parents.clone(),
             None => Vec::new(),
         }
@@ -412,7 +412,7 @@ impl KernelCache {
     pub fn drop_names(&mut self, inode: u64, notices: &mut Vec<Invalidation>) {
         if let Some(directory) = self.directories.remove(&inode) {
             self.count -= directory.names.len();
-            notices.extend(directory.names.into_keys().map(|name| self.notice(inode, name)));
+            notices.extend(sorted(directory.names.into_keys()).into_iter().map(|name| self.notice(inode, name)));
         }
     }
 
@@ -498,13 +498,11 @@ impl KernelCache {
     pub fn changed(&mut self, change: Change<'_>, notices: &mut Vec<Invalidation>) {
         match change {
             Change::Everything => {
-                let directories: Vec<u64> = self.directories.keys().copied().collect();
-                for directory in directories {
+                for directory in sorted(self.directories.keys().copied()) {
                     self.drop_names(directory, notices);
                 }
                 self.inode_changed(ROOT_INODE, true, notices);
-                let inodes: Vec<u64> = self.inodes.keys().copied().collect();
-                for inode in inodes {
+                for inode in sorted(self.inodes.keys().copied()) {
                     self.inode_changed(inode, true, notices);
                 }
             }
@@ -526,6 +524,13 @@ impl KernelCache {
             }
         }
     }
+}
+
+/// Orders the keys of a hash table, so that the same input always gives the same invalidations.
+fn sorted<T: Ord>(keys: impl Iterator<Item = T>) -> Vec<T> {
+    let mut keys: Vec<T> = keys.collect();
+    keys.sort_unstable();
+    keys
 }
 
 #[cfg(test)]

@@ -15,6 +15,8 @@ pub mod owners;
 pub mod revalidator;
 pub mod write_coalescing;
 
+/// Devices that the node provides locally, because they have no state at home.
+pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
 /// Maximum size of a single FUSE read or write.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 /// Buffer size that fits the largest FUSE request.

@@ -6,10 +6,8 @@
 //! presented as `nobody`.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};
-use afield_linux::lock;
 use zerocopy::FromBytes;
 
 /// The user and group IDs of home that are mapped in the sandbox.
@@ -31,42 +29,29 @@ const NOBODY: u32 = 65534;
 /// A uid and a gid.
 pub type Owner = (u32, u32);
 
-/// Translates the owners in file attributes from home. A uid or gid is replaced if the sandbox's user
-/// namespace does not map it.
-#[derive(Debug)]
-pub struct Owners {
+/// The IDs that a sandbox maps, if it lacks some of home's.
+#[derive(Debug, Clone, Copy)]
+pub struct IdMap {
     /// The home user's uid and gid, which are always mapped in the sandbox.
     shown: Owner,
     /// If set, the sandbox maps all user and group IDs below this value in addition to the home user's.
     /// `stat` reports any other owner as `nobody`.
     below: Option<u32>,
-    /// The real uid and gid of each file whose owner the sandbox does not map, by inode number. The kernel
-    /// was given a substitute owner.
-    real_owners: Mutex<HashMap<u64, Owner>>,
 }
 
-impl Owners {
-    /// Creates a translator from home's file owners to IDs that the guests' user namespace maps.
-    ///
-    /// `shown` is the uid and gid of the user at home, which are always mapped. If `below` is given, all IDs
-    /// less than `below` are mapped too.
-    pub fn new(shown: Owner, below: Option<u32>) -> Self {
-        Self {
-            shown,
-            below,
-            real_owners: Mutex::default(),
+impl IdMap {
+    /// Returns `None` if owners need no translation. `shown` is the uid and gid of the user at home.
+    pub fn new(ids: Ids, shown: Owner) -> Option<Self> {
+        match ids {
+            Ids::Range => None,
+            Ids::Below(below) => Some(Self { shown, below: Some(below) }),
+            Ids::Single => Some(Self { shown, below: None }),
         }
     }
 
     /// Returns whether every `stat` must be intercepted to restore the real owner.
     pub fn needs_correction(&self) -> bool {
         self.below.is_none()
-    }
-
-    /// Returns a file's real owner if the kernel was given a substitute. Substitutes are used for owners that
-    /// the sandbox's user namespace does not map.
-    pub fn of(&self, inode: u64) -> Option<Owner> {
-        lock(&self.real_owners).get(&inode).copied()
     }
 
     /// Returns true if the sandbox's user namespace maps both `uid` and `gid`. An ID of -1, which tells
@@ -76,28 +61,53 @@ impl Owners {
             |id: u32, own: u32| id == u32::MAX || id == own || self.below.is_some_and(|below| id < below);
         is_known(uid, self.shown.0) && is_known(gid, self.shown.1)
     }
+}
 
-    fn hide(&self, inode: u64, owner: Owner) -> Owner {
-        if let Some(below) = self.below {
+/// Translates the owners in file attributes from home. A uid or gid is replaced if the sandbox's user
+/// namespace does not map it.
+#[derive(Debug)]
+pub struct Owners {
+    map: IdMap,
+    /// The real uid and gid of each file whose owner the sandbox does not map, by inode number. The kernel
+    /// was given a substitute owner.
+    real_owners: HashMap<u64, Owner>,
+}
+
+impl Owners {
+    pub fn new(map: IdMap) -> Self {
+        Self {
+            map,
+            real_owners: HashMap::new(),
+        }
+    }
+
+    /// Returns a file's real owner if the kernel was given a substitute.
+    pub fn of(&self, inode: u64) -> Option<Owner> {
+        self.real_owners.get(&inode).copied()
+    }
+
+    fn hide(&mut self, inode: u64, owner: Owner) -> Owner {
+        let IdMap { shown, below } = self.map;
+        if let Some(below) = below {
             let or_nobody = |id: u32, own: u32| match id {
                 _ if id < below || id == own => id,
                 _ if NOBODY < below => NOBODY,
                 _ => own,
             };
-            return (or_nobody(owner.0, self.shown.0), or_nobody(owner.1, self.shown.1));
+            return (or_nobody(owner.0, shown.0), or_nobody(owner.1, shown.1));
         }
-        let mut truth = lock(&self.real_owners);
-        if owner == self.shown {
-            truth.remove(&inode);
+
+        if owner == shown {
+            self.real_owners.remove(&inode);
         } else {
-            truth.insert(inode, owner);
+            self.real_owners.insert(inode, owner);
         }
-        self.shown
+        shown
     }
 
     /// Replaces the uid and gid in a file's `attributes` if the sandbox's user namespace does not map them.
     /// The substitute is `nobody` if that ID is mapped, and otherwise the ID of home's user or group.
-    pub fn hide_in(&self, attributes: &mut Attributes) {
+    pub fn hide_in(&mut self, attributes: &mut Attributes) {
         (attributes.uid, attributes.gid) = self.hide(attributes.inode, (attributes.uid, attributes.gid));
     }
 
@@ -121,7 +131,7 @@ impl Owners {
 
     /// Substitutes mapped uids and gids for unmapped ones in a FUSE reply's body. The sandbox's user
     /// namespace may not map all of home's IDs. A truncated body is left for the kernel to reject.
-    pub fn hide_in_reply(&self, opcode: Opcode, body: &mut [u8]) {
+    pub fn hide_in_reply(&mut self, opcode: Opcode, body: &mut [u8]) {
         match opcode {
             Opcode::GetAttributes | Opcode::SetAttributes => {
                 if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
@@ -151,9 +161,13 @@ mod tests {
 
     use super::*;
 
+    fn owners(shown: Owner, below: Option<u32>) -> Owners {
+        Owners::new(IdMap { shown, below })
+    }
+
     #[test]
     fn owners_are_hidden_and_remembered() {
-        let owners = Owners::new((1000, 100), None);
+        let mut owners = owners((1000, 100), None);
         let mut reply = EntryReply::default();
         reply.attributes.inode = 7;
         (reply.attributes.uid, reply.attributes.gid) = (0, 5);
@@ -162,28 +176,28 @@ mod tests {
         let (shown, _) = EntryReply::read_from_prefix(&body).unwrap();
         assert_eq!((shown.attributes.uid, shown.attributes.gid), (1000, 100));
         assert_eq!(owners.of(7), Some((0, 5)));
-        assert!(owners.are_mapped((u32::MAX, 100)));
-        assert!(!owners.are_mapped((0, u32::MAX)));
+        assert!(owners.map.are_mapped((u32::MAX, 100)));
+        assert!(!owners.map.are_mapped((0, u32::MAX)));
     }
 
     #[test]
     fn unmapped_owners_get_the_overflow_id() {
-        let owners = Owners::new((100_000, 100), Some(65536));
+        let mut owners = owners((100_000, 100), Some(65536));
         for (owner, shown) in [
             ((0, 5), (0, 5)),
             ((100_000, 65535), (100_000, 65535)),
             ((100_001, 1 << 31), (65534, 65534)),
         ] {
             assert_eq!(owners.hide(7, owner), shown);
-            assert_eq!(owners.are_mapped(owner), owner == shown);
+            assert_eq!(owners.map.are_mapped(owner), owner == shown);
         }
         assert_eq!(owners.of(7), None);
-        assert_eq!(Owners::new((9, 8), Some(5000)).hide(7, (1 << 20, 6000)), (9, 8));
+        assert_eq!(self::owners((9, 8), Some(5000)).hide(7, (1 << 20, 6000)), (9, 8));
     }
 
     #[test]
     fn listings_of_any_length_are_survived() {
-        let owners = Owners::new((1, 1), None);
+        let mut owners = owners((1, 1), None);
         let mut body = Vec::new();
         for inode in 0..3u64 {
             let mut record = DirectoryEntryPlus::default();

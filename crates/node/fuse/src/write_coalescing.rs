@@ -10,9 +10,10 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{RequestHeader, WriteRequest, write_flag};
+use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest, write_flag};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::stream::{LinkError, Writer};
+use afield_link::wire::WireError;
 use afield_linux::lock;
 use zerocopy::FromBytes;
 
@@ -55,7 +56,7 @@ impl Head {
         let (record, data) = WriteRequest::read_from_prefix(body).ok()?;
         let is_small = record.size as usize == data.len() && (1..=SMALL_BYTES_MAX).contains(&data.len());
         let is_plain = record.write_flags & !write_flag::KILL_SUIDGID == write_flag::BEHIND;
-        (is_small && is_plain).then_some(Self { header, record })
+        (header.opcode == Opcode::Write as u32 && is_small && is_plain).then_some(Self { header, record })
     }
 
     fn end(&self) -> u64 {
@@ -87,17 +88,19 @@ impl Head {
 }
 
 impl WriteCoalescer {
-    /// Queues the asynchronous FUSE write request `bytes` to be sent to home shortly, merging it into the
-    /// previous write if possible. Returns false, queuing nothing, if the write's size or flags rule out
-    /// merging.
+    /// Returns whether `request` is a small asynchronous write.
+    pub fn accepts(request: &[u8]) -> bool {
+        Head::of(request).is_some()
+    }
+
+    /// Queues the [accepted](Self::accepts) request `bytes` to be sent to home shortly. Returns true if it was merged
+    /// into the previous one.
     ///
     /// # Errors
     ///
     /// Fails if sending to home fails.
     pub fn send(&self, writer: &Writer, bytes: &[u8], now: Instant) -> Result<bool, LinkError> {
-        let Some(head) = Head::of(bytes) else {
-            return Ok(false);
-        };
+        let head = Head::of(bytes).ok_or(WireError::Malformed("write"))?;
         let mut last = lock(&self.last);
         let goes_on = last.as_ref().is_some_and(|last| {
             last.head.is_followed_by(&head) && now.saturating_duration_since(last.when) < COALESCE_INTERVAL
@@ -111,7 +114,7 @@ impl WriteCoalescer {
             id: head.header.unique | FILE_ID,
             payload: bytes.to_vec(),
         };
-        writer.hold_frame(frame).map(|()| true)
+        writer.hold_frame(frame).map(|()| false)
     }
 }
 
@@ -143,7 +146,6 @@ fn extend(frame: &mut Frame, next: &Head, bytes: &[u8]) -> bool {
 mod tests {
     use std::os::unix::net::UnixStream;
 
-    use afield_abi::fuse::Opcode;
     use afield_link::stream::{Reader, Socket, split};
     use zerocopy::IntoBytes;
 

@@ -200,8 +200,7 @@ impl SyscallSupervisor {
                 self.supervisor
                     .mount
                     .files
-                    .coherent
-                    .watches(arguments[2] as u32 & READING != 0);
+                    .home.client().add_watch(arguments[2] as u32 & READING != 0);
                 // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
                 // session.
                 let _ = afield_mount::fs::drain_requests(&self.supervisor.mount);

@@ -286,7 +286,7 @@ impl Installer {
     }
 
     /// Finds the FUSE file handle behind descriptor `number` of guest `pid`. Blocks until the FUSE server has
-    /// recorded the handle in [`LockedFiles`](afield_mount::fs::home::LockedFiles) under the id `question`.
+    /// recorded the handle in the file client under the id `question`.
     ///
     /// The kernel reveals file handles only in FUSE requests. To trigger such a request, the sandbox's init
     /// process queries the file's locks.

@@ -109,7 +109,7 @@ impl SyscallSupervisor {
             } else {
                 location.named = whole;
                 if let (Some(base), Some(Anchor::Inode(inode))) = (base, anchor) {
-                    location.is_current = self.supervisor.mount.files.coherent.leads_to(&base, inode);
+                    location.is_current = self.supervisor.mount.files.home.client().leads_to(&base, inode);
                 }
             }
             return Ok(location);

@@ -209,7 +209,7 @@ impl SyscallSupervisor {
     ///
     /// The cached errno, if home has already reported that the file lacks this ACL.
     fn acl_query_inode(&self, tid: Pid, path: &Option<Vec<u8>>, name: u64) -> Result<u64, Errno> {
-        let coherent = &self.supervisor.mount.files.coherent;
+        let home = &self.supervisor.mount.files.home;
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
         let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
         let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
@@ -220,9 +220,9 @@ impl SyscallSupervisor {
         };
         let node = match way.split().1 {
             b"." => Some(directory),
-            last => coherent.cached_entry(directory, last),
+            last => home.client().cached_entry(directory, last),
         };
-        match node.and_then(|node| coherent.absent_xattr_errno(node, &name)) {
+        match node.and_then(|node| home.client().absent_xattr_errno(node, &name)) {
             Some(errno) => Err(errno),
             None => Ok(node.unwrap_or(0)),
         }
@@ -478,7 +478,7 @@ impl SyscallSupervisor {
         let (_, root) = fuse_inode(&place("root")?)?;
         let files = &self.supervisor.mount.files;
         let leads_there =
-            root == ROOT_INODE && files.mount_points.is_mount(mount) && files.coherent.leads_to(path, node);
+            root == ROOT_INODE && files.mount_points.is_mount(mount) && files.home.client().leads_to(path, node);
         leads_there.then(|| [path, b"\0"].concat())
     }
 

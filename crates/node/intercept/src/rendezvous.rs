@@ -75,7 +75,7 @@ impl SyscallSupervisor {
         let may_change = is_writable
             || self.home_handle(call.tid, number as u32).is_some()
             || fuse_inode(&CString::new(link).ok()?)
-                .is_some_and(|(_, inode)| self.supervisor.mount.files.home.is_written_elsewhere(inode));
+                .is_some_and(|(_, inode)| self.supervisor.mount.files.home.client().is_written_elsewhere(inode));
         match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
             Mapped::File if !is_writable => Some(Mapped::ChangingFile),
             kind => Some(kind),

@@ -221,7 +221,7 @@ pub fn ended(supervisor: &SupervisorState, pid: Pid, status: i32, usage: Usage) 
     let _order = supervisor.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = supervisor.families.lock().ended(pid, status, usage);
-    supervisor.mount.files.coherent.report_opened(&supervisor.mount);
+    afield_mount::fs::home::report_opened(&supervisor.mount);
     if let Err(error) = supervisor.mount.home.exit(pid, status, usage) {
         debug!("notifying home: {error}");
     }

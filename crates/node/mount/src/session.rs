@@ -86,6 +86,8 @@ pub enum TracerCommand {
     },
     /// Do not resume threads from ptrace stops until the current file cache invalidation ends.
     HoldStopped,
+    /// Resume those threads.
+    ReleaseStopped,
     /// Send the FUSE `reply` to the kernel, and stop the guest thread `tid` before it returns to user mode.
     ReplyAndStop { tid: Pid, reply: Vec<u8> },
 }

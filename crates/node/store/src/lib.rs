@@ -15,6 +15,7 @@
 //! Several session processes share one store. When it is full, the least recently used pieces are evicted.
 
 pub mod assembler;
+pub mod installed;
 mod quota;
 pub mod writers;
 

@@ -5,6 +5,7 @@
 //! * [`carrier`]: the I/O layer around [`resume`], which runs a session over successive connections.
 //! * [`contents`]: descriptions of file contents, for nodes that cache them.
 //! * [`prefetch`]: replies that home sends before the request.
+//! * [`shortcuts`]: the ways in which a node avoids round trips for files.
 //! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
 //! * [`identity`]: inode numbers, and paths that start at an open file.
@@ -62,6 +63,7 @@ pub mod resume;
 pub mod secure;
 pub mod shared_reader;
 pub mod sharing;
+pub mod shortcuts;
 pub mod stream;
 pub mod streams;
 pub mod upgrade;

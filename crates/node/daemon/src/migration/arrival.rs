@@ -209,7 +209,7 @@ pub(super) fn note_locks(supervisor: &SupervisorState, pid: Pid, locked: &[u32])
     for number in locked {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
         if let Some((_, node)) = fuse_inode(&path) {
-            supervisor.mount.files.home.note_locks(node);
+            supervisor.mount.files.home.client().locks.add_inode(node);
         }
     }
 }

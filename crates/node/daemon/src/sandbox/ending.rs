@@ -6,7 +6,7 @@
 //! - Requests that the server has read are aborted when the `/dev/fuse` descriptor that they were read from
 //!   closes. The invalidation thread must not keep that descriptor open, so it has its own descriptor table
 //!   and a separate `/dev/fuse` descriptor
-//!   ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)).
+//!   ([`NotifierDescriptors`](afield_mount::fs::notifier::NotifierDescriptors)).
 //! - Requests that are still queued, or arrive later, get an error from a helper process that outlives the
 //!   server ([`SessionEnd::watch`]). The helper uses no file in the sandbox, so it cannot block on FUSE
 //!   itself.

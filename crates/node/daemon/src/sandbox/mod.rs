@@ -33,7 +33,7 @@ use afield_linux::clone;
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::Files;
-use afield_mount::fs::coherent::notifier::NotifierDescriptors;
+use afield_mount::fs::notifier::NotifierDescriptors;
 use afield_mount::fs::mount_points::MountIds;
 pub use afield_mount::fs::owners::Ids;
 use rustix::event::{PollFd, PollFlags, Timespec};

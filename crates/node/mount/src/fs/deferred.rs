@@ -19,10 +19,8 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// The FUSE lookup must be served normally, because it is not part of an exclusive create such as
-    /// `mkdir`. Only an exclusive create can skip the lookup, since home detects an existing name during the
-    /// create itself.
-    OrdinaryLookup,
+    /// Whether a lookup is for the name that an exclusive create, such as `mkdir`, is about to make.
+    CreatedName(bool),
     /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
     /// with home's version, which describes the deputy. `None` if the guest has exited.
     NodeText(Option<String>),

@@ -14,6 +14,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{EntryReply, Opcode, device_number};
+pub use afield_files::request::is_special;
+use afield_link::shortcuts::Shortcut;
 use afield_guests::descriptors::current_call;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_linux::Pid;
@@ -170,11 +172,6 @@ impl SpecialFiles {
     }
 }
 
-/// True for file types that the kernel opens without asking the file system.
-pub fn is_special(mode: u32) -> bool {
-    matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
-}
-
 /// Adjusts home's FUSE lookup reply for a FIFO or device file.
 ///
 /// The node's kernel would open such a file without asking FUSE. So if the guest is opening the file, the
@@ -241,9 +238,11 @@ pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(P
     let Some(directory) = tty_lookup_directory(request) else {
         return false;
     };
-    *lock(&shared.files.special.terminals) == Some(directory)
-        && caller.is_some_and(|(tid, pid)| {
-            let is_plain = |flags: i32| flags & !PLAIN == 0;
-            shared.facts.get(pid, FactQuery::Terminal).is_some() && opens_with(tid).is_some_and(is_plain)
-        })
+    let is_plain = |flags: i32| flags & !PLAIN == 0;
+    let fails = || {
+        let (tid, pid) = caller.filter(|_| *lock(&shared.files.special.terminals) == Some(directory))?;
+        shared.facts.get(pid, FactQuery::Terminal)?;
+        opens_with(tid).filter(|flags| is_plain(*flags))
+    };
+    shared.files.home.try_shortcut(Shortcut::NoTerminal, fails).is_some()
 }

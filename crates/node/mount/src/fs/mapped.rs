@@ -24,7 +24,7 @@ use afield_linux::Pid;
 use tracing::{debug, warn};
 
 use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, lock};
-use crate::fs::coherent::barrier::invalidate_pages;
+use crate::fs::delivery::Delivery;
 use crate::session::{self, Shared};
 
 /// Maximum number of batches of FUSE requests to serve while flushing dirty mapped pages to home. Without a
@@ -117,9 +117,9 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
             return false;
         }
         let of_pages = match request.opcode {
-            Opcode::Read => shared.files.snapshots.filling(request).is_some(),
+            Opcode::Read => shared.files.home.client().snapshots.filling(request).is_some(),
             Opcode::Write | Opcode::SetAttributes | Opcode::Allocate => {
-                shared.files.snapshots.has(header.inode)
+                shared.files.home.client().snapshots.has(header.inode)
             }
             _ => false,
         };
@@ -144,7 +144,7 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     if header.inode & RESERVED_BITS != 0 {
         return false;
     }
-    let is_mappable = || shared.files.write_behind.is_mappable(header.inode);
+    let is_mappable = || shared.files.home.client().is_mappable(header.inode);
     match request.opcode {
         opcode if opcode.changes_names() => true,
         Opcode::SetExtended | Opcode::RemoveExtended | Opcode::SetLock | Opcode::SetLockWait => true,
@@ -166,7 +166,7 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, object: Option<u64>) {
     let mapped = &shared.files.mapped;
     if let Some(handle) = object {
         shared.files.handles.map(handle, pid);
-    } else if !shared.files.write_behind.has_mappable() {
+    } else if !shared.files.home.client().has_mappable() {
         // The file is not in home's tree.
         return;
     }
@@ -183,13 +183,16 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, object: Option<u64>) {
     drop(held);
 
     // Have the pages reread, so that they are snapshotted before the first store.
-    let new = shared.files.snapshots.begin(inodes(shared));
-    invalidate_pages(shared, new);
+    let inodes = inodes(shared);
+    let new = shared.files.home.client().snapshots.begin(inodes);
+    if !new.is_empty() {
+        Delivery::begin(shared).invalidate_pages(new);
+    }
 }
 
 /// Returns the inodes that may have dirty mapped pages.
 fn inodes(shared: &Shared) -> Vec<u64> {
-    let mut inodes = shared.files.write_behind.mappable_inodes();
+    let mut inodes = shared.files.home.client().mappable_inodes();
     inodes.extend(shared.files.handles.mapped.inodes());
     inodes
 }
@@ -202,7 +205,8 @@ pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
 }
 
 fn write_out(shared: &Arc<Shared>) {
-    let connections = shared.files.coherent.connections_of(&inodes(shared));
+    let inodes = inodes(shared);
+    let connections = shared.files.home.client().connections_of(&inodes);
     if let Err(error) = shared.session.write_out(connections) {
         return debug!("mapped files are not written out: {error}");
     }

@@ -9,7 +9,7 @@
 //! | [`SPECIAL`] | [`handles`], created by [`dev`] | FIFOs and devices in home's tree, opened by the deputy |
 //! | [`HANDLE`], [`HIDDEN`] | [`handles`] | the objects behind inherited descriptors, and their directory |
 //!
-//! The server has several FUSE mounts ([`connections`]), because home has several file systems. [`coherent`]
+//! The server has several FUSE mounts ([`connections`]), because home has several file systems. [`afield_files`]
 //! manages the node's caches of home's files.
 //!
 //! **Closed files.** Home must close a guest's files before it handles the guest's exit. Otherwise locks
@@ -27,86 +27,47 @@
 //! while it closes descriptors, and each close waits for the FUSE server. The `deferred` module does such
 //! reads on another thread.
 
-pub mod coherent;
+mod barrier;
 pub mod contents;
 mod create_lookup;
 pub mod deferred;
+pub mod delivery;
 pub mod dev;
 pub mod handles;
 pub mod home;
 pub mod mapped;
 pub mod mount_points;
-pub mod page_snapshots;
 pub mod path_walk;
-pub mod prefetch;
 pub mod proc;
+mod revalidate;
 mod terminal;
-pub mod write_behind;
 
 use std::collections::HashMap;
+use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use afield_abi::fuse::{
     CopyRangeRequest, EXPIRE_ONLY_MINOR, InitReply, InitRequest, InterruptRequest, Opcode, ROOT_INODE,
-    ReplyHeader, RequestHeader, VERSION_MAJOR, VERSION_MINOR, init_flag,
+    ReplyHeader, VERSION_MAJOR, VERSION_MINOR, init_flag,
 };
-use afield_fuse::write_coalescing;
+use afield_files::request::header_of;
+pub use afield_files::request::{Request, data_reply, error_reply};
 pub use afield_fuse::{
-    HANDLE, HIDDEN, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections, grafts,
-    owners, revalidator,
+    HANDLE, HIDDEN, OWN_DEVICES, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections,
+    grafts, notifier, owners, revalidator,
 };
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::frame::FILE_ID;
-use afield_link::post_op;
 use afield_link::stream::LinkError;
-use afield_link::wire::{self, HandleReply, WireError};
+use afield_link::wire::{self, HandleReply, MountPoint};
 use afield_linux::{Errno, Pid, lock};
 use afield_store::Store;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::session::{Shared, TracerCommand};
-use coherent::Delivery;
-use coherent::kernel_cache::Invalidation;
+use crate::session::Shared;
 use connections::{Connections, connection_of};
-use write_behind::WriteResult;
-
-/// Devices that the node provides locally, because they have no state at home.
-pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
-
-/// A FUSE request whose header has been validated.
-#[derive(Debug)]
-pub struct Request<'a> {
-    /// The FUSE operation that the kernel requests, decoded from the header.
-    pub opcode: Opcode,
-    /// The request header, which identifies the inode and the caller.
-    pub header: RequestHeader,
-    /// The raw FUSE request, including its header.
-    pub bytes: &'a mut [u8],
-}
-
-impl Request<'_> {
-    /// Returns the bytes after the request header.
-    pub fn body(&self) -> &[u8] {
-        &self.bytes[size_of::<RequestHeader>()..]
-    }
-
-    /// Parses the start of the request body as a `T`.
-    ///
-    /// # Errors
-    /// `EINVAL` if the body is too short.
-    pub fn record<T: FromBytes>(&self) -> Result<T, Errno> {
-        T::read_from_prefix(self.body())
-            .map(|(record, _)| record)
-            .map_err(|_| Errno::EINVAL)
-    }
-
-    /// Parses the request body as a NUL-terminated name.
-    pub fn name(&self) -> Result<&[u8], Errno> {
-        self.body().strip_suffix(&[0]).ok_or(Errno::EINVAL)
-    }
-}
+use handles::PendingOperation;
 
 /// What the FUSE server must do next, after a `Driver` has handled a request from the kernel.
 #[derive(Debug)]
@@ -115,15 +76,6 @@ pub enum Outcome {
     Reply(Vec<u8>),
     /// Send the kernel nothing now. The FUSE request is answered later, or needs no reply.
     Later,
-    /// Send these bytes to home in place of the kernel's FUSE request, which is answered later.
-    Instead(Vec<u8>),
-    /// Send `request` to home, then answer the kernel with `reply` without waiting.
-    Promised {
-        /// The encoded FUSE request to send to home.
-        request: Vec<u8>,
-        /// The predicted FUSE reply, which the kernel gets without waiting for home.
-        reply: Vec<u8>,
-    },
 }
 
 /// A handler for FUSE requests. Each implementation serves one range of inode IDs, such as those of home's
@@ -167,15 +119,6 @@ const FLAGS: u64 = init_flag::ASYNC_READ
 /// The pid of the sandbox's init process, as seen inside the sandbox.
 pub const INIT: Pid = Pid::INIT;
 
-/// A FUSE request that awaits a reply from home, with the data needed to process that reply.
-#[derive(Debug)]
-enum Pending {
-    /// A FUSE request on home's file tree. The node must process home's reply before the kernel sees it.
-    Home(home::PendingRequest),
-    /// A request on a socket, pipe or file that is open at home. The deputy's reply completes it.
-    Handle(handles::PendingOperation),
-}
-
 /// The state of the FUSE server.
 #[derive(Debug)]
 pub struct Files {
@@ -184,8 +127,8 @@ pub struct Files {
     /// The buffer into which FUSE requests are read. It stays locked until the request has been served, so
     /// that requests reach home in the kernel's order.
     reading: Mutex<Vec<u8>>,
-    /// The FUSE requests sent to home whose replies the node must process, by request ID.
-    pending: Mutex<HashMap<u64, Pending>>,
+    /// The requests on descriptors that await a deputy's reply, by request ID.
+    operations: Mutex<HashMap<u64, PendingOperation>>,
     /// The part of the FUSE server that serves home's file tree.
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
@@ -193,16 +136,10 @@ pub struct Files {
     /// Directory entries that the FUSE server adds to home's tree, so that guests can reach the node's
     /// devices and driver files.
     pub grafts: grafts::Grafts,
-    /// Writes to home's tree that home has not confirmed.
-    pub write_behind: write_behind::WriteBehind,
-    /// Merges small consecutive asynchronous file writes into one message to home.
-    coalescer: write_coalescing::WriteCoalescer,
     /// Holds back FUSE requests until earlier stores to shared writable mappings have been sent home.
     pub mapped: mapped::MappingBarrier,
-    /// Copies of mapped pages from before guests modified them.
-    pub snapshots: page_snapshots::PageSnapshots,
     /// The cache of file contents, if enabled on this node.
-    pub contents: Option<contents::ContentCache>,
+    pub contents: Option<contents::DiskCache>,
     /// The part of the FUSE server that serves descriptors held open at home, such as sockets and inherited
     /// files.
     pub handles: handles::Handles,
@@ -214,8 +151,10 @@ pub struct Files {
     pub inspections: deferred::InspectionResults,
     /// The part of the FUSE server that serves process-specific `/proc` entries, such as `/proc/self`.
     pub proc: proc::Proc,
-    /// The node's caches of home's tree, and their coherence state.
-    pub coherent: coherent::Coherence,
+    /// Held while a frame from home is handled; see [`delivery::Delivery`].
+    delivery: Mutex<bool>,
+    barrier: barrier::Barrier,
+    revalidation: revalidate::Revalidation,
 }
 
 impl Files {
@@ -230,21 +169,26 @@ impl Files {
         Self {
             connections,
             reading: Mutex::new(vec![0; afield_fuse::REQUEST_BYTES]),
-            pending: Mutex::default(),
-            home: home::Home::new(ids, owner),
+            operations: Mutex::default(),
+            home: home::Home::new(ids, owner, store.is_some()),
             mount_points: mount_points::MountPoints::default(),
             grafts: grafts::Grafts::default(),
-            write_behind: write_behind::WriteBehind::default(),
-            coalescer: write_coalescing::WriteCoalescer::default(),
             mapped: mapped::MappingBarrier::default(),
-            snapshots: page_snapshots::PageSnapshots::default(),
-            contents: store.map(contents::ContentCache::new),
+            contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
             special: dev::SpecialFiles::default(),
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
-            coherent: coherent::Coherence::new(owner),
+            delivery: Mutex::default(),
+barrier: barrier::Barrier::default(),
+revalidation: revalidate::Revalidation::default(),
         }
+    }
+
+    /// Records that home's file systems are about to be mounted at `points` in the sandbox.
+    pub fn begin_mounts(&self, points: &[MountPoint]) {
+        self.mount_points.begin(points);
+        self.home.client().begin_mounts();
     }
 
     fn driver(&self, inode: u64) -> &dyn Driver {
@@ -296,8 +240,9 @@ impl Files {
         if !self.mapped.is_active() {
             return;
         }
-        self.snapshots.end(inode);
-        if !self.write_behind.has_mappable() && !self.handles.mapped.has_any() {
+        self.home.client().snapshots.end(inode);
+        let has_mappable = self.home.client().has_mappable();
+        if !has_mappable && !self.handles.mapped.has_any() {
             self.mapped.end();
         }
     }
@@ -305,23 +250,15 @@ impl Files {
     /// Returns the inode that the pending FUSE request `unique` pages in or writes back. Returns `None`
     /// unless the request is paging I/O on a memory-mapped file that a deputy holds open.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
-        match lock(&self.pending).get(&unique) {
-            Some(Pending::Handle(asked)) => asked.pages_of(),
-            _ => None,
-        }
+        lock(&self.operations).get(&unique)?.pages_of()
     }
 
-    fn expect(&self, unique: u64, pending: Pending) {
-        lock(&self.pending).insert(unique, pending);
+    fn expect(&self, unique: u64, pending: PendingOperation) {
+        lock(&self.operations).insert(unique, pending);
     }
 
-    /// Returns whether the node is still waiting to process home's reply to the FUSE request `unique`.
-    pub fn awaits(&self, unique: u64) -> bool {
-        lock(&self.pending).contains_key(&unique)
-    }
-
-    fn take(&self, unique: u64) -> Option<Pending> {
-        lock(&self.pending).remove(&unique)
+    fn take(&self, unique: u64) -> Option<PendingOperation> {
+        lock(&self.operations).remove(&unique)
     }
 
     /// Records the poll events that home reports for a file or socket, and wakes the processes polling it.
@@ -342,122 +279,14 @@ impl Files {
     /// Unblocks guest `pid` so that it can be killed. Answers `EINTR` to the guest's pending FUSE requests on
     /// descriptors held at home, such as sockets.
     pub fn end_requests_of(&self, pid: Pid) {
-        let ended: Vec<u64> = {
-            let mut pending = lock(&self.pending);
-            let of_process =
-                |pending: &Pending| matches!(pending, Pending::Handle(asked) if asked.pid == pid);
-            let ended = pending.extract_if(|_, pending| of_process(pending));
-            ended
-                .filter_map(|(unique, pending)| match pending {
-                    Pending::Handle(asked) => asked.waiting(unique),
-                    Pending::Home(_) => None,
-                })
-                .collect()
-        };
+        let mut operations = lock(&self.operations);
+        let ended = operations.extract_if(|_, operation| operation.pid == pid);
+        let ended: Vec<u64> = ended.filter_map(|(unique, operation)| operation.waiting(unique)).collect();
+        drop(operations);
+
         self.handles.mapped.ended(pid);
         for unique in ended {
             self.reply(&error_reply(unique, Errno::EINTR));
-        }
-    }
-
-    /// Handles home's reply to a FUSE request, and returns the resulting file cache invalidations. The caller
-    /// must apply them before it processes the next message from home.
-    ///
-    /// `passing` is true if an earlier invalidation is still in progress. The requesting guest thread could
-    /// then see stale data, so it is stopped before it returns to user mode.
-    pub fn home_replied(
-        &self,
-        shared: &Arc<Shared>,
-        unique: u64,
-        mut reply: Vec<u8>,
-        passing: bool,
-    ) -> Result<Vec<Invalidation>, LinkError> {
-        if let Some(contents) = &self.contents {
-            contents.complete_conditional(unique, &mut reply);
-        }
-
-        let malformed = WireError::Malformed("file reply");
-        let Ok((header, _)) = ReplyHeader::read_from_prefix(&reply) else {
-            return Err(malformed.into());
-        };
-        let length = header.length as usize;
-        if header.unique != unique || !(size_of::<ReplyHeader>()..=reply.len()).contains(&length) {
-            return Err(malformed.into());
-        }
-
-        let mut after = post_op::decode(&reply[length..])?;
-        if after.iter().any(|after| after.inode & RESERVED_BITS != 0) {
-            return Err(malformed.into());
-        }
-        if let Some(owners) = self.home.owners() {
-            for after in &mut after {
-                owners.hide_in(&mut after.attributes);
-            }
-        }
-        reply.truncate(length);
-
-        if self.home.retained.replied(shared, &header, &mut reply) {
-            return Ok(Vec::new());
-        }
-
-        let word = self.write_behind.replied(
-            unique,
-            header.error,
-            &reply[size_of::<ReplyHeader>()..],
-            Instant::now(),
-        );
-        match word {
-            None => {}
-            Some(WriteResult::Done) => return Ok(Vec::new()),
-            Some(WriteResult::Failed { inode }) => {
-                self.coherent.forget_attributes(inode);
-                let places = Vec::new();
-                return Ok(vec![Invalidation::Contents {
-                    inode,
-                    parents: places,
-                }]);
-            }
-        }
-
-        match self.take(unique) {
-            Some(Pending::Home(home::PendingRequest::Enlarged(read))) if header.error != 0 => {
-                self.coherent.untrack(unique);
-                self.home.read_ahead.failed(shared, read);
-                return Ok(Vec::new());
-            }
-            Some(Pending::Home(asked)) => {
-                if let Some(order) = home::replied(shared, asked, header.error, &mut reply, passing)? {
-                    self.coherent.untrack(unique);
-                    shared.session.order(order(reply));
-                    return Ok(Vec::new());
-                }
-            }
-            Some(Pending::Handle(_)) => return Err(malformed.into()),
-            None => {}
-        }
-
-        let (inner, notices) = match self.coherent.replied(shared, unique, &mut reply, &after, passing) {
-            Delivery::Drop => return Ok(Vec::new()),
-            Delivery::Deliver(inner) => (inner, Vec::new()),
-            Delivery::DeliverAndInvalidate(inner, notices) => (inner, notices),
-        };
-        if !passing && !notices.is_empty() {
-            shared.session.order(TracerCommand::HoldStopped);
-        }
-        match shared.guests.find_inner(inner) {
-            Some((tid, _)) if passing || !notices.is_empty() => {
-                shared.session.order(TracerCommand::ReplyAndStop { tid, reply })
-            }
-            _ => self.reply(&reply),
-        }
-        Ok(notices)
-    }
-
-    /// Fails all unanswered FUSE requests with `EIO` once the connection to home is gone. This releases
-    /// kernel locks that may be blocking afield's own threads.
-    pub fn fail_unanswered(&self) {
-        for unique in self.coherent.take_unanswered() {
-            self.reply(&error_reply(unique, Errno::EIO));
         }
     }
 
@@ -467,38 +296,17 @@ impl Files {
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         match self.take(unique) {
-            Some(Pending::Handle(asked)) => handles::replied(shared, unique, asked, payload),
+            Some(asked) => handles::replied(shared, unique, asked, payload),
             // The calling process has been killed in the meantime.
             _ => Ok(()),
         }
     }
 }
 
-/// Builds a header-only FUSE reply from a positive errno, or 0 for success.
-pub fn error_reply(unique: u64, errno: Errno) -> Vec<u8> {
-    ReplyHeader {
-        length: size_of::<ReplyHeader>() as u32,
-        error: -errno.as_raw(),
-        unique,
-    }
-    .as_bytes()
-    .to_vec()
-}
-
-/// Builds a successful FUSE reply by concatenating `parts`.
-pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
-    let mut reply = Vec::with_capacity(size_of::<ReplyHeader>() + length);
-    let header = ReplyHeader {
-        length: (size_of::<ReplyHeader>() + length) as u32,
-        error: 0,
-        unique,
-    };
-    reply.extend_from_slice(header.as_bytes());
-    for part in parts {
-        reply.extend_from_slice(part);
-    }
-    reply
+/// Starts the threads that work for the file client.
+pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
+    home::start(shared)?;
+    contents::start(shared)
 }
 
 /// Serves FUSE requests until the file system is unmounted.
@@ -543,43 +351,21 @@ fn drain_connections(
         .drain(ready, &mut buffer, BATCH_REQUESTS_MAX, serve)
 }
 
-fn header_of(bytes: &[u8]) -> Option<RequestHeader> {
-    RequestHeader::read_from_prefix(bytes)
-        .ok()
-        .map(|(header, _)| header)
-}
-
 fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    let Some(header) = header_of(bytes) else {
-        return;
-    };
-    let Some(opcode) = Opcode::from_wire(header.opcode) else {
-        return shared.files.reply(&error_reply(header.unique, Errno::ENOSYS));
-    };
-    let request = Request {
-        opcode,
-        header,
-        bytes,
-    };
-    if !shared.files.mapped.hold(shared, &request) {
-        answer(shared, request);
+    let header = header_of(bytes);
+    match (Request::parse(bytes), header) {
+        (Some(request), _) if shared.files.mapped.hold(shared, &request) => {}
+        (Some(request), _) => answer(shared, request),
+        (None, Some(header)) => shared.files.reply(&error_reply(header.unique, Errno::ENOSYS)),
+        (None, None) => {}
     }
 }
 
 /// Serves a deferred FUSE request, such as one that had to wait until dirty pages were sent home. The caller
 /// must hold the `reading` lock, which keeps FUSE requests in order.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    if let Some(header) = header_of(bytes)
-        && let Some(opcode) = Opcode::from_wire(header.opcode)
-    {
-        answer(
-            shared,
-            Request {
-                opcode,
-                header,
-                bytes,
-            },
-        );
+    if let Some(request) = Request::parse(bytes) {
+        answer(shared, request);
     }
 }
 
@@ -594,7 +380,7 @@ fn answer(shared: &Arc<Shared>, request: Request<'_>) {
     let unique = request.header.unique;
     match serve_one(shared, request) {
         Ok(Outcome::Reply(reply)) => shared.files.reply(&reply),
-        Ok(Outcome::Later | Outcome::Instead(_) | Outcome::Promised { .. }) => {}
+        Ok(Outcome::Later) => {}
         Err(errno) => shared.files.reply(&error_reply(unique, errno)),
     }
 }
@@ -621,7 +407,7 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Errn
             home::forget(shared, &request);
             Ok(Outcome::Later)
         }
-        _ if files.coherent.revalidation.wants(&request) => files.coherent.answer_revalidation(&request),
+        _ if files.revalidation.wants(&request) => files.answer_revalidation(&request),
         // The roots of additional connections are synthetic directories, in which init looks up what to
         // mount.
         _ if files.mount_points.wants(&request) => mount_points::request(shared, request),
@@ -664,10 +450,7 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, Errno> {
         0
     };
     let flags = (FLAGS | links) & offered;
-    files.home.set_flags(flags);
-    if asked.minor >= EXPIRE_ONLY_MINOR {
-        files.coherent.set_expires();
-    }
+    files.home.set_kernel(flags, asked.minor >= EXPIRE_ONLY_MINOR);
 
     let reply = InitReply {
         major: VERSION_MAJOR,
@@ -695,12 +478,8 @@ fn interrupt(shared: &Arc<Shared>, request: &Request<'_>) {
     let Ok(InterruptRequest { unique }) = request.record() else {
         return;
     };
-    let flag = |pending: &mut HashMap<u64, Pending>| match pending.get_mut(&unique) {
-        Some(Pending::Home(asked)) => asked.interrupt(),
-        Some(Pending::Handle(asked)) => asked.interrupt(),
-        None => false,
-    };
-    if flag(&mut lock(&shared.files.pending)) {
+    let operation = lock(&shared.files.operations).get_mut(&unique).map(PendingOperation::interrupt);
+    if operation.unwrap_or_else(|| shared.files.home.client().handle_interrupt(unique)) {
         shared.cancel(unique | FILE_ID);
     }
 }

@@ -10,7 +10,6 @@
 //! The synthetic names are hidden from guests. They are in `/.afield` on the first connection, and in the
 //! root directory on the others.
 
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -24,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
 
 use super::connections::connection_of;
-use super::{HIDDEN, INIT, Outcome, Request, data_reply, lock};
+use super::{Driver, HIDDEN, INIT, Outcome, Request, data_reply, lock};
 use crate::session::Shared;
 
 /// The IDs that the node's kernel has assigned to the mounts of home's file systems.
@@ -44,20 +43,10 @@ pub const MOUNT_HELPER: Pid = Pid::new(2);
 /// process looks up mount points by these names.
 pub const PLACE_PREFIX: &str = "place-";
 
-/// Maximum number of directory entries recorded while the sandbox's init resolves mount points. No sandbox's
-/// mount paths need this many.
-const PLACES_MAX: usize = 1 << 16;
-
-/// A directory's inode ID and a name in that directory.
-type Entry = (u64, Box<[u8]>);
-
-/// Tracks where home's file systems are mounted in the sandbox. Holds the mount points, the directory entries
-/// that lead to them, and the resulting mount IDs.
+/// Tracks where home's file systems are mounted in the sandbox. Holds the mount points and the resulting
+/// mount IDs.
 #[derive(Debug, Default)]
 pub struct MountPoints {
-    /// The directory entries that lead to the sandbox's mount points. Maps an inode to its parent directory
-    /// and name. Filled in as the sandbox's init process looks up the mount points.
-    found: Mutex<HashMap<u64, Entry>>,
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
@@ -70,9 +59,8 @@ pub struct MountPoints {
 
 impl MountPoints {
     /// Records that home's file systems are about to be mounted at `points` in the sandbox.
-    pub fn begin(&self, points: &[MountPoint]) {
+    pub(super) fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Relaxed);
-        lock(&self.found).clear();
         *lock(&self.points) = points.to_vec();
     }
 
@@ -185,21 +173,6 @@ impl MountPoints {
             _ => false,
         }
     }
-
-    /// Records that `name` in `directory` refers to `inode`. Called while the sandbox's init process
-    /// resolves the paths of mount points.
-    pub fn note(&self, directory: u64, name: &[u8], inode: u64) {
-        let mut found = lock(&self.found);
-        if found.len() < PLACES_MAX {
-            found.insert(inode, (directory, name.into()));
-        }
-    }
-
-    /// Returns the parent directory and name of `inode`, as recorded during mount setup. Returns `None`
-    /// if the FUSE server saw no lookup of the inode, as when the kernel had the dentry cached.
-    fn find(&self, inode: u64) -> Option<Entry> {
-        lock(&self.found).get(&inode).cloned()
-    }
 }
 
 /// Rewrites a FUSE lookup of `place-N` to use the real parent directory and name. `place-N` is a synthetic
@@ -209,9 +182,7 @@ fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, Err
         .ok()
         .and_then(|name| name.strip_prefix(PLACE_PREFIX)?.parse().ok())
         .ok_or(Errno::ENOENT)?;
-    let found = shared.files.mount_points.find(inode);
-    let known = || shared.files.coherent.entry_of(inode);
-    let (directory, name) = found.or_else(known).ok_or(Errno::ENOENT)?;
+    let (directory, name) = shared.files.home.client().mount_entry(inode).ok_or(Errno::ENOENT)?;
     let header = RequestHeader {
         length: (size_of::<RequestHeader>() + name.len() + 1) as u32,
         inode: directory,
@@ -241,7 +212,7 @@ pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Er
                 header,
                 bytes: &mut bytes,
             };
-            shared.files.home.relay(shared, request)
+            shared.files.home.request(shared, request)
         }
         Opcode::GetAttributes => {
             let reply = AttributesReply {

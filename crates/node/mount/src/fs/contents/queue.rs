@@ -1,4 +1,4 @@
-//! A bounded work queue for the content cache's threads.
+//! A work queue for the content cache's threads.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -28,19 +28,15 @@ impl<T> QueueState<T> {
     }
 }
 
-/// A work queue bounded by the total weight of its items.
 #[derive(Debug)]
 pub struct Queue<T> {
     inside: Mutex<QueueState<T>>,
     not_empty: Condvar,
     done: Condvar,
-    weight_max: usize,
 }
 
-impl<T> Queue<T> {
-    /// Creates an empty queue with capacity `most`. Each item is pushed with a weight, such as its size in
-    /// bytes, which counts against the capacity.
-    pub fn new(most: usize) -> Self {
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
         let inside = QueueState {
             waiting: VecDeque::new(),
             weight: 0,
@@ -50,22 +46,17 @@ impl<T> Queue<T> {
             inside: Mutex::new(inside),
             not_empty: Condvar::new(),
             done: Condvar::new(),
-            weight_max: most,
         }
     }
+}
 
-    /// Enqueues an item, or returns it if the queue is full.
-    pub fn push(&self, thing: T, weight: usize) -> Result<(), T> {
-        // Concurrent pushes may exceed the limit slightly.
-        if lock(&self.inside).weight + weight > self.weight_max {
-            return Err(thing);
-        }
-        self.push_always(thing, weight);
-        Ok(())
+impl<T> Queue<T> {
+    /// Returns the total weight of the queued items, by which the caller bounds the queue.
+    pub fn weight(&self) -> usize {
+        lock(&self.inside).weight
     }
 
-    /// Enqueues an item even if the queue is full.
-    pub fn push_always(&self, thing: T, weight: usize) {
+    pub fn push(&self, thing: T, weight: usize) {
         let mut inside = lock(&self.inside);
         inside.weight += weight;
         inside.waiting.push_back((thing, weight));

@@ -3,7 +3,7 @@
 //! Processes at home may store into these files at any time without notification. The kernel's cached pages
 //! are therefore invalidated before each frame from home through which a guest could learn of such a store.
 //! Guests' stores are sent home before any operation that could reveal them ([`crate::fs::mapped`]), and only
-//! the modified bytes are sent ([`crate::fs::page_snapshots`]).
+//! the modified bytes are sent ([`afield_files::page_snapshots`]).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::operations::Operation;
 use super::{OperationKind, PendingOperation};
-use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
+use crate::fs::{HANDLE, Outcome, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
 /// How long a mapped file's cached pages are protected from invalidation by other files' paging I/O. The
@@ -207,7 +207,7 @@ pub(super) fn write_back(
     };
 
     let parts = shared
-        .files
+        .files.home.client()
         .snapshots
         .modified_ranges(header.inode, request.offset, data);
     // Home executes the parts in order, so only the last one needs to be awaited.
@@ -215,15 +215,15 @@ pub(super) fn write_back(
     let count = parts.len();
     for (index, part) in parts.into_iter().enumerate() {
         let waited = (waits && index + 1 == count).then_some((header.unique, request.size));
-        let unique = shared.files.coherent.new_request_id();
+        let unique = shared.files.home.client().new_request_id();
         let length = part.len();
-        let pending = Pending::Handle(PendingOperation {
+        let pending = PendingOperation {
             pid,
             interrupted: false,
             tid,
             handle,
             kind: OperationKind::Store { length, waited },
-        });
+        };
         handles.mapped.sent(pid, length);
         shared.files.expect(unique, pending);
         let operation = Operation {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use afield_linux::{Errno, Pid};
 
-use super::page_snapshots::PageFill;
+use afield_files::page_snapshots::PageFill;
 use super::{Driver, HANDLE, HIDDEN, Outcome, Request};
 use crate::facts::CacheEffect;
 use crate::session::Shared;
@@ -168,11 +168,13 @@ pub const HIDDEN_ROOTS: &str = "roots";
 impl Driver for Handles {
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Errno> {
         if request.header.inode & HIDDEN != 0 {
-            hidden(shared, &request)
-        } else if let Some(reply) = shared.files.home.locked_files.answer(&request) {
-            Ok(Outcome::Reply(reply))
-        } else {
-            requests::serve(shared, &request)
+            return hidden(shared, &request);
+        }
+
+        let probe = || shared.files.home.client().locks.answer_probe(&request);
+        match (request.opcode == afield_abi::fuse::Opcode::GetLock).then(probe).flatten() {
+            Some(reply) => Ok(Outcome::Reply(reply)),
+            None => requests::serve(shared, &request),
         }
     }
 }

@@ -17,7 +17,7 @@ use super::mapped::write_back;
 use super::operations::Operation;
 use super::{OperationKind, PendingOperation};
 use crate::facts::{CacheEffect, FactQuery};
-use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
+use crate::fs::{HANDLE, Outcome, data_reply, error_reply};
 use crate::session::Shared;
 
 /// Serves a non-guest's FUSE request on a file or socket open at home. Such requests come from the kernel
@@ -145,13 +145,13 @@ pub(super) fn open_special(
         false => CacheEffect::None,
     };
 
-    let pending = Pending::Handle(PendingOperation {
+    let pending = PendingOperation {
         pid,
         interrupted: false,
         tid,
         handle: 0,
         kind: OperationKind::Open { inode, concern },
-    });
+    };
     let send = move |shared: &Shared, asked: u64| {
         shared.files.expect(unique, pending);
         let operation = Operation {

@@ -11,7 +11,6 @@ use zerocopy::IntoBytes;
 
 use super::table::ObjectState;
 use super::{OperationKind, PendingOperation};
-use crate::fs::Pending;
 use crate::session::Shared;
 
 /// Returns whether a thread's current read or write has an explicit offset.
@@ -144,7 +143,7 @@ pub(super) fn follow_seek(
     }
 
     // Home answers, so concurrent seeks need distinct IDs.
-    let unique = shared.files.coherent.new_request_id();
+    let unique = shared.files.home.client().new_request_id();
     let pending = PendingOperation {
         pid,
         interrupted: false,
@@ -152,7 +151,7 @@ pub(super) fn follow_seek(
         handle,
         kind: OperationKind::FollowSeek,
     };
-    shared.files.expect(unique, Pending::Handle(pending));
+    shared.files.expect(unique, pending);
 
     Operation {
         offset,

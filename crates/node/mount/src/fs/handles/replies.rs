@@ -129,7 +129,7 @@ fn succeeded(
                 return Err(malformed());
             }
             if let Some(filling) = filling {
-                files.snapshots.filled(filling, data);
+                files.home.client().snapshots.filled(filling, data);
                 files.handles.mapped.filled(filling.inode);
             }
             if shared_offset {

@@ -23,10 +23,10 @@ use super::streams::{Read, ReadOptions};
 use super::table::poll_events;
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, replies};
 use crate::fs::home::annotate::mark_description_lock;
-use crate::fs::page_snapshots::PageFill;
+use afield_files::page_snapshots::PageFill;
 use crate::fs::terminal::{Transfer, legacy_transfer};
 use crate::fs::{
-    HANDLE, Outcome, Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again,
+    HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again,
 };
 use crate::session::{Shared, is_status_call};
 
@@ -488,7 +488,7 @@ fn send(
     operation: Operation<'_>,
 ) -> Result<Outcome, Errno> {
     let pid = pending.pid;
-    shared.files.expect(unique, Pending::Handle(pending));
+    shared.files.expect(unique, pending);
     operation.send(shared, pid, unique | FILE_ID).inspect_err(|_| {
         shared.files.take(unique);
     })?;

@@ -8,12 +8,14 @@
 //! another process has moved the guest to a different cgroup, the next `open` waits again.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use afield_abi::fuse::{
     AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, ReleaseRequest, RequestHeader, StatxReply,
     open_reply_flag,
 };
+use afield_files::basic_status;
+use afield_link::shortcuts::Shortcut;
 use afield_guests::descriptors::current_call;
 use afield_linux::arch::nr;
 use afield_linux::cgroup::{Groups, LimitFile, Memory};
@@ -21,9 +23,9 @@ use afield_linux::proc::resident_bytes;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::{Sending, step};
 use crate::facts::FactQuery;
-use crate::fs::coherent::status::basic_status;
-use crate::fs::{Request, data_reply, lock};
+use crate::fs::{Outcome, Request, data_reply, lock};
 use crate::session::Shared;
 
 /// Maximum number of cached lookups. The oldest is evicted.
@@ -125,7 +127,7 @@ impl LimitFiles {
     }
 
     /// Handles a background open of `inode` in which home has not found a limit file.
-    pub(in crate::fs) fn revoke(&self, shared: &Shared, inode: u64) {
+    pub(super) fn revoke(&self, shared: &Shared, inode: u64) {
         if self.lookup_of(inode).is_some() {
             lock(&self.lookups).clear();
             shared.facts.invalidate_all();
@@ -135,14 +137,14 @@ impl LimitFiles {
     /// Inspects a FUSE request on its way home, and answers it if it concerns a limit file of the caller.
     pub(super) fn intercept(
         &self,
-        shared: &Shared,
+        shared: &Arc<Shared>,
         request: &mut Request<'_>,
-    ) -> Option<Result<Vec<u8>, Errno>> {
+    ) -> Option<Result<Outcome, Errno>> {
         match request.opcode {
-            Opcode::Lookup => self.look_up(shared, request),
-            Opcode::Open => self.open_behind(shared, request),
-            Opcode::GetAttributes | Opcode::Statx => self.stat(shared, request).map(Ok),
-            Opcode::Read => self.read(shared, request).map(Ok),
+            Opcode::Lookup => Some(self.look_up(shared, request)?.map(Outcome::Reply)),
+            Opcode::Open => self.open_behind(shared, request).map(Outcome::Reply).map(Ok),
+            Opcode::GetAttributes | Opcode::Statx => self.stat(shared, request).map(Outcome::Reply).map(Ok),
+            Opcode::Read => self.read(shared, request).map(Outcome::Reply).map(Ok),
             Opcode::Release => {
                 lock(&self.open).remove(&request.record::<ReleaseRequest>().ok()?.handle);
                 None
@@ -162,7 +164,7 @@ impl LimitFiles {
         let known = known
             .filter(|_| member(shared, request, directory).is_some_and(|(tid, _)| opens_for_reading(tid)));
         if let Some(entry) = known.and_then(|known| known.entry)
-            && let Some(reply) = shared.files.coherent.repeat_lookup(request, &entry)
+            && let Some(reply) = shared.files.home.client().repeat_lookup(&request.header, &entry)
         {
             return Some(Ok(reply));
         }
@@ -177,13 +179,11 @@ impl LimitFiles {
             .map(|_| Err(Errno::ENOENT))
     }
 
-    fn open_behind(&self, shared: &Shared, request: &Request<'_>) -> Option<Result<Vec<u8>, Errno>> {
+    fn open_behind(&self, shared: &Arc<Shared>, request: &Request<'_>) -> Option<Vec<u8>> {
         let (known, _) = self.lookup_of(request.header.inode)?;
         let (_, pid) = member(shared, request, known.directory)?;
-        let (handle, promised) = shared.files.coherent.open_behind(request, pid)?;
-        if let Err(errno) = shared.files.home.send(shared, request, &promised) {
-            return Some(Err(errno));
-        }
+        let open = || step(shared, Sending::Now, |client| client.open_behind(request, pid));
+        let handle = shared.files.home.try_shortcut(Shortcut::LimitFiles, open)?;
 
         lock(&self.open).insert(handle, (known.file, String::new()));
         let reply = OpenReply {
@@ -191,7 +191,7 @@ impl LimitFiles {
             open_flags: open_reply_flag::DIRECT_IO,
             backing: 0,
         };
-        Some(Ok(data_reply(request.header.unique, &[reply.as_bytes()])))
+        Some(data_reply(request.header.unique, &[reply.as_bytes()]))
     }
 
     /// Answers the `fstat` that stdio makes before reading. A `stat` by path has just looked the file up at home.
@@ -244,10 +244,8 @@ pub(super) fn sought_by(request: &Request<'_>) -> Option<(u64, LimitFile)> {
 /// Returns the calling thread and its process if that is known to be in or below the cgroup `directory`.
 fn member(shared: &Shared, request: &Request<'_>, directory: u64) -> Option<(Pid, Pid)> {
     let (tid, pid) = shared.guests.find_inner(request.header.pid)?;
-    shared
-        .facts
-        .get(pid, FactQuery::Cgroup(directory))
-        .map(|_| (tid, pid))
+    shared.facts.get(pid, FactQuery::Cgroup(directory))?;
+    shared.files.home.client().uses(Shortcut::LimitFiles).then_some((tid, pid))
 }
 
 fn opens_for_reading(tid: Pid) -> bool {

@@ -21,9 +21,11 @@ use std::time::Duration;
 
 use afield_abi::fuse::{
     AllocateRequest, AttributesReply, CopyRangeRequest, EntryReply, ForgetOne, GetAttributesRequest, Opcode,
-    OpenReply, OpenRequest, ReadRequest, ReplyHeader, RequestHeader, SeekReply, SeekRequest,
+    OpenReply, OpenRequest, ReadRequest, RequestHeader, SeekReply, SeekRequest,
     SetAttributesRequest, WriteRequest, open_reply_flag, set_flag, write_flag,
 };
+use afield_files::{Context, HomeReply};
+use afield_link::deferred::{DEFERRED, assigned_id};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
@@ -33,6 +35,7 @@ use rustix::process::{Resource, getrlimit};
 use tracing::warn;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::{Sending, step};
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::Shared;
 
@@ -91,6 +94,7 @@ struct State {
     /// Number of guests that are migrating away from this node. While it is nonzero, new temporary files
     /// store their data at home.
     departures: usize,
+    is_disabled: bool,
 }
 
 impl State {
@@ -140,18 +144,25 @@ impl RetainedFiles {
         self.get(inode).is_some()
     }
 
-    /// Records a creation for which the node has predicted the reply `body`.
-    pub(super) fn predicted(&self, body: &[u8]) {
-        lock(&self.state).created(body);
+    /// Makes all new files store their data at home.
+    pub(super) fn disable(&self) {
+        lock(&self.state).is_disabled = true;
     }
 
-    /// Returns whether only this node's guests can write to `inode`.
-    pub(super) fn is_unshared(&self, inode: u64) -> bool {
-        self.get(inode).is_some_and(|file| !*lock(&file.is_mirrored))
+    /// Tells the file client what `request` has to do with retained files.
+    pub(super) fn describe(&self, request: &Request<'_>, context: &mut Context) {
+        self.note(request);
+        context.retained_reply = self.answer(request);
+        if matches!(request.opcode, Opcode::Write | Opcode::SetAttributes)
+            && let Some(file) = self.get(request.header.inode)
+        {
+            context.is_retained = true;
+            context.is_unshared = request.opcode == Opcode::Write && !*lock(&file.is_mirrored);
+        }
     }
 
     /// Records what `request` does to a blank file. Call before deciding where the request's data goes.
-    pub(super) fn note(&self, request: &Request<'_>) {
+    fn note(&self, request: &Request<'_>) {
         if let (Opcode::CopyRange | Opcode::CopyRange64, Ok(CopyRangeRequest { inode_out, .. })) =
             (request.opcode, request.record())
         {
@@ -173,7 +184,7 @@ impl RetainedFiles {
 
     /// Answers a read or seek on a file whose data is stored on the node. Returns `None` for requests that
     /// must go to home.
-    pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
+    fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader { unique, inode, .. } = request.header;
         let body = match request.opcode {
             Opcode::Read => {
@@ -254,6 +265,12 @@ impl RetainedFiles {
         let mut state = lock(&self.state);
         let inode = header.inode;
         let awaited = match Opcode::from_wire(header.opcode)? {
+            _ if state.is_disabled => return None,
+            // The reply to a deferred request comes too late to act on.
+            opcode if header.padding == DEFERRED => {
+                state.blank.extend((opcode == Opcode::Create).then(|| (assigned_id(header), 0)));
+                return None;
+            }
             Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
             Opcode::Unlink => Awaited::Unlink,
             _ if !state.files.contains_key(&inode) && !state.blank.contains_key(&inode) => return None,
@@ -275,10 +292,10 @@ impl RetainedFiles {
     /// Creates, resizes or frees that storage as needed.
     ///
     /// Returns true if afield issued the FUSE request itself. The reply must then not go to the kernel.
-    pub fn replied(&self, shared: &Shared, header: &ReplyHeader, reply: &mut Vec<u8>) -> bool {
-        let (error, body) = (header.error, &reply[size_of::<ReplyHeader>()..]);
+    pub(super) fn replied(&self, shared: &Shared, reply: &mut HomeReply) -> bool {
+        let (unique, error, body) = (reply.unique, reply.error, &*reply.body());
         let mut state = lock(&self.state);
-        let Some(awaited) = state.awaited.remove(&header.unique) else {
+        let Some(awaited) = state.awaited.remove(&unique) else {
             return false;
         };
 
@@ -287,7 +304,7 @@ impl RetainedFiles {
                 drop(state);
                 let is_unlinked = AttributesReply::read_from_prefix(body)
                     .is_ok_and(|(reply, _)| reply.attributes.links == 0);
-                if is_unlinked && !shared.files.coherent.is_referenced(inode) {
+                if is_unlinked && !shared.files.home.client().is_referenced(inode) {
                     self.release(shared, inode);
                 }
                 return true;
@@ -310,7 +327,7 @@ impl RetainedFiles {
                     if state.blank.remove(&inode) == Some(size) {
                         state.begin(inode, size);
                     }
-                    *reply = data_reply(header.unique, &[]);
+                    reply.bytes = data_reply(unique, &[]);
                 }
             }
             Awaited::Truncate(inode, size) => {
@@ -366,7 +383,7 @@ impl RetainedFiles {
         };
         shared.with_memory(Box::new(move |shared| {
             let lookups = file.lookups.load(Ordering::Relaxed);
-            super::send_forgets(shared, &[ForgetOne { inode, lookups }]);
+            step(shared, Sending::Now, |client| client.send_forgets(&[ForgetOne { inode, lookups }]));
         }));
     }
 
@@ -562,7 +579,7 @@ fn unnamed_file() -> io::Result<File> {
 fn own_header(shared: &Shared, opcode: Opcode, inode: u64) -> RequestHeader {
     RequestHeader {
         opcode: opcode as u32,
-        unique: shared.files.coherent.new_request_id(),
+        unique: shared.files.home.client().new_request_id(),
         inode,
         uid: u32::MAX,
         gid: u32::MAX,

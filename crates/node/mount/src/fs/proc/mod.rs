@@ -560,7 +560,7 @@ fn look_up_unfollowed(
                 };
                 match fuse_server.files.home.request(&fuse_server, request) {
                     Ok(Outcome::Reply(reply)) => reply,
-                    Ok(Outcome::Later | Outcome::Instead(_) | Outcome::Promised { .. }) => return,
+                    Ok(Outcome::Later) => return,
                     Err(errno) => error_reply(header.unique, errno),
                 }
             }

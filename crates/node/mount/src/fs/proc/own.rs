@@ -9,6 +9,7 @@ use std::sync::Arc;
 use afield_abi::fuse::{EntryReply, ROOT_INODE};
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
+use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
@@ -60,7 +61,8 @@ pub fn look_up_own(shared: &Shared, request: &Request<'_>, pid: Pid) -> Option<V
 
     let cached = shared.facts.get(pid, FactQuery::ProcDirectory)?;
     let entry = EntryReply::read_from_bytes(&cached.data).ok()?;
-    let reply = shared.files.coherent.repeat_lookup(request, &entry)?;
+    let home = &shared.files.home;
+    let reply = home.try_shortcut(Shortcut::OwnProc, || home.client().repeat_lookup(&request.header, &entry))?;
     shared.files.proc.found(shared, sought, &entry);
     Some(reply)
 }
@@ -76,10 +78,8 @@ pub(super) fn reads_known_directory(shared: &Shared, tid: Pid, link: u64) -> boo
 
         let leader = shared.guests.leader_of(pid)?;
         let path = link_target(shared, pid, "cwd").ok()?;
-        let is_current = shared
-            .files
-            .coherent
-            .leads_to(&path, inode_of(shared, leader, "cwd")?);
+        let inode = inode_of(shared, leader, "cwd")?;
+        let is_current = shared.files.home.client().leads_to(&path, inode);
         Some(is_current && inode_of(shared, leader, "root")? == ROOT_INODE)
     };
     is_known().unwrap_or(false)

@@ -1,0 +1,338 @@
+//! What home has said about names and inodes, and what guests have changed since.
+//!
+//! Home sends a node no invalidation for that node's own changes. A logical clock therefore detects the replies that a
+//! guest's concurrent change has made stale.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`opens`] | open files |
+//! | [`query_cache`] | access checks and absent extended attributes |
+//! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
+//! | [`attributes`], [`births`] | attributes and birth times |
+//! | [`new_files`] | the data of small files that guests have written |
+//! | [`prefetch`], [`listing`] | prefetched replies and listings |
+//! | [`new_tree`], [`creations`] | the files that jobs have created, and their deferred changes |
+//! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
+
+pub mod attributes;
+pub mod births;
+pub mod creations;
+pub mod effects;
+mod eviction;
+pub mod fixed_entries;
+pub mod listing;
+pub mod new_files;
+pub mod new_tree;
+pub mod opens;
+pub mod prefetch;
+pub mod query_cache;
+pub mod touched;
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::time::Instant;
+
+use afield_abi::fuse::{
+    ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, OpenReply, edit_entries, open_reply_flag,
+};
+use afield_fuse::TRANSFER_BYTES_MAX;
+use afield_fuse::kernel_cache::KernelCache;
+use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
+use afield_linux::Errno;
+use zerocopy::{FromBytes, IntoBytes};
+
+use self::attributes::AttributeCache;
+use self::births::BirthTimes;
+use self::creations::Creations;
+use self::effects::note_entry;
+use self::fixed_entries::FixedEntries;
+use self::listing::Listing;
+use self::new_files::NewFileCache;
+use self::opens::{HandleToClose, OpenFileCache};
+use self::prefetch::{HomeResource, PrefetchCache};
+use self::query_cache::{InodeQuery, QueryCache};
+use self::touched::Modifications;
+use crate::attribute_changes::AcceptedOwners;
+
+/// Maximum total size of cached symbolic link targets.
+const LINKS_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
+/// are treated as just changed or read.
+const CHANGED_MAX: usize = 1 << 14;
+
+/// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
+pub const CAPABILITIES: &[u8] = b"security.capability";
+
+/// Records when guests last accessed each inode, in logical time ([`Caches::changes`]). Attributes requested
+/// from home before that time may be stale. One instance tracks modifications and another tracks reads.
+#[derive(Debug, Default)]
+struct LastEvents {
+    by_inode: HashMap<u64, u64>,
+    /// The logical time at which `by_inode` was last cleared. An inode missing from that table is
+    /// conservatively assumed to have been used at this time.
+    others: u64,
+}
+
+impl LastEvents {
+    fn note(&mut self, inode: u64, now: u64) {
+        self.by_inode.insert(inode, now);
+        if self.by_inode.len() > CHANGED_MAX {
+            self.note_all(now);
+        }
+    }
+
+    fn note_all(&mut self, now: u64) {
+        self.by_inode.clear();
+        self.others = now;
+    }
+
+    fn is_after(&self, inode: u64, then: u64) -> bool {
+        self.by_inode.get(&inode).copied().unwrap_or(self.others) > then
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Caches {
+    pub kernel_cache: KernelCache,
+    pub fixed_entries: FixedEntries,
+    pub opens: OpenFileCache,
+    pub answers: QueryCache,
+    pub prefetched: PrefetchCache,
+    pub attributes: AttributeCache,
+    pub new_files: NewFileCache,
+    pub births: BirthTimes,
+    pub creations: Creations,
+    pub accepted_owners: AcceptedOwners,
+    /// A logical clock for detecting stale file attributes in home's replies. It advances when a guest's file
+    /// modification or read is sent to home, and again when home replies.
+    pub changes: u64,
+    /// When guests last modified each inode, according to the logical clock `changes`. Attributes requested
+    /// from home before that time may be stale.
+    changed: LastEvents,
+    /// The logical time, as a value of `changes`, at which each inode was last read.
+    read: LastEvents,
+    /// Cached symbolic link targets by inode; `links_bytes` is their total length.
+    pub links: HashMap<u64, Box<[u8]>>,
+    links_bytes: usize,
+    /// Whether the node derives entries of `prefetched` from guests' changes.
+    pub ignores_own_changes: bool,
+}
+
+impl Caches {
+    /// Invalidates the cache entries for the names and inodes in `touched`. A guest's FUSE request is
+    /// modifying them. Call both when the request is sent and when home replies.
+    ///
+    /// Returns the inode references and file handles to release at home.
+    pub fn touch(&mut self, touched: &Modifications) -> Vec<HomeResource> {
+        if !touched.modifies_anything() {
+            return Vec::new();
+        }
+        self.changes += 1;
+        for inode in touched.inodes() {
+            self.changed.note(inode, self.changes);
+            if touched.adds_only_zeros {
+                self.new_files.resize(inode);
+            } else if touched.replaces_contents(inode) {
+                self.new_files.forget(inode);
+            }
+        }
+        if touched.is_all() {
+            self.new_files.forget_all();
+            self.changed.note_all(self.changes);
+        }
+        self.fixed_entries.touch(touched);
+        touched.invalidate(&mut self.prefetched, &mut self.attributes)
+    }
+
+    /// Returns whether guests have left `inode` unmodified since logical time `changes`. A modification
+    /// counts both when its request is sent to home and when home replies.
+    pub fn is_fresh(&self, inode: u64, changes: u64) -> bool {
+        !self.changed.is_after(inode, changes)
+    }
+
+    /// Records that a guest reads `inode`, which may change the inode's access time. Call both when the
+    /// FUSE request is sent and when home replies.
+    pub fn read(&mut self, inode: u64) {
+        self.changes += 1;
+        self.read.note(inode, self.changes);
+        self.attributes.read(inode);
+    }
+
+    /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
+    /// logical time at which the attributes were requested from home.
+    pub fn is_read(&self, inode: u64, attributes: &Attributes, changes: u64) -> bool {
+        attributes.flags & ATTRIBUTES_ATIME_STABLE == 0 && self.read.is_after(inode, changes)
+    }
+
+    /// Caches the attributes in a reply from home. `changes` is the logical time at which the request was
+    /// sent, used to detect a stale reply.
+    pub fn learn(&mut self, inode: u64, attributes: &mut Attributes, lasting: bool, (changes, now): (u64, Instant)) {
+        // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
+        // session's own changes.
+        let lasting = lasting && self.is_fresh(inode, changes);
+        self.settle(inode, attributes, lasting, (changes, now));
+        attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+    }
+
+    fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
+        match lasting && self.is_read(inode, attributes, changes) {
+            true => self.attributes.set(inode, attributes, now),
+            false => self.attributes.learn(inode, attributes, lasting, now),
+        }
+    }
+
+    /// Caches the file attributes that home attached to a FUSE reply. They stay valid until home invalidates
+    /// them. `changes` is the logical time at which the request was sent, and is used to detect stale
+    /// attributes.
+    pub fn cache_post_op(&mut self, after: &PostOpAttributes, (changes, now): (u64, Instant)) {
+        if !self.kernel_cache.is_known(after.inode) {
+            return;
+        }
+        self.settle(after.inode, &after.attributes, true, (changes, now));
+        self.kernel_cache.set_watched(after.inode, true);
+        self.births.learn_after(after);
+        if after.flags & EMPTY != 0 && self.may_derive() {
+            // Nothing was cached for this directory before, so there is nothing to release.
+            let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
+        }
+        if after.flags & NO_CAPABILITIES != 0 {
+            let asked = self.answers.now();
+            let question = InodeQuery::Extended(CAPABILITIES.into());
+            self.answers.learn(after.inode, question, Errno::ENODATA, asked);
+        }
+    }
+
+    /// Starts caching the data that guests write to a newly opened file. The file must be empty, and home's
+    /// `reply` to the open must allow caching. `fresh` holds the up-to-date file attributes that came with
+    /// the reply.
+    pub fn cache_new_file(&mut self, inode: u64, reply: &[u8], fresh: &[&PostOpAttributes]) {
+        let Ok((open, _)) = OpenReply::read_from_prefix(reply) else {
+            return;
+        };
+        if open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
+            self.new_files.forget(inode);
+        } else if fresh.iter().any(|after| {
+            let Attributes { mode, size, .. } = after.attributes;
+            after.inode == inode && mode & libc::S_IFMT == libc::S_IFREG && size == 0
+        }) {
+            self.new_files.begin(inode);
+        }
+    }
+
+    /// Reads up to `size` bytes of a new file, if the node knows them.
+    pub fn read_new_file(&self, inode: u64, offset: u64, size: usize, now: Instant) -> Option<Cow<'_, [u8]>> {
+        if !self.new_files.is_blank(inode) {
+            return self.new_files.read(inode, offset, size).map(Cow::Borrowed);
+        }
+        let end = self.attributes.for_page_cache(inode, now)?.size;
+        let count = end
+            .saturating_sub(offset)
+            .min(size.min(TRANSFER_BYTES_MAX) as u64);
+        Some(vec![0; count as usize].into())
+    }
+
+    /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be
+    /// watching the directory for changes.
+    pub fn cache_negative_entry(&mut self, directory: u64, name: Box<[u8]>) {
+        let nothing = EntryReply {
+            entry_valid: FOREVER_SECONDS,
+            ..EntryReply::default()
+        };
+        let question = prefetch::PrefetchKey::Name(directory, name);
+        let answer = Ok(nothing.as_bytes().to_vec());
+        if self.may_derive() {
+            // The name has already been invalidated, so no entry is replaced.
+            let _ = self.prefetched.hold(question, answer, HomeResource::Nothing);
+        }
+    }
+
+    fn may_derive(&self) -> bool {
+        !self.ignores_own_changes && self.prefetched.has_capacity()
+    }
+
+    /// Caches the entries and attributes in home's reply to `READDIRPLUS`.
+    pub fn learn_listing(
+        &mut self,
+        (directory, connection): (u64, usize),
+        body: &mut [u8],
+        passing: bool,
+        times: (u64, Instant),
+    ) {
+        edit_entries(body, |entry, name| {
+            let (inode, lasts) = (entry.inode, !passing && entry.attributes_valid > 0);
+            self.learn(inode, &mut entry.attributes, lasts, times);
+            note_entry(&mut self.kernel_cache, directory, Some(name), entry, passing);
+            self.kernel_cache.add_connection(inode, connection);
+        });
+    }
+
+    pub fn learn_link(&mut self, inode: u64, target: &[u8]) {
+        if self.kernel_cache.is_watched(inode) && self.links_bytes + target.len() <= LINKS_BYTES_MAX {
+            self.forget_link(inode);
+            self.links_bytes += target.len();
+            self.links.insert(inode, target.into());
+        }
+    }
+
+    fn forget_link(&mut self, inode: u64) {
+        if let Some(target) = self.links.remove(&inode) {
+            self.links_bytes -= target.len();
+        }
+    }
+
+    /// Drops what another process's `change` makes stale, except prefetched replies. Returns the handles to close.
+    pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
+        self.creations.changed(&change, &self.kernel_cache);
+        self.fixed_entries.changed(&change);
+
+        match change {
+            Change::Everything => {
+                self.answers.forget_all();
+                self.attributes.forget_all();
+                self.new_files.forget_all();
+                self.links.clear();
+                self.links_bytes = 0;
+                self.opens.invalidate_all()
+            }
+            Change::Name { directory, .. } => {
+                self.attributes.forget(directory);
+                self.opens.invalidate(directory)
+            }
+            Change::Attributes { inode } | Change::Contents { inode } => self.drop_inode(inode),
+        }
+    }
+
+    /// Drops everything about an inode that the kernel has forgotten. Returns the handles to close.
+    pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
+        self.prefetched.forgotten(inode);
+        self.births.forget(inode);
+        self.creations.tree.remove(inode);
+        self.fixed_entries.forget(inode);
+        self.drop_inode(inode)
+    }
+
+    fn drop_inode(&mut self, inode: u64) -> Vec<HandleToClose> {
+        self.forget_link(inode);
+        self.answers.forget(inode);
+        self.forget_data(inode);
+        self.opens.invalidate(inode)
+    }
+
+    /// Drops a file's attributes, and the data that guests have written to it.
+    pub fn forget_data(&mut self, inode: u64) {
+        self.attributes.forget(inode);
+        self.new_files.forget(inode);
+    }
+
+    /// Call for each reply from home. `passing` is true if it has overtaken an invalidation.
+    pub fn note_order(&mut self, passing: bool) {
+        self.creations.is_out_of_order = passing;
+        if !passing {
+            for inode in self.creations.confirmed.drain(..) {
+                self.prefetched.end_change(inode);
+            }
+        }
+    }
+}

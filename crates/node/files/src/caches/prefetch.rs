@@ -1,0 +1,917 @@
+//! Caches the replies that home sends speculatively.
+//!
+//! A prefetched reply is as coherent as the kernel's caches: it is dropped as soon as home reports a change
+//! that affects it, or a guest makes one. It is used once, for an exactly matching request, as if home had
+//! just replied. Unused replies are released: their lookups are forgotten and their open files are closed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
+use afield_link::control::OPENED_REPORTED_MAX;
+use afield_link::invalidation::Change;
+use afield_link::prefetch;
+use afield_link::sharing::ALIAS_PREFIX;
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Errno;
+use zerocopy::IntoBytes;
+
+use super::listing::Listing;
+use super::opens::OpenKey;
+use super::{births, query_cache};
+use crate::request::Request;
+
+/// Maximum number of prefetched replies.
+const ANSWERS_MAX: usize = 1 << 14;
+
+/// Maximum total size of prefetched replies.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Maximum size to which a prefetched directory listing may grow as new names are added. A larger listing is
+/// dropped from the cache.
+const LISTING_BYTES_MAX: usize = 1 << 20;
+
+/// Number of one-second ticks after which an unused prefetched reply expires.
+const EXPIRY_TICKS: u64 = 30;
+
+/// The cache key for a FUSE reply that home has sent in advance. It describes the request that the reply
+/// would answer.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum PrefetchKey {
+    /// A lookup of a name in a directory.
+    Name(u64, Box<[u8]>),
+    /// A FUSE `STATX` request for this inode.
+    Status(u64),
+    /// A request for an inode's attributes.
+    Attributes(u64),
+    /// A request for a symbolic link's target.
+    Link(u64),
+    /// A read-only FUSE `OPEN` or `OPENDIR` request.
+    Open {
+        /// The inode of the file or directory.
+        inode: u64,
+        /// The file is opened for execution.
+        executes: bool,
+        /// The inode is opened as a directory.
+        directory: bool,
+    },
+    /// An access check or extended attribute lookup on an inode.
+    Query(u64, query_cache::InodeQuery),
+    /// A request for all entries of the directory with this inode.
+    Names(u64),
+}
+
+impl PrefetchKey {
+    /// Builds the cache key for a FUSE reply that home has sent in advance. `question` describes the request
+    /// that home expects a guest to make.
+    pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
+        match *question {
+            prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
+            prefetch::PrefetchedRequest::Link { inode } => Self::Link(inode),
+            prefetch::PrefetchedRequest::Open {
+                inode,
+                executes,
+                directory,
+            } => Self::Open {
+                inode,
+                executes,
+                directory,
+            },
+            prefetch::PrefetchedRequest::Status { inode } => Self::Status(inode),
+            prefetch::PrefetchedRequest::Attributes { inode } => Self::Attributes(inode),
+            prefetch::PrefetchedRequest::Access { inode, mask } => {
+                Self::Query(inode, query_cache::InodeQuery::Access(mask))
+            }
+            prefetch::PrefetchedRequest::Xattr { inode, name } => {
+                Self::Query(inode, query_cache::InodeQuery::Extended(name.into()))
+            }
+        }
+    }
+
+    /// Returns the prefetch cache key for a FUSE request. Returns `None` if home never sends the reply to
+    /// such a request in advance.
+    ///
+    /// For an open, `way` gives the inode and flags. Pass `None` if the open needs its own file handle at
+    /// home.
+    pub fn of(request: &Request<'_>, way: Option<OpenKey>) -> Option<Self> {
+        let inode = request.header.inode;
+        match request.opcode {
+            // Aliases are in no listing.
+            Opcode::Lookup if request.name().ok()?.starts_with(ALIAS_PREFIX.as_bytes()) => None,
+            Opcode::Lookup => Some(Self::Name(inode, request.name().ok()?.into())),
+            Opcode::ReadLink => Some(Self::Link(inode)),
+            Opcode::GetAttributes => Some(Self::Attributes(inode)),
+            Opcode::Statx => births::is_plain(request).then_some(Self::Status(inode)),
+            Opcode::Open | Opcode::OpenDirectory => way.map(|way| Self::Open {
+                inode,
+                executes: way.flags & OPEN_FOR_EXECUTION != 0,
+                directory: way.directory,
+            }),
+            _ => query_cache::InodeQuery::of(request).map(|question| Self::Query(inode, question)),
+        }
+    }
+
+    /// Returns the inode that this FUSE request refers to. For a lookup, that is the parent directory.
+    pub fn inode(&self) -> u64 {
+        match self {
+            Self::Name(inode, _)
+            | Self::Link(inode)
+            | Self::Status(inode)
+            | Self::Attributes(inode)
+            | Self::Open { inode, .. }
+            | Self::Query(inode, _)
+            | Self::Names(inode) => *inode,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Name(_, name) => name.len(),
+                _ => 0,
+            }
+    }
+}
+
+/// A resource at home that a prefetched reply holds, and that must be released if the reply goes unused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HomeResource {
+    /// The prefetched reply holds neither an inode reference nor an open file at home.
+    Nothing,
+    /// A FUSE lookup reference to this inode. Home took the reference when it answered a lookup in advance.
+    Inode(u64),
+    /// A file or directory that home holds open for a prefetched reply.
+    Open {
+        /// The FUSE file handle that home allocated when it opened the file in advance.
+        handle: u64,
+        /// The inode of the file or directory that home has opened in advance.
+        inode: u64,
+        /// True if home has opened a directory (`OPENDIR`) rather than a file.
+        directory: bool,
+    },
+}
+
+impl HomeResource {
+    fn inode(self) -> Option<u64> {
+        match self {
+            Self::Inode(inode) => Some(inode),
+            _ => None,
+        }
+    }
+}
+
+/// A prefetched result: the body of a successful FUSE reply, or an errno.
+pub type Answer = Result<Vec<u8>, Errno>;
+
+/// Cached data that home has sent in advance: one FUSE reply, or a directory listing.
+#[derive(Debug)]
+pub enum Payload {
+    /// A prefetched reply to a single FUSE request.
+    Answer(Answer),
+    /// A complete directory listing.
+    Listing(Listing),
+}
+
+impl Payload {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Answer(answer) => answer.as_ref().map_or(0, Vec::len),
+            Self::Listing(listing) => listing.bytes(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct CacheEntry {
+    question: PrefetchKey,
+    payload: Payload,
+    resource: HomeResource,
+    /// The shortcut that has brought the entry.
+    source: Shortcut,
+    /// When this prefetched reply arrived or, for a directory listing, was last used. Time is counted in
+    /// calls to [`PrefetchCache::trim`].
+    since: u64,
+}
+
+impl CacheEntry {
+    /// Returns the inodes under which the cache indexes this prefetched FUSE reply. A lookup reply is indexed
+    /// only under the inode that was found. The parent directory is left out because it may have very many
+    /// cached lookups.
+    fn inodes(&self) -> HashSet<u64> {
+        let mut inodes = HashSet::new();
+        if !matches!(self.question, PrefetchKey::Name(..)) {
+            inodes.insert(self.question.inode());
+        }
+        inodes.extend(self.resource.inode());
+        if let Payload::Listing(listing) = &self.payload {
+            inodes.extend(listing.inodes());
+        }
+        inodes
+    }
+
+    /// Returns the inode references or file handle that this prefetched reply holds, which must be released
+    /// at home.
+    fn into_resources(self) -> Vec<HomeResource> {
+        match &self.payload {
+            Payload::Answer(_) => vec![self.resource],
+            Payload::Listing(listing) => listing.inodes().map(HomeResource::Inode).collect(),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        2 * self.question.bytes() + size_of::<Self>() + self.payload.bytes()
+    }
+}
+
+/// The cache of prefetched replies.
+#[derive(Debug, Default)]
+pub struct PrefetchCache {
+    /// The FUSE replies and directory listings that home has sent in advance. The keys are sequence numbers,
+    /// so the oldest entry comes first.
+    held: BTreeMap<u64, CacheEntry>,
+    numbers: HashMap<PrefetchKey, u64>,
+    /// For each inode, the keys in `held` of the prefetched FUSE replies that concern that inode.
+    by_inode: HashMap<u64, BTreeSet<u64>>,
+    /// An index of the prefetched FUSE lookup replies by parent directory. The values are keys into `held`.
+    names: HashMap<u64, BTreeSet<u64>>,
+    bytes: usize,
+    /// The inodes that guests have modified. Prefetched replies about them are rejected, because home may
+    /// have sent those replies before seeing the change. An inode leaves the set when home confirms the
+    /// change or the kernel forgets the inode.
+    modified: HashSet<u64>,
+    /// The number of predicted changes to names that affect each inode and that home has not confirmed. They
+    /// have the same effect as `modified`.
+    unconfirmed: HashMap<u64, u32>,
+    /// The inodes of prefetched files and directories that guests have used, not yet reported to home. Home uses the
+    /// reports to prefetch the same files next time.
+    opened: Vec<u64>,
+    /// The shortcut to which arriving entries are attributed.
+    arriving: Option<Shortcut>,
+    /// The shortcut that has brought the entry which was used last.
+    used: Option<Shortcut>,
+    next: u64,
+    now: u64,
+}
+
+impl PrefetchCache {
+    /// Attributes the entries that are added from now on to a shortcut of home, or with `None` to the node.
+    pub fn set_source(&mut self, source: Option<Shortcut>) {
+        self.arriving = source;
+    }
+
+    /// Returns the shortcut that has brought the latest answer.
+    pub fn last_source(&self) -> Option<Shortcut> {
+        self.used
+    }
+
+    /// Caches a FUSE reply that home has sent in advance. If any replies are evicted or rejected, returns
+    /// their inode references and file handles, which the caller must release at home.
+    pub fn hold(
+        &mut self,
+        question: PrefetchKey,
+        answer: Answer,
+        brought: HomeResource,
+    ) -> Vec<HomeResource> {
+        self.enter(CacheEntry {
+            question,
+            payload: Payload::Answer(answer),
+            resource: brought,
+            source: self.arriving.unwrap_or(Shortcut::OwnChanges),
+            since: self.now,
+        })
+    }
+
+    /// Caches a directory listing that home has sent in advance. If any cache entries are evicted or
+    /// rejected, returns their inode references and file handles, which the caller must release at home.
+    pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<HomeResource> {
+        let own: Vec<u64> = listing
+            .inodes()
+            .filter(|inode| self.is_modified(*inode))
+            .collect();
+        for inode in &own {
+            listing.invalidate(*inode);
+        }
+        let mut back = self.enter(CacheEntry {
+            question: PrefetchKey::Names(directory),
+            payload: Payload::Listing(listing),
+            resource: HomeResource::Nothing,
+            source: self.arriving.unwrap_or(Shortcut::OwnChanges),
+            since: self.now,
+        });
+        back.extend(own.into_iter().map(HomeResource::Inode));
+        back
+    }
+
+    /// Returns whether a negative lookup or an empty listing can be cached without evicting another entry.
+    pub fn has_capacity(&self) -> bool {
+        const ENTRY_BYTES_MAX: usize = 4096;
+        self.held.len() < ANSWERS_MAX && self.bytes + ENTRY_BYTES_MAX <= BYTES_MAX
+    }
+
+    fn enter(&mut self, held: CacheEntry) -> Vec<HomeResource> {
+        let is_own = |inode: &u64| self.is_modified(*inode);
+        if is_own(&held.question.inode()) || held.resource.inode().as_ref().is_some_and(is_own) {
+            return held.into_resources();
+        }
+        let mut back = Vec::new();
+        if let Some(number) = self.numbers.get(&held.question) {
+            back.extend(self.evict(*number));
+        }
+        self.insert(held);
+        while (self.bytes > BYTES_MAX || self.held.len() > ANSWERS_MAX)
+            && let Some((oldest, _)) = self.held.first_key_value()
+        {
+            back.extend(self.evict(*oldest));
+        }
+        back
+    }
+
+    fn insert(&mut self, held: CacheEntry) {
+        self.next += 1;
+        let number = self.next;
+        self.numbers.insert(held.question.clone(), number);
+        for inode in held.inodes() {
+            self.by_inode.entry(inode).or_default().insert(number);
+        }
+        if let PrefetchKey::Name(directory, _) = held.question {
+            self.names.entry(directory).or_default().insert(number);
+        }
+        self.bytes += held.bytes();
+        self.held.insert(number, held);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<CacheEntry> {
+        let held = self.held.remove(&number)?;
+        self.bytes -= held.bytes();
+        self.numbers.remove(&held.question);
+        for inode in held.inodes() {
+            self.unindex(inode, number);
+        }
+        if let PrefetchKey::Name(directory, _) = held.question
+            && let Some(names) = self.names.get_mut(&directory)
+        {
+            names.remove(&number);
+            if names.is_empty() {
+                self.names.remove(&directory);
+            }
+        }
+        Some(held)
+    }
+
+    fn evict(&mut self, number: u64) -> Vec<HomeResource> {
+        self.remove(number)
+            .map_or_else(Vec::new, CacheEntry::into_resources)
+    }
+
+    /// Removes prefetched reply `number` from the set of replies about `inode`.
+    fn unindex(&mut self, inode: u64, number: u64) {
+        if let Some(about) = self.by_inode.get_mut(&inode) {
+            about.remove(&number);
+            if about.is_empty() {
+                self.by_inode.remove(&inode);
+            }
+        }
+    }
+
+    /// Removes and returns the reply that home sent in advance for the FUSE request `question`. The caller
+    /// becomes responsible for releasing any inode reference or file handle in that reply.
+    pub fn take(&mut self, question: &PrefetchKey) -> Option<Answer> {
+        let number = match (self.numbers.get(question), question) {
+            (Some(number), _) => *number,
+            // A file opened for execution and reading also satisfies a plain read-only open.
+            (
+                None,
+                PrefetchKey::Open {
+                    inode,
+                    executes: false,
+                    directory: false,
+                },
+            ) => *self.numbers.get(&PrefetchKey::Open {
+                inode: *inode,
+                executes: true,
+                directory: false,
+            })?,
+            (None, PrefetchKey::Name(directory, name)) => return self.take_listed(*directory, name),
+            _ => return None,
+        };
+
+        let held = self.remove(number)?;
+        self.used = Some(held.source);
+        if let HomeResource::Open { inode, .. } = held.resource {
+            self.note_use(inode);
+        }
+        match held.payload {
+            Payload::Answer(answer) => Some(answer),
+            Payload::Listing(_) => None,
+        }
+    }
+
+    fn note_use(&mut self, inode: u64) {
+        if self.opened.len() < OPENED_REPORTED_MAX && !self.opened.contains(&inode) {
+            self.opened.push(inode);
+        }
+    }
+
+    /// Returns and clears the list of inodes that guests have opened or searched using replies that home sent in advance.
+    /// It has at most `OPENED_REPORTED_MAX` entries.
+    pub fn take_opened(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.opened)
+    }
+
+    /// Returns a directory's prefetched listing and restarts its expiry timer.
+    fn listing(&mut self, directory: u64) -> Option<(u64, &mut Listing)> {
+        let number = *self.numbers.get(&PrefetchKey::Names(directory))?;
+        if self.held.get(&number)?.since != self.now
+            && let Some(mut held) = self.remove(number)
+        {
+            held.since = self.now;
+            self.insert(held);
+        }
+        let number = *self.numbers.get(&PrefetchKey::Names(directory))?;
+        let held = self.held.get_mut(&number)?;
+        self.used = Some(held.source);
+        match &mut held.payload {
+            Payload::Listing(listing) => Some((number, listing)),
+            Payload::Answer(_) => None,
+        }
+    }
+
+    fn take_listed(&mut self, directory: u64, name: &[u8]) -> Option<Answer> {
+        let (number, listing) = self.listing(directory)?;
+        let entry = listing.take(name)?;
+        let others = listing.inodes().any(|inode| inode == entry.inode);
+        if entry.inode != directory && !others {
+            self.unindex(entry.inode, number);
+        }
+        self.note_use(directory);
+        Some(Ok(entry.as_bytes().to_vec()))
+    }
+
+    /// Builds a FUSE `READDIR` reply from the prefetched listing of `directory`. The reply starts at `offset`
+    /// and has at most `size` bytes. If `plus` is true, it is a `READDIRPLUS` reply, and the caller takes
+    /// over the entries' lookup references.
+    pub fn list(&mut self, directory: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
+        let (number, listing) = self.listing(directory)?;
+        let (body, given) = listing.read_entries(offset, size, plus)?;
+        let left: HashSet<u64> = listing.inodes().collect();
+        for inode in given {
+            if inode != directory && !left.contains(&inode) {
+                self.unindex(inode, number);
+            }
+        }
+        Some(body)
+    }
+
+    /// Returns home's file handle for `inode`, if home has opened that file in advance of a guest's
+    /// `open`.
+    pub fn open_file(&self, inode: u64) -> Option<u64> {
+        let numbers = self.by_inode.get(&inode)?;
+        numbers
+            .iter()
+            .find_map(|number| match self.held.get(number)?.resource {
+                HomeResource::Open {
+                    handle,
+                    directory: false,
+                    ..
+                } => Some(handle),
+                _ => None,
+            })
+    }
+
+    fn drop_where(&mut self, inode: u64, goes: impl Fn(&PrefetchKey) -> bool) -> Vec<HomeResource> {
+        let Some(about) = self.by_inode.get(&inode) else {
+            return Vec::new();
+        };
+        let held = &self.held;
+        let numbers: Vec<u64> = about
+            .iter()
+            .filter(|number| held.get(number).is_some_and(|held| goes(&held.question)))
+            .copied()
+            .collect();
+
+        let mut back = Vec::new();
+        for number in numbers {
+            let held = self.held.get_mut(&number);
+            match held.map(|held| (held.question.inode(), &mut held.payload)) {
+                // Drop only this inode's entries; the directory's names are unchanged.
+                Some((directory, Payload::Listing(listing))) if directory != inode => {
+                    let count = listing.invalidate(inode);
+                    back.extend(std::iter::repeat_n(HomeResource::Inode(inode), count));
+                    self.unindex(inode, number);
+                }
+                _ => back.extend(self.evict(number)),
+            }
+        }
+        back
+    }
+
+    /// Drops all prefetched replies about an inode. Returns the inode references and file handles that they
+    /// held, to be released at home.
+    pub fn invalidate(&mut self, inode: u64) -> Vec<HomeResource> {
+        let mut back = self.drop_where(inode, |_| true);
+        for number in self.names.get(&inode).cloned().unwrap_or_default() {
+            back.extend(self.evict(number));
+        }
+        back
+    }
+
+    /// Drops the prefetched replies made stale by a change to `name` in `directory`. These include the
+    /// directory's attributes, but not lookups of other names.
+    ///
+    /// Returns the dropped replies' inode references and file handles, which the caller must release at home.
+    pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
+        let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
+        if let Some(number) = self.numbers.get(&PrefetchKey::Name(directory, name.into())) {
+            back.extend(self.evict(*number));
+        }
+
+        let Some(number) = self.numbers.get(&PrefetchKey::Names(directory)).copied() else {
+            return back;
+        };
+        let Some(held) = self.held.get_mut(&number) else {
+            return back;
+        };
+        let before = held.bytes();
+        let Payload::Listing(listing) = &mut held.payload else {
+            return back;
+        };
+
+        let inode = listing.invalidate_name(name);
+        let is_left =
+            inode.is_some_and(|inode| inode == directory || listing.inodes().any(|other| other == inode));
+        let is_long = listing.bytes() > LISTING_BYTES_MAX;
+        self.bytes += held.bytes().saturating_sub(before);
+
+        back.extend(inode.map(HomeResource::Inode));
+        if let Some(inode) = inode
+            && !is_left
+        {
+            self.unindex(inode, number);
+        }
+        if is_long {
+            back.extend(self.evict(number));
+        }
+        back
+    }
+
+    /// Drops all prefetched replies. Returns the inode references and file handles that they held, to be
+    /// released at home.
+    pub fn invalidate_all(&mut self) -> Vec<HomeResource> {
+        self.numbers.clear();
+        self.by_inode.clear();
+        self.names.clear();
+        self.bytes = 0;
+        let held = std::mem::take(&mut self.held);
+        held.into_values().flat_map(CacheEntry::into_resources).collect()
+    }
+
+    /// Drops the prefetched replies that a change at home invalidates. Returns the inode references and file
+    /// handles that they held, to be released at home.
+    pub fn changed(&mut self, change: &Change<'_>) -> Vec<HomeResource> {
+        match change {
+            Change::Everything => self.invalidate_all(),
+            Change::Name { directory, name } => self.invalidate_name(*directory, name),
+            Change::Attributes { inode } | Change::Contents { inode } => self.invalidate(*inode),
+        }
+    }
+
+    /// Drops the prefetched replies about `inode`, and rejects any that arrive later. Called when a
+    /// guest modifies the file without waiting for home. Replies already in transit would not reflect that
+    /// change.
+    pub fn mark_modified(&mut self, inode: u64) -> Vec<HomeResource> {
+        self.modified.insert(inode);
+        self.invalidate(inode)
+    }
+
+    /// Rejects arriving replies about `inode` until the matching [`Self::end_change`].
+    pub fn begin_change(&mut self, inode: u64) {
+        *self.unconfirmed.entry(inode).or_default() += 1;
+    }
+
+    /// Call once no reply from before the change can arrive any more.
+    pub fn end_change(&mut self, inode: u64) {
+        if let Some(count @ 2..) = self.unconfirmed.remove(&inode) {
+            self.unconfirmed.insert(inode, count - 1);
+        }
+    }
+
+    fn is_modified(&self, inode: u64) -> bool {
+        self.modified.contains(&inode) || self.unconfirmed.contains_key(&inode)
+    }
+
+    /// Clears the "modified by a guest" mark of `inode`, which the kernel has forgotten. While an inode
+    /// has that mark, prefetched replies about it are rejected as possibly stale.
+    pub fn forgotten(&mut self, inode: u64) {
+        self.modified.remove(&inode);
+    }
+
+    /// Drops prefetched replies that have expired unused. Returns the inode references and file handles that
+    /// they held, to be released at home. Call once per second.
+    pub fn trim(&mut self) -> Vec<HomeResource> {
+        self.now += 1;
+        let mut back = Vec::new();
+        while let Some((oldest, held)) = self.held.first_key_value()
+            && self.now - held.since > EXPIRY_TICKS
+        {
+            back.extend(self.evict(*oldest));
+        }
+        back
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use afield_abi::fuse::EntryReply;
+    use zerocopy::FromBytes;
+
+    use super::super::listing;
+    use super::*;
+
+    fn name(directory: u64, name: &str) -> PrefetchKey {
+        PrefetchKey::Name(directory, name.as_bytes().into())
+    }
+
+    fn open(inode: u64, executes: bool) -> PrefetchKey {
+        PrefetchKey::Open {
+            inode,
+            executes,
+            directory: false,
+        }
+    }
+
+    fn file(inode: u64, handle: u64) -> HomeResource {
+        HomeResource::Open {
+            handle,
+            inode,
+            directory: false,
+        }
+    }
+
+    #[test]
+    fn an_answer_is_used_once() {
+        let mut early = PrefetchCache::default();
+        assert!(
+            early
+                .hold(name(1, "a"), Ok(vec![1]), HomeResource::Inode(7))
+                .is_empty()
+        );
+        assert_eq!(early.take(&name(1, "b")), None);
+        assert_eq!(early.take(&name(1, "a")), Some(Ok(vec![1])));
+        assert_eq!(early.take(&name(1, "a")), None);
+        assert!(early.by_inode.is_empty() && early.names.is_empty() && early.bytes == 0);
+        // A duplicate reply releases the previous one.
+        assert!(early.hold(open(7, true), Ok(vec![]), file(7, 40)).is_empty());
+        assert_eq!(early.hold(open(7, true), Ok(vec![]), file(7, 41)), [file(7, 40)]);
+        assert_eq!(early.open_file(7), Some(41));
+        assert_eq!(early.take(&open(7, false)), Some(Ok(vec![])));
+        early.hold(open(7, false), Ok(vec![]), file(7, 42));
+        assert_eq!(early.take(&open(7, true)), None);
+    }
+
+    #[test]
+    fn changes_discard_prefetched_replies() {
+        let fill = || {
+            let mut early = PrefetchCache::default();
+            early.hold(name(1, "a"), Ok(vec![]), HomeResource::Inode(7));
+            early.hold(name(1, "b"), Ok(vec![]), HomeResource::Nothing);
+            early.hold(name(7, "c"), Ok(vec![]), HomeResource::Inode(8));
+            early.hold(open(8, false), Ok(vec![]), file(8, 40));
+            early
+        };
+        let left = |early: &PrefetchCache| early.held.len();
+        let mut one = fill();
+        let change = Change::Name {
+            directory: 1,
+            name: b"b",
+        };
+        assert_eq!(one.changed(&change), [HomeResource::Nothing]);
+        assert_eq!(left(&one), 3);
+        // A lookup reply includes the inode's attributes, and a directory's attributes control access to its
+        // names.
+        assert_eq!(
+            one.changed(&Change::Attributes { inode: 7 }),
+            [HomeResource::Inode(7), HomeResource::Inode(8)]
+        );
+        assert_eq!(one.changed(&Change::Contents { inode: 8 }), [file(8, 40)]);
+        assert_eq!(left(&one), 0);
+        assert_eq!(fill().changed(&Change::Everything).len(), 4);
+        let mut early = fill();
+        assert_eq!(early.mark_modified(8).len(), 2);
+        assert_eq!(early.hold(open(8, false), Ok(vec![]), file(8, 41)), [file(8, 41)]);
+        assert_eq!(
+            early.hold(name(7, "d"), Ok(vec![]), HomeResource::Inode(8)),
+            [HomeResource::Inode(8)]
+        );
+        early.forgotten(8);
+        assert!(early.hold(open(8, false), Ok(vec![]), file(8, 41)).is_empty());
+    }
+
+    #[test]
+    fn unused_prefetches_are_released() {
+        let mut early = PrefetchCache::default();
+        early.hold(name(1, "a"), Ok(vec![]), HomeResource::Inode(7));
+        for _ in 0..EXPIRY_TICKS {
+            assert!(early.trim().is_empty());
+        }
+        early.hold(name(1, "b"), Ok(vec![]), HomeResource::Nothing);
+        assert_eq!(early.trim(), [HomeResource::Inode(7)]);
+        assert_eq!(early.held.len(), 1);
+        let mut back = 0;
+        for number in 0..ANSWERS_MAX {
+            back += early
+                .hold(name(1, &number.to_string()), Ok(vec![]), HomeResource::Nothing)
+                .len();
+        }
+        assert_eq!((early.held.len(), back), (ANSWERS_MAX, 1));
+        for number in 0..100 {
+            early.hold(
+                name(2, &number.to_string()),
+                Ok(vec![0; 1 << 20]),
+                HomeResource::Nothing,
+            );
+        }
+        assert!(early.bytes <= BYTES_MAX && early.held.len() < 17);
+    }
+
+    /// Inserts, uses and invalidates prefetched FUSE replies at random. Checks that no stale reply is used,
+    /// and that each inode reference or file handle is consumed or released exactly once.
+    #[test]
+    fn random_histories_keep_count() {
+        for seed in 1..300u64 {
+            history(seed);
+        }
+    }
+
+    /// A simulated file tree at home, with version counters that expose stale cached replies. Inodes 1 to 4
+    /// are directories, and 5 to 12 are files.
+    struct Home {
+        random: fastrand::Rng,
+        /// How many times the test has changed each inode's attributes or contents. `names` counts the
+        /// changes to each directory entry.
+        versions: HashMap<u64, u64>,
+        names: HashMap<(u64, u64), u64>,
+        /// The simulated home's FUSE lookup count for each inode.
+        counted: HashMap<u64, i64>,
+        open: HashSet<u64>,
+        handles: u64,
+    }
+
+    impl Home {
+        fn give(&mut self, seed: u64, back: Vec<HomeResource>) {
+            for brought in back {
+                match brought {
+                    HomeResource::Nothing => {}
+                    HomeResource::Inode(inode) => {
+                        let count = self.counted.entry(inode).or_default();
+                        *count -= 1;
+                        assert!(*count >= 0, "seed {seed}: {inode} given back too often");
+                    }
+                    HomeResource::Open { handle, .. } => {
+                        assert!(self.open.remove(&handle), "seed {seed}: {handle} closed twice");
+                    }
+                }
+            }
+        }
+
+        fn version(&self, inode: u64) -> u64 {
+            self.versions.get(&inode).copied().unwrap_or(0)
+        }
+
+        fn name_version(&self, directory: u64, name: u64) -> u64 {
+            self.names.get(&(directory, name)).copied().unwrap_or(0)
+        }
+    }
+
+    fn history(seed: u64) {
+        let mut home = Home {
+            random: fastrand::Rng::with_seed(seed),
+            versions: HashMap::new(),
+            names: HashMap::new(),
+            counted: HashMap::new(),
+            open: HashSet::new(),
+            handles: 0,
+        };
+        let mut early = PrefetchCache::default();
+        // Each reply encodes the versions of its name, its directory's permissions and its inode.
+        for _ in 0..400 {
+            let directory = 1 + home.random.u64(..4);
+            let (number, inode) = (home.random.u64(..6), 5 + home.random.u64(..8));
+            let text = number.to_string();
+            match home.random.u64(..9) {
+                0 | 1 => {
+                    let words = [
+                        inode,
+                        home.name_version(directory, number),
+                        home.version(directory),
+                        home.version(inode),
+                    ];
+                    *home.counted.entry(inode).or_default() += 1;
+                    let back = early.hold(
+                        name(directory, &text),
+                        Ok(words.as_bytes().to_vec()),
+                        HomeResource::Inode(inode),
+                    );
+                    home.give(seed, back);
+                }
+                2 => {
+                    home.handles += 1;
+                    let handle = home.handles;
+                    home.open.insert(handle);
+                    let words = [handle, home.version(inode)];
+                    let back = early.hold(
+                        open(inode, false),
+                        Ok(words.as_bytes().to_vec()),
+                        file(inode, handle),
+                    );
+                    home.give(seed, back);
+                }
+                3 => {
+                    let entries: Vec<(String, u64)> =
+                        (0..number).map(|each| (each.to_string(), 5 + each)).collect();
+                    for (_, inode) in &entries {
+                        *home.counted.entry(*inode).or_default() += 1;
+                    }
+                    let entries: Vec<(&str, u64)> =
+                        entries.iter().map(|(name, inode)| (&**name, *inode)).collect();
+                    let listing = Listing::parse(&listing::tests::encode_entries(&entries), true).unwrap();
+                    let back = early.hold_listing(directory, listing);
+                    home.give(seed, back);
+                }
+                4 | 5 => match early.take(&name(directory, &text)) {
+                    Some(Ok(body)) if body.len() == 32 => {
+                        let words: Vec<u64> = body
+                            .chunks(8)
+                            .map(|word| u64::from_ne_bytes(word.try_into().unwrap()))
+                            .collect();
+                        let now = [
+                            words[0],
+                            home.name_version(directory, number),
+                            home.version(directory),
+                            home.version(words[0]),
+                        ];
+                        assert_eq!(words, now, "seed {seed}");
+                        home.give(seed, vec![HomeResource::Inode(words[0])]);
+                    }
+                    Some(Ok(body)) => {
+                        let entry = EntryReply::read_from_bytes(&body).unwrap();
+                        let given = (entry.inode != 0).then_some(HomeResource::Inode(entry.inode));
+                        home.give(seed, given.into_iter().collect());
+                    }
+                    Some(Err(_)) => unreachable!(),
+                    None => {}
+                },
+                6 => {
+                    if let Some(Ok(body)) = early.take(&open(inode, false)) {
+                        let word = |at: usize| u64::from_ne_bytes(body[at..][..8].try_into().unwrap());
+                        assert_eq!(word(8), home.version(inode), "seed {seed}");
+                        assert!(home.open.remove(&word(0)));
+                    }
+                }
+                7 => {
+                    let change = match home.random.u64(..8) {
+                        0 => Change::Everything,
+                        1..4 => Change::Name {
+                            directory,
+                            name: text.as_bytes(),
+                        },
+                        4 | 5 => Change::Contents { inode },
+                        _ => Change::Attributes { inode: directory },
+                    };
+                    match change {
+                        Change::Everything => {
+                            (1..=12).for_each(|inode| *home.versions.entry(inode).or_default() += 1);
+                        }
+                        Change::Name { .. } => *home.names.entry((directory, number)).or_default() += 1,
+                        Change::Contents { inode } | Change::Attributes { inode } => {
+                            *home.versions.entry(inode).or_default() += 1;
+                        }
+                    }
+                    let back = early.changed(&change);
+                    home.give(seed, back);
+                }
+                _ => {
+                    let back = match home.random.u64(..3) {
+                        0 => early.mark_modified(inode),
+                        1 => {
+                            early.forgotten(inode);
+                            early.trim()
+                        }
+                        _ => early.trim(),
+                    };
+                    home.give(seed, back);
+                }
+            }
+            let listed: u64 = early.held.values().map(|held| held.bytes() as u64).sum();
+            assert_eq!(listed, early.bytes as u64, "seed {seed}");
+        }
+        let back = early.invalidate_all();
+        home.give(seed, back);
+        assert!(home.open.is_empty(), "seed {seed}");
+        assert!(home.counted.values().all(|count| *count == 0), "seed {seed}");
+        assert!(
+            early.by_inode.is_empty()
+                && early.names.is_empty()
+                && early.numbers.is_empty()
+                && early.bytes == 0
+        );
+    }
+}

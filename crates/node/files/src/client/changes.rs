@@ -1,0 +1,45 @@
+//! Applies the changes that home reports.
+
+use afield_abi::fuse::ATTRIBUTES_ATIME_STABLE;
+use afield_fuse::kernel_cache::Invalidation;
+use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
+
+use super::Client;
+
+impl Client {
+    /// Handles an [`Invalidate`](afield_link::frame::Kind::Invalidate) frame.
+    pub fn handle_changes(&mut self, news: Invalidations<'_>) {
+        let mut current = news.fresh_attributes;
+        for FreshAttributes { attributes, .. } in &mut current {
+            attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+            self.owners.iter_mut().for_each(|owners| owners.hide_in(attributes));
+        }
+
+        let (mut invalidations, mut handles, mut resources) = (Vec::new(), Vec::new(), Vec::new());
+        for change in news.changes {
+            match (change, &mut self.contents) {
+                (Change::Everything, Some(contents)) => contents.all_changed(),
+                (Change::Contents { inode }, Some(contents)) => contents.changed(inode),
+                _ => {}
+            }
+            resources.extend(self.caches.prefetched.changed(&change));
+            handles.extend(self.caches.invalidate(change));
+            self.caches.kernel_cache.changed(change, &mut invalidations);
+        }
+        self.close(handles);
+        self.release(resources);
+
+        let (before, after) = self.caches.kernel_cache.revalidations(current);
+        if self.can_revalidate {
+            invalidations.splice(..0, before);
+            invalidations.extend(after);
+        }
+        self.gate.invalidate(invalidations);
+    }
+
+    /// Makes the kernel drop its pages of the given files before the next frame is handled.
+    pub fn invalidate_pages(&mut self, inodes: impl IntoIterator<Item = u64>) {
+        let parents = Vec::new;
+        self.gate.invalidate(inodes.into_iter().map(|inode| Invalidation::Contents { inode, parents: parents() }));
+    }
+}

@@ -1,0 +1,273 @@
+//! The client's state, and the interface through which it is driven.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`stages`] | the ordered list through which each request of the kernel passes |
+//! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`prefetched`] | the stages |
+//! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
+//! | [`outbox`] | the requests to home |
+//! | [`queries`] | what the rest of the node asks |
+
+mod answers;
+mod changes;
+mod deferral;
+mod interface;
+mod locking;
+mod opens;
+mod outbox;
+mod prefetched;
+mod queries;
+mod reads;
+mod record;
+mod replies;
+mod stages;
+mod writes;
+
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::time::Instant;
+
+use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
+use afield_fuse::kernel_cache::Invalidation;
+use afield_fuse::owners::{IdMap, Owner, Owners};
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::shortcuts::{Shortcut, Shortcuts};
+use afield_link::wire::WireError;
+use afield_linux::Errno;
+
+pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
+use crate::caches::Caches;
+use crate::contents::Contents;
+use crate::early_locks::EarlyLocks;
+use crate::gate::Gate;
+use crate::locks::Locks;
+use crate::page_snapshots::PageSnapshots;
+use crate::read_ahead::ReadAhead;
+use crate::request::error_reply;
+use crate::table::{Entry, Purpose, Table, is_from_kernel};
+use crate::write_behind::WriteBehind;
+
+/// The node's view of home's tree.
+///
+/// 1. [Set the time](Self::set_time).
+/// 2. Pass one input to a `handle_*` method. A frame from home must be [admitted](Self::admit) first.
+/// 3. Take the [events](Self::poll_events), and the [requests for home](Self::poll_transmit). Send those in order,
+///    and before any reply that [`handle_request`](Self::handle_request) has produced: the guest may otherwise cause
+///    a later frame that overtakes a change which it has seen succeed.
+/// 4. After a frame, pass the [invalidations](Self::poll_invalidations) to the kernel. When it has
+///    [applied](Self::handle_invalidated) them, handle the [frames that have waited](Self::poll_frame).
+///
+/// Call [`handle_tick`](Self::handle_tick) once per second, and [`handle_timeout`](Self::handle_timeout) at the
+/// [deadline](Self::deadline).
+#[derive(Debug)]
+pub struct Client {
+    now: Instant,
+    /// The uid and gid of the user at home.
+    owner: Owner,
+    /// Set if the sandbox does not map all of home's IDs.
+    owners: Option<Owners>,
+    /// True once a guest may have lost privileges without changing its uid, as when root drops capabilities. Guests
+    /// with the same IDs may then get different replies.
+    rights_differ: bool,
+    /// Whether the kernel can map files that are open for direct I/O.
+    maps_direct_files: bool,
+    /// Whether [`Invalidation::Revalidate`] can be applied.
+    can_revalidate: bool,
+    disabled: Shortcuts,
+    hits: [u64; Shortcut::ALL.len()],
+
+    table: Table,
+    gate: Gate,
+    caches: Caches,
+    /// Set if the node has a content cache.
+    contents: Option<Contents>,
+    write_behind: WriteBehind,
+    read_ahead: ReadAhead,
+    early_locks: EarlyLocks,
+    pub locks: Locks,
+    pub snapshots: PageSnapshots,
+    /// Home's read-only handles, whose `FLUSH` need not be sent.
+    readers: HashSet<u64>,
+    /// The inode and handle of each open file that had a writer at home when it was opened.
+    written_elsewhere: BTreeSet<(u64, u64)>,
+    /// The directory and name under which each inode was found while the sandbox's mounts were made.
+    mount_entries: HashMap<u64, (u64, Box<[u8]>)>,
+
+    outbox: VecDeque<Vec<u8>>,
+    events: Vec<Event>,
+}
+
+impl Client {
+    /// Creates a client with empty caches. `owner` is the user at home.
+    pub fn new(owner: Owner, ids: Option<IdMap>, has_content_cache: bool, now: Instant) -> Self {
+        Self {
+            now,
+            owner,
+            owners: ids.map(Owners::new),
+            rights_differ: false,
+            maps_direct_files: false,
+            can_revalidate: false,
+            disabled: Shortcuts::NONE,
+            hits: [0; Shortcut::ALL.len()],
+            table: Table::default(),
+            gate: Gate::default(),
+            caches: Caches::default(),
+            contents: has_content_cache.then(Contents::default),
+            write_behind: WriteBehind::default(),
+            read_ahead: ReadAhead::default(),
+            early_locks: EarlyLocks::default(),
+            locks: Locks::default(),
+            snapshots: PageSnapshots::default(),
+            readers: HashSet::new(),
+            written_elsewhere: BTreeSet::new(),
+            mount_entries: HashMap::new(),
+            outbox: VecDeque::new(),
+            events: Vec::new(),
+        }
+    }
+
+    pub fn set_time(&mut self, now: Instant) {
+        self.now = self.now.max(now);
+    }
+
+    /// Records the capabilities that were negotiated in `FUSE_INIT`. `expires` is true if the kernel can mark a
+    /// directory entry as stale without removing it.
+    pub fn set_kernel(&mut self, flags: u64, expires: bool) {
+        self.maps_direct_files = flags & init_flag::DIRECT_IO_ALLOW_MMAP != 0;
+        if expires {
+            self.caches.kernel_cache.set_expires();
+        }
+    }
+
+    /// Records whether the helper that refreshes the kernel's attributes is available.
+    pub fn set_can_revalidate(&mut self, can_revalidate: bool) {
+        self.can_revalidate = can_revalidate;
+    }
+
+    /// Records that a matching uid does not prove any more that a guest may use cached replies.
+    pub fn set_rights_differ(&mut self) {
+        self.rights_differ = true;
+    }
+
+    /// Switches shortcuts off. Call before the first guest starts.
+    pub fn disable(&mut self, shortcuts: Shortcuts) {
+        self.disabled = shortcuts;
+        self.caches.ignores_own_changes = shortcuts.contains(Shortcut::OwnChanges);
+    }
+
+    pub fn uses(&self, shortcut: Shortcut) -> bool {
+        !self.disabled.contains(shortcut)
+    }
+
+    /// Counts a request that `shortcut` has answered.
+    pub fn count(&mut self, shortcut: Shortcut) {
+        self.hits[shortcut as usize] += 1;
+    }
+
+    /// Returns the counts, in the order of [`Shortcut::ALL`].
+    pub fn hits(&self) -> &[u64] {
+        &self.hits
+    }
+
+    /// Returns any frame from home that has just arrived, unless it must wait for an invalidation. A frame that
+    /// `is_paging` a mapped descriptor never waits, because the invalidation may need it.
+    ///
+    /// # Errors
+    /// Fails if too many frames wait.
+    pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
+        self.read_ahead.invalidate();
+        if is_paging {
+            return Ok(Some(frame));
+        }
+
+        // A thread that waits for a file lock holds no kernel lock, and may rely on what the previous holder did.
+        let request = self.table.forwarded(frame.id & !FILE_ID);
+        let waits_for_lock = request.is_some_and(|request| matches!(request.purpose, Purpose::Lock { .. }));
+        let may_overtake = frame.kind == Kind::FileReply && !waits_for_lock;
+        self.gate.admit(frame, may_overtake)
+    }
+
+    /// Returns the next batch for the kernel, unless it is still applying one.
+    pub fn poll_invalidations(&mut self) -> Option<Vec<Invalidation>> {
+        self.gate.next_batch()
+    }
+
+    /// Records that the kernel has applied the last batch.
+    pub fn handle_invalidated(&mut self) {
+        self.gate.applied();
+    }
+
+    /// Returns whether the kernel has yet to apply an invalidation.
+    pub fn is_invalidating(&self) -> bool {
+        self.gate.is_invalidating()
+    }
+
+    /// Returns the next frame that has waited. If there is none and nothing [is invalidating](Self::is_invalidating),
+    /// the guests that were [stopped](Treatment::Stop) may resume.
+    pub fn poll_frame(&mut self) -> Option<Frame> {
+        let frame = self.gate.next_frame()?;
+        self.read_ahead.invalidate();
+        Some(frame)
+    }
+
+    /// Takes what the inputs so far have left to do.
+    pub fn poll_events(&mut self) -> Vec<Event> {
+        self.resume_reads();
+        std::mem::take(&mut self.events)
+    }
+
+    /// Takes the FUSE requests for home, oldest first.
+    pub fn poll_transmit(&mut self) -> VecDeque<Vec<u8>> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    pub fn has_transmit(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+
+    /// Fails a request that could not be sent, or that home will never answer.
+    pub fn handle_unsent(&mut self, unique: u64) {
+        let request = match self.table.remove(unique) {
+            Some(Entry::Fetch(fetch)) => return self.fetched(fetch, None),
+            Some(Entry::Open { handle, key }) => return self.opened_behind(handle, key, Err(Errno::EIO)),
+            request => request,
+        };
+        if request.is_some() && is_from_kernel(unique) {
+            self.reply(error_reply(unique, Errno::EIO));
+        }
+    }
+
+    /// Fails all requests, once the link is gone. This releases kernel locks that may block afield's own threads.
+    pub fn handle_disconnect(&mut self) {
+        for unique in self.table.ids() {
+            self.handle_unsent(unique);
+        }
+    }
+
+    /// Handles `FUSE_INTERRUPT`. Returns true if home must be asked to cancel the request `unique`.
+    pub fn handle_interrupt(&mut self, unique: u64) -> bool {
+        match self.table.get_mut(unique) {
+            Some(Entry::Forwarded(request)) => match &mut request.purpose {
+                Purpose::Lock { is_interrupted, .. } => !std::mem::replace(is_interrupted, true),
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    fn reply(&mut self, bytes: Vec<u8>) {
+        self.events.push(Event::Reply {
+            bytes,
+            treatment: Treatment::Plain,
+        });
+    }
+
+    /// Returns whether the caller has the same privileges as home's file service, so that it gets the same replies.
+    fn has_service_credentials(&self, header: &RequestHeader) -> bool {
+        self.owner.0 != 0 || (header.uid, header.gid) == self.owner && !self.rights_differ
+    }
+}
+
+fn is_reading(opcode: Opcode) -> bool {
+    use Opcode::{Read, ReadDirectory, ReadDirectoryPlus, ReadLink};
+    matches!(opcode, Read | ReadDirectory | ReadDirectoryPlus | ReadLink)
+}

@@ -1,0 +1,173 @@
+//! The stages that read files, and the content cache's tasks.
+
+use afield_abi::fuse::{ReadRequest, ReplyHeader};
+use afield_link::shortcuts::Shortcut;
+
+use super::outbox::for_home;
+use super::stages::{Exchange, Step};
+use super::{Client, Event};
+use crate::contents::{self, CachedRead, Chunks, Digest, Fetch, Load, LoadPurpose, Reader};
+use crate::read_ahead;
+use crate::request::{Request, data_reply};
+use crate::table::{Entry, Forwarded, Purpose};
+
+impl Client {
+    pub(super) fn read_retained(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let reply = exchange.context.retained_reply.take()?;
+        Some(self.answer_read(exchange, reply))
+    }
+
+    pub(super) fn read_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let ReadRequest { offset, size, .. } = exchange.request.record().ok()?;
+        let data = self.caches.read_new_file(exchange.inode(), offset, size as usize, self.now)?;
+        let reply = data_reply(exchange.unique(), &[&data]);
+        Some(self.answer_read(exchange, reply))
+    }
+
+    fn answer_read(&mut self, exchange: &Exchange<'_, '_>, reply: Vec<u8>) -> Step {
+        if let Some(fill) = self.snapshots.filling(&exchange.request) {
+            self.snapshots.filled(fill, &reply[size_of::<ReplyHeader>()..]);
+        }
+        Step::Reply(reply)
+    }
+
+    /// Sends a read of pages that may be mapped home, so that their snapshots are taken from the reply.
+    pub(super) fn fill_mapped_pages(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        exchange.forwarded.as_mut()?.purpose = Purpose::Fill(self.snapshots.filling(&exchange.request)?);
+        self.forward(exchange)
+    }
+
+    pub(super) fn read_ahead(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (caches, inode) = (&self.caches, exchange.inode());
+        let is_unmodified = |since| caches.is_fresh(inode, since);
+        match self.read_ahead.read(&mut exchange.request, (caches.changes, self.now), is_unmodified)? {
+            read_ahead::Step::Reply(reply) => Some(Step::Reply(reply)),
+            read_ahead::Step::Enlarged(read) => {
+                exchange.forwarded.as_mut()?.purpose = Purpose::Enlarged(read);
+                self.forward(exchange)
+            }
+        }
+    }
+
+    /// Serves a read from the content cache, or fetches the data so that it can be cached.
+    pub(super) fn read_contents(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (is_used, looks_ahead) = (self.uses(Shortcut::Contents), self.uses(Shortcut::ChunksAhead));
+        let contents = self.contents.as_mut().filter(|_| is_used)?;
+        let read = contents.begin_read(&exchange.request)?;
+        let reader = Reader {
+            header: exchange.request.header,
+            record: exchange.request.record().ok()?,
+        };
+        let forwarded = exchange.forwarded.take()?;
+        let following = if looks_ahead { contents.look_ahead(&read) } else { Vec::new() };
+
+        let request = for_home(&exchange.request, exchange.pid());
+        self.advance_read(exchange.unique(), forwarded, read, request, None);
+        for fetch in following {
+            self.count(Shortcut::ChunksAhead);
+            self.fetch(fetch, reader, false);
+        }
+        Some(Step::Taken)
+    }
+
+    /// Answers a read, queues it or sends it home. `load` is what the disk has had for it.
+    fn advance_read(
+        &mut self,
+        unique: u64,
+        mut forwarded: Box<Forwarded>,
+        read: CachedRead,
+        mut request: Vec<u8>,
+        load: Option<&Load>,
+    ) -> Option<()> {
+        let contents = self.contents.as_mut()?;
+        let step = match load {
+            Some(load) => contents.reply_from(&read, load).map_or(contents::Step::Ask, contents::Step::Reply),
+            None => contents.step(&read),
+        };
+
+        match step {
+            contents::Step::Reply(reply) => {
+                self.count(Shortcut::Contents);
+                self.reply(reply);
+            }
+            contents::Step::Ask => {
+                forwarded.purpose = Purpose::Chunks(contents.widen(read, &mut Request::parse(&mut request)?));
+                self.send(unique, forwarded, request);
+            }
+            waits => {
+                if let contents::Step::Load(load) = waits {
+                    self.events.push(Event::Load(load));
+                }
+                forwarded.purpose = Purpose::Queued { read, request };
+                self.table.insert(unique, Entry::Forwarded(forwarded));
+            }
+        }
+        Some(())
+    }
+
+    fn resume_read(&mut self, unique: u64, load: Option<&Load>) -> Option<()> {
+        self.table.forwarded(unique).filter(|read| matches!(read.purpose, Purpose::Queued { .. }))?;
+        let mut forwarded = self.table.take_forwarded(unique)?;
+        let Purpose::Queued { read, request } = std::mem::take(&mut forwarded.purpose) else {
+            return None;
+        };
+        self.advance_read(unique, forwarded, read, request, load)
+    }
+
+    /// Continues the reads whose chunks have arrived, or will not.
+    pub(super) fn resume_reads(&mut self) {
+        for unique in self.contents.as_mut().map(|it| it.take_woken()).unwrap_or_default() {
+            self.resume_read(unique, None);
+        }
+    }
+
+    /// Gets chunks from home, unless they are on the node's disk.
+    pub(super) fn fetch(&mut self, fetch: Fetch, reader: Reader, wants_data: bool) {
+        match self.contents.as_mut().and_then(|it| it.search_disk(&fetch, reader, wants_data)) {
+            Some(load) => self.events.push(Event::Load(load)),
+            None => self.send_fetch(fetch, reader),
+        }
+    }
+
+    fn send_fetch(&mut self, fetch: Fetch, reader: Reader) {
+        let unique = self.table.new_id();
+        self.outbox.push_back(fetch.request(reader, unique));
+        self.table.insert(unique, Entry::Fetch(fetch));
+    }
+
+    /// Ends a read-ahead, with home's `reply` if its data may be cached.
+    pub(super) fn fetched(&mut self, fetch: Fetch, reply: Option<Vec<u8>>) {
+        self.contents.iter_mut().for_each(|contents| contents.release(&fetch));
+        let (from, _) = fetch.range();
+        self.digest((fetch, from), reply);
+    }
+
+    pub(super) fn digest(&mut self, (fetch, from): (Fetch, u64), reply: Option<Vec<u8>>) {
+        let digest = self.contents.as_mut().and_then(|it| it.received(fetch, from, reply));
+        self.events.extend(digest.map(Event::Digest));
+    }
+
+    pub(super) fn save(&mut self, chunks: Chunks) {
+        if !chunks.is_empty() {
+            self.events.push(Event::Save(chunks));
+        }
+    }
+
+    pub fn handle_loaded(&mut self, load: &Load) {
+        let missing = self.contents.as_mut().map(|it| it.loaded(load)).unwrap_or_default();
+        match load.purpose {
+            LoadPurpose::Read(unique) => drop(self.resume_read(unique, Some(load))),
+            LoadPurpose::Fetch { reader, .. } => missing.into_iter().for_each(|fetch| self.send_fetch(fetch, reader)),
+        }
+    }
+
+    pub fn handle_digested(&mut self, digest: Digest) {
+        let chunks = self.contents.as_mut().map(|it| it.digested(digest));
+        self.save(chunks.unwrap_or_default());
+    }
+
+    /// Records that the disk cache accepts no more chunks.
+    pub fn handle_disk_full(&mut self) {
+        self.contents.iter_mut().for_each(|contents| contents.is_full = true);
+    }
+}

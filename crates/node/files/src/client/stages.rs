@@ -1,0 +1,280 @@
+//! The ordered list of stages through which each request of the kernel passes, until one of them takes it.
+
+use afield_abi::fuse::{FileIoctl, Opcode, ReleaseRequest};
+use afield_fuse::kernel_cache::Contents;
+use afield_link::deferred::Scope;
+use afield_link::shortcuts::Shortcut;
+use afield_linux::{Errno, Pid};
+
+use super::{Caller, Client, Context, Event, Question};
+use crate::caches::effects::{ReplyEffect, reply_effect};
+use crate::caches::query_cache::InodeQuery;
+use crate::caches::touched::Modifications;
+use crate::locks::directory_lock;
+use crate::request::{Request, data_reply, error_reply};
+use crate::table::{Forwarded, Purpose};
+
+/// A request on its way through the stages.
+#[derive(Debug)]
+pub struct Exchange<'a, 'b> {
+    pub request: Request<'a>,
+    pub context: &'b mut Context,
+    /// The kernel's `ioctl`, if `request` is the lock on a directory for which that stands.
+    pub ioctl: Option<Vec<u8>>,
+    /// Set by [`Client::track`].
+    pub forwarded: Option<Box<Forwarded>>,
+}
+
+/// How a stage has taken a request.
+#[derive(Debug)]
+pub enum Step {
+    Reply(Vec<u8>),
+    /// The request is in the table, or has been answered.
+    Taken,
+    /// The request must start again with this answer. No stage before may have had an effect that cannot be repeated.
+    Ask(Question),
+}
+
+impl Exchange<'_, '_> {
+    pub fn inode(&self) -> u64 {
+        self.request.header.inode
+    }
+
+    pub fn unique(&self) -> u64 {
+        self.request.header.unique
+    }
+
+    /// Returns the caller's pid at home.
+    pub fn pid(&self) -> Pid {
+        self.context.caller.map_or(Pid::NONE, |caller| caller.pid)
+    }
+
+    pub fn answer(&self, body: &[u8]) -> Option<Step> {
+        Some(Step::Reply(data_reply(self.unique(), &[body])))
+    }
+
+    pub fn fail(&self, errno: Errno) -> Option<Step> {
+        Some(Step::Reply(error_reply(self.unique(), errno)))
+    }
+}
+
+type Handler = fn(&mut Client, &mut Exchange<'_, '_>) -> Option<Step>;
+
+struct Stage {
+    /// The switch and the counter. `None` for a stage that correctness depends on, or that counts for itself.
+    shortcut: Option<Shortcut>,
+    /// The requests that reach the stage. Empty for all.
+    opcodes: &'static [Opcode],
+    handler: Handler,
+}
+
+const fn always(opcodes: &'static [Opcode], handler: Handler) -> Stage {
+    Stage {
+        shortcut: None,
+        opcodes,
+        handler,
+    }
+}
+
+const fn shortcut(shortcut: Shortcut, opcodes: &'static [Opcode], handler: Handler) -> Stage {
+    Stage {
+        shortcut: Some(shortcut),
+        opcodes,
+        handler,
+    }
+}
+
+#[rustfmt::skip]
+const STAGES: &[Stage] = {
+    use Opcode::*;
+    use Shortcut as S;
+    &[
+        always(&[GetLock], Client::answer_probe),
+        shortcut(S::EarlyLocks, &[], Client::claim_early_lock),
+        always(&[Flush], Client::close_for_init),
+        shortcut(S::LocalClose, &[Flush], Client::close_locally),
+        shortcut(S::CloseBehind, &[Flush], Client::close_behind),
+        always(&[Ioctl], Client::refuse_unknown_ioctl),
+        always(&[], Client::note),
+        always(&[Access], Client::enter_first_directory),
+
+        // A job's own files.
+        shortcut(S::NewNames, &[Lookup], Client::look_up_new),
+        shortcut(S::ExistingDirectories, &[Lookup], Client::look_up_existing),
+        shortcut(S::DeferredCreations, &[Create], Client::defer),
+        shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
+        shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename], Client::defer),
+        shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
+        shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
+
+        // Home's earlier replies.
+        always(&[], Client::await_open),
+        shortcut(S::FixedEntries, &[Lookup], Client::look_up_fixed),
+        always(&[Open, OpenDirectory], Client::prepare_next_opens),
+        shortcut(S::CachedOpens, &[Open, OpenDirectory], Client::open_cached),
+        shortcut(S::OpenBehind, &[Open], Client::open_new_file),
+        always(&[Release, ReleaseDirectory], Client::release_shared),
+        shortcut(S::Attributes, &[GetAttributes], Client::get_attributes),
+        shortcut(S::BirthTimes, &[Statx], Client::statx),
+        shortcut(S::LinkTargets, &[ReadLink], Client::read_link),
+        shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
+        shortcut(S::NewFiles, &[Read], Client::read_new_file),
+        shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
+
+        // From here on, the request has home's handle, and the caches assume that home will execute it.
+        always(&[], Client::translate_handle),
+        always(&[], Client::track),
+        always(&[Write], Client::write),
+        shortcut(S::UnlockBehind, &[SetLock, SetLockWait], Client::unlock_behind),
+        always(&[Read], Client::fill_mapped_pages),
+        always(&[], Client::choose_purpose),
+        always(&[], Client::use_prefetched),
+        shortcut(S::CreateLookups, &[Lookup], Client::skip_create_lookup),
+        shortcut(S::ReadAhead, &[Read], Client::read_ahead),
+        always(&[Read], Client::read_contents),
+    ]
+};
+
+impl Client {
+    /// Serves a request of the kernel for an inode of home's tree, other than `FORGET` and `INTERRUPT`. If this
+    /// returns a question, put the answer into `context`, and call it again.
+    #[must_use]
+    pub fn handle_request(&mut self, request: &mut Request<'_>, context: &mut Context) -> Option<Question> {
+        let mut lock = match directory_lock(request) {
+            Ok(lock) => lock,
+            Err(errno) => {
+                self.reply(error_reply(request.header.unique, errno));
+                return None;
+            }
+        };
+        let ioctl = lock.is_some().then(|| request.bytes.to_vec());
+        let request = lock.as_deref_mut().and_then(Request::parse).unwrap_or(Request {
+            bytes: request.bytes,
+            ..*request
+        });
+        let exchange = &mut Exchange {
+            request,
+            context,
+            ioctl,
+            forwarded: None,
+        };
+
+        let opcode = exchange.request.opcode;
+        for stage in STAGES {
+            let applies = stage.opcodes.is_empty() || stage.opcodes.contains(&opcode);
+            if !applies || stage.shortcut.is_some_and(|shortcut| !self.uses(shortcut)) {
+                continue;
+            }
+            match (stage.handler)(self, exchange) {
+                None => continue,
+                Some(Step::Ask(question)) => return Some(question),
+                Some(Step::Taken) => {}
+                Some(Step::Reply(reply)) => {
+                    stage.shortcut.into_iter().for_each(|shortcut| self.count(shortcut));
+                    self.reply(reply);
+                }
+            }
+            return None;
+        }
+
+        self.forward(exchange);
+        None
+    }
+
+    fn refuse_unknown_ioctl(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let control = exchange.request.record().ok()?;
+        FileIoctl::from_request(&control).is_none().then(|| exchange.fail(Errno::ENOTTY))?
+    }
+
+    /// Updates the records of open, locked and written files.
+    fn note(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (request, inode) = (&exchange.request, exchange.inode());
+        if let Some(contents) = &mut self.contents {
+            if request.opcode == Opcode::Write && exchange.context.is_retained {
+                contents.discard_written(inode);
+            }
+            let noted = contents.note(request, self.now);
+            if !noted.chunks.is_empty() {
+                self.events.push(Event::SaveWritten(noted.chunks));
+            }
+            if noted.wants_reopen {
+                self.drop_handles(inode);
+            }
+        }
+
+        match request.opcode {
+            Opcode::SetLock | Opcode::SetLockWait => self.note_lock(exchange),
+            Opcode::Release => {
+                let ReleaseRequest { handle, .. } = request.record().ok()?;
+                self.readers.remove(&handle);
+                self.written_elsewhere.remove(&(inode, handle));
+                self.locks.closed(handle);
+                self.read_ahead.released(handle);
+                self.write_behind.released(handle);
+            }
+            // Home's reply to `OPENDIR` is recorded like that to `OPEN`.
+            Opcode::ReleaseDirectory => drop(self.readers.remove(&request.handle()?)),
+            Opcode::ReadLink => self.caches.kernel_cache.opened(inode, Contents::Target),
+            _ => {}
+        }
+        None
+    }
+
+    /// Drops what the request may make stale, and prepares its entry in the table.
+    pub(super) fn track(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (request, context) = (&exchange.request, &*exchange.context);
+        let (header, opcode) = (request.header, request.opcode);
+        let is_like_service = self.has_service_credentials(&header);
+        let effect = match InodeQuery::of(request).filter(|_| is_like_service) {
+            Some(query) => ReplyEffect::Answer(query, self.caches.answers.now()),
+            None => reply_effect(request),
+        };
+
+        let entry = |directory, name: &[u8]| self.caches.kernel_cache.cached_entry(directory, name);
+        let closed = match (opcode, &effect) {
+            (Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended, _) => Some(header.inode),
+            (_, ReplyEffect::Removed(name)) => entry(header.inode, name),
+            (_, ReplyEffect::Moved { to, new, .. }) => entry(*to, new),
+            _ => None,
+        };
+        closed.into_iter().for_each(|inode| self.drop_handles(inode));
+        self.caches.answers.invalidate_for(opcode, header.inode);
+
+        let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
+        self.touch(&touched);
+        self.caches.creations.sent(request, &touched);
+
+        let may_defer = |caller: &Caller| is_like_service && caller.scope != Scope::Nothing;
+        exchange.forwarded = Some(Box::new(Forwarded {
+            thread: header.pid,
+            opcode,
+            inode: header.inode,
+            is_mounter: context.is_mounter,
+            is_building: context.is_building,
+            job: context.caller.filter(may_defer).map(|caller| caller.job),
+            effect,
+            touched,
+            sent_at: self.caches.changes,
+            purpose: Purpose::Plain,
+            expected: None,
+            note: None,
+        }));
+        None
+    }
+
+    fn choose_purpose(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let is_ioctl = exchange.ioctl.is_some();
+        exchange.forwarded.as_mut()?.purpose = match exchange.request.opcode {
+            Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile => {
+                Purpose::Open(self.begin_open(exchange))
+            }
+            Opcode::Flush | Opcode::Sync => Purpose::Confirms(self.write_behind.sync_point(exchange.request.handle()?)),
+            opcode if is_ioctl || opcode == Opcode::SetLockWait => Purpose::Lock {
+                is_interrupted: false,
+                is_ioctl,
+            },
+            _ => return None,
+        };
+        None
+    }
+}

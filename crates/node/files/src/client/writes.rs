@@ -1,0 +1,115 @@
+//! The stages that change an open file.
+
+use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Pid;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::Client;
+use super::answers::answer_attributes;
+use super::outbox::for_home;
+use super::stages::{Exchange, Step};
+use crate::attribute_changes::attributes_after;
+use crate::caches::touched::Modifications;
+use crate::request::{Request, encode};
+use crate::table::Purpose;
+use crate::write_behind::WriteCompletion;
+
+impl Client {
+    /// Sends a `WRITE` home, and answers it at once if the file has a lease.
+    pub(super) fn write(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        if let Some(step) = self.write_modified_ranges(exchange) {
+            return Some(step);
+        }
+
+        let inode = exchange.inode();
+        match self.write_behind.write(&mut exchange.request, self.now) {
+            Err(errno) => return exchange.fail(errno),
+            Ok(Some(WriteCompletion::Answer(reply))) => {
+                // The guest continues before home replies, so the caches must reflect the write at once.
+                match plainly_written(&exchange.request) {
+                    Some((offset, data)) => self.caches.new_files.write(inode, offset, data),
+                    None => self.caches.new_files.forget(inode),
+                }
+                self.count(Shortcut::WriteBehind);
+                self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
+                return Some(Step::Reply(reply));
+            }
+            Ok(Some(WriteCompletion::Wait(point))) => exchange.forwarded.as_mut()?.purpose = Purpose::Confirms(point),
+            Ok(None) => {}
+        }
+
+        // The node does not know in which order home applies concurrent writes.
+        self.caches.new_files.forget(inode);
+        self.forward(exchange)
+    }
+
+    /// Sends only the modified bytes when the kernel writes back partly modified pages of a mapping.
+    fn write_modified_ranges(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (header, inode) = (exchange.request.header, exchange.inode());
+        let (record, data) = WriteRequest::read_from_prefix(exchange.request.body()).ok()?;
+        if record.write_flags & write_flag::CACHE == 0 || exchange.context.is_unshared {
+            self.snapshots.written(inode, record.offset, data);
+            return None;
+        }
+        if !self.snapshots.has(inode) {
+            return None;
+        }
+
+        let ranges = self.snapshots.modified_ranges(inode, record.offset, data);
+        if ranges.iter().any(|range| range.len() == data.len()) || !self.write_behind.knows(record.handle, inode) {
+            return None;
+        }
+        for range in ranges {
+            let header = RequestHeader {
+                unique: self.table.new_id(),
+                pid: Pid::NONE,
+                ..header
+            };
+            let record = WriteRequest {
+                offset: record.offset + range.start as u64,
+                size: range.len() as u32,
+                ..record
+            };
+            let mut part = encode(header, &[record.as_bytes(), &data[range]]);
+            let completion = self.write_behind.write(&mut Request::parse(&mut part)?, self.now);
+            debug_assert!(matches!(completion, Ok(Some(WriteCompletion::Answer(_)))), "writeback never waits");
+            self.outbox.push_back(part);
+        }
+
+        let reply = WriteReply {
+            size: record.size,
+            padding: 0,
+        };
+        exchange.answer(reply.as_bytes())
+    }
+
+    /// Answers a `SETATTR` that is certain to succeed, and sends it like a write. The predicted attributes are
+    /// uncacheable, so the kernel fetches the real ones when needed.
+    pub(super) fn set_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (request, inode) = (&exchange.request, exchange.inode());
+        // The kernel takes the size from the reply, so it has to be right.
+        let before = self.caches.attributes.for_page_cache(inode, self.now);
+        let before = before.filter(|_| self.has_service_credentials(&request.header))?;
+        let after = attributes_after(&request.header, &before, &request.record().ok()?, &self.caches.accepted_owners)?;
+        if !self.write_behind.set(&mut exchange.request, self.now) {
+            return None;
+        }
+
+        self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
+        self.drop_handles(inode);
+        self.caches.answers.invalidate_for(exchange.request.opcode, inode);
+        self.touch(&Modifications::set(inode));
+        self.caches.attributes.set(inode, &after, self.now);
+        self.caches.kernel_cache.set_watched(inode, false);
+        answer_attributes(exchange, after, 0)
+    }
+}
+
+/// Returns the offset and data of an ordinary `WRITE`. Returns `None` for appends and writeback, which home may not
+/// apply exactly as given.
+fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
+    let (write, data) = WriteRequest::read_from_prefix(request.body()).ok()?;
+    let is_plain = write.write_flags & write_flag::CACHE == 0 && write.flags & libc::O_APPEND as u32 == 0;
+    (is_plain && data.len() == write.size as usize).then_some((write.offset, data))
+}

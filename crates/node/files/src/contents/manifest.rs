@@ -1,0 +1,94 @@
+//! The size, per-chunk content hashes and read-ahead state of one file.
+
+use std::sync::Arc;
+
+use afield_link::contents::{ContentInfo, Contents, Hash, chunk_count, hash};
+use afield_store::installed::Installed;
+
+use super::readahead::Readahead;
+use super::{CHUNK, Found, Load, Version};
+
+#[derive(Debug)]
+pub struct Manifest {
+    pub(super) version: Version,
+    /// The hash of each chunk, where known.
+    pub hashes: Box<[Option<Hash>]>,
+    /// The chunks in flight, and the IDs of the reads that wait for them.
+    pub readahead: Readahead<u64>,
+    /// The node's own copy of the file, if it may have one.
+    pub installed: Option<Arc<Installed>>,
+    /// Whether chunks are being read from that copy.
+    pub is_installed: bool,
+    /// Whether any chunk was missing from the disk cache.
+    pub is_absent: bool,
+}
+
+impl Manifest {
+    pub(super) fn new(version: Version, path: &[u8]) -> Self {
+        Self {
+            version,
+            hashes: vec![None; chunk_count(version.size) as usize].into(),
+            readahead: Readahead::default(),
+            installed: Installed::at(path, version.size).map(Arc::new),
+            is_installed: false,
+            is_absent: false,
+        }
+    }
+
+    pub fn piece_count(&self) -> u64 {
+        self.hashes.len() as u64
+    }
+
+    pub fn hash_of(&self, index: u64) -> Option<Hash> {
+        *self.hashes.get(index as usize)?
+    }
+
+    /// Returns whether the hashes of all chunks are known.
+    pub fn is_complete(&self) -> bool {
+        self.hashes.iter().all(Option::is_some)
+    }
+
+    pub fn set_hashes(&mut self, hashes: &[Hash]) {
+        for (slot, hash) in self.hashes.iter_mut().zip(hashes) {
+            *slot = Some(*hash);
+        }
+    }
+
+    /// Returns whether home's latest description of the file agrees with this one. If home has sent neither hashes nor
+    /// data, only the size is compared.
+    pub fn matches(&self, announced: &Contents<'_>) -> bool {
+        let is_known =
+            |received: &[Hash]| self.hashes.iter().flatten().eq(received) && self.hashes.len() == received.len();
+        self.version.size == announced.size
+            && match announced.info {
+                ContentInfo::Nothing => true,
+                ContentInfo::Hashes(hashes) => is_known(hashes),
+                ContentInfo::Inline(whole) => is_known(&[hash(whole)]),
+            }
+    }
+
+    /// Records the hash of a chunk from home. Returns false if it differs from the known hash, so that the chunk belongs
+    /// to another version of the file.
+    pub fn learn(&mut self, index: u64, hash: &Hash) -> bool {
+        let slot = self.hashes.get_mut(index as usize);
+        slot.is_some_and(|slot| slot.get_or_insert(*hash) == hash)
+    }
+
+    /// Returns the indices and hashes of the chunks that cover `size` bytes at `offset`, up to the end of the file.
+    /// Returns `None` if any hash is unknown.
+    pub fn hashes(&self, offset: u64, size: usize) -> Option<Vec<(u64, Hash)>> {
+        let end = offset.checked_add(size as u64)?.min(self.version.size);
+        if offset >= end {
+            return Some(Vec::new());
+        }
+        let indices = offset / CHUNK..end.div_ceil(CHUNK);
+        indices.map(|index| Some((index, self.hash_of(index)?))).collect()
+    }
+
+    /// Records what a load has found out about the node's disk.
+    pub fn loaded(&mut self, load: &Load) {
+        self.is_absent |= load.chunks.iter().any(|chunk| matches!(chunk.found, Found::Nothing));
+        self.installed.take_if(|_| load.installed.is_none());
+        self.is_installed = self.installed.is_some() && (self.is_installed || load.is_installed);
+    }
+}

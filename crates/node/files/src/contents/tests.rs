@@ -1,0 +1,149 @@
+use afield_abi::fuse::{Opcode, ReplyHeader};
+use zerocopy::FromBytes;
+
+use super::tasks::whole_pieces;
+use super::*;
+
+fn version(size: u64) -> Version {
+    Version { inode: 2, number: 1, size }
+}
+
+fn reading(version: Version, offset: u64, size: usize) -> CachedRead {
+    CachedRead {
+        unique: 7,
+        offset,
+        size,
+        from: offset,
+        fetch: Fetch { version, pieces: 0..0 },
+    }
+}
+
+fn data(size: usize) -> Vec<u8> {
+    (0..size).map(|at| (at / 7) as u8 ^ (at >> 12) as u8).collect()
+}
+
+/// Checks a reply's header and returns its data.
+fn body(reply: &[u8]) -> &[u8] {
+    let (header, body) = ReplyHeader::read_from_prefix(reply).unwrap();
+    assert_eq!(
+        (header.length as usize, header.error, header.unique),
+        (reply.len(), 0, 7)
+    );
+    body
+}
+
+#[test]
+fn reply_is_assembled_from_chunks() {
+    let file = data(3 * CHUNK_BYTES + 100);
+    let pieces: Vec<Arc<[u8]>> = file.chunks(CHUNK_BYTES).map(Arc::from).collect();
+    let mut known = Manifest::new(version(file.len() as u64), b"");
+    known.set_hashes(&pieces.iter().map(|piece| hash(piece)).collect::<Vec<_>>());
+    for (offset, size) in [
+        (0, 1),
+        (0, file.len()),
+        (CHUNK_BYTES - 1, 2),
+        (CHUNK_BYTES, CHUNK_BYTES),
+        (5000, 2 * CHUNK_BYTES),
+        (3 * CHUNK_BYTES + 50, 4096),
+        (file.len() - 1, 4096),
+        (file.len(), 4096),
+        (file.len() + 5 * CHUNK_BYTES, 4096),
+    ] {
+        let reading = reading(known.version, offset as u64, size);
+        let hashes = known.hashes(reading.offset, size).unwrap();
+        let wanted: Vec<_> = hashes
+            .iter()
+            .map(|(index, _)| Arc::clone(&pieces[*index as usize]))
+            .collect();
+        let end = (offset + size).min(file.len());
+        assert_eq!(
+            body(&reading.reply(&wanted)),
+            &file[offset.min(end)..end],
+            "{offset} {size}"
+        );
+    }
+}
+
+#[test]
+fn requests_to_home_are_chunk_aligned() {
+    let request = |offset, size| {
+        let header = RequestHeader { opcode: Opcode::Read as u32, ..RequestHeader::default() };
+        let read = ReadRequest {
+            offset,
+            size,
+            ..ReadRequest::default()
+        };
+        encode(header, &[read.as_bytes()])
+    };
+    let widened = |bytes: u64, offset: u64, size: u32| {
+        let mut request = request(offset, size);
+        let reading = Contents::default().widen(reading(version(bytes), offset, size as usize), &mut Request::parse(&mut request).unwrap());
+        let (read, _) = ReadRequest::read_from_prefix(&request[size_of::<RequestHeader>()..]).unwrap();
+        assert_eq!(read.offset, reading.from);
+        (read.offset, read.size)
+    };
+    let piece = CHUNK_BYTES as u64;
+    assert_eq!(widened(100, 0, 4096), (0, CHUNK_BYTES as u32));
+    assert_eq!(
+        widened(10 << 20, piece + 1, 32 << 10),
+        (piece, CHUNK_BYTES as u32)
+    );
+    // Small reads from a large file are not expanded.
+    assert_eq!(widened(10 << 20, piece + 4096, 4096), (piece + 4096, 4096));
+    // A read is not expanded beyond the maximum reply size or if its end would overflow.
+    assert_eq!(widened(10 << 20, 1, 1 << 20), (1, 1 << 20));
+    assert_eq!(widened(100, u64::MAX - 5, 4096).0, u64::MAX - 5);
+}
+
+#[test]
+fn only_whole_chunks_of_this_file_are_accepted() {
+    let file = data(2 * CHUNK_BYTES + 100);
+    let size = file.len() as u64;
+    let whole = |from: usize, end: usize| -> Vec<u64> {
+        let pieces = whole_pieces(size, from as u64, &file[from..end]);
+        pieces
+            .inspect(|(index, piece)| {
+                let begin = *index as usize * CHUNK_BYTES;
+                assert_eq!(*piece, &file[begin..begin + piece.len()]);
+            })
+            .map(|(index, _)| index)
+            .collect()
+    };
+    assert_eq!(whole(0, file.len()), [0, 1, 2]);
+    assert_eq!(whole(0, file.len() - 1), [0, 1]);
+    assert_eq!(whole(1, file.len()), [1, 2]);
+    assert_eq!(whole(1, CHUNK_BYTES), []);
+    // The file has grown, so the data belongs to another version.
+    let grown = data(2 * CHUNK_BYTES + 101);
+    assert_eq!(whole_pieces(size, 0, &grown).count(), 0);
+    assert_eq!(whole_pieces(size, u64::MAX, &grown).count(), 0);
+}
+
+#[test]
+fn manifest_from_home_is_not_replaced() {
+    let mut known = Manifest::new(version(2 * CHUNK), b"");
+    assert!(known.hashes(0, 1).is_none());
+    let (right, wrong) = (hash(b"right"), hash(b"wrong"));
+    assert!(known.learn(0, &right));
+    assert!(known.learn(0, &right));
+    assert!(!known.learn(0, &wrong));
+    assert!(!known.learn(2, &wrong));
+    assert_eq!(known.hashes(0, CHUNK_BYTES), Some(vec![(0, right)]));
+    assert_eq!(known.hashes(0, CHUNK_BYTES + 1), None);
+}
+
+#[test]
+fn the_pool_is_bounded() {
+    let mut pool = Pool::default();
+    let piece: Arc<[u8]> = vec![0; CHUNK_BYTES].into();
+    let name = |number: u32| hash(&number.to_le_bytes());
+    for number in 0..1000 {
+        pool.add(name(number), Arc::clone(&piece));
+        pool.add(name(number), Arc::clone(&piece));
+    }
+    let held = (0..1000)
+        .filter(|number| pool.get(&name(*number)).is_some())
+        .count();
+    assert_eq!(held, (24 << 20) / CHUNK_BYTES);
+    assert!(pool.get(&name(999)).is_some());
+}

@@ -1,0 +1,136 @@
+//! Caches the file data that guests write, so that the node need not fetch it back from home.
+//!
+//! When the last writer closes a new file, the node caches the data by content hash. The data is therefore
+//! found even after the file is renamed, linked or copied.
+//!
+//! A guest, such as a linker, may also read a file that is still open for writing. The node then sends home a
+//! hash of its own copy of the requested range. Home returns data only if the file differs from that copy.
+
+use std::time::Instant;
+
+use afield_abi::fuse::{
+    AllocateRequest, Opcode, OpenReply, OpenRequest, READ_IF_DIFFERENT, ReadRequest, ReleaseRequest,
+    RequestHeader, SetAttributesRequest, WriteRequest, open_reply_flag, set_flag,
+};
+use afield_fuse::TRANSFER_BYTES_MAX;
+use afield_link::contents::hash;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::Contents;
+use crate::request::{Request, encode};
+
+/// File size above which the next `open` of a newly written file must go to home.
+///
+/// Home's reply carries the file's new content hashes, which let the node find the written data in its cache.
+/// A smaller file is not worth that round trip.
+const REOPEN_BYTES_MIN: u64 = 256 << 10;
+
+/// What a request leaves to do.
+#[derive(Debug, Default)]
+pub struct Noted {
+    /// Written chunks for the disk cache.
+    pub chunks: Vec<Vec<u8>>,
+    /// Whether the file's next `open` must go to home.
+    pub wants_reopen: bool,
+}
+
+impl Contents {
+    /// Records that home has executed all of the guests' changes to `inode`. Any file data that home
+    /// sends from now on includes those changes.
+    pub fn confirm_written(&mut self, inode: u64) {
+        self.writers.confirm(inode);
+    }
+
+    /// Records a request that opens, changes or closes a writable file.
+    pub fn note(&mut self, request: &Request<'_>, now: Instant) -> Noted {
+        let (inode, mut noted) = (request.header.inode, Noted::default());
+        match request.opcode {
+            Opcode::Open => {
+                let flags = request.record::<OpenRequest>().map_or(0, |open| open.flags as i32);
+                if flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY {
+                    self.begin_change(inode);
+                }
+                if flags & libc::O_TRUNC != 0 {
+                    self.assembler.begin(inode);
+                }
+            }
+            Opcode::SetAttributes => {
+                if let Ok(set) = request.record::<SetAttributesRequest>()
+                    && set.valid & set_flag::SIZE != 0
+                {
+                    if set.valid & set_flag::HANDLE == 0 || !self.writers.has_handle(inode, set.handle) {
+                        self.begin_change(inode);
+                    }
+                    self.assembler.resize(inode, set.size);
+                }
+            }
+            Opcode::Allocate => {
+                if let Ok(range @ AllocateRequest { mode: 0, .. }) = request.record() {
+                    self.assembler.extend(inode, range.offset.saturating_add(range.length));
+                }
+            }
+            Opcode::Write => {
+                if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
+                    self.writers.note_size(inode, write.offset.saturating_add(write.size.into()));
+                    noted.chunks = self.assembler.write(inode, write.offset, data);
+                }
+            }
+            Opcode::Release => {
+                if let Ok(ReleaseRequest { handle, flags, .. }) = request.record()
+                    && flags as i32 & libc::O_ACCMODE != libc::O_RDONLY
+                    && self.writers.closed(inode, handle, now)
+                {
+                    noted.chunks = self.assembler.finish(inode);
+                    noted.wants_reopen = self.writers.size_max(inode) > REOPEN_BYTES_MIN;
+                }
+            }
+            _ => {}
+        }
+
+        if !self.is_storable {
+            for chunk in noted.chunks.drain(..) {
+                self.pool.add(hash(&chunk), chunk.into());
+            }
+        }
+        noted
+    }
+
+    /// Stops serving a file from the cache, because a guest is about to change it.
+    fn begin_change(&mut self, inode: u64) {
+        self.writers.begin(inode);
+        if let Some(file) = self.files.get(&inode) {
+            self.writers.note_size(inode, file.version.size);
+        }
+        self.changed(inode);
+    }
+
+    /// Records that home has opened `inode` for writing. If the file `is_new`, the cache collects what guests write.
+    pub fn opened_for_writing(&mut self, inode: u64, open: &OpenReply, is_new: bool) {
+        self.is_storable |= open.open_flags & open_reply_flag::STORE_WRITES != 0;
+        if is_new {
+            self.begin_change(inode);
+            self.assembler.begin(inode);
+        }
+        // A retained file's data can reach home after its last close, so home's hashes are never current.
+        if open.open_flags & open_reply_flag::RETAIN == 0 {
+            self.writers.opened(inode, open.handle);
+        }
+    }
+
+    /// Discards the copy of the data that is being written to `inode`.
+    pub fn discard_written(&mut self, inode: u64) {
+        self.assembler.forget(inode);
+    }
+
+    /// Makes a read conditional, if guests have written its data. Returns the new request, which carries a hash, and
+    /// the data that home omits if the hash matches.
+    pub fn make_conditional(&self, request: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+        let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
+        let mut read = ReadRequest::read_from_bytes(body).ok()?;
+        let size = (read.size as usize).min(TRANSFER_BYTES_MAX);
+        let data = self.assembler.read(header.inode, read.offset, size)?;
+
+        read.read_flags |= READ_IF_DIFFERENT;
+        Some((encode(header, &[read.as_bytes(), &hash(&data)]), data))
+    }
+}

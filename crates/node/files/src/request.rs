@@ -1,0 +1,133 @@
+//! Parses and edits the kernel's FUSE requests, and builds replies and the node's own requests.
+
+use afield_abi::fuse::{
+    GET_HANDLE, GetAttributesRequest, Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, set_flag,
+};
+use afield_linux::Errno;
+use zerocopy::{FromBytes, IntoBytes, KnownLayout};
+
+/// A FUSE request whose header has been validated.
+#[derive(Debug)]
+pub struct Request<'a> {
+    pub opcode: Opcode,
+    /// A copy of the header at the start of `bytes`.
+    pub header: RequestHeader,
+    /// The whole request.
+    pub bytes: &'a mut [u8],
+}
+
+impl<'a> Request<'a> {
+    /// Returns `None` if the header is incomplete or the opcode unknown.
+    pub fn parse(bytes: &'a mut [u8]) -> Option<Self> {
+        let header = header_of(bytes)?;
+        let opcode = Opcode::from_wire(header.opcode)?;
+        Some(Self { opcode, header, bytes })
+    }
+
+    /// Returns the bytes after the header.
+    pub fn body(&self) -> &[u8] {
+        &self.bytes[size_of::<RequestHeader>()..]
+    }
+
+    /// Parses the start of the body as a `T`.
+    ///
+    /// # Errors
+    /// `EINVAL` if the body is too short.
+    pub fn record<T: FromBytes>(&self) -> Result<T, Errno> {
+        T::read_from_prefix(self.body())
+            .map(|(record, _)| record)
+            .map_err(|_| Errno::EINVAL)
+    }
+
+    /// Changes the record at the start of the body. Returns `None` if the body is too short.
+    pub fn edit<T: FromBytes + IntoBytes + KnownLayout>(&mut self) -> Option<&mut T> {
+        let body = &mut self.bytes[size_of::<RequestHeader>()..];
+        T::mut_from_prefix(body).ok().map(|(record, _)| record)
+    }
+
+    /// Parses the body as a NUL-terminated name.
+    pub fn name(&self) -> Result<&[u8], Errno> {
+        self.body().strip_suffix(&[0]).ok_or(Errno::EINVAL)
+    }
+
+    /// Returns the position of the file handle in the body.
+    fn handle_position(&self) -> Option<usize> {
+        use Opcode::*;
+        match self.opcode {
+            Read | ReadDirectory | ReadDirectoryPlus | Sync | SyncDirectory | Flush | Seek | Poll | Allocate
+            | Write | Ioctl | CopyRange | CopyRange64 | GetLock | SetLock | SetLockWait | Release
+            | ReleaseDirectory => Some(0),
+            GetAttributes | Statx => {
+                let record: GetAttributesRequest = self.record().ok()?;
+                (record.flags & GET_HANDLE != 0).then_some(8)
+            }
+            SetAttributes => {
+                let record: SetAttributesRequest = self.record().ok()?;
+                (record.valid & set_flag::HANDLE != 0).then_some(8)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the handle of the open file that the request uses, if any.
+    pub(crate) fn handle(&self) -> Option<u64> {
+        let bytes = self.body().get(self.handle_position()?..)?.first_chunk()?;
+        Some(u64::from_ne_bytes(*bytes))
+    }
+
+    /// Replaces the [handle](Self::handle), if the request has one.
+    pub(crate) fn set_handle(&mut self, handle: u64) {
+        let start = self.handle_position().map(|at| size_of::<RequestHeader>() + at);
+        if let Some(place) = start.and_then(|start| self.bytes.get_mut(start..)?.first_chunk_mut()) {
+            *place = handle.to_ne_bytes();
+        }
+    }
+}
+
+pub fn header_of(bytes: &[u8]) -> Option<RequestHeader> {
+    RequestHeader::read_from_prefix(bytes).ok().map(|(header, _)| header)
+}
+
+/// Builds a request from `parts`, with the header's length set to match.
+pub fn encode(header: RequestHeader, parts: &[&[u8]]) -> Vec<u8> {
+    let length = size_of::<RequestHeader>() + parts.iter().map(|part| part.len()).sum::<usize>();
+    let header = RequestHeader {
+        length: length as u32,
+        ..header
+    };
+    join(header.as_bytes(), parts, length)
+}
+
+/// Builds a header-only reply from a positive errno, or 0 for success.
+pub fn error_reply(unique: u64, errno: Errno) -> Vec<u8> {
+    ReplyHeader {
+        length: size_of::<ReplyHeader>() as u32,
+        error: -errno.as_raw(),
+        unique,
+    }
+    .as_bytes()
+    .to_vec()
+}
+
+/// Builds a successful reply by concatenating `parts`.
+pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
+    let length = size_of::<ReplyHeader>() + parts.iter().map(|part| part.len()).sum::<usize>();
+    let header = ReplyHeader {
+        length: length as u32,
+        error: 0,
+        unique,
+    };
+    join(header.as_bytes(), parts, length)
+}
+
+fn join(header: &[u8], parts: &[&[u8]], length: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(length);
+    bytes.extend_from_slice(header);
+    parts.iter().for_each(|part| bytes.extend_from_slice(part));
+    bytes
+}
+
+/// True for the file types that the kernel opens without asking the file system.
+pub fn is_special(mode: u32) -> bool {
+    matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
+}

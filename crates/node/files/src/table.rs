@@ -1,0 +1,196 @@
+//! The requests that are not complete, by FUSE request ID.
+//!
+//! A request of the kernel is here from when the client finds that it cannot answer at once until it has answered. A
+//! request that the client has made itself, or has already answered, is here only if home's reply matters.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use afield_abi::fuse::Opcode;
+use afield_linux::Pid;
+
+use crate::caches::creations::Unconfirmed;
+use crate::caches::effects::ReplyEffect;
+use crate::caches::opens::OpenKey;
+use crate::caches::touched::Modifications;
+use crate::contents::{CachedRead, Fetch};
+use crate::early_locks::PendingCreate;
+use crate::page_snapshots::PageFill;
+use crate::read_ahead::EnlargedRead;
+use crate::write_behind::SyncPoint;
+
+/// The bit that marks the IDs of the client's own requests.
+const OWN_REQUEST: u64 = 1 << 62;
+
+/// What the client's user wants to have back when home replies to a request.
+pub type Note = Box<dyn Any + Send>;
+
+#[derive(Debug)]
+pub enum Entry {
+    /// A request that waits for home's reply, or for the content cache.
+    Forwarded(Box<Forwarded>),
+    /// A request that waits until home has opened the file with this handle of the node.
+    Parked { handle: u64, request: Vec<u8> },
+    /// A change whose success the node has already reported.
+    Deferred(Unconfirmed),
+    /// An open that gives the file with this handle of the node its own handle at home. Either the guest's `open` has
+    /// returned already, or the guest wants to lock the file.
+    Open { handle: u64, key: OpenKey },
+    /// The open of a dormant file, sent at this logical time.
+    Reopen { key: OpenKey, sent_at: u64 },
+    /// A request to close the idle file with this handle of home until its next use.
+    Suspend(u64),
+    /// A read for the content cache.
+    Fetch(Fetch),
+}
+
+#[derive(Debug)]
+pub struct Forwarded {
+    /// The calling thread's ID in the sandbox.
+    pub thread: Pid,
+    pub opcode: Opcode,
+    pub inode: u64,
+    /// Whether the caller is making the sandbox's mounts, and whether these are its first.
+    pub is_mounter: bool,
+    pub is_building: bool,
+    /// The first process of the caller's job, if that may defer changes to what the request creates.
+    pub job: Option<Pid>,
+    pub effect: ReplyEffect,
+    pub touched: Modifications,
+    /// The logical time of the request, by which a stale reply is recognized.
+    pub sent_at: u64,
+    pub purpose: Purpose,
+    /// The data that home will omit if the file has it.
+    pub expected: Option<Vec<u8>>,
+    pub note: Option<Note>,
+}
+
+/// What happens to the reply, apart from caching it.
+#[derive(Debug, Default)]
+pub enum Purpose {
+    #[default]
+    Plain,
+    Open(PendingOpen),
+    /// A write, `FLUSH` or `FSYNC`, whose reply confirms the earlier writes.
+    Confirms(SyncPoint),
+    /// A read of pages that may be mapped, which need a snapshot.
+    Fill(PageFill),
+    Enlarged(EnlargedRead),
+    /// A read whose data goes into the content cache.
+    Chunks(CachedRead),
+    /// A read that has not gone home, because its data is on the node's disk or on its way.
+    Queued { read: CachedRead, request: Vec<u8> },
+    /// A request for a lock, which may block at home.
+    Lock {
+        is_interrupted: bool,
+        /// The kernel expects the reply to an `ioctl`, because the lock is on a directory.
+        is_ioctl: bool,
+    },
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct PendingOpen {
+    pub is_read_only: bool,
+    /// The file is opened read-write, which allows shared writable mappings.
+    pub is_mappable: bool,
+    /// The file must bypass the page cache even if home declares it cacheable.
+    pub is_uncached: bool,
+    /// Set if later opens can share home's handle.
+    pub key: Option<OpenKey>,
+    /// Set if the guest may `flock` the new file next.
+    pub create: Option<PendingCreate>,
+    /// Home's reply reflects all writes to the files that guests had closed by this time.
+    pub requested_at: Instant,
+}
+
+impl PendingOpen {
+    pub fn new(opcode: Opcode, flags: u32, requested_at: Instant) -> Self {
+        let access = flags as i32 & libc::O_ACCMODE;
+        Self {
+            is_read_only: opcode == Opcode::OpenDirectory || opcode == Opcode::Open && access == libc::O_RDONLY,
+            is_mappable: access == libc::O_RDWR,
+            // Only home knows the file's current end, and thus where an append goes.
+            is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0,
+            key: None,
+            create: None,
+            requested_at,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Table {
+    /// The kernel's IDs precede the client's own, and grow on each connection.
+    entries: BTreeMap<u64, Entry>,
+    /// Number of [`Entry::Deferred`].
+    deferred: usize,
+    own_last: u64,
+}
+
+/// Returns whether the kernel waits for a reply to the request `unique`.
+pub fn is_from_kernel(unique: u64) -> bool {
+    unique & OWN_REQUEST == 0
+}
+
+impl Table {
+    pub fn new_id(&mut self) -> u64 {
+        self.own_last += 1;
+        OWN_REQUEST | self.own_last
+    }
+
+    pub fn insert(&mut self, unique: u64, entry: Entry) {
+        self.deferred += usize::from(matches!(entry, Entry::Deferred(_)));
+        let previous = self.entries.insert(unique, entry);
+        debug_assert!(previous.is_none(), "request {unique:#x} is entered twice");
+    }
+
+    pub fn remove(&mut self, unique: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&unique)?;
+        self.deferred -= usize::from(matches!(entry, Entry::Deferred(_)));
+        Some(entry)
+    }
+
+    pub fn get_mut(&mut self, unique: u64) -> Option<&mut Entry> {
+        self.entries.get_mut(&unique)
+    }
+
+    pub fn forwarded(&self, unique: u64) -> Option<&Forwarded> {
+        match self.entries.get(&unique)? {
+            Entry::Forwarded(request) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// Removes a request if it is a forwarded one.
+    pub fn take_forwarded(&mut self, unique: u64) -> Option<Box<Forwarded>> {
+        self.forwarded(unique)?;
+        match self.remove(unique)? {
+            Entry::Forwarded(request) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// Returns the forwarded requests for which the kernel waits.
+    pub fn in_flight(&self) -> impl Iterator<Item = &Forwarded> {
+        self.entries.range(..OWN_REQUEST).filter_map(|(_, entry)| match entry {
+            Entry::Forwarded(request) => Some(&**request),
+            _ => None,
+        })
+    }
+
+    /// Returns the IDs of the requests that wait for the file `handle` to be opened.
+    pub fn parked_on(&self, handle: u64) -> Vec<u64> {
+        let waits = |entry: &Entry| matches!(entry, Entry::Parked { handle: of, .. } if *of == handle);
+        let parked = self.entries.range(..OWN_REQUEST).filter(|(_, entry)| waits(entry));
+        parked.map(|(unique, _)| *unique).collect()
+    }
+
+    pub fn deferred_count(&self) -> usize {
+        self.deferred
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.entries.keys().copied().collect()
+    }
+}

@@ -1,0 +1,160 @@
+//! Passes inputs to the file client, and carries out what it returns.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::ReplyHeader;
+use afield_files::{Client, Event, Treatment};
+use afield_fuse::write_coalescing::WriteCoalescer;
+use afield_link::shortcuts::Shortcut;
+use afield_link::stream::LinkError;
+use afield_linux::{Errno, Pid};
+use tracing::debug;
+use zerocopy::FromBytes;
+
+use crate::fs::{error_reply, header_of, lock, serve_again};
+use crate::session::{self, Correction, Shared, TracerCommand};
+
+/// Who sends the requests that an input leaves for home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sending {
+    /// The calling thread, which serves a request of the kernel. The reply follows, and is `EIO` if sending fails.
+    Request,
+    /// The calling thread.
+    Now,
+    /// Another thread. A thread that reads from home must never write to it.
+    Later,
+}
+
+/// The state of sending the client's requests.
+#[derive(Debug, Default)]
+pub struct Sender {
+    /// Held from taking requests until they are written, which keeps them in order. True if a request could not be
+    /// sent since the last request of the kernel.
+    has_failed: Mutex<bool>,
+    coalescer: WriteCoalescer,
+    /// Whether the background thread has work.
+    is_woken: Mutex<bool>,
+    woken: Condvar,
+}
+
+impl Sender {
+    fn wake(&self) {
+        *lock(&self.is_woken) = true;
+        self.woken.notify_one();
+    }
+
+    fn wait(&self, deadline: Option<Instant>) {
+        let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let waited = self.woken.wait_timeout_while(lock(&self.is_woken), left, |is_woken| !*is_woken);
+        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+/// Gives the client one input.
+pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut Client) -> T) -> T {
+    let home = &shared.files.home;
+    let mut client = home.client();
+    client.set_time(Instant::now());
+    let result = input(&mut client);
+    let (events, has_requests) = (client.poll_events(), client.has_transmit());
+    drop(client);
+
+    let mut has_failed = false;
+    match sending {
+        _ if !has_requests => {}
+        Sending::Later => home.sender.wake(),
+        Sending::Request | Sending::Now => has_failed = flush(shared, sending),
+    }
+    for event in events {
+        carry_out(shared, event, has_failed);
+    }
+    result
+}
+
+/// Sends the client's requests. For [`Sending::Request`], returns whether any has failed, even in another thread.
+fn flush(shared: &Arc<Shared>, sending: Sending) -> bool {
+    let home = &shared.files.home;
+    let mut has_failed = lock(&home.sender.has_failed);
+    let requests = home.client().poll_transmit();
+    for request in requests {
+        if let Err(error) = send(shared, &request) {
+            debug!("sending a file request: {error}");
+            *has_failed = true;
+            let unique = header_of(&request).map_or(0, |header| header.unique);
+            step(shared, Sending::Later, |client| client.handle_unsent(unique));
+        }
+    }
+    sending == Sending::Request && std::mem::take(&mut *has_failed)
+}
+
+fn send(shared: &Shared, request: &[u8]) -> Result<(), LinkError> {
+    let home = &shared.files.home;
+    let inode = header_of(request).map_or(0, |header| header.inode);
+    if !WriteCoalescer::accepts(request) || home.retained.has(inode) || !home.client().uses(Shortcut::Coalescing) {
+        return home.retained.send(shared, request);
+    }
+
+    if home.sender.coalescer.send(&shared.writer, request, Instant::now())? {
+        home.client().count(Shortcut::Coalescing);
+    }
+    Ok(())
+}
+
+fn carry_out(shared: &Arc<Shared>, event: Event, has_failed: bool) {
+    let files = &shared.files;
+    match (event, &files.contents) {
+        (Event::Reply { bytes, .. }, _) if has_failed => {
+            let unique = ReplyHeader::read_from_prefix(&bytes).map_or(0, |(header, _)| header.unique);
+            files.reply(&error_reply(unique, Errno::EIO));
+        }
+        (Event::Reply { bytes, treatment }, _) => reply(shared, bytes, treatment),
+        (Event::Retry(mut request), _) => shared.with_memory(Box::new(move |shared| serve_again(shared, &mut request))),
+        (Event::Deadline, _) => files.home.sender.wake(),
+        (Event::Load(load), Some(disk)) => disk.load(load),
+        (Event::Digest(digest), Some(disk)) => disk.digest(digest),
+        (Event::Save(chunks), Some(disk)) => disk.save(chunks),
+        (Event::SaveWritten(chunks), Some(disk)) => disk.save_written(chunks),
+        (_, None) => debug_assert!(false, "the client has no content cache either"),
+    }
+}
+
+/// Gives the kernel a reply, through the tracer if the calling thread needs more than that.
+fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
+    let inner = match treatment {
+        Treatment::Plain => Pid::NONE,
+        Treatment::Stop(thread)
+        | Treatment::Interrupted(thread)
+        | Treatment::ExecuteAtHome(thread)
+        | Treatment::FileSystem { thread, .. } => thread,
+    };
+    let Some((tid, _)) = (inner != Pid::NONE).then(|| shared.guests.find_inner(inner)).flatten() else {
+        return shared.files.reply(&reply);
+    };
+
+    let correct = |correction, reply| TracerCommand::Correct { tid, correction, reply };
+    shared.session.order(match treatment {
+        Treatment::Plain | Treatment::Stop(_) => {
+            shared.session.order(TracerCommand::HoldStopped);
+            TracerCommand::ReplyAndStop { tid, reply }
+        }
+        Treatment::Interrupted(_) => TracerCommand::ReplyInterrupted { tid, reply },
+        Treatment::ExecuteAtHome(_) => correct(Correction::ExecuteAtHome, reply),
+        Treatment::FileSystem { kind, flags, .. } => correct(Correction::FileSystem { kind, flags }, reply),
+    });
+}
+
+/// Starts the thread that sends requests for [`Sending::Later`], and that watches the client's deadline.
+pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
+    let shared = Arc::clone(shared);
+    session::start("file requests", move || {
+        loop {
+            let deadline = step(&shared, Sending::Now, |client| {
+                client.handle_timeout();
+                client.deadline()
+            });
+            shared.files.home.sender.wait(deadline);
+        }
+    })
+}

@@ -1,0 +1,78 @@
+//! Reads chunks of home's files from identical files that are installed on the node, such as libraries.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::OnceLock;
+
+use afield_link::contents::{CHUNK_BYTES, Hash, hash};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+
+/// The directory in which the node looks for such files.
+const SYSTEM: &str = "/usr/";
+
+/// A file that the node may have installed too.
+#[derive(Debug)]
+pub struct Installed {
+    /// Relative to [`SYSTEM`].
+    path: Vec<u8>,
+    size: u64,
+    /// Opened by the first read.
+    file: OnceLock<Option<File>>,
+}
+
+impl Installed {
+    /// Returns `None` unless the node may have a copy of home's file at `path`. Does no I/O.
+    pub fn at(path: &[u8], size: u64) -> Option<Self> {
+        Some(Self {
+            path: path.strip_prefix(SYSTEM.as_bytes())?.to_vec(),
+            size,
+            file: OnceLock::new(),
+        })
+    }
+
+    /// Reads the chunk at `index`. Returns `None` unless its hash is `wanted`.
+    pub fn read(&self, index: u64, wanted: &Hash) -> Option<Vec<u8>> {
+        let file = self.file.get_or_init(|| self.open()).as_ref()?;
+        let start = index * CHUNK_BYTES as u64;
+        let mut piece = vec![0; self.size.saturating_sub(start).min(CHUNK_BYTES as u64) as usize];
+        file.read_exact_at(&mut piece, start).ok()?;
+        (hash(&piece) == *wanted).then_some(piece)
+    }
+
+    /// Returns `None` unless the file has the right size, is world-readable, and is writable only by root.
+    fn open(&self) -> Option<File> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let system = rustix::fs::open(SYSTEM, flags, Mode::empty()).ok()?;
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        let file = File::from(rustix::fs::openat2(&system, &self.path[..], flags, Mode::empty(), within).ok()?);
+
+        let status = file.metadata().ok()?;
+        let public = status.uid() == 0 && status.mode() & 0o004 != 0 && status.mode() & 0o022 == 0;
+        (status.is_file() && public && status.len() == self.size).then_some(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_public_root_owned_files_are_system_files() {
+        // This file exists on every system, but may be a symbolic link.
+        let path = std::fs::canonicalize("/usr/bin/env").unwrap();
+        let env = std::fs::read(&path).unwrap();
+        let name = path.as_os_str().as_encoded_bytes();
+        let piece = &env[..env.len().min(CHUNK_BYTES)];
+        let found = |name: &[u8], size: usize, hash: &Hash| Installed::at(name, size as u64)?.read(0, hash);
+
+        let right = hash(piece);
+        assert_eq!(found(name, env.len(), &right).as_deref(), Some(piece));
+        assert_eq!(found(name, env.len() + 1, &right), None);
+        assert_eq!(found(name, env.len(), &hash(b"")), None);
+        assert_eq!(found(b"", env.len(), &right), None);
+        assert_eq!(found(b"/usr/../etc/passwd", env.len(), &right), None);
+        assert_eq!(found(b"/usr/bin", 4096, &right), None);
+        assert_eq!(found(b"/etc/passwd", env.len(), &right), None);
+    }
+}

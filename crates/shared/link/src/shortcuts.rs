@@ -1,0 +1,183 @@
+//! The ways in which a node answers a file request without waiting for home.
+//!
+//! Each shortcut can be switched off alone, and the node counts the requests that it has answered. None changes
+//! what a guest sees, apart from the differences that the manual lists.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+macro_rules! shortcuts {
+    ($($(#[$doc:meta])* $variant:ident $name:literal,)*) => {
+        /// A shortcut. The variants are in the order in which the node tries them.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        pub enum Shortcut {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl Shortcut {
+            /// All shortcuts, in order.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// Returns the name that settings and `afield explain` use.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+shortcuts! {
+    /// Opens a cgroup's limit files after the guest's first.
+    LimitFiles "limit-files",
+    /// Fails `open("/dev/tty")` for a guest that is known to have no terminal.
+    NoTerminal "no-terminal",
+    /// Repeats a guest's lookup of its own `/proc/PID`.
+    OwnProc "own-proc",
+    /// Grants the `flock` that home took when it created the file.
+    EarlyLocks "early-locks",
+    /// Completes a `close` that has no error to report and no lock to release.
+    LocalClose "local-close",
+    /// Completes a `close` whose writes are unconfirmed.
+    CloseBehind "close-behind",
+    /// Looks up names in a job's new directories, and its new files.
+    NewNames "new-names",
+    /// Answers the lookup with which `mkdir` of an existing directory begins.
+    ExistingDirectories "existing-directories",
+    /// Defers a creation.
+    DeferredCreations "deferred-creations",
+    /// Defers a change to the attributes of a job's new file.
+    DeferredAttributes "deferred-attributes",
+    /// Defers removing or renaming a build step's new file.
+    DeferredNames "deferred-names",
+    /// Sends a change to the attributes of an open file like its writes.
+    AttributesBehind "attributes-behind",
+    /// Reads temporary files whose data stays on the node.
+    RetainedFiles "retained-files",
+    /// Looks up the paths to the node's own files in `/proc` and `/sys`.
+    FixedEntries "fixed-entries",
+    /// Opens a file with a handle that home has returned before.
+    CachedOpens "cached-opens",
+    /// Opens a file that guests have just written.
+    OpenBehind "open-behind",
+    /// Reopens the closed files that followed an opened one last time.
+    DormantFiles "dormant-files",
+    /// Answers `stat` from cached attributes.
+    Attributes "attributes",
+    /// Answers `statx` from cached birth times.
+    BirthTimes "birth-times",
+    /// Answers `readlink` from cached targets.
+    LinkTargets "link-targets",
+    /// Answers `access`, and queries for absent extended attributes.
+    Queries "queries",
+    /// Reads what guests have written to a small new file.
+    NewFiles "new-files",
+    /// Skips `ftruncate` of a removed, empty file.
+    IdleTruncation "idle-truncation",
+    /// Completes a write before home has executed it.
+    WriteBehind "write-behind",
+    /// Merges small consecutive writes.
+    Coalescing "coalescing",
+    /// Completes an unlock before home has executed it.
+    UnlockBehind "unlock-behind",
+    /// Knows that a removed name is absent, and that a new directory is empty.
+    OwnChanges "own-changes",
+    /// Home sends replies to the requests of a program's earlier runs, or to those for its libraries.
+    Programs "prefetch-programs",
+    /// Home sends the path to a job's working directory.
+    WorkingDirectory "prefetch-working-directory",
+    /// Home follows a symbolic link.
+    Symlinks "prefetch-symlinks",
+    /// Home sends the listing of a directory in which a guest looks a name up.
+    Listings "prefetch-listings",
+    /// Home sends the listing of a directory that a guest has made.
+    NewDirectories "prefetch-new-directories",
+    /// Home repeats a query for the other files of a directory.
+    Siblings "prefetch-siblings",
+    /// Home answers the queries that guests make for every file.
+    Habits "prefetch-habits",
+    /// Home sends further lookups in a large directory.
+    Lookups "prefetch-lookups",
+    /// Home sends the files that follow an opened one.
+    Files "prefetch-files",
+    /// Home sends the next directories of a walk through a tree.
+    Walks "prefetch-walks",
+    /// Home sends the small files of a package.
+    Packages "prefetch-packages",
+    /// Reports the name as absent in the lookup with which an exclusive creation begins.
+    CreateLookups "create-lookups",
+    /// Reads ahead in a file that may not be cached.
+    ReadAhead "read-ahead",
+    /// Reads from the content cache.
+    Contents "contents",
+    /// Fetches the chunks that follow a read into the content cache.
+    ChunksAhead "chunks-ahead",
+    /// Lets home omit data that guests have written.
+    ConditionalReads "conditional-reads",
+}
+
+impl Shortcut {
+    /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
+    pub fn from_id(id: u64) -> Option<Self> {
+        Self::ALL.get(usize::try_from(id).ok()?).copied()
+    }
+}
+
+/// A name that no shortcut has.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("`{0}` is not a shortcut; `afield explain --shortcuts` lists them")]
+pub struct UnknownShortcut(String);
+
+/// A set of shortcuts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortcuts(u64);
+
+const _: () = assert!(Shortcut::ALL.len() <= u64::BITS as usize);
+
+impl Shortcuts {
+    /// The empty set.
+    pub const NONE: Self = Self(0);
+
+    pub fn contains(self, shortcut: Shortcut) -> bool {
+        self.0 & 1 << shortcut as u32 != 0
+    }
+}
+
+impl FromIterator<Shortcut> for Shortcuts {
+    fn from_iter<T: IntoIterator<Item = Shortcut>>(all: T) -> Self {
+        Self(all.into_iter().fold(0, |set, shortcut| set | 1 << shortcut as u32))
+    }
+}
+
+impl FromStr for Shortcuts {
+    type Err = UnknownShortcut;
+
+    /// Parses names that are separated by commas or spaces.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let find = |name: &str| {
+            let found = Shortcut::ALL.iter().find(|shortcut| shortcut.name() == name);
+            found.copied().ok_or_else(|| UnknownShortcut(name.to_owned()))
+        };
+        text.split([',', ' ']).filter(|name| !name.is_empty()).map(find).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_name_selects_only_its_shortcut() {
+        for &shortcut in Shortcut::ALL {
+            let set: Shortcuts = format!(" {},", shortcut.name()).parse().unwrap();
+            let members: Vec<_> = Shortcut::ALL.iter().filter(|one| set.contains(**one)).collect();
+            assert_eq!(members, [&shortcut]);
+            assert_eq!(Shortcut::from_id(shortcut as u64), Some(shortcut));
+        }
+        assert_eq!("".parse(), Ok(Shortcuts::NONE));
+        assert!("contents,fast".parse::<Shortcuts>().is_err());
+    }
+}
