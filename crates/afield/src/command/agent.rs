@@ -28,11 +28,9 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     let first = agent_options(settings, options, nodes.clone());
     let options = options.clone();
     let reload = move || {
-        let settings = Settings::load(&options).map_err(|error| error.to_string())?;
-        log_filter
-            .reload(settings.log_filter()?)
-            .map_err(|error| error.to_string())?;
-        TrustedNodes::load(&settings.trusted_nodes()).map_err(|error| error.to_string())?;
+        let settings = Settings::load(&options)?;
+        log_filter.reload(settings.log_filter()?)?;
+        TrustedNodes::load(&settings.trusted_nodes())?;
         // Refresh the last valid list of nodes.
         (nodes.0)();
         Ok(agent_options(&settings, &options, nodes.clone()))
@@ -85,8 +83,7 @@ fn grants(options: &Options) -> afield_agent::Grants {
         let settings = environment.map_or_else(
             || Settings::load(&options),
             |environment| Settings::of_environment(environment, &options),
-        );
-        let settings = settings.map_err(|error| error.to_string())?;
+        )?;
         let is_known = || {
             settings
                 .spread_nodes()
@@ -98,7 +95,9 @@ fn grants(options: &Options) -> afield_agent::Grants {
         let was_restricted = lock(&were_restricted).contains(place);
         match grant {
             // Removing a node must not lift its restriction for commands that are still using it.
-            None if was_restricted && !is_known() => Err(format!("node {place} is not in the configuration")),
+            None if was_restricted && !is_known() => {
+                Err(format!("node {place} is not in the configuration").into())
+            }
             grant => Ok(grant),
         }
     }))

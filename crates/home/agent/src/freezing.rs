@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_home_sys::thread::lock;
-use afield_jobs::{Cluster, Freezer, FrozenJobs, Guest, Holder};
+use afield_jobs::{Cluster, ClusterError, FreezeError, Freezer, FrozenJobs, Guest, Holder};
 use afield_link::control::Load;
 use afield_link::devices::Inventory;
 use afield_linux::Pid;
@@ -35,7 +35,7 @@ pub(crate) fn freeze(
     freezer: &Arc<Freezer>,
     pid: Pid,
     how: Freeze,
-) -> Result<Frozen, String> {
+) -> Result<Frozen, FreezeError> {
     if how != Freeze::Thaw {
         return freezer.freeze(pid, Holder::User, how == Freeze::ToDisk);
     }
@@ -49,7 +49,8 @@ pub(crate) fn freeze(
 
     evicted
         .iter()
-        .try_for_each(|deputy| swap::resume(migrator, deputy.pid, true).map(drop))?;
+        .try_for_each(|deputy| swap::resume(migrator, deputy.pid, true).map(drop))
+        .map_err(|error| FreezeError::Cluster(error.into()))?;
     Ok(Frozen {
         processes: evicted.len(),
         ..Frozen::default()
@@ -64,8 +65,8 @@ impl Cluster for Migrator {
         states.into_iter().map(|state| state.load).collect()
     }
 
-    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String> {
-        self.connections.inventory(node, names)
+    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, ClusterError> {
+        Ok(self.connections.inventory(node, names)?)
     }
 
     fn guests(&self) -> Vec<Guest> {
@@ -107,16 +108,17 @@ impl Cluster for Migrator {
         }
     }
 
-    fn swap_out(&self, pid: Pid) -> Result<u64, String> {
-        swap::swap_out(self, pid)
+    fn swap_out(&self, pid: Pid) -> Result<u64, ClusterError> {
+        Ok(swap::swap_out(self, pid)?)
     }
 
-    fn swap_in(&self, pid: Pid) -> Result<(), String> {
-        swap::resume(self, pid, true).map(drop)
+    fn swap_in(&self, pid: Pid) -> Result<(), ClusterError> {
+        swap::resume(self, pid, true)?;
+        Ok(())
     }
 
-    fn check_native(&self, pid: Pid) -> Result<(), String> {
-        swap::check_native(self, pid)
+    fn check_native(&self, pid: Pid) -> Result<(), ClusterError> {
+        Ok(swap::check_native(self, pid)?)
     }
 
     fn notify(&self, pid: Pid, text: &str) {

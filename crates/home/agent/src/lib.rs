@@ -82,7 +82,7 @@ use crate::placement::returning;
 use crate::session::{SessionError, event_loop};
 pub use afield_image::local_cpu;
 pub use migration::cpu::PORTABLE;
-pub use options::{Grants, KnownNodes, Loader, Options};
+pub use options::{ConfigError, Grants, KnownNodes, Loader, Options};
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);

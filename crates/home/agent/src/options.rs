@@ -69,7 +69,7 @@ impl fmt::Debug for KnownNodes {
 /// A function that reads a node's access limits from the configuration file. It returns `None` if the node
 /// has no limits. The second argument is a client's environment, which selects the file; without it, the
 /// agent's own configuration is used.
-type GrantLoader = dyn Fn(&Place, Option<&[Vec<u8>]>) -> Result<Option<Grant>, String> + Send + Sync;
+type GrantLoader = dyn Fn(&Place, Option<&[Vec<u8>]>) -> Result<Option<Grant>, ConfigError> + Send + Sync;
 
 /// A callback that reads from the configuration what a node with `restrict = true` may access at home.
 #[derive(Clone)]
@@ -81,6 +81,8 @@ impl fmt::Debug for Grants {
     }
 }
 
-/// A function that loads the configuration of the agent. Returns an error message if the configuration is
-/// invalid.
-pub type Loader = Box<dyn Fn() -> Result<Options, String> + Send + Sync>;
+/// A function that loads the configuration of the agent.
+pub type Loader = Box<dyn Fn() -> Result<Options, ConfigError> + Send + Sync>;
+
+/// A mistake in the configuration. Its format is known only to the caller of [`serve`](crate::serve).
+pub type ConfigError = Box<dyn std::error::Error + Send + Sync>;

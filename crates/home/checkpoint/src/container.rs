@@ -103,12 +103,6 @@ enum Cause {
     State(#[from] serde_json::Error),
 }
 
-impl From<FileError> for String {
-    fn from(error: FileError) -> Self {
-        error.to_string()
-    }
-}
-
 fn in_file<T>(path: &Path, result: Result<T, Cause>) -> Result<T, FileError> {
     result.map_err(|cause| FileError {
         path: path.to_owned(),

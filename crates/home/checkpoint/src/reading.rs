@@ -77,15 +77,15 @@ impl Checkpoint {
     /// `descriptors` lists the files that the process's new deputy holds open. The node opens other files
     /// itself: `locate` takes an index into the checkpoint's file table, and returns that file's path and
     /// inode number.
-    pub fn guest(
+    pub fn guest<E: ToString>(
         &self,
         (process, pid): (&Process, Pid),
         mut descriptors: Vec<Descriptor>,
         lock_owners: &[(u64, Pid)],
-        locate: impl Fn(usize) -> Result<(Vec<u8>, u64), String>,
+        locate: impl Fn(usize) -> Result<(Vec<u8>, u64), E>,
     ) -> Result<(MovedGuest, Image), Error> {
         let open = |file, flags, offset| {
-            let (path, inode) = locate(file).map_err(Error::Refused)?;
+            let (path, inode) = locate(file).map_err(|why| Error::Refused(why.to_string()))?;
             Ok::<_, Error>(Inherited::File {
                 node: 0,
                 path,

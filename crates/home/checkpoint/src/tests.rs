@@ -122,12 +122,9 @@ fn the_sample_of_version_1_opens() {
     }
     for process in &state.processes {
         let (guest, image) = checkpoint
-            .guest(
-                (process, Pid::new(7)),
-                Vec::new(),
-                &[],
-                |_| Ok(Default::default()),
-            )
+            .guest((process, Pid::new(7)), Vec::new(), &[], |_| {
+                Ok::<_, std::io::Error>(Default::default())
+            })
             .unwrap();
         assert_eq!(afield_image::Image::decode(&guest.image).unwrap(), image);
     }

@@ -15,7 +15,7 @@ use afield_link::devices::Inventory;
 use afield_linux::Pid;
 use afield_proto::place::Place;
 
-pub use freezer::{Freezer, FrozenJobs, Holder, THAWING_SIGNALS};
+pub use freezer::{FreezeError, Freezer, FrozenJobs, Holder, THAWING_SIGNALS};
 pub use queue::JobQueue;
 pub use swap_file::SwapFile;
 
@@ -31,8 +31,10 @@ pub struct Guest {
     pub is_running: bool,
 }
 
+/// An error of the agent, whose types this crate cannot name.
+pub type ClusterError = Box<dyn std::error::Error + Send + Sync>;
+
 /// The interface through which job scheduling accesses nodes and their processes. The agent implements it.
-/// Errors are messages for the user.
 pub trait Cluster: Send + Sync {
     /// Queries the load of each node, and returns the results in the order of `nodes`. `environment` is
     /// passed to ssh if home must first log in to a node.
@@ -42,7 +44,7 @@ pub trait Cluster: Send + Sync {
     ///
     /// Call `loads` just before, so that the node is connected. This method lacks the environment that ssh
     /// may need to log in.
-    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
+    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, ClusterError>;
     /// Lists the guests on all nodes, except those still starting or already exiting.
     fn guests(&self) -> Vec<Guest>;
     /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.
@@ -50,11 +52,11 @@ pub trait Cluster: Send + Sync {
     /// Resumes the guests, on all nodes, that were paused by calling `pause` with this `id`.
     fn unpause(&self, id: u64);
     /// Moves a guest's memory to home's disk, unless it is there already, and returns its size.
-    fn swap_out(&self, pid: Pid) -> Result<u64, String>;
+    fn swap_out(&self, pid: Pid) -> Result<u64, ClusterError>;
     /// Gives a guest its memory back, if that is on home's disk.
-    fn swap_in(&self, pid: Pid) -> Result<(), String>;
+    fn swap_in(&self, pid: Pid) -> Result<(), ClusterError>;
     /// Checks that system calls can safely be injected into a process at home to discard its memory.
-    fn check_native(&self, pid: Pid) -> Result<(), String>;
+    fn check_native(&self, pid: Pid) -> Result<(), ClusterError>;
     /// Shows a message to the user of the job whose first process is `pid`.
     fn notify(&self, pid: Pid, text: &str);
 }

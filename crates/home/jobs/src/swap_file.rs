@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use afield_checkpoint::{Reader, Writer};
+use afield_checkpoint::{Error, FileError, Reader, Writer};
 use afield_linux::Pid;
 
 /// The stream ID of a frozen process's memory in its swap file. An ID is needed because swap files use the
@@ -13,7 +13,7 @@ use afield_linux::Pid;
 const STREAM: u64 = 1;
 
 /// A callback that receives chunks of memory.
-type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
+type Sink<'a, E> = dyn FnMut(&mut Vec<u8>) -> Result<(), E> + 'a;
 
 /// Chunks of a process's memory in an unlinked checkpoint file, which disappears when this is dropped.
 pub struct SwapFile {
@@ -25,13 +25,16 @@ pub struct SwapFile {
 impl SwapFile {
     /// Writes a frozen process's memory, which `read` supplies in chunks, to a new file in `directory`. The
     /// file is kept open but unlinked, so that a later crash does not leave it behind.
-    pub fn write(
+    pub fn write<E: From<Error> + From<FileError>>(
         directory: &Path,
         pid: Pid,
-        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
-    ) -> Result<Self, String> {
+        read: impl FnOnce(&mut Sink<'_, E>) -> Result<(), E>,
+    ) -> Result<Self, E> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-        created.map_err(|error| format!("{}: {error}", directory.display()))?;
+        created.map_err(|source| Error::System {
+            what: directory.display().to_string(),
+            source,
+        })?;
         let path = directory.join(format!("frozen-{}-{pid}", std::process::id()));
         let (mut writer, mut bytes) = (Writer::create(&path)?, 0);
         read(&mut |chunk| {
@@ -51,7 +54,7 @@ impl SwapFile {
 
     /// Reads the process's saved memory back and passes it to `sink` chunk by chunk, in the order in which it
     /// was written.
-    pub fn read(&self, sink: &mut Sink<'_>) -> Result<(), String> {
+    pub fn read<E: From<FileError>>(&self, sink: &mut Sink<'_, E>) -> Result<(), E> {
         self.reader.read(STREAM, .., sink)
     }
 }

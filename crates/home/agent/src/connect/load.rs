@@ -27,6 +27,18 @@ const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 /// device's list of hardware identifiers.
 const DEVICES_MAX: usize = 1024;
 
+/// The reason why a node has not answered a query.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error(transparent)]
+    Connect(#[from] NodeError),
+    #[error(transparent)]
+    Call(#[from] afield_rpc::CallError),
+    /// The node's own reason, made safe to print.
+    #[error("{0}")]
+    Refused(String),
+}
+
 impl Connections {
     /// Queries the state and load of `nodes`, connecting to them as needed. A node that does not reply within
     /// `time_max` is reported as unreachable.
@@ -90,7 +102,7 @@ impl Connections {
                 state.load = Err(strip_os_error_codes(&error.to_string()));
             }
             Ok(session) => {
-                state.load = session.load();
+                state.load = session.load().map_err(|error| error.to_string());
                 state.platform = Some(Platform::of(&session.welcome));
                 state.round_trip = session
                     .link()
@@ -120,11 +132,9 @@ impl Connections {
         &self,
         (place, name): &(Place, String),
         names: Vec<String>,
-    ) -> Result<Inventory, String> {
-        let session = self
-            .session(place, name, &[], None)
-            .map_err(|error| error.to_string())?;
-        let mut inventory = session.node.devices(names).map_err(|error| error.to_string())?;
+    ) -> Result<Inventory, QueryError> {
+        let session = self.session(place, name, &[], None)?;
+        let mut inventory = session.node.devices(names)?;
         inventory.devices.truncate(DEVICES_MAX);
         inventory.warnings.truncate(DEVICES_MAX);
         inventory
@@ -135,12 +145,14 @@ impl Connections {
     }
 
     /// Measures this home's part of a node's cache, after emptying it if `clears` is set.
-    pub(crate) fn cache(&self, (place, name): &(Place, String), clears: bool) -> Result<CacheUsage, String> {
-        let session = self
-            .session(place, name, &[], None)
-            .map_err(|error| error.to_string())?;
-        let usage = session.node.cache(clears).map_err(|error| error.to_string())?;
-        usage.map_err(|why| presentable(&why))
+    pub(crate) fn cache(
+        &self,
+        (place, name): &(Place, String),
+        clears: bool,
+    ) -> Result<CacheUsage, QueryError> {
+        let session = self.session(place, name, &[], None)?;
+        let usage = session.node.cache(clears)?;
+        usage.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 }
 

@@ -10,7 +10,7 @@ use afield_proto::place::{Place, is_ssh};
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Connections, MainRequest};
-use crate::options::{Loader, Options};
+use crate::options::{ConfigError, Loader, Options};
 use crate::session::SessionError;
 
 /// The most recent valid configuration of the agent.
@@ -38,10 +38,11 @@ impl Configuration {
 
 impl Connections {
     /// Reads the configuration again. If it is invalid, logs the mistake and keeps the previous one.
-    pub(crate) fn reload(&self) -> Result<(), String> {
+    pub(crate) fn reload(&self) -> Result<(), ConfigError> {
         let mut mistake = lock(&self.configuration.mistake);
         let new = (self.configuration.load)().map(Arc::new).inspect_err(|why| {
-            if mistake.replace(why.clone()).as_ref() != Some(why) {
+            let why = why.to_string();
+            if mistake.replace(why.clone()).as_ref() != Some(&why) {
                 tracing::warn!("{why}; keeping the previous configuration");
             }
         })?;
@@ -65,7 +66,7 @@ impl Connections {
 
     /// Executes a client's request to list nodes, reload the configuration or disconnect idle nodes. Returns
     /// the address and name of each node still in use.
-    pub(crate) fn manage(&self, request: Management) -> Result<Vec<(Place, String)>, String> {
+    pub(crate) fn manage(&self, request: Management) -> Result<Vec<(Place, String)>, ConfigError> {
         match request {
             Management::List => {}
             Management::Reload => self.reload()?,

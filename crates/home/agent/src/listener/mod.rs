@@ -27,7 +27,9 @@ use afield_view::View;
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
 use crate::migration::return_supervisor::ReturnSupervisor;
-use crate::migration::{Destination, Migrator, MonitoredJob, Purpose, RetryPolicy, ReturnReason, Watcher};
+use crate::migration::{
+    Destination, Migrator, MonitoredJob, MoveError, Purpose, RetryPolicy, ReturnReason, Watcher,
+};
 use crate::placement::local_start::{begins_here, program_of};
 use crate::placement::returning::{follow, needs_parent};
 use crate::process::deputies::has_gone;
@@ -218,7 +220,9 @@ impl Listener {
                 let explained = self.migrator.returned.explain(pid).or_else(of_session);
                 reply(&socket, Answer::Explained(explained.map(Box::new)))
             }
-            Request::Manage(request) => reply(&socket, Answer::InUse(self.connections.manage(request))),
+            Request::Manage(request) => {
+                reply(&socket, Answer::InUse(as_text(self.connections.manage(request))))
+            }
             Request::Checkpoint(request) => {
                 crate::migration::checkpoint::serve(&self.migrator, pid, *request, (&socket, incoming))
             }
@@ -237,14 +241,8 @@ impl Listener {
                 place_name,
                 calls,
             } => {
-                let measured = self
-                    .connections
-                    .session(&place, &place_name, &[], None)
-                    .map_err(|error| error.to_string())
-                    .and_then(|session| {
-                        let measured = measure::null_calls(&session.node, calls.min(MEASURED_MAX));
-                        measured.map_err(|error| error.to_string())
-                    });
+                let measured = as_text(self.connections.session(&place, &place_name, &[], None))
+                    .and_then(|session| as_text(measure::null_calls(&session.node, calls.min(MEASURED_MAX))));
                 reply(&socket, Answer::Measured(measured))
             }
             Request::Spread {
@@ -280,18 +278,19 @@ impl Listener {
             }
             Request::Devices(node, names) => {
                 let inventory = self.connections.inventory(&node, names);
-                reply(&socket, Answer::Devices(inventory))
+                reply(&socket, Answer::Devices(as_text(inventory)))
             }
-            Request::Cache(node, clears) => {
-                reply(&socket, Answer::Cache(self.connections.cache(&node, clears)))
-            }
+            Request::Cache(node, clears) => reply(
+                &socket,
+                Answer::Cache(as_text(self.connections.cache(&node, clears))),
+            ),
             Request::Queue(queue_request) => {
                 self.queue.submit(pid, *queue_request, socket);
                 Ok(())
             }
             Request::Freeze(pid, how) => {
                 let frozen = freezing::freeze(&self.migrator, &self.freezer, pid, how);
-                reply(&socket, Answer::Frozen(frozen))
+                reply(&socket, Answer::Frozen(as_text(frozen)))
             }
             Request::ChangeQueue { pid, change } => {
                 reply(&socket, Answer::Queue(self.queue.change(pid, change)))
@@ -305,10 +304,9 @@ impl Listener {
             } => {
                 let mut watcher = |progress| {
                     if has_gone(&socket) {
-                        return Err("the request was cancelled".to_owned());
+                        return Err(MoveError::Cancelled);
                     }
-                    let sent = reply(&socket, Answer::Moving(progress));
-                    sent.map_err(|error| error.to_string())
+                    Ok(reply(&socket, Answer::Moving(progress))?)
                 };
                 let (purpose, retries) = match self.migrator.supervisors.get(pid) {
                     Some(_) => (Purpose::Balancing, RetryPolicy::for_balancing()),
@@ -332,7 +330,7 @@ impl Listener {
                             .migrate(pid, Destination::Home(ReturnReason::Asked, None), force, how)
                     }
                 };
-                reply(&socket, Answer::Moved(moved))
+                reply(&socket, Answer::Moved(as_text(moved)))
             }
             Request::Stop { force } => self.answer_stop(socket, force),
         }
@@ -346,22 +344,21 @@ impl Listener {
         (place, name): (&Place, &str),
         environment: &[Vec<u8>],
         socket: &UnixStream,
-    ) -> Result<(), String> {
+    ) -> Result<(), MoveError> {
         // Do not wait if the pid is invalid, so that the migration reports it immediately.
         if matches!(place, Place::Shell(_)) && afield_home_sys::proc::stat_field(pid, 3).is_some() {
             let view = self.migrator.view_after_move(pid, place, environment);
             if !view.devices.is_empty() || self.migrator.check_unscheduled(pid, &view).is_err() {
                 return Ok(());
             }
-            let session = self.connections.session_with(
+            self.connections.session_with(
                 &view,
                 place,
                 0,
                 name,
                 environment,
                 Client::of_move(socket.as_fd()),
-            );
-            session.map_err(|error| error.to_string())?;
+            )?;
         }
         Ok(())
     }
@@ -576,4 +573,9 @@ impl Listener {
 
 fn reply(client: &UnixStream, answer: Answer) -> Result<(), ChannelError> {
     channel::send_control(client.as_fd(), 0, &answer, None)
+}
+
+/// Converts an error to the message that a client shows.
+fn as_text<T>(result: Result<T, impl ToString>) -> Result<T, String> {
+    result.map_err(|error| error.to_string())
 }

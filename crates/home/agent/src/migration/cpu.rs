@@ -19,7 +19,7 @@ use afield_linux::arch::portable;
 use afield_proto::messages::ToSupervisor;
 use afield_sched::CpuMatch;
 
-use super::{Destination, Migrator, Purpose, RetryPolicy, ReturnReason};
+use super::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, SessionError};
 
@@ -147,7 +147,7 @@ fn find_instruction(
 
     let stays = guest.stays();
     let moved = match stays {
-        true => Err("it has to stay on its node (--stay, or an earlier move failed)".to_owned()),
+        true => Err(MoveError::Stays),
         false => migrator.move_to_features(pid, missing),
     };
     moved.or_else(|why| session.notice(pid, &sigill_message(pid, missing, &why)))
@@ -219,9 +219,9 @@ impl Migrator {
 
     /// Migrates process `pid` to a machine whose CPU has some of the `missing` features. Tries home first,
     /// then the connected node with the most of those features.
-    fn move_to_features(self: &Arc<Self>, pid: Pid, missing: Features) -> Result<(), String> {
+    fn move_to_features(self: &Arc<Self>, pid: Pid, missing: Features) -> Result<(), MoveError> {
         let count = |cpu: &Cpu| (cpu.features & missing).names().count();
-        let mut result = Err("no connected machine has these features".to_owned());
+        let mut result = Err(MoveError::NoFeatures);
         if count(&local_cpu()) > 0 {
             let why = ReturnReason::Call("an instruction that the node's CPU lacks");
             result = self.bring_home(pid, why, RetryPolicy::for_one());
@@ -236,7 +236,7 @@ impl Migrator {
             let to = Destination::Node(&place, &session.name, &[], Purpose::Required);
             // Only the user may hand a process to a restricted node.
             result = match self.connections.would_restrict(&self.view_of(pid), &place) {
-                true => Err(format!("node {} is restricted", session.name)),
+                true => Err(MoveError::RestrictedTarget(session.name.clone())),
                 false => self.migrate(pid, to, false, (RetryPolicy::for_one(), &mut |_| Ok(()))),
             };
         }
@@ -244,7 +244,7 @@ impl Migrator {
     }
 }
 
-fn sigill_message(pid: Pid, missing: Features, why: &str) -> String {
+fn sigill_message(pid: Pid, missing: Features, why: &MoveError) -> String {
     format!(
         "process {pid} gets SIGILL on a CPU that lacks {missing}, and cannot move: {why}; start it on another machine, or compile it for this CPU"
     )

@@ -27,7 +27,7 @@ use tracing::debug;
 
 use super::group::{self, blame};
 use super::in_progress::{ActiveMigrations, MigrationGuard};
-use super::{RetryPolicy, Watcher};
+use super::{MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::session::event_log;
 
@@ -39,7 +39,7 @@ pub(super) struct Snapshot {
 }
 
 /// A callback that receives each chunk of a migrating process's memory. It may take ownership of the buffer.
-pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
+pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), MoveError> + 'a;
 
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
@@ -61,7 +61,7 @@ pub(super) trait Source {
         &mut self,
         _pid: Pid,
         _dirty_bytes: RangeInclusive<u64>,
-    ) -> Result<Option<Duration>, String> {
+    ) -> Result<Option<Duration>, MoveError> {
         Ok(None)
     }
     /// Stops process `pid` for migration. Returns `true` if the process may have started sharing memory since
@@ -71,13 +71,13 @@ pub(super) trait Source {
     /// pids in the order in which the target creates them.
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal>;
     /// Lets the target machine send requests to the deputy of the migrating process `pid`.
-    fn hand_over(&mut self, pid: Pid) -> Result<(), String>;
+    fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError>;
     /// Passes the pages of a process that have not been copied yet to `sink`. The process must be stopped or
     /// under dirty-page tracking.
-    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String>;
+    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError>;
     /// Commits the migration of the stopped process `pid` on the source machine. If this fails, the process
     /// can still resume on the source machine.
-    fn release(&mut self, pid: Pid) -> Result<(), String>;
+    fn release(&mut self, pid: Pid) -> Result<(), MoveError>;
     /// Resumes the stopped processes on the source machine, and ends dirty-page tracking. Skips processes
     /// that `release` has already handed to the target machine.
     fn resume(&mut self);
@@ -91,26 +91,26 @@ pub(super) trait Target {
         true
     }
     /// Prepares to receive the pre-copied memory of a process that is still running at the source.
-    fn prepare(&mut self, snapshot: Snapshot) -> Result<(), String>;
+    fn prepare(&mut self, snapshot: Snapshot) -> Result<(), MoveError>;
     /// Prepares to receive the remaining memory of a process that is now stopped at the source.
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure>;
     /// Stores memory of the migrating process `pid` on the target machine. `read` supplies it in chunks.
     fn write(
         &mut self,
         pid: Pid,
-        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
-    ) -> Result<(), String>;
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
+    ) -> Result<(), MoveError>;
     /// Finishes preparing the migrating process `pid` on the target machine. Called after the process's
     /// memory has been copied, while a failure can still be rolled back.
     fn complete(&mut self, pid: Pid) -> Result<(), Refusal>;
     /// Makes the target machine's final check before a migration becomes irreversible. After an error, all
     /// processes stay on the source machine.
-    fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), String> {
+    fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), MoveError> {
         Ok(())
     }
     /// Performs the irreversible part of a process's migration. After an error the process cannot continue on
     /// either machine.
-    fn commit(&mut self, _pid: Pid) -> Result<(), String> {
+    fn commit(&mut self, _pid: Pid) -> Result<(), MoveError> {
         Ok(())
     }
     /// Resumes the migrated processes on the target machine.
@@ -128,7 +128,7 @@ pub(super) trait Target {
 pub(super) enum Failure {
     /// The process has changed so that its pre-copied memory is unusable. It can still migrate if all memory
     /// is copied while it is stopped.
-    Changed(String),
+    Changed(MoveError),
     /// The guest cannot be stopped for migration yet, and keeps running at the source. The memory pre-copied
     /// so far remains valid.
     Busy(Refusal),
@@ -142,9 +142,9 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self::Refused(why.into())
+impl From<MoveError> for Failure {
+    fn from(error: MoveError) -> Self {
+        Self::Refused(error.into())
     }
 }
 
@@ -157,7 +157,7 @@ impl From<&str> for Failure {
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Changed(why) => Self::new(why),
+            Failure::Changed(error) => error.into(),
             Failure::Busy(refusal) | Failure::Refused(refusal) => refusal,
         }
     }
@@ -261,7 +261,7 @@ impl<'a> Driver<'a, '_> {
             lock(&deputy.status).mobility.record(&moved);
             named = named.or((deputy.pid == self.pid).then_some(moved));
         }
-        named.ok_or_else(|| "it has ended".into())
+        named.ok_or_else(|| MoveError::Ended.into())
     }
 
     /// Copies the process's memory to the target while the process still runs. Returns `None` if pre-copying
@@ -278,7 +278,7 @@ impl<'a> Driver<'a, '_> {
                 _ => target.prepare(snapshot).map(|()| pause),
             },
             Err(refusal) if refusal.is_temporary => return Err(refusal),
-            Err(refusal) => Err(refusal.why),
+            Err(refusal) => Err(refusal.into()),
         };
         match prepared {
             Ok(pause) => {
@@ -334,7 +334,7 @@ impl<'a> Driver<'a, '_> {
         precopy: Option<Precopy>,
     ) -> Result<Members, Failure> {
         if precopy.is_some() && order.len() > 1 {
-            return Err(Failure::Changed("it has begun to share memory".to_owned()));
+            return Err(Failure::Changed(MoveError::BeganSharing));
         }
 
         let mut snapshots = Vec::with_capacity(order.len());
@@ -386,7 +386,7 @@ impl<'a> Driver<'a, '_> {
         target: &mut impl Target,
         pid: Pid,
         progress: impl Fn(u64) -> Progress,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, MoveError> {
         let mut bytes = 0;
         target.write(pid, |sink| {
             source.read(pid, &mut |piece| {

@@ -61,7 +61,9 @@ pub(super) fn stop<'a>(
         let is_alone = found == [pid];
         found.retain(|other| !tried.contains(other));
         if tried.len() + found.len() > MEMBERS_MAX {
-            return Err(format!("it shares memory with more than {MEMBERS_MAX} processes").into());
+            return Err(
+                Refusal::new(format!("it shares memory with more than {MEMBERS_MAX} processes")).into(),
+            );
         }
         let is_eldest = |other: &Pid| parent(*other).is_none_or(|parent| !found.contains(&parent));
         let generation: Vec<Pid> = found.iter().copied().filter(is_eldest).collect();

@@ -85,7 +85,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
                 let brought = migrator.bring_for(pid, name, false, Some(&mut trace));
                 brought.map(drop).map_err(|why| {
                     tracing::info!(%pid, "it cannot trace process {}: {why}", guest.pid);
-                    record_refusal(guest, number, errno, Obstacle::Move(why.clone()));
+                    record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
                     session.end_on_error(session.unsupported(pid, number, errno));
                     FailedCall { call: number, errno }
                 })
@@ -104,7 +104,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
     }
 
     if !guest.stays() {
-        session.explain_stay(guest.pid, name, &why);
+        session.explain_stay(guest.pid, name, &why.to_string());
     }
     tracing::info!(
         pid = %guest.pid,
@@ -112,7 +112,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
         session.name
     );
     if session.pending.remove(id).is_some() {
-        record_refusal(guest, number, errno, Obstacle::Move(why));
+        record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
         session.end_on_error(refuse(session, guest.pid, id, (number, errno)));
     }
 }

@@ -12,7 +12,7 @@ use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_rpc::endpoint::{Pending, Remote};
 
-use super::flatten_reply;
+use super::{MoveError, flatten_reply};
 use crate::session::Session;
 
 /// Number of chunks of a migrating process's memory that home sends to a node before asking for an
@@ -43,12 +43,12 @@ impl<'a> MemoryReader<'a> {
     }
 
     /// Returns the next memory chunk, or `None` after the last.
-    pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
+    pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, MoveError> {
         let (session, pid) = (self.session, self.pid);
         while self.pending.len() < CHUNKS_IN_FLIGHT_MAX {
             let asked = session.node.begin_pages(pid);
             self.pending
-                .push_back(asked.map_err(|error| format!("node {}: {error}", session.name))?);
+                .push_back(asked.map_err(|error| MoveError::link(&session.name, error))?);
         }
         let Some(answer) = self.pending.pop_front() else {
             return Ok(None);
@@ -68,10 +68,7 @@ impl<'a> MemoryReader<'a> {
             .and_then(VecDeque::pop_front);
         match piece {
             Some(piece) if piece.len() == length as usize => Ok(Some(piece)),
-            _ => Err(format!(
-                "node {} announces memory that it does not send",
-                session.name
-            )),
+            _ => Err(MoveError::MissingMemory(session.name.clone())),
         }
     }
 }
@@ -105,13 +102,13 @@ impl<'a> MemoryWriter<'a> {
     }
 
     /// Sends a memory chunk, blocking if too many are in flight.
-    pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), String> {
+    pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), MoveError> {
         let (writer, id) = (&self.session.writer, self.pid.into());
         let sent = match self.store_bytes {
             Some(bytes_max) => self.session.sent_pages.send(writer, id, piece, bytes_max),
             None => writer.write_frame(Kind::Memory, id, &[piece]).map_err(Into::into),
         };
-        sent.map_err(|error| format!("node {}: {error}", self.session.name))?;
+        sent.map_err(|error| MoveError::link(&self.session.name, error))?;
         self.unacknowledged += 1;
         if self.unacknowledged == GROUP {
             self.request_ack()?;
@@ -125,16 +122,16 @@ impl<'a> MemoryWriter<'a> {
         Ok(())
     }
 
-    fn request_ack(&mut self) -> Result<(), String> {
+    fn request_ack(&mut self) -> Result<(), MoveError> {
         let asked = self.session.node.begin_filled(self.pid);
         self.pending
-            .push_back(asked.map_err(|error| format!("node {}: {error}", self.session.name))?);
+            .push_back(asked.map_err(|error| MoveError::link(&self.session.name, error))?);
         self.unacknowledged = 0;
         Ok(())
     }
 
     /// Waits until the node has written all chunks into the guest's memory.
-    pub(super) fn finish(&mut self) -> Result<(), String> {
+    pub(super) fn finish(&mut self) -> Result<(), MoveError> {
         self.request_ack()?;
         for answer in self.pending.drain(..) {
             flatten_reply(&self.session.name, answer.wait())?;

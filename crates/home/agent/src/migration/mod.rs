@@ -13,6 +13,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod cpu;
 mod debugging;
 mod driver;
+mod error;
 mod group;
 mod guest;
 mod home;
@@ -65,6 +66,8 @@ use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
 use crate::session::Session;
 use crate::session::table::Sessions;
 use crate::stats::returned::Returned;
+pub(super) use error::MoveError;
+use error::UnusableFile;
 pub(super) use home::{BeforeResume, FailedCall};
 pub(super) use retry::RetryPolicy;
 
@@ -72,7 +75,7 @@ pub(super) use retry::RetryPolicy;
 pub(crate) const HOME: &str = "home";
 
 /// Progress callback for a migration. Returning an error aborts the migration.
-pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
+pub(crate) type Watcher<'a> = dyn FnMut(Progress) -> Result<(), MoveError> + 'a;
 
 /// The reason for migrating a guest home.
 #[derive(Debug, Clone, Copy)]
@@ -190,7 +193,7 @@ impl Migrator {
         pid: Pid,
         why: ReturnReason<'_>,
         retry: RetryPolicy,
-    ) -> Result<Moved, String> {
+    ) -> Result<Moved, MoveError> {
         self.migrate(pid, Destination::Home(why, None), false, (retry, &mut |_| Ok(())))
     }
 
@@ -201,27 +204,26 @@ impl Migrator {
         call: &str,
         force: bool,
         hook: Option<&mut BeforeResume<'_>>,
-    ) -> Result<Moved, String> {
+    ) -> Result<Moved, MoveError> {
         let to = Destination::Home(ReturnReason::Call(call), hook);
         self.migrate(pid, to, force, (RetryPolicy::for_each(), &mut |_| Ok(())))
     }
 
     /// Migrates a process, and those that share memory with it, retrying as `retry_policy` allows. With
-    /// `force`, migrates even if the destination lacks CPU features that the process may use. An error is a
-    /// message for the user.
+    /// `force`, migrates even if the destination lacks CPU features that the process may use.
     pub(crate) fn migrate(
         &self,
         pid: Pid,
         mut to: Destination<'_, '_>,
         force: bool,
         (retry_policy, watcher): (RetryPolicy, &mut Watcher<'_>),
-    ) -> Result<Moved, String> {
+    ) -> Result<Moved, MoveError> {
         if let Some(why) = self
             .sessions
             .find_guest(pid)
             .and_then(|(_, session)| session.device_obstacle())
         {
-            return Err(why);
+            return Err(Refusal::new(why).into());
         }
 
         if let Destination::Node(place, _, environment, _) = &to {
@@ -230,8 +232,7 @@ impl Migrator {
                 &self
                     .connections
                     .view_on(place, &View::default(), environment, || None),
-            )
-            .map_err(|refusal| refusal.why)?;
+            )?;
         }
 
         let mut driver = Driver {
@@ -305,7 +306,7 @@ impl Migrator {
                 environment,
                 None,
             )
-            .map_err(|error| error.to_string())?;
+            .map_err(MoveError::from)?;
         let mut target = Node::new(&session);
         let supervisor = self.supervisors.above(pid);
         if purpose == Purpose::Balancing || supervisor.is_some() {
@@ -439,14 +440,14 @@ impl Migrator {
 }
 
 /// Unwraps the reply to an RPC to `node`. Both a failure of the RPC and an error returned by the node become
-/// a message that is safe to print.
+/// an error that is safe to print.
 pub(crate) fn flatten_reply<T>(
     node: &str,
     result: Result<Result<T, String>, CallError>,
-) -> Result<T, String> {
+) -> Result<T, MoveError> {
     match result {
-        Ok(result) => result.map_err(|why| presentable(&why)),
-        Err(error) => Err(format!("node {node}: {error}")),
+        Ok(result) => result.map_err(|why| MoveError::RefusedByNode(presentable(&why))),
+        Err(error) => Err(MoveError::link(node, error)),
     }
 }
 
@@ -458,6 +459,6 @@ fn flatten_refusal<T>(node: &str, result: Result<Result<T, Refusal>, CallError>)
             why: presentable(&refusal.why),
             ..refusal
         }),
-        Err(error) => Err(format!("node {node}: {error}").into()),
+        Err(error) => Err(MoveError::link(node, error).into()),
     }
 }

@@ -14,13 +14,11 @@ use afield_linux::{Errno, Pid};
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::driver::{Failure, Sink, Snapshot, Target};
-use super::flatten_reply;
 use super::memory::MemoryWriter;
 use super::removed::path_for;
+use super::{MoveError, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
-
-const NO_PATH: &str = "no path leads to its working directory";
 
 pub(super) struct Node<'a> {
     session: &'a Arc<Session>,
@@ -43,7 +41,7 @@ impl<'a> Node<'a> {
     }
 
     /// Has the node store the pages, so that similar processes can follow without sending them again.
-    pub(super) fn store_pages(&mut self) -> Result<(), String> {
+    pub(super) fn store_pages(&mut self) -> Result<(), MoveError> {
         self.store_bytes = Some(self.session.load()?.memory_free / 3);
         Ok(())
     }
@@ -51,22 +49,22 @@ impl<'a> Node<'a> {
     /// Adds state from home's kernel to `guest`, the description of a migrating process. That state is the
     /// user and group ids, working directory, clocks and CPU affinity. Returns a descriptor of the working
     /// directory if its path no longer leads to it.
-    fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, String> {
+    fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, MoveError> {
         let pid = guest.spawn.pid;
         self.session.announce_mounts()?;
-        let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
-        let status = Status::of(pid).map_err(failed("its status"))?;
+
+        let status = Status::of(pid).map_err(MoveError::system("its status"))?;
         for (name, ids) in [("Uid", 0..3), ("Gid", 3..6)] {
             let words = status.text(name).unwrap_or_default().split_whitespace();
             for (id, word) in guest.spawn.ids[ids].iter_mut().zip(words) {
-                *id = word.parse().map_err(|_| "its ids cannot be read")?;
+                *id = word.parse().map_err(|_| MoveError::UnreadableIds)?;
             }
         }
 
         let place = format!("/proc/{pid}/cwd");
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, place.as_str(), flags, Mode::empty());
-        let directory = directory.map_err(|errno| format!("its working directory: {errno}"))?;
+        let directory = directory.map_err(MoveError::system("its working directory"))?;
         let (path, there) = path_for(self.session, &directory);
         guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
@@ -85,9 +83,9 @@ impl Target for Node<'_> {
         self.session.welcome.cpu
     }
 
-    fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot) -> Result<(), String> {
+    fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot) -> Result<(), MoveError> {
         if self.fill_in(&mut guest)?.is_some() {
-            return Err(NO_PATH.to_owned());
+            return Err(MoveError::NoWorkingDirectory);
         }
         self.copies.push(guest.spawn.pid);
         flatten_reply(self.name(), self.session.node.prepare(guest))
@@ -102,7 +100,7 @@ impl Target for Node<'_> {
         if self.copies.contains(&deputy.pid) {
             return match directory {
                 None => flatten_reply(&session.name, session.node.renew(guest)).map_err(Failure::Changed),
-                Some(_) => Err(Failure::Changed(NO_PATH.to_owned())),
+                Some(_) => Err(Failure::Changed(MoveError::NoWorkingDirectory)),
             };
         }
 
@@ -113,9 +111,11 @@ impl Target for Node<'_> {
                 .names
                 .starts
                 .begin_start(deputy.pid, directory, &guest.spawn.directory);
-            begun.map_err(|errno| match errno {
-                Errno::ESRCH => EXITED_DIRECTORY.refusal(""),
-                _ => format!("its working directory: {}", plain_error(errno)),
+            begun.map_err(|errno| {
+                Refusal::new(match errno {
+                    Errno::ESRCH => EXITED_DIRECTORY.refusal(""),
+                    _ => format!("its working directory: {}", plain_error(errno)),
+                })
             })?;
         }
         Ok(flatten_reply(&session.name, session.node.arrive(guest))?)
@@ -124,8 +124,8 @@ impl Target for Node<'_> {
     fn write(
         &mut self,
         pid: Pid,
-        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
+    ) -> Result<(), MoveError> {
         let mut places = MemoryWriter::new(self.session, pid);
         places.store_bytes = self.store_bytes;
         read(&mut |piece| places.put(piece))?;

@@ -10,7 +10,7 @@ use afield_linux::Pid;
 use afield_rpc::Answer;
 
 use super::refuges::Refuges;
-use super::{Migrator, swap};
+use super::{Migrator, MoveError, swap};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -46,10 +46,10 @@ pub(crate) fn evict(
     let guest = Arc::clone(&deputy);
     let started = spawn("evict", move || {
         let mut answer = Some(answer);
-        let mut reply = |result: Result<(), String>| {
+        let mut reply = |result: Result<(), MoveError>| {
             if let Some(answer) = answer.take() {
                 lock(&deputy.status).mobility.swap.is_evicted = false;
-                let _ = answer.send(&result);
+                let _ = answer.send(&result.map_err(|error| error.to_string()));
             }
         };
         let tell = |outcome: &str| {

@@ -12,7 +12,7 @@ use afield_proto::reports::Progress;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
 use tracing::debug;
 
-use super::{BeforeResume, Destination, Migrator, Purpose, RetryPolicy, ReturnReason};
+use super::{BeforeResume, Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::session::Session;
 
 /// Maximum time to wait for the other nodes' load reports.
@@ -116,7 +116,7 @@ impl<'a> Refuges<'a> {
         pid: Pid,
         retry: RetryPolicy,
         mut arrived: impl FnMut(),
-    ) -> Result<String, String> {
+    ) -> Result<String, MoveError> {
         let hook: &mut BeforeResume<'_> = &mut |_| {
             arrived();
             Ok(())
@@ -134,7 +134,7 @@ impl<'a> Refuges<'a> {
         bytes: u64,
         force: bool,
         arrived: impl FnMut(),
-    ) -> Result<String, String> {
+    ) -> Result<String, MoveError> {
         if let Some(node) = self.move_to_node(pid, bytes, RetryPolicy::for_each) {
             return Ok(node);
         }
@@ -145,11 +145,11 @@ impl<'a> Refuges<'a> {
         };
         match force || free.saturating_sub(reserve) >= needed_bytes(bytes) {
             true => self.move_home(pid, RetryPolicy::for_each(), arrived),
-            false => Err("neither home nor another node has enough free memory".to_owned()),
+            false => Err(MoveError::NoMemory),
         }
     }
 
-    fn migrate(&self, pid: Pid, to: Destination<'_, '_>, retry: RetryPolicy) -> Result<String, String> {
+    fn migrate(&self, pid: Pid, to: Destination<'_, '_>, retry: RetryPolicy) -> Result<String, MoveError> {
         let mut is_copied = false;
         let mut watcher = |progress| {
             if let (true, Progress::Waiting(why)) = (is_copied, &progress) {
@@ -157,10 +157,7 @@ impl<'a> Refuges<'a> {
             }
             is_copied = matches!(progress, Progress::Copying(_));
             // It may have moved with a process that shares its memory, and must not be moved on from there.
-            self.source
-                .deputy(pid)
-                .map(drop)
-                .ok_or_else(|| "it has left".to_owned())
+            self.source.deputy(pid).map(drop).ok_or(MoveError::Left)
         };
 
         Ok(self

@@ -15,6 +15,7 @@ use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Pid, proc};
 use rustix::fs::{Mode, OFlags};
 
+use super::{MoveError, UnusableFile};
 use crate::session::Session;
 
 pub(crate) fn as_path(bytes: &[u8]) -> &Path {
@@ -63,13 +64,21 @@ pub(super) fn is_alias(path: &Path) -> bool {
 }
 
 /// Opens a guest's file at home with `O_PATH`. `node` is the file's FUSE node id; if it is 0, the file is
-/// found by `path` and `inode` instead. The error is a noun phrase, for embedding in a longer message.
-pub(super) fn guests_file(session: &Session, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
-    let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
-    let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
+/// found by `path` and `inode` instead.
+pub(super) fn guests_file(
+    session: &Session,
+    node: u64,
+    path: &[u8],
+    inode: u64,
+) -> Result<OwnedFd, UnusableFile> {
+    let removed = || UnusableFile::Replaced(as_path(path).to_owned());
     match node {
         0 => mapped_file(session, path, inode).ok_or_else(removed),
-        node => session.files.tree.path_descriptor(node).map_err(failed),
+        node => session
+            .files
+            .tree
+            .path_descriptor(node)
+            .map_err(UnusableFile::Unopenable),
     }
 }
 
@@ -108,15 +117,15 @@ fn find_open(pid: Pid, file: &afield_image::MappedFile) -> Option<OwnedFd> {
 pub(super) fn carry_removed_code(
     pid: Pid,
     image: &mut Image,
-    path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, String>,
-) -> Result<(), String> {
+    path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, UnusableFile>,
+) -> Result<(), MoveError> {
     if let Some(file) = image
         .files
         .get_mut(image.executable as usize)
         .filter(|file| file.deleted && !file.memory)
     {
-        let executable = open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?;
-        file.path = path_to(executable).map_err(|why| format!("it executes {why}"))?;
+        let executable = open_path(format!("/proc/{pid}/exe")).ok_or(MoveError::Ended)?;
+        file.path = path_to(executable).map_err(MoveError::Executed)?;
     }
 
     // A copy would not reflect what the process writes through a descriptor.
@@ -128,7 +137,7 @@ pub(super) fn carry_removed_code(
         }
     }
 
-    image.copy_removed_files(pid).map_err(|error| error.to_string())
+    Ok(image.copy_removed_files(pid)?)
 }
 
 /// Temporary names by which the target node opens unlinked files during one migration. Dropping this removes
@@ -163,10 +172,10 @@ impl Aliases {
 
     /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
     /// temporary name.
-    pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
+    pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, UnusableFile> {
         let (mut path, is_linked) = path_for(&self.target, &file);
         if !is_linked {
-            let nameless = || format!("{}, which has been unlinked", path.display());
+            let nameless = || UnusableFile::Unlinked(path.clone());
             let is_regular =
                 rustix::fs::fstat(&file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFREG);
             // In its own file system, so that the node has one inode for the alias and for any other name of the file.

@@ -122,6 +122,7 @@ impl RetryPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::migration::MoveError;
 
     #[test]
     fn only_transient_failures_are_retried() {
@@ -144,8 +145,8 @@ mod tests {
         let refusal = over.wait(busy(), &mut |_| Ok(())).unwrap_err();
         assert_eq!(refusal.why, "gave up after 30 s: busy");
         assert!(!refusal.is_temporary);
-        let has_left = || Err("gone".to_owned());
-        let refusal = RetryPolicy::for_one().wait(busy(), &mut |_| has_left());
-        assert_eq!(refusal, Err("gone".into()));
+
+        let refusal = RetryPolicy::for_one().wait(busy(), &mut |_| Err(MoveError::Left));
+        assert_eq!(refusal, Err("it has left".into()));
     }
 }

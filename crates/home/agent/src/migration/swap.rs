@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
 use afield_jobs::SwapFile;
-use afield_link::migration::SwapStep;
+use afield_link::migration::{Refusal, SwapStep};
 use afield_linux::Pid;
 use afield_sched::memory::needed_bytes;
 
@@ -19,7 +19,7 @@ use super::guest::deputy::Migration;
 use super::memory::MemoryWriter;
 use super::native::process::refuse_foreign;
 use super::refuges::{Refuges, spare_bytes};
-use super::{Migrator, RetryPolicy, flatten_reply};
+use super::{Migrator, MoveError, RetryPolicy, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 
 /// Returns the file at home that holds a swapped-out guest's memory. Returns `None` if the guest is not
@@ -30,14 +30,14 @@ pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
 
 /// Stops guest `pid` and swaps its memory out to a file at home, unless the guest is already swapped out.
 /// Returns the size of that memory in bytes.
-pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, String> {
+pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> {
     let _reserved = migrator.movers.begin(pid, true)?;
-    let (deputy, session) = migrator.sessions.find_guest(pid).ok_or("it has ended")?;
+    let (deputy, session) = migrator.sessions.find_guest(pid).ok_or(MoveError::Ended)?;
     if let Some(why) = session.device_obstacle() {
-        return Err(why);
+        return Err(Refusal::new(why).into());
     }
     if !session.confinement.view().encrypt.is_empty() {
-        return Err("it uses --encrypt, and its memory would put plaintext on home's disk".to_owned());
+        return Err(MoveError::Encrypted);
     }
     if let Some(file) = file_of(&deputy) {
         return Ok(file.bytes);
@@ -64,7 +64,7 @@ pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, String> {
 /// node, another node, or home. With `force`, resumes the guest even if no machine has enough.
 ///
 /// Returns the chosen machine's name, or `None` if the guest was not swapped out.
-pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Option<String>, String> {
+pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Option<String>, MoveError> {
     let Some((deputy, session)) = migrator.sessions.find_guest(pid) else {
         return Ok(None);
     };
@@ -103,7 +103,7 @@ pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Optio
 
 /// Checks that a process running at home can be swapped out to a file. Fails if the process is sandboxed, or
 /// shares its address space with another process.
-pub(crate) fn check_native(migrator: &Migrator, pid: Pid) -> Result<(), String> {
+pub(crate) fn check_native(migrator: &Migrator, pid: Pid) -> Result<(), MoveError> {
     refuse_foreign(pid, migrator.supervisors.above(pid).is_some())?;
     check_address_space(pid)?;
     Ok(())

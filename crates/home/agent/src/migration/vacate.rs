@@ -21,7 +21,7 @@ use afield_text::counted;
 use tracing::debug;
 
 use super::refuges::Refuges;
-use super::{HOME, Migrator, RetryPolicy};
+use super::{HOME, Migrator, MoveError, RetryPolicy};
 use crate::session::Session;
 
 /// Maximum number of guests that leave a node at the same time.
@@ -112,7 +112,7 @@ pub(crate) fn begin(migrator: &Arc<Migrator>, session: &Arc<Session>, answer: An
 
 /// The outcome of trying to migrate one guest: its pid, and either the destination's name or the reason for
 /// the failure.
-type Attempt = (Pid, Result<String, String>);
+type Attempt = (Pid, Result<String, Arc<MoveError>>);
 
 /// Makes one pass over the guests of a node being evacuated, and tries to migrate each. Guests that share
 /// memory migrate together.
@@ -155,8 +155,9 @@ fn move_all<'a>(
         let (mut reporter, (gate, opened)) = (Some(sender.clone()), channel());
         gates.push(gate);
         let work = move || {
-            let mut report = |result: Result<String, String>| {
+            let mut report = |result: Result<String, MoveError>| {
                 if let Some(reporter) = reporter.take() {
+                    let result = result.map_err(Arc::new);
                     let _ = reporter.send(group.iter().map(|&pid| (pid, result.clone())).collect());
                 }
             };
@@ -174,7 +175,7 @@ fn move_all<'a>(
             .name("vacate".to_owned())
             .spawn_scoped(scope, work)
         {
-            attempts.push(vec![(pid, Err(error.to_string()))]);
+            attempts.push(vec![(pid, Err(Arc::new(error.into())))]);
         }
     }
 
@@ -206,7 +207,7 @@ impl Migrator {
                 match result {
                     Ok(to) => *outcome.or_default().moved.entry(to.clone()).or_default() += 1,
                     Err(_) if session.deputy(*pid).is_none() => {}
-                    Err(why) => outcome.or_default().stay.push((*pid, why.clone())),
+                    Err(why) => outcome.or_default().stay.push((*pid, why.to_string())),
                 }
             }
 

@@ -14,7 +14,7 @@ use afield_linux::Pid;
 
 use super::rendezvous::gather;
 use crate::migration::removed::mapped_file;
-use crate::migration::{Migrator, ReturnReason};
+use crate::migration::{Migrator, MoveError, ReturnReason};
 use crate::process::supervisor::Supervisor;
 use crate::session::Session;
 use crate::session::reachability::is_connected;
@@ -47,10 +47,8 @@ pub(super) fn watch(migrator: &Arc<Migrator>, supervisor: &Supervisor, end: &Rec
                 delays.insert(pid, BACKOFF_PERIODS);
                 let result = match session.deputy(pid).map(|guest| guest.stays()) {
                     None => continue,
-                    _ if session.confinement.view().is_restricted() => {
-                        Err("its node is restricted".to_owned())
-                    }
-                    Some(true) => Err("an earlier attempt failed".to_owned()),
+                    _ if session.confinement.view().is_restricted() => Err(MoveError::RestrictedSource),
+                    Some(true) => Err(MoveError::FailedBefore),
                     Some(false) => gather(migrator, supervisor, (session, pid), ReturnReason::Sharing),
                 };
                 if let Err(why) = result {

@@ -11,7 +11,7 @@ use afield_home_sys::thread::{lock, spawn};
 use afield_linux::{Errno, Pid};
 
 use crate::migration::native::sharing::with_forks;
-use crate::migration::{Migrator, RetryPolicy, ReturnReason};
+use crate::migration::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::supervisor::{SharingCall, Supervisor};
 use crate::session::home_calls::{SEE_VERBOSE, refuse_sharing, waiting_session};
 use crate::session::{Session, SessionError};
@@ -23,7 +23,7 @@ pub(super) fn gather(
     supervisor: &Supervisor,
     (session, pid): (&Session, Pid),
     reason: ReturnReason<'_>,
-) -> Result<(), String> {
+) -> Result<(), MoveError> {
     let departed = lock(&supervisor.sharers).departed.clone();
     // One deadline covers all, since each member of a group meets the same obstacle.
     let retry = RetryPolicy::for_one();

@@ -22,7 +22,7 @@ use afield_proto::trips::{Cause, Count};
 use afield_sched::{HomeStarts, JobCounters, Loss, MigrationSize, ReturnPolicy};
 use afield_supervisor::local_starts;
 
-use crate::migration::{Migrator, MonitoredJob, RetryPolicy, ReturnReason};
+use crate::migration::{Migrator, MonitoredJob, MoveError, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
@@ -365,13 +365,13 @@ impl<'a> JobMonitor<'a> {
         mut guests: Vec<Arc<DeputyEntry>>,
         loss: Loss,
         round_trip: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReturnError> {
         if self.sent.return_supervisor.is_none() && supervisor_of(self.migrator, &self.sent.job).is_none() {
             let place = (&self.sent.place, self.sent.name.as_str());
             let started = self
                 .migrator
                 .start_return_supervisor(place, &self.sent.environment);
-            self.sent.return_supervisor = Some(started.map_err(|error| error.to_string())?);
+            self.sent.return_supervisor = Some(started?);
         }
 
         let trips = |guest: &Arc<DeputyEntry>| {
@@ -393,15 +393,24 @@ impl<'a> JobMonitor<'a> {
             if let Err(why) = self.migrator.bring_home(guest.pid, why, RetryPolicy::for_each())
                 && self.session.deputies.contains(guest)
             {
-                left.push(format!("process {}: {why}", guest.pid));
+                left.push((guest.pid, why));
             }
         }
 
         match left.is_empty() {
             true => Ok(()),
-            false => Err(left.join("; ")),
+            false => Err(ReturnError::Stayed(left)),
         }
     }
+}
+
+/// The reason why a job has not come home entirely.
+#[derive(Debug, thiserror::Error)]
+enum ReturnError {
+    #[error(transparent)]
+    Supervisor(#[from] std::io::Error),
+    #[error("{}", .0.iter().map(|(pid, why)| format!("process {pid}: {why}")).collect::<Vec<_>>().join("; "))]
+    Stayed(Vec<(Pid, MoveError)>),
 }
 
 /// Returns the guests that fork repeatedly, and their ancestors.

@@ -19,7 +19,7 @@ use afield_sched::Sampler;
 use super::pool::{Pool, State};
 use crate::connect::Reservation;
 use crate::migration::Migrator;
-use crate::process::supervisor::Supervisor;
+use crate::process::supervisor::{NodeUnusable, Supervisor};
 use crate::session::{Session, event_log, reachability};
 use crate::stats::now_ms;
 use crate::threads::small_thread;
@@ -84,17 +84,14 @@ pub(crate) fn run(
             pool: Arc::clone(pool),
             index,
         });
-        let session = migrator
-            .connections
-            .session_with(
-                supervisor.view_on(place)?,
-                place,
-                0,
-                name,
-                environment,
-                Some(request),
-            )
-            .map_err(|error| error.to_string())?;
+        let session = migrator.connections.session_with(
+            supervisor.view_on(place)?,
+            place,
+            0,
+            name,
+            environment,
+            Some(request),
+        )?;
 
         lock(&supervisor.indexes).insert(session.name.clone(), index);
         event_log::report_traffic(&session, supervisor);
@@ -109,7 +106,7 @@ pub(crate) fn run(
             first.round_trip = None;
         }
         supervisor.report_node(index, Ok(first));
-        Ok::<_, String>(session)
+        Ok::<_, NodeUnusable>(session)
     };
 
     let (began, mut sampler) = (Instant::now(), Sampler::new(nodes.len(), now_ms()));
@@ -185,9 +182,9 @@ pub(crate) fn run(
                     let session = known
                         .map_or_else(|| connect(index), Ok)
                         .inspect(|session| report(supervisor, index, session));
-                    let complain = |why| {
+                    let complain = |why: NodeUnusable| {
                         if lock(pool).state(index) != State::Withdrawn {
-                            supervisor.report_node(index, Err(why));
+                            supervisor.report_node(index, Err(why.to_string()));
                         }
                     };
                     // The receiver outlives the scope.

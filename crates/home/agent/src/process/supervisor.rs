@@ -54,6 +54,17 @@ pub struct Supervisor {
     pub(crate) jailed: Option<JailedJob>,
 }
 
+/// The reason why a spread job cannot use a node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeUnusable {
+    #[error(
+        "it is restricted in the agent's configuration, but was not in this job's; use the same file, or run `afield agent stop`"
+    )]
+    Unconfined,
+    #[error(transparent)]
+    Connect(#[from] afield_dial::nodes::NodeError),
+}
+
 impl Supervisor {
     pub(crate) fn new(
         socket: UnixStream,
@@ -82,7 +93,7 @@ impl Supervisor {
     ///
     /// Fails if the node is untrusted (`restrict = true`) and the job's processes at home lack a matching
     /// sandbox.
-    pub(crate) fn view_on(&self, place: &Place) -> Result<&View, String> {
+    pub(crate) fn view_on(&self, place: &Place) -> Result<&View, NodeUnusable> {
         let at_home = self
             .jailed
             .as_ref()
@@ -91,7 +102,7 @@ impl Supervisor {
             .views
             .get(place)
             .filter(|view| view.restrictions.len() == at_home);
-        view.ok_or_else(|| "it is restricted in the agent's configuration, but was not in this job's; use the same file, or run `afield agent stop`".to_owned())
+        view.ok_or(NodeUnusable::Unconfined)
     }
 
     /// Sends `message` without blocking. If it is lost, the supervisor only plans with older data.

@@ -10,6 +10,15 @@ use afield_rpc::CallError;
 /// How long a node's load report is reused before a new one is requested.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
+/// The reason why a node's load is unknown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoadError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("its load report is invalid")]
+    Invalid,
+}
+
 /// A node's latest valid load report, and the time at which home received it.
 #[derive(Debug, Default)]
 pub struct LoadCache(Mutex<Option<(Load, Instant)>>);
@@ -17,17 +26,17 @@ pub struct LoadCache(Mutex<Option<(Load, Instant)>>);
 impl LoadCache {
     /// Returns the node's cached load report if it is recent; otherwise calls `fetch` and validates the new
     /// report. The cache stays locked during `fetch`, so that concurrent callers query the node only once.
-    pub fn get_or_fetch(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, String> {
+    pub fn get_or_fetch(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, LoadError> {
         let mut latest = lock(&self.0);
         if let Some((load, at)) = *latest
             && at.elapsed() < AGE_MAX
         {
             return Ok(load);
         }
-        let load = fetch().map_err(|error| error.to_string())?;
+        let load = fetch()?;
         let numbers = [load.busy, load.used, load.speed, load.part];
         if !numbers.iter().all(|number| number.is_finite() && *number >= 0.0) {
-            return Err("its load report is invalid".to_owned());
+            return Err(LoadError::Invalid);
         }
         *latest = Some((load, Instant::now()));
         Ok(load)

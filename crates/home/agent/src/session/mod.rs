@@ -71,6 +71,7 @@ use self::explain::EndedJobs;
 use self::fencing::Recovery;
 use self::guest_tables::GuestTables;
 use self::load_cache::LoadCache;
+pub(crate) use self::load_cache::LoadError;
 use self::memory::ReceivedChunks;
 pub use self::pending::Outstanding;
 use self::pending::{ActiveFileRequests, PendingRequests};
@@ -144,11 +145,14 @@ impl From<ReceiveError> for SessionError {
     }
 }
 
-/// A move that fails in this way is not retried.
-impl From<SessionError> for String {
-    fn from(error: SessionError) -> Self {
-        error.to_string()
-    }
+/// The reason why a deputy has not been registered with a session.
+#[derive(Debug, Error)]
+pub(crate) enum JoinError {
+    /// The session has ended. Holds its [`close_message`](Session::close_message).
+    #[error("{0}")]
+    Over(String),
+    #[error(transparent)]
+    Session(#[from] SessionError),
 }
 
 impl From<DispatchError<SessionError>> for SessionError {
@@ -475,7 +479,7 @@ impl Session {
     }
 
     /// The node's load, from the cache if the last report is recent.
-    pub(crate) fn load(&self) -> Result<Load, String> {
+    pub(crate) fn load(&self) -> Result<Load, LoadError> {
         self.load_cache.get_or_fetch(|| self.node.load())
     }
 
@@ -520,19 +524,19 @@ impl Session {
     }
 
     /// Registers the new deputy of a process that arrives from home or from a checkpoint.
-    pub(crate) fn register_running(&self, entry: &Arc<DeputyEntry>) -> Result<(), String> {
+    pub(crate) fn register_running(&self, entry: &Arc<DeputyEntry>) -> Result<(), JoinError> {
         let pins = self.files.names.starts.end_start(entry.pid);
         lock(&entry.status).directory.pins = pins;
         lock(&entry.status).phase.start();
-        self.register(entry)?.map_or(Ok(()), |why| Err(self.gone(&why)))
+        self.register(entry)?
+            .map_or(Ok(()), |why| Err(JoinError::Over(self.gone(&why))))
     }
 
-    /// Registers the deputy of a guest that migrates to this node from another one. If the connection to this
-    /// node has already ended, registers nothing and returns the reason.
-    pub(crate) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
+    /// Registers the deputy of a guest that migrates to this node from another one.
+    pub(crate) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Result<(), JoinError> {
         let mut deputies = self.deputies.lock();
-        if let Some(reason) = self.end_reason.get().cloned() {
-            return Some(reason.why);
+        if self.is_over() {
+            return Err(JoinError::Over(self.close_message()));
         }
 
         deputies.insert(entry);
@@ -547,7 +551,7 @@ impl Session {
 
         drop(deputies);
         self.poller.wake();
-        None
+        Ok(())
     }
 
     /// Unregisters a deputy from this session after its guest has migrated to another node.

@@ -62,14 +62,14 @@ impl Recorder {
     /// `resolve` returns a descriptor for one of the process's open files. If the file is held open at home
     /// ([`Inherited::Handle`]), `resolve` must duplicate the existing descriptor. If the file is identified
     /// by its inode ([`Inherited::File`]), `resolve` may reopen it.
-    pub fn add(
+    pub fn add<E: ToString>(
         &mut self,
         (guest, image): (MovedGuest, Image),
         memory: MemoryRecords,
-        resolve: impl Fn(&Inherited) -> Result<OwnedFd, String>,
+        resolve: impl Fn(&Inherited) -> Result<OwnedFd, E>,
     ) -> Result<(), Error> {
         let pid = guest.spawn.pid;
-        let resolve = |object: &Inherited| resolve(object).map_err(Error::Refused);
+        let resolve = |object: &Inherited| resolve(object).map_err(|why| Error::Refused(why.to_string()));
         let (mut descriptors, mut private) = (Vec::new(), HashMap::new());
         let (mut unassigned, mut locks) = (record_locks(pid).context("reading record locks")?, Vec::new());
         for Descriptor { number, object } in guest.spawn.descriptors {

@@ -13,7 +13,7 @@ use afield_linux::{Pid, ptrace};
 use afield_proto::freeze::Frozen;
 
 use super::native::{self, Native};
-use super::{Command, Freezer, Holder};
+use super::{Command, FreezeError, Freezer, Holder};
 
 /// Interval at which a frozen job is checked for exits and signals. It is also the minimum interval between
 /// periodic scans for new processes in the job.
@@ -85,7 +85,7 @@ pub(super) fn serve(freezer: &Freezer, root: Pid, id: u64, commands: &Receiver<C
 
         match (answer, thawed) {
             (Some((reply, result)), thawed) => drop(reply.send(thawed.and(result))),
-            (None, Err(why)) => freezer.cluster.notify(root, &why),
+            (None, Err(why)) => freezer.cluster.notify(root, &why.to_string()),
             (None, Ok(())) => {}
         }
         if is_over {
@@ -109,9 +109,9 @@ pub(super) fn serve(freezer: &Freezer, root: Pid, id: u64, commands: &Receiver<C
 }
 
 impl Job<'_> {
-    fn freeze(&mut self, holder: Holder, to_disk: bool) -> Result<Frozen, String> {
+    fn freeze(&mut self, holder: Holder, to_disk: bool) -> Result<Frozen, FreezeError> {
         if native::has_ended(self.root) {
-            return Err("there is no such process".to_owned());
+            return Err(FreezeError::NoProcess);
         }
 
         for attempt in 1.. {
@@ -119,7 +119,7 @@ impl Job<'_> {
                 // The queue may preempt a job that has not executed its program yet.
                 Ok(()) if holder == Holder::Queue || self.summary().processes > 0 => break,
                 _ if attempt < ATTEMPTS_MAX => std::thread::sleep(POLL_INTERVAL),
-                Ok(()) => return Err("it is afield itself, and runs no program yet".to_owned()),
+                Ok(()) => return Err(FreezeError::NoProgram),
                 Err(why) => return Err(why),
             }
         }
@@ -131,7 +131,7 @@ impl Job<'_> {
 
     /// Stops the job's processes that are still running. Parents are stopped first, because a parent in
     /// `vfork` cannot stop while its child is stopped.
-    fn scan(&mut self) -> Result<(), String> {
+    fn scan(&mut self) -> Result<(), FreezeError> {
         let guests = self.freezer.cluster.guests();
         // The job's orphans are no longer descendants.
         let mut pending: Vec<Pid> = guests
@@ -165,7 +165,7 @@ impl Job<'_> {
                     Ok(process) if native::is_afield(pid) => drop(process.resume()),
                     Ok(process) => drop(self.natives.insert(pid, process)),
                     Err(why) => {
-                        result = Err(self.blame(pid, &why));
+                        result = Err(self.blame(pid, why));
                         continue;
                     }
                 }
@@ -191,22 +191,30 @@ impl Job<'_> {
             .natives
             .iter_mut()
             .map(|(&pid, process)| (pid, process.swap_out(&**cluster, directory)));
-        for (pid, result) in natives.chain(self.guests.iter().map(|&pid| (pid, cluster.swap_out(pid)))) {
+        for (pid, result) in natives.chain(
+            self.guests
+                .iter()
+                .map(|&pid| (pid, cluster.swap_out(pid).map_err(FreezeError::Cluster))),
+        ) {
             match result {
                 Ok(bytes) => frozen.bytes += bytes,
-                Err(why) => frozen.resident.push((pid, why)),
+                Err(why) => frozen.resident.push((pid, why.to_string())),
             }
         }
         frozen
     }
 
-    fn thaw(&mut self) -> Result<(), String> {
+    fn thaw(&mut self) -> Result<(), FreezeError> {
         let (cluster, mut result) = (&self.freezer.cluster, Ok(()));
         for &pid in self.guests.iter().filter(|_| self.is_on_disk) {
-            result = result.and(cluster.swap_in(pid).map_err(|why| self.blame(pid, &why)));
+            result = result.and(
+                cluster
+                    .swap_in(pid)
+                    .map_err(|why| self.blame(pid, FreezeError::Cluster(why))),
+            );
         }
         for (pid, process) in std::mem::take(&mut self.natives) {
-            result = result.and(process.resume().map_err(|why| self.blame(pid, &why)));
+            result = result.and(process.resume().map_err(|why| self.blame(pid, why)));
         }
         cluster.unpause(self.id);
         lock(&self.freezer.frozen.jobs).remove(&self.root);
@@ -220,10 +228,10 @@ impl Job<'_> {
         }
     }
 
-    fn blame(&self, pid: Pid, why: &str) -> String {
+    fn blame(&self, pid: Pid, why: FreezeError) -> FreezeError {
         match pid == self.root {
-            true => why.to_owned(),
-            false => format!("its descendant {pid}: {why}"),
+            true => why,
+            false => FreezeError::Descendant(pid, Box::new(why)),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Nodes pause the guests. Processes at home are held with ptrace, which ties them to one thread, so each
 //! frozen job has a thread of its own (`job`).
 
+mod error;
 mod job;
 mod native;
 
@@ -16,6 +17,7 @@ use afield_home_sys::thread::{lock, spawn};
 use afield_linux::Pid;
 use afield_proto::freeze::Frozen;
 
+pub use self::error::FreezeError;
 use crate::Cluster;
 
 /// Signals that thaw a frozen job, so that Ctrl-C and `kill` work. Other signals stay pending.
@@ -34,7 +36,7 @@ pub enum Holder {
     Queue,
 }
 
-type Reply = SyncSender<Result<Frozen, String>>;
+type Reply = SyncSender<Result<Frozen, FreezeError>>;
 
 /// A message to the thread that keeps a job frozen.
 enum Command {
@@ -88,14 +90,13 @@ impl Freezer {
 
     /// Freezes a process and its descendants. With `to_disk`, also releases their memory. If a process cannot
     /// be stopped, all of them continue.
-    pub fn freeze(self: &Arc<Self>, pid: Pid, holder: Holder, to_disk: bool) -> Result<Frozen, String> {
+    pub fn freeze(self: &Arc<Self>, pid: Pid, holder: Holder, to_disk: bool) -> Result<Frozen, FreezeError> {
         self.frozen.refuse_part(pid)?;
         let mut jobs = lock(&self.frozen.jobs);
         if let std::collections::hash_map::Entry::Vacant(vacant) = jobs.entry(pid) {
             let (freezer, (commands, received)) = (Arc::clone(self), sync_channel(COMMANDS_MAX));
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-            spawn("freezer", move || job::serve(&freezer, pid, id, &received))
-                .map_err(|error| error.to_string())?;
+            spawn("freezer", move || job::serve(&freezer, pid, id, &received))?;
             vacant.insert(Entry {
                 commands,
                 holders: HashSet::new(),
@@ -115,10 +116,10 @@ impl Freezer {
 impl FrozenJobs {
     /// Withdraws the request of `holder` (the user or the job queue) to keep the process tree under `pid`
     /// frozen. The processes continue once no such request is left.
-    pub fn thaw(&self, pid: Pid, holder: Holder) -> Result<Frozen, String> {
+    pub fn thaw(&self, pid: Pid, holder: Holder) -> Result<Frozen, FreezeError> {
         self.refuse_part(pid)?;
         if !self.holds(pid, holder) && self.holds(pid, Holder::Queue) {
-            return Err("it has given way to another queued job (see `afield queue priority`)".to_owned());
+            return Err(FreezeError::Preempted);
         }
         self.ask(pid, |reply| Command::Thaw(Some(holder), reply))
     }
@@ -162,11 +163,9 @@ impl FrozenJobs {
         lock(&self.jobs).is_empty()
     }
 
-    fn refuse_part(&self, pid: Pid) -> Result<(), String> {
+    fn refuse_part(&self, pid: Pid) -> Result<(), FreezeError> {
         match self.job_of(pid) {
-            Some(root) if root != pid => Err(format!(
-                "it is frozen together with process {root}; name that one"
-            )),
+            Some(root) if root != pid => Err(FreezeError::PartOf(root)),
             _ => Ok(()),
         }
     }
@@ -180,13 +179,11 @@ impl FrozenJobs {
         }
     }
 
-    fn ask(&self, pid: Pid, command: impl FnOnce(Reply) -> Command) -> Result<Frozen, String> {
+    fn ask(&self, pid: Pid, command: impl FnOnce(Reply) -> Command) -> Result<Frozen, FreezeError> {
         let commands = lock(&self.jobs).get(&pid).map(|job| job.commands.clone());
         let (reply, replied) = sync_channel(1);
         // If the job's thread has exited, the reply is dropped.
-        let _ = commands.ok_or("it is not frozen")?.send(command(reply));
-        replied
-            .recv()
-            .map_err(|_| "it has ended or was thawed meanwhile")?
+        let _ = commands.ok_or(FreezeError::NotFrozen)?.send(command(reply));
+        replied.recv().map_err(|_| FreezeError::Over)?
     }
 }

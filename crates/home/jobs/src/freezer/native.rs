@@ -7,7 +7,7 @@ use afield_image::{StoppedProcess, Swap};
 use afield_link::migration::CHUNK_BYTES_MAX;
 use afield_linux::{Pid, ptrace};
 
-use super::THAWING_SIGNALS;
+use super::{FreezeError, THAWING_SIGNALS};
 use crate::{Cluster, SwapFile};
 
 /// A frozen process at home, which the thread that owns this value holds in a ptrace stop.
@@ -20,9 +20,9 @@ pub(super) struct Native {
 }
 
 impl Native {
-    pub(super) fn stop(pid: Pid) -> Result<Self, String> {
+    pub(super) fn stop(pid: Pid) -> Result<Self, FreezeError> {
         let pending = pending_signals(pid);
-        let held = StoppedProcess::stop(pid).map_err(|error| error.to_string())?;
+        let held = StoppedProcess::stop(pid)?;
         Ok(Self {
             pid,
             held,
@@ -39,18 +39,21 @@ impl Native {
 
     /// Swaps the frozen process's memory out to a file in `directory`, if not yet done. Returns the size of
     /// the swapped-out memory in bytes.
-    pub(super) fn swap_out(&mut self, cluster: &dyn Cluster, directory: &Path) -> Result<u64, String> {
+    pub(super) fn swap_out(&mut self, cluster: &dyn Cluster, directory: &Path) -> Result<u64, FreezeError> {
         if let Some((_, file)) = &self.swapped {
             return Ok(file.bytes);
         }
 
-        cluster.check_native(self.pid)?;
-        let image = self.held.image().map_err(|error| error.to_string())?;
+        cluster.check_native(self.pid).map_err(FreezeError::Cluster)?;
+        let image = self.held.image()?;
         let swap = Swap::new(self.pid, &image);
-        let failed = |error| format!("its memory: {error}");
-        let file = SwapFile::write(directory, self.pid, |sink| {
-            let (mut pages, mut chunk) = (swap.pages_to_save().map_err(failed)?, Vec::new());
-            while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(failed)? {
+
+        let file = SwapFile::write::<FreezeError>(directory, self.pid, |sink| {
+            let (mut pages, mut chunk) = (swap.pages_to_save().map_err(FreezeError::Memory)?, Vec::new());
+            while pages
+                .next(CHUNK_BYTES_MAX, &mut chunk)
+                .map_err(FreezeError::Memory)?
+            {
                 sink(&mut chunk)?;
             }
             Ok(())
@@ -62,25 +65,22 @@ impl Native {
                 thread.outer,
                 libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL,
             )
-            .map_err(failed)?;
+            .map_err(FreezeError::Memory)?;
         }
 
         let (swap, file) = self.swapped.insert((swap, file));
-        swap.release().map_err(|error| error.to_string())?;
+        swap.release()?;
         Ok(file.bytes)
     }
 
     /// Resumes the frozen process, first restoring any memory that afield swapped out to disk. Kills the
     /// process if that memory cannot be restored.
-    pub(super) fn resume(self) -> Result<(), String> {
+    pub(super) fn resume(self) -> Result<(), FreezeError> {
         if let Some((swap, file)) = &self.swapped
-            && let Err(why) =
-                file.read(&mut |chunk| swap.filler().fill(chunk).map_err(|error| error.to_string()))
+            && let Err(why) = file.read(&mut |chunk| swap.filler().fill(chunk).map_err(FreezeError::from))
         {
             let _ = process::kill(self.pid, libc::SIGKILL);
-            return Err(format!(
-                "it was killed because its memory cannot be restored: {why}"
-            ));
+            return Err(FreezeError::Killed(Box::new(why)));
         }
         self.held.hide_stop();
         self.held.release();

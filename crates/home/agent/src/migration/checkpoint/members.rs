@@ -17,7 +17,7 @@ use crate::migration::driver::{Sink, Source};
 use crate::migration::guest::Guests;
 use crate::migration::in_progress::MigrationGuard;
 use crate::migration::native::checkpoint::Native;
-use crate::migration::{Migrator, native};
+use crate::migration::{Migrator, MoveError, native};
 use crate::session::{Session, reachability};
 
 /// Maximum number of processes in a checkpoint.
@@ -47,7 +47,7 @@ pub(super) struct Member<'a> {
 }
 
 impl Member<'_> {
-    pub fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String> {
+    pub fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
         match &mut self.location {
             Location::Home(native) => native.read(sink),
             Location::Node(guest, _) => guest.read(pid, sink),
@@ -142,7 +142,7 @@ impl<'a> Members<'a> {
                 let sharers = check(session)?
                     .node
                     .sharers(guests)
-                    .map_err(|error| format!("node {}: {error}", session.name))?;
+                    .map_err(|error| MoveError::link(&session.name, error))?;
                 pids.extend(
                     sharers
                         .pids

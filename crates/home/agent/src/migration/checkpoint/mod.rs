@@ -19,14 +19,14 @@ use afield_proto::checkpoint::{CheckpointRequest, Reply};
 
 use self::save::Series;
 use super::{Migrator, RetryPolicy};
+use crate::migration::MoveError;
 
 /// A callback that returns the file at home behind one of a stopped process's descriptors.
-pub(super) type Resolver<'a> = Box<dyn Fn(&Inherited) -> Result<OwnedFd, String> + 'a>;
+pub(super) type Resolver<'a> = Box<dyn Fn(&Inherited) -> Result<OwnedFd, MoveError> + 'a>;
 
-pub(super) fn duplicate(file: Option<&OwnedFd>) -> Result<OwnedFd, String> {
-    let file = file.ok_or("one of its descriptors is unknown")?;
-    file.try_clone()
-        .map_err(|error| format!("its descriptors: {error}"))
+pub(super) fn duplicate(file: Option<&OwnedFd>) -> Result<OwnedFd, MoveError> {
+    let file = file.ok_or(MoveError::UnknownDescriptor)?;
+    file.try_clone().map_err(MoveError::system("its descriptors"))
 }
 
 /// Serves a request to take, schedule or restore a checkpoint. `client` is the pid of the requesting command.
@@ -37,8 +37,7 @@ pub(crate) fn serve(
     (socket, mut incoming): (&UnixStream, Incoming),
 ) -> Result<(), ChannelError> {
     let send = |reply: &Reply| channel::send_control(socket.as_fd(), 0, reply, None);
-    let mut watcher =
-        |progress| send(&Reply::Progress(progress)).map_err(|_| "the request was cancelled".to_owned());
+    let mut watcher = |progress| send(&Reply::Progress(progress)).map_err(|_| MoveError::Cancelled);
 
     let _busy = migrator.connections.activity.begin();
     let reply = match request {

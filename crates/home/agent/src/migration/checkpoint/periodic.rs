@@ -24,7 +24,7 @@ use afield_rerun::files::{DeputyFiles, LogDirectory};
 use afield_streams::readers::is_afield;
 
 use super::save::Series;
-use crate::migration::{Migrator, RetryPolicy};
+use crate::migration::{Migrator, MoveError, RetryPolicy};
 use crate::process::undo;
 
 /// Delay of a job's first checkpoint. It doubles with each failed attempt, up to the job's interval.
@@ -67,10 +67,15 @@ struct LastCommit {
 }
 
 impl Scheduled {
-    pub fn commit(&self, writer: &mut Writer, state: &State, input: Option<ReadWatch>) -> Result<(), String> {
+    pub fn commit(
+        &self,
+        writer: &mut Writer,
+        state: &State,
+        input: Option<ReadWatch>,
+    ) -> Result<(), MoveError> {
         let mut last = lock(&self.last);
         if last.is_final {
-            return Err("the job is resuming".to_owned());
+            return Err(MoveError::Resuming);
         }
         writer.commit(state)?;
         last.input = input;
@@ -79,7 +84,7 @@ impl Scheduled {
         }
         self.schedule
             .store(&self.resume_file)
-            .map_err(|error| format!("the agent's directory: {error}"))
+            .map_err(MoveError::system("the agent's directory"))
     }
 
     /// Tells the undo log which files a stopped guest's deputy holds, and returns their handles.
@@ -108,7 +113,7 @@ impl Scheduled {
     pub fn begin_log(&self, taken_us: u64, handles: &[u64], has_natives: bool) -> Result<(), Refusal> {
         let last = lock(&self.last);
         if last.is_final {
-            return Err("the job is resuming".into());
+            return Err(MoveError::Resuming.into());
         }
 
         let log = self
@@ -268,7 +273,7 @@ pub(super) fn replace(
 
     if let Some(schedule) = schedule {
         // Report an unusable path before the job starts.
-        Writer::create(Path::new(&schedule.file)).map_err(String::from)?;
+        Writer::create(Path::new(&schedule.file)).map_err(MoveError::from)?;
         let pidfd = pidfd::open(pid).ok();
         let Some(pidfd) = pidfd else {
             return Ok(is_input_unread);

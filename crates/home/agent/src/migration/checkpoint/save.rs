@@ -24,7 +24,7 @@ use super::members::{Location, Member, Members};
 use super::periodic::Scheduled;
 use crate::migration::driver::{Snapshot, Source};
 use crate::migration::native::checkpoint::NativeGroup;
-use crate::migration::{Migrator, RetryPolicy, Watcher};
+use crate::migration::{Migrator, MoveError, RetryPolicy, Watcher};
 use crate::session::Session;
 
 /// Slack in the size limit of a checkpoint file. Incremental checkpoints are appended until the file reaches
@@ -59,28 +59,29 @@ impl Output<'_, '_> {
     /// Appends the unsaved pages of process `pid` to the checkpoint file, and returns their size in bytes.
     /// The outer `Result` fails if writing the file or reporting progress fails; the inner one, if reading
     /// the process's memory fails.
-    fn copy(&mut self, pid: Pid, member: &mut Member<'_>) -> Result<Result<u64, String>, String> {
+    fn copy(&mut self, pid: Pid, member: &mut Member<'_>) -> Result<Result<u64, MoveError>, MoveError> {
         let (before, mut stored) = (self.report.memory_bytes, Ok(()));
         let read = member.read(pid, &mut |chunk| {
             self.report.memory_bytes += chunk.len() as u64;
-            let appended = self.writer.append(pid.into(), chunk).map_err(String::from);
+            let appended = self.writer.append(pid.into(), chunk).map_err(MoveError::from);
             stored = appended.and_then(|()| (self.watcher)(Progress::Copying(self.report.memory_bytes)));
-            stored.clone()
+            // This only ends the reading. The caller gets the error in `stored`.
+            stored.as_ref().copied().map_err(|_| MoveError::Cancelled)
         });
         stored.map(|()| read.map(|()| self.report.memory_bytes - before))
     }
 
     /// Copies memory to the checkpoint while the process runs: all of it the first time, and only dirty pages
     /// later. Returns false if dirty pages cannot be tracked.
-    fn precopy(&mut self, pid: Pid, member: &mut Member<'_>) -> Result<bool, String> {
+    fn precopy(&mut self, pid: Pid, member: &mut Member<'_>) -> Result<bool, MoveError> {
         let (mut rounds, mut next) = (PrecopyRounds::default(), Some(0..=u64::MAX));
         while let Some(dirty_bytes) = next {
             let round = match (&mut member.location, member.first_record) {
-                (Location::Home(native), _) => native.round(dirty_bytes).map_err(String::from),
+                (Location::Home(native), _) => native.round(dirty_bytes).map_err(MoveError::from),
                 (Location::Node(guest, _), None) => guest
                     .track(pid)
                     .map(|(_, pause)| Some(pause))
-                    .map_err(String::from),
+                    .map_err(MoveError::from),
                 (Location::Node(guest, _), Some(_)) => guest.next_round(pid, dirty_bytes),
             };
             let Ok(Some(pause)) = round else {
@@ -155,7 +156,7 @@ impl<'a> Series<'a> {
         let (writer, base) = match self.file.take().filter(is_extensible) {
             Some((writer, base)) => (writer, Some(base)),
             None => (
-                Writer::create(Path::new(&request.file)).map_err(String::from)?,
+                Writer::create(Path::new(&request.file)).map_err(MoveError::from)?,
                 None,
             ),
         };
@@ -213,7 +214,7 @@ impl<'a> Series<'a> {
         watcher(Progress::Copying(report.memory_bytes))?;
         match self.scheduled {
             Some(scheduled) => scheduled.commit(&mut writer, &state, input)?,
-            None => writer.commit(&state).map_err(String::from)?,
+            None => writer.commit(&state).map_err(MoveError::from)?,
         }
 
         for (pid, member) in &mut members.reserved {
@@ -253,7 +254,9 @@ impl<'a> Series<'a> {
                 };
                 let is_guest = matches!(member.location, Location::Node(..));
                 let (Snapshot { guest, image }, resolve) = match &mut member.location {
-                    Location::Home(native) => native.describe(group.as_ref().ok_or("it is not stopped")?)?,
+                    Location::Home(native) => {
+                        native.describe(group.as_ref().ok_or(MoveError::NOT_STOPPED)?)?
+                    }
                     Location::Node(guest, _) => guest.describe_with_files(pid, &order)?,
                 };
                 if proc::link(&format!("{pid}/root"))? != b"/" {

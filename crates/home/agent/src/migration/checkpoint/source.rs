@@ -26,7 +26,7 @@ use afield_view::View;
 use crate::migration::driver::{Driver, Failure, Sink, Snapshot, Source};
 use crate::migration::native::describe::with_handles;
 use crate::migration::node::Node;
-use crate::migration::{Migrator, RetryPolicy, Watcher};
+use crate::migration::{Migrator, MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::undo;
@@ -55,7 +55,7 @@ pub(super) fn restore(
         migrator
             .connections
             .session(place, name, &request.environment, Client::of_move(client.as_fd()));
-    let target = session.map_err(|error| error.to_string())?;
+    let target = session.map_err(MoveError::from)?;
     let checkpoint = Checkpoint::open(request.file.as_ref())?;
     let state = &checkpoint.state;
     let members = state.processes.iter().zip(&request.deputies).zip(channels);
@@ -97,8 +97,6 @@ struct Stored<'a> {
     described: HashMap<Pid, (Arc<DeputyEntry>, DeputyHandoff)>,
 }
 
-const UNKNOWN: &str = "it is not in the checkpoint";
-
 impl Source for Stored<'_> {
     fn name(&self) -> &str {
         "a checkpoint"
@@ -117,24 +115,32 @@ impl Source for Stored<'_> {
     }
 
     fn describe(&mut self, pid: Pid, _: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
-        let (target, (process, new, channel)) = (self.target, *self.members.get(&pid).ok_or(UNKNOWN)?);
-        let inventory: Inventory = wire::decode(&new.inventory).map_err(|error| error.to_string())?;
+        let (target, (process, new, channel)) =
+            (self.target, *self.members.get(&pid).ok_or(MoveError::NOT_SAVED)?);
+        let inventory: Inventory = wire::decode(&new.inventory).map_err(MoveError::from)?;
         let handle_first = target.new_handles(DESCRIPTORS_MAX as u64);
         let descriptors = with_handles(&inventory, handle_first);
 
         if target.files.callers.job_begins(pid) {
-            target.node.rights_differ().map_err(|error| error.to_string())?;
+            target
+                .node
+                .rights_differ()
+                .map_err(|error| MoveError::Session(error.into()))?;
         }
         // The inode numbers that the node sees depend on its mounts.
-        target.announce_mounts().map_err(|error| error.to_string())?;
+        target.announce_mounts().map_err(MoveError::from)?;
 
         let (guest, image) =
             self.checkpoint
                 .guest((process, pid), descriptors, &new.lock_owners, |index| {
-                    let path = self.request.paths.get(index).ok_or(UNKNOWN)?;
-                    let file = std::fs::symlink_metadata(path)
-                        .map_err(|error| format!("{}: {error}", path.display()))?;
-                    Ok((
+                    let path = self.request.paths.get(index).ok_or(MoveError::NOT_SAVED)?;
+                    let file = std::fs::symlink_metadata(path).map_err(|source| {
+                        afield_checkpoint::Error::System {
+                            what: path.display().to_string(),
+                            source,
+                        }
+                    })?;
+                    Ok::<_, MoveError>((
                         path.clone().into_vec(),
                         target.files.tree.inode_shown(file.dev(), file.ino()),
                     ))
@@ -174,20 +180,21 @@ impl Source for Stored<'_> {
         Ok((deputy, Snapshot { guest, image }))
     }
 
-    fn hand_over(&mut self, pid: Pid) -> Result<(), String> {
+    fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
         self.target
             .deputies
-            .add_arriving(&self.described.get(&pid).ok_or(UNKNOWN)?.0);
+            .add_arriving(&self.described.get(&pid).ok_or(MoveError::NOT_SAVED)?.0);
         Ok(())
     }
 
-    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String> {
+    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
         self.checkpoint
-            .memory(self.members.get(&pid).ok_or(UNKNOWN)?.0, sink)
+            .memory(self.members.get(&pid).ok_or(MoveError::NOT_SAVED)?.0, sink)
     }
 
-    fn release(&mut self, pid: Pid) -> Result<(), String> {
-        let (target, (deputy, handoff)) = (self.target, self.described.get(&pid).ok_or(UNKNOWN)?);
+    fn release(&mut self, pid: Pid) -> Result<(), MoveError> {
+        let (target, (deputy, handoff)) =
+            (self.target, self.described.get(&pid).ok_or(MoveError::NOT_SAVED)?);
         target.register_running(deputy)?;
 
         event_log::restored(target, deputy);

@@ -11,7 +11,7 @@ use afield_linux::Pid;
 use super::Guests;
 use crate::migration::checkpoint::Resolver;
 use crate::migration::driver::{Snapshot, Source};
-use crate::migration::removed;
+use crate::migration::{MoveError, removed};
 
 /// Maximum number of attempts to flush a guest's buffered output to its reader before a checkpoint.
 const DRAIN_ATTEMPTS: u32 = 4;
@@ -73,11 +73,11 @@ impl Guests<'_> {
         let resolve = move |object: &Inherited| match object {
             Inherited::File {
                 node, path, inode, ..
-            } => removed::guests_file(session, *node, path, *inode).map_err(|why| format!("it uses {why}")),
+            } => removed::guests_file(session, *node, path, *inode).map_err(MoveError::Used),
             Inherited::Handle { handle, .. } => {
                 crate::migration::checkpoint::duplicate(files.get(handle).and_then(Option::as_ref))
             }
-            _ => Err("its image does not fit".to_owned()),
+            _ => Err(MoveError::ImageMismatch),
         };
         Ok((snapshot, Box::new(resolve)))
     }

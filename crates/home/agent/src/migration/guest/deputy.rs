@@ -10,6 +10,7 @@ use afield_home_sys::thread::lock;
 use afield_link::migration::Refusal;
 use afield_proto::messages::{FromDeputy, ToDeputy};
 
+use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::Phase;
 use crate::session::{Session, dying, lost_writes};
@@ -31,7 +32,7 @@ impl Migration<'_> {
         let _heard = lock(&self.deputy.incoming);
         let mut status = lock(&self.deputy.status);
         if status.phase.is_ending() {
-            return Err("it has ended".into());
+            return Err(MoveError::Ended.into());
         }
         if !status.phase.has_started() {
             return Err(Refusal::temporary("it has not started yet"));
@@ -77,18 +78,16 @@ impl Migration<'_> {
     }
 
     /// Commits a guest's migration between nodes by attaching its deputy to the target node's connection.
-    pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), String> {
+    pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), MoveError> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = lock(&deputy.incoming);
         if self.source.is_over()
             || !self.source.deputies.contains(deputy)
             || !target.deputies.remove_arriving(pid)
         {
-            return Err("it has ended meanwhile".to_owned());
+            return Err(MoveError::EndedMeanwhile);
         }
-        if let Some(why) = target.adopt(deputy) {
-            return Err(target.gone(&why));
-        }
+        target.adopt(deputy)?;
 
         for handle in self.source.streams.leaves(pid) {
             target.streams.inherited(pid, handle);

@@ -21,6 +21,7 @@ use super::memory::MemoryReader;
 use super::removed::{self, Aliases, has_name};
 use super::stopped::{Awake, check_awake};
 use super::{flatten_refusal, flatten_reply, swap};
+use crate::migration::{MoveError, UnusableFile};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, shared, spares};
 
@@ -61,9 +62,9 @@ impl<'a> Guests<'a> {
 
     /// Builds a migrating guest's snapshot from the state that its node has sent. Adds what only home knows,
     /// such as the guest's record locks and the file paths to use on the target machine.
-    fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, String> {
+    fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, MoveError> {
         if guest.spawn.pid != deputy.pid {
-            return Err(format!("node {} replied about a different process", self.name()));
+            return Err(MoveError::WrongProcess(self.name().to_owned()));
         }
         guest.spawn.is_spread = deputy.job_record.supervisor.is_some();
 
@@ -72,15 +73,14 @@ impl<'a> Guests<'a> {
                 guest.locked.push(*number);
             }
             self.expose(deputy, object)
-                .map_err(|why| format!("its descriptor {number} refers to {why}"))?;
+                .map_err(|file| MoveError::Descriptor(*number, file))?;
         }
 
         for file in &mut guest.mapped {
-            self.expose(deputy, file)
-                .map_err(|why| format!("it has mapped {why}"))?;
+            self.expose(deputy, file).map_err(MoveError::Mapped)?;
         }
 
-        let image = Image::decode(&guest.image).map_err(|error| format!("its image: {error}"))?;
+        let image = Image::decode(&guest.image).map_err(MoveError::UndecodableImage)?;
         if self
             .target
             .is_some_and(|target| !target.confinement.view().is_plain())
@@ -93,7 +93,7 @@ impl<'a> Guests<'a> {
     /// Ensures that a guest can still use an open or mapped file after migrating. For a descriptor held at
     /// home, gives the deputy a copy if it has none. For a file opened through FUSE, stores a path in
     /// `object` that the target node can open.
-    fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
+    fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), UnusableFile> {
         match (object, &self.aliases) {
             // The guest may have received it from another guest, and not used it yet.
             (Inherited::Handle { handle, .. }, _) => shared::try_lend(self.source, deputy, *handle)?,
@@ -104,7 +104,7 @@ impl<'a> Guests<'a> {
                 Some(aliases),
             ) => {
                 let file = removed::guests_file(self.source, std::mem::take(node), path, *inode)?;
-                *inode = aliases.expected_inode(&file).map_err(|errno| errno.to_string())?;
+                *inode = aliases.expected_inode(&file)?;
                 *path = aliases.path_to(file)?;
             }
             _ => {}
@@ -112,8 +112,8 @@ impl<'a> Guests<'a> {
         Ok(())
     }
 
-    fn member(&self, pid: Pid) -> Result<&Migration<'a>, &'static str> {
-        self.stopped.get(&pid).ok_or("it is not stopped")
+    fn member(&self, pid: Pid) -> Result<&Migration<'a>, MoveError> {
+        self.stopped.get(&pid).ok_or(MoveError::NOT_STOPPED)
     }
 }
 
@@ -133,7 +133,7 @@ impl Source for Guests<'_> {
     fn sharers(&mut self, seeds: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal> {
         let source = self.source;
         let sharers = source.node.sharers(seeds.to_vec());
-        let sharers = sharers.map_err(|error| format!("node {}: {error}", source.name))?;
+        let sharers = sharers.map_err(|error| MoveError::link(&source.name, error))?;
         let mut files = sharers
             .posix_objects
             .iter()
@@ -142,7 +142,7 @@ impl Source for Guests<'_> {
     }
 
     fn track(&mut self, pid: Pid) -> Result<(Snapshot, Duration), Refusal> {
-        let (source, deputy) = (self.source, self.source.deputy(pid).ok_or("it has ended")?);
+        let (source, deputy) = (self.source, self.source.deputy(pid).ok_or(MoveError::Ended)?);
         if self.target.is_some() && source.files.callers.capability_overrides().of(pid).is_some() {
             // Another process would open its files at the target.
             return Err("it has capabilities that its user lacks".into());
@@ -156,7 +156,11 @@ impl Source for Guests<'_> {
         Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
     }
 
-    fn next_round(&mut self, pid: Pid, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, String> {
+    fn next_round(
+        &mut self,
+        pid: Pid,
+        dirty_bytes: RangeInclusive<u64>,
+    ) -> Result<Option<Duration>, MoveError> {
         let begun = self
             .source
             .node
@@ -196,10 +200,10 @@ impl Source for Guests<'_> {
     }
 
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
-        let mut guest = self.departed.remove(&pid).ok_or("it is not stopped")?;
+        let mut guest = self.departed.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let member @ Migration { source, deputy } = self.member(pid)?;
         check_awake(deputy)?;
-        spares::terminate(source, deputy).map_err(|error| error.to_string())?;
+        spares::terminate(source, deputy).map_err(MoveError::from)?;
         source.guests.placeholders.check(pid)?;
         if !guest.sharers.is_empty() {
             flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
@@ -212,13 +216,11 @@ impl Source for Guests<'_> {
         Ok((deputy, snapshot))
     }
 
-    fn hand_over(&mut self, pid: Pid) -> Result<(), String> {
-        self.member(pid)?
-            .hand_over(self.target)
-            .map_err(|error| error.to_string())
+    fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
+        self.member(pid)?.hand_over(self.target).map_err(MoveError::from)
     }
 
-    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String> {
+    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
         if let Some(file) = self
             .stopped
             .get(&pid)
@@ -233,7 +235,7 @@ impl Source for Guests<'_> {
         Ok(())
     }
 
-    fn release(&mut self, pid: Pid) -> Result<(), String> {
+    fn release(&mut self, pid: Pid) -> Result<(), MoveError> {
         match self.target {
             Some(target) => self.member(pid)?.commit(target)?,
             None => self.member(pid)?.retire(),

@@ -10,7 +10,7 @@ use afield_export::files::rights::Rights;
 use afield_image::{Clocks, Image};
 use afield_linux::Pid;
 
-use crate::migration::ReturnReason;
+use crate::migration::{MoveError, ReturnReason};
 
 /// Mask of the capabilities needed to set up a time namespace: `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
@@ -42,7 +42,7 @@ impl Pause {
     /// Plans a pause that keeps a migrating process's monotonic clocks from going backwards. The process will
     /// wait at home until home's clocks catch up, so the timers in `image` are postponed by the length of the
     /// pause. Returns `None` if no pause is needed. Fails if the pause would exceed `limit`.
-    pub(super) fn plan(pid: Pid, image: &mut Image, limit: Duration) -> Result<Option<Self>, String> {
+    pub(super) fn plan(pid: Pid, image: &mut Image, limit: Duration) -> Result<Option<Self>, MoveError> {
         let pause = Self {
             pid,
             until: image.clocks,
@@ -55,11 +55,9 @@ impl Pause {
         }
 
         if left > limit {
-            return Err(format!(
-                "its monotonic clock is {} s ahead of home's, which stops while home is suspended, \
-                 and it would be paused for that long; it can move to another node instead",
-                left.as_secs()
-            ));
+            return Err(MoveError::ClockAhead {
+                seconds: left.as_secs(),
+            });
         }
 
         image.clocks = Clocks::default();

@@ -23,7 +23,7 @@ use crate::migration::driver::Snapshot;
 use crate::migration::guest::deputy::Migration;
 use crate::migration::guest::locks::record_locks;
 use crate::migration::return_supervisor::ReturnSupervisor;
-use crate::migration::{Migrator, removed, stopped};
+use crate::migration::{Migrator, MoveError, removed, stopped};
 
 /// Maximum time to wait for the deputy to reopen the guest's files.
 const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ impl Migration<'_> {
         Snapshot { guest, image }: Snapshot,
         (precopy, pieces): (VecDeque<Vec<u8>>, VecDeque<Vec<u8>>),
         shared: &mut SharedFiles,
-    ) -> Result<Guest, String> {
+    ) -> Result<Guest, MoveError> {
         let mut restore_spec = RestoreSpec {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,
@@ -77,10 +77,10 @@ impl Migration<'_> {
             umask: guest.spawn.umask,
             limits: guest.spawn.limits,
             agent: Pid::current(),
-            locked: record_locks(self.deputy.pid).map_err(|error| format!("reading its locks: {error}"))?,
+            locked: record_locks(self.deputy.pid).map_err(MoveError::system("reading its locks"))?,
         };
         if image.files.iter().filter(|file| !file.memory).count() != restore_spec.mapped.len() {
-            return Err("its image does not fit".to_owned());
+            return Err(MoveError::ImageMismatch);
         }
 
         let mut files = Vec::with_capacity(image.files.len());
@@ -119,10 +119,7 @@ impl Migration<'_> {
             .map(|open| (open.number, &mut open.object));
         for (number, object) in open.chain(mapped) {
             let opened = shared.open(self.source, (self.deputy.pid, number), object);
-            let file = match (
-                opened.map_err(|error| format!("its shared memory: {error}"))?,
-                object,
-            ) {
+            let file = match (opened.map_err(MoveError::system("its shared memory"))?, object) {
                 (Some(file), object) => {
                     *object = Inherited::Borrowed {
                         pid: Pid::NONE,
@@ -143,7 +140,7 @@ impl Migration<'_> {
                         path,
                         *inode,
                     );
-                    file.map_err(|why| format!("it uses {why}"))?
+                    file.map_err(MoveError::Used)?
                 }
                 _ => continue,
             };
@@ -183,7 +180,7 @@ impl Migration<'_> {
     /// the guest's memory must be patched. Fails if that is impossible too.
     fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
-        let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;
+        let rights = Rights::of(self.deputy.pid).ok_or(MoveError::Ended)?;
         let chooses = rights.sets()[0] & CHOOSES_IDS != 0;
         let most = std::fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
         let most: u32 = most.trim().parse().unwrap_or_default();
@@ -199,20 +196,18 @@ impl Migration<'_> {
 
     /// Sends `request` to a deputy whose guest is migrating home, and waits for the reply
     /// [`FromDeputy::Prepared`]. The deputy's messages to its guest are queued in the meantime.
-    fn ask(&self, request: ToDeputy) -> Result<DryRun, String> {
+    fn ask(&self, request: ToDeputy) -> Result<DryRun, MoveError> {
         self.source.tell(&self.deputy, &request)?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
-            self.deputy
-                .flush()
-                .map_err(|error| format!("its deputy: {error}"))?;
+            self.deputy.flush().map_err(MoveError::DeputyChannel)?;
             match self.read_messages()? {
                 ChannelEvent::Answer(answer) => return answer,
-                ChannelEvent::End => return Err("it has ended meanwhile".to_owned()),
+                ChannelEvent::End => return Err(MoveError::EndedMeanwhile),
                 ChannelEvent::Nothing => self.wait_readable(),
             }
         }
-        Err("its deputy does not answer".to_owned())
+        Err(MoveError::DeputySilent)
     }
 
     /// Waits up to 5 ms for the deputy's channel to become readable.
@@ -226,26 +221,26 @@ impl Migration<'_> {
     }
 
     /// Reads and handles the pending messages from a deputy whose guest is migrating home.
-    fn read_messages(&self) -> Result<ChannelEvent, String> {
+    fn read_messages(&self) -> Result<ChannelEvent, MoveError> {
         let mut incoming = lock(&self.deputy.incoming);
         let received = match incoming.receive(self.deputy.channel(), false) {
             Ok(received) => received,
             Err(ChannelError::Io(_)) => Received::End,
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
-        while let Some(frame) = incoming.next_frame().map_err(|error| error.to_string())? {
+        while let Some(frame) = incoming.next_frame()? {
             if frame.kind != Kind::Control {
                 continue;
             }
-            let message: FromDeputy = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
+            let message: FromDeputy = wire::decode(&frame.payload)?;
             let descriptor = match message.has_descriptor() {
-                true => Some(incoming.take_descriptor().map_err(|error| error.to_string())?),
+                true => Some(incoming.take_descriptor()?),
                 false => None,
             };
             match message {
                 FromDeputy::Prepared(answer) => {
                     let trial = |credentials: Box<_>| Some(DryRun::new(*credentials, descriptor?));
-                    let answer = answer.map(trial).transpose();
+                    let answer = answer.map(trial).map_err(MoveError::RefusedByDeputy).transpose();
                     return Ok(answer.map_or(ChannelEvent::Nothing, ChannelEvent::Answer));
                 }
                 FromDeputy::EventsFlushed => self.deputy.events_forwarded(),
@@ -270,15 +265,15 @@ impl Migration<'_> {
         &self,
         mut guest: Guest,
         spread_supervisor: Option<(&Migrator, &ReturnSupervisor)>,
-    ) -> Result<Vec<ThreadId>, String> {
+    ) -> Result<Vec<ThreadId>, MoveError> {
         let pid = self.deputy.pid;
         stopped::detach(&self.deputy);
         ptrace::seize(pid, Restore::TRACE_OPTIONS)
-            .map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+            .map_err(MoveError::system("its deputy cannot be stopped"))?;
         self.deputy.open_exit_gate();
         self.source.tell(&self.deputy, &ToDeputy::CommitRestore)?;
-        if !ptrace::run_until_exec(pid).map_err(|error| error.to_string())? {
-            return Err("its deputy has ended".to_owned());
+        if !ptrace::run_until_exec(pid)? {
+            return Err(MoveError::DeputyEnded);
         }
 
         // Signals that the deputy forwarded before it ended become pending now, ahead of those that have
@@ -303,7 +298,7 @@ impl Migration<'_> {
                 spread_supervisor.supervise(migrator, self.deputy.pid, &command, restore);
             }
             let filler = restore.filler();
-            let failed = |error: std::io::Error| format!("writing its memory: {error}");
+            let failed = MoveError::system("writing its memory");
             filler.fill_in_parallel(guest.precopy, &present).map_err(failed)?;
             while let Some(piece) = guest.pieces.pop_front() {
                 filler.fill(&piece).map_err(failed)?;
@@ -329,7 +324,7 @@ impl Migration<'_> {
 /// The result of reading a deputy's socket while its guest migrates home.
 enum ChannelEvent {
     Nothing,
-    Answer(Result<DryRun, String>),
+    Answer(Result<DryRun, MoveError>),
     /// The deputy has closed its channel.
     End,
 }

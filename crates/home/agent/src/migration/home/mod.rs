@@ -31,6 +31,7 @@ use self::walks::find_recorded;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::guest::deputy::Migration;
 use super::{HOME, Migrator, ReturnReason, Watcher};
+use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, explain, fencing};
 use crate::stats::returned::Expected;
@@ -120,7 +121,7 @@ impl Target for Home<'_, '_> {
         matches!(self.why, ReturnReason::Asked)
     }
 
-    fn prepare(&mut self, _: Snapshot) -> Result<(), String> {
+    fn prepare(&mut self, _: Snapshot) -> Result<(), MoveError> {
         Ok(())
     }
 
@@ -148,12 +149,12 @@ impl Target for Home<'_, '_> {
     fn write(
         &mut self,
         pid: Pid,
-        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
-    ) -> Result<(), String> {
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
+    ) -> Result<(), MoveError> {
         let Some((_, Snapshot { image, .. }, pieces)) = self.group.created.get_mut(&pid) else {
             return read(&mut |piece| {
                 let stored = self.group.precopy.insert(std::mem::take(piece));
-                stored.map_err(|error| format!("its memory: {error}"))
+                stored.map_err(MoveError::system("its memory"))
             });
         };
         // A private mapping of a memfd must be filled after the memfd itself.
@@ -166,14 +167,14 @@ impl Target for Home<'_, '_> {
                 .group
                 .precopy
                 .merge(std::mem::take(piece), present.unwrap_or_default());
-            pieces.extend(rest.map_err(|error| format!("its memory: {error}"))?);
+            pieces.extend(rest.map_err(MoveError::system("its memory"))?);
             Ok(())
         })
     }
 
     fn complete(&mut self, pid: Pid) -> Result<(), Refusal> {
         let group = &mut self.group;
-        let (member, mut snapshot, pieces) = group.created.remove(&pid).ok_or("it has not arrived")?;
+        let (member, mut snapshot, pieces) = group.created.remove(&pid).ok_or(MoveError::NOT_ARRIVED)?;
         group
             .pauses
             .extend(Pause::plan(pid, &mut snapshot.image, Pause::limit(self.why))?);
@@ -206,19 +207,19 @@ impl Target for Home<'_, '_> {
         Ok(())
     }
 
-    fn confirm(&mut self, watcher: &mut Watcher<'_>) -> Result<(), String> {
+    fn confirm(&mut self, watcher: &mut Watcher<'_>) -> Result<(), MoveError> {
         if let Some(notice) = self.group.pauses.iter().find_map(|pause| pause.notice()) {
             watcher(Progress::Waiting(notice))?;
         }
         let mut members = self.group.completed.values();
         match members.any(|(member, _)| !fencing::may_come_home(self.session, &member.deputy)) {
-            true => Err("it has ended meanwhile".to_owned()),
+            true => Err(MoveError::EndedMeanwhile),
             false => Ok(()),
         }
     }
 
-    fn commit(&mut self, pid: Pid) -> Result<(), String> {
-        let (member, guest) = self.group.completed.remove(&pid).ok_or("it has not arrived")?;
+    fn commit(&mut self, pid: Pid) -> Result<(), MoveError> {
+        let (member, guest) = self.group.completed.remove(&pid).ok_or(MoveError::NOT_ARRIVED)?;
         let threads = member.restore(guest, self.why.spread_supervisor(self.migrator))?;
         let at = if pid == self.named.pid {
             0

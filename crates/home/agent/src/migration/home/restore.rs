@@ -13,6 +13,8 @@ use afield_image::{Credentials, Image, Restore, ThreadId};
 use afield_linux::{Pid, memory, proc, ptrace};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use crate::migration::MoveError;
+
 /// Maximum time to wait for the dry-run process to become ready. Before restoring a guest at home, afield
 /// tests the restore in a child of the deputy.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
@@ -34,19 +36,18 @@ pub(super) fn restore_image(
     id: ThreadId,
     image: Image,
     parts: &RestoreDescriptors<'_>,
-    fill: impl FnOnce(&mut Restore) -> Result<(), String>,
-) -> Result<Vec<ThreadId>, String> {
-    let failed = |error: afield_image::Error| error.to_string();
-    let mut restore = Restore::begin(id, image, parts.files).map_err(failed)?;
+    fill: impl FnOnce(&mut Restore) -> Result<(), MoveError>,
+) -> Result<Vec<ThreadId>, MoveError> {
+    let mut restore = Restore::begin(id, image, parts.files)?;
     restore.allow_time_namespace();
     for &number in parts.kept {
         restore.keep_file(number);
     }
     for &number in parts.closed_on_execve {
-        restore.set_cloexec(number).map_err(failed)?;
+        restore.set_cloexec(number)?;
     }
     fill(&mut restore)?;
-    restore.finish().map_err(failed)
+    Ok(restore.finish()?)
 }
 
 /// A child of a deputy, used for a dry run of restoring the guest at home.
@@ -76,15 +77,14 @@ impl DryRun {
 
     /// Tries out the guest's restore in a child of the deputy. An error means that restoring into the deputy
     /// itself would also fail.
-    pub(super) fn run(mut self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
-        let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
+    pub(super) fn run(mut self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), MoveError> {
         let mut pid = [0; 4];
         if !self.wait_readable() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
-            return Err(failed(&"it did not start"));
+            return Err(MoveError::NoTrialProcess);
         }
         self.pid = Pid::from_raw(i32::from_ne_bytes(pid));
         ptrace::seize(self.pid, Restore::TRACE_OPTIONS)
-            .map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+            .map_err(MoveError::system("its deputy cannot be stopped"))?;
         let outcome = self.become_program(image, parts);
         self.end();
         outcome
@@ -99,18 +99,20 @@ impl DryRun {
         poll(&mut polls, Some(&time)).is_ok_and(|count| count > 0)
     }
 
-    fn become_program(&self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
-        rustix::io::write(&self.channel, &[0]).map_err(|errno| errno.to_string())?;
-        if !ptrace::run_until_exec(self.pid).map_err(|error| error.to_string())? {
+    fn become_program(&self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), MoveError> {
+        rustix::io::write(&self.channel, &[0]).map_err(std::io::Error::from)?;
+        if !ptrace::run_until_exec(self.pid)? {
             let mut errno = [0; 4];
             let why = match rustix::io::read(&self.channel, &mut errno) {
-                Ok(4) => std::io::Error::from_raw_os_error(i32::from_ne_bytes(errno)).to_string(),
-                _ => "it has ended".to_owned(),
+                Ok(4) => std::io::Error::from_raw_os_error(i32::from_ne_bytes(errno)).into(),
+                _ => MoveError::Ended,
             };
             let program = image.files.get(image.executable as usize);
             let path = program.map_or(&b""[..], |program| &program.path);
-            let path = String::from_utf8_lossy(path);
-            return Err(format!("{path} cannot be executed at home: {why}"));
+            return Err(MoveError::Unexecutable {
+                program: String::from_utf8_lossy(path).into_owned(),
+                source: Box::new(why),
+            });
         }
 
         let mut image = image.clone();

@@ -15,11 +15,11 @@ use super::describe::Captured;
 use super::process::{Process, refuse_foreign};
 use super::read_error;
 use super::sharing::SharedObjects;
-use crate::migration::Migrator;
 use crate::migration::checkpoint::{Resolver, duplicate};
 use crate::migration::driver::{Sink, Snapshot};
 use crate::migration::group::check_address_space;
 use crate::migration::removed::{as_path, open_path};
+use crate::migration::{Migrator, MoveError};
 
 /// A table that gives temporary names to open files during a checkpoint. A process image refers to files by
 /// path, but some files, such as unlinked libraries, have no path. The image uses the temporary name instead.
@@ -34,11 +34,10 @@ impl Pinned {
         name
     }
 
-    fn open(&self, path: &[u8]) -> Result<OwnedFd, String> {
+    fn open(&self, path: &[u8]) -> Result<OwnedFd, MoveError> {
         match self.0.borrow().iter().find(|(name, _)| name == path) {
             Some((_, file)) => duplicate(Some(file)),
-            None => open_path(as_path(path))
-                .ok_or_else(|| format!("{} cannot be opened", as_path(path).display())),
+            None => open_path(as_path(path)).ok_or_else(|| MoveError::Unopenable(as_path(path).to_owned())),
         }
     }
 }
@@ -98,7 +97,7 @@ impl Native {
             Some(tracking) => tracking.next_round()?,
             None => self
                 .tracking
-                .insert(Tracking::begin_uncaptured(&process.held).map_err(|error| error.to_string())?)
+                .insert(Tracking::begin_uncaptured(&process.held).map_err(MoveError::from)?)
                 .round()?,
         });
         Ok(Some(begun.elapsed()))
@@ -106,7 +105,7 @@ impl Native {
 
     pub fn stop(&mut self) -> Result<(), Refusal> {
         let process = Process::stop_for(self.pid, Injection::Recoverable)?;
-        process.held.threads.first().ok_or("it has ended")?;
+        process.held.threads.first().ok_or(MoveError::Ended)?;
         check_address_space(self.pid)?;
         self.stopped = Some(process);
         Ok(())
@@ -118,7 +117,7 @@ impl Native {
         &mut self,
         NativeGroup(shared, pinned): &'a NativeGroup,
     ) -> Result<(Snapshot, Resolver<'a>), Refusal> {
-        let (pid, process) = (self.pid, self.stopped.as_ref().ok_or("it is not stopped")?);
+        let (pid, process) = (self.pid, self.stopped.as_ref().ok_or(MoveError::NOT_STOPPED)?);
         let mut captured = Captured::of(process, shared, |_| Ok(Vec::new()), |file| Ok(pinned.add(file)))?;
 
         let pages = match self.tracking.take() {
@@ -154,8 +153,8 @@ impl Native {
 
     /// Passes the process's memory to `sink` in chunks. While the process runs, `sink` gets the pages of the
     /// current pre-copy round. Once the process is stopped and captured, `sink` gets all remaining pages.
-    pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), String> {
-        let (pages, mut chunk) = (self.pages.as_mut().ok_or("it is not stopped")?, Vec::new());
+    pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), MoveError> {
+        let (pages, mut chunk) = (self.pages.as_mut().ok_or(MoveError::NOT_STOPPED)?, Vec::new());
         while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(read_error)? {
             sink(&mut chunk)?;
         }

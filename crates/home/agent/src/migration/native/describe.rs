@@ -21,6 +21,7 @@ use super::open_files::Open;
 use super::process::Process;
 use super::sharing::SharedObjects;
 use crate::migration::removed::{as_path, carry_removed_code, is_alias};
+use crate::migration::{MoveError, UnusableFile};
 
 /// Number of descriptors reserved for files that a migrating process opens during pre-copy. If the process
 /// keeps more new files open, the migration falls back to stop-and-copy.
@@ -56,7 +57,7 @@ impl Captured {
         process: &Process,
         shared: &SharedObjects,
         semaphores: impl FnOnce(&mut Image) -> std::io::Result<Vec<(u64, OwnedFd)>>,
-        alias: impl Fn(OwnedFd) -> Result<Vec<u8>, String>,
+        alias: impl Fn(OwnedFd) -> Result<Vec<u8>, UnusableFile>,
     ) -> Result<Self, Refusal> {
         let pid = process.pid;
         let mut image = process.held.image().map_err(|error| Refusal {
@@ -85,7 +86,7 @@ impl Captured {
     /// Builds the description from which a node recreates the process. The user ids, working directory and
     /// other state in home's kernel are filled in later. Open files that stay with the deputy get handles
     /// starting at `handle_first`.
-    pub(super) fn describe(&self, handle_first: u64) -> Result<MovedGuest, String> {
+    pub(super) fn describe(&self, handle_first: u64) -> Result<MovedGuest, MoveError> {
         let Self {
             pid,
             ref image,
@@ -93,7 +94,7 @@ impl Captured {
             ref inventory,
             ..
         } = *self;
-        let umask = Status::of(pid).map_err(|_| "it has ended")?.umask();
+        let umask = Status::of(pid).map_err(|_| MoveError::Ended)?.umask();
         let mut descriptors = with_handles(inventory, handle_first);
         descriptors.extend(open.recreated.iter().cloned());
         descriptors.sort_unstable_by_key(|descriptor| descriptor.number);
@@ -102,10 +103,7 @@ impl Captured {
         for file in image.files.iter().filter(|file| !file.memory) {
             let path = as_path(&file.path);
             if !is_alias(path) && !fs::symlink_metadata(path).is_ok_and(|found| found.ino() == file.inode) {
-                return Err(format!(
-                    "it has mapped {}, which has been removed or replaced",
-                    path.display()
-                ));
+                return Err(MoveError::Mapped(UnusableFile::Replaced(path.to_owned())));
             }
             mapped.push(Inherited::File {
                 node: 0,
@@ -158,7 +156,7 @@ impl Captured {
             }),
             // Home's kernel sends the parent-death signal to the deputy.
             death_signal: false,
-            image: image.encode().map_err(|error| error.to_string())?,
+            image: image.encode()?,
         };
         self.carried.clone().add_to(&mut guest);
         Ok(guest)
@@ -169,7 +167,7 @@ impl Captured {
     /// The result lists only the descriptors on which the node's seccomp filter must intercept `lseek`,
     /// because their file offsets stay at home. A few unused descriptor numbers are added for files that the
     /// process may open during pre-copy.
-    pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
+    pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, MoveError> {
         let mut guest = self.describe(0)?;
         if guest
             .spawn
@@ -177,7 +175,7 @@ impl Captured {
             .iter()
             .any(|open| matches!(open.object, Inherited::Memory(_)))
         {
-            return Err("it has descriptors of shared memory".to_owned());
+            return Err(MoveError::SharedDescriptors);
         }
 
         let taken: HashSet<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();

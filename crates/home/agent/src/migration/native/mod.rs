@@ -38,6 +38,7 @@ use super::driver::{Failure, Sink, Snapshot, Source};
 use super::group::check_address_space;
 use super::removed::Aliases;
 use super::{HOME, LeftHome, Migrator, MonitoredJob, Purpose, stopped};
+use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::status::Phase;
@@ -104,7 +105,10 @@ impl<'a> Natives<'a> {
             .refuse_renumbering(|device, inode| target.files.tree.inode_shown(device, inode))?;
 
         if target.files.callers.job_begins(pid) {
-            target.node.rights_differ().map_err(|error| error.to_string())?;
+            target
+                .node
+                .rights_differ()
+                .map_err(|error| MoveError::Session(error.into()))?;
         }
         Ok(captured)
     }
@@ -131,7 +135,7 @@ impl<'a> Natives<'a> {
         }
     }
 
-    fn shared_objects(&mut self, order: &[Pid]) -> Result<SharedObjects, String> {
+    fn shared_objects(&mut self, order: &[Pid]) -> Result<SharedObjects, MoveError> {
         match self.shared.take() {
             Some(shared) => Ok(shared),
             None => SharedObjects::new(
@@ -211,10 +215,10 @@ impl Source for Natives<'_> {
         let shared = self.shared_objects(&[pid])?;
         let (process, begun) = (Process::stop(pid)?, Instant::now());
         // The survey was taken while it ran, so what fails here may still work in the final stop.
-        let captured = self.capture(&process, &shared).map_err(|refusal| refusal.why)?;
+        let captured = self.capture(&process, &shared).map_err(MoveError::Refused)?;
         let guest = captured.describe_for_precopy()?;
-        let leader = *process.held.threads.first().ok_or("it has ended")?;
-        let tracking = Tracking::begin(leader, &captured.image).map_err(|error| error.to_string())?;
+        let leader = *process.held.threads.first().ok_or(MoveError::Ended)?;
+        let tracking = Tracking::begin(leader, &captured.image).map_err(MoveError::from)?;
         self.pages
             .insert(pid, self.tracking.insert(tracking).round().map_err(read_error)?);
 
@@ -227,8 +231,15 @@ impl Source for Natives<'_> {
         ))
     }
 
-    fn next_round(&mut self, pid: Pid, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, String> {
-        let tracking = self.tracking.as_mut().ok_or("it is not tracked")?;
+    fn next_round(
+        &mut self,
+        pid: Pid,
+        dirty_bytes: RangeInclusive<u64>,
+    ) -> Result<Option<Duration>, MoveError> {
+        let tracking = self
+            .tracking
+            .as_mut()
+            .ok_or(MoveError::OutOfStep("is not tracked"))?;
         if !dirty_bytes.contains(&tracking.dirty_bytes().map_err(read_error)?) {
             return Ok(None);
         }
@@ -253,7 +264,7 @@ impl Source for Natives<'_> {
 
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
         let shared = self.shared_objects(order)?;
-        let mut process = self.stopped.remove(&pid).ok_or("it is not stopped")?;
+        let mut process = self.stopped.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let mut captured = self.capture(&process, &shared)?;
         let pages = match self.tracking.take() {
             Some(tracking) => tracking.finish(&mut captured.image),
@@ -309,24 +320,27 @@ impl Source for Natives<'_> {
         Ok((deputy, Snapshot { guest, image }))
     }
 
-    fn hand_over(&mut self, pid: Pid) -> Result<(), String> {
-        let member = self.described.get(&pid).ok_or("it is not stopped")?;
+    fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
+        let member = self.described.get(&pid).ok_or(MoveError::NOT_STOPPED)?;
         self.target.deputies.add_arriving(&member.deputy);
         Ok(())
     }
 
-    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String> {
+    fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
         // The reader outlives the pause, because ending its write tracking visits every page.
-        let (pages, mut piece) = (self.pages.get_mut(&pid).ok_or("it is not stopped")?, Vec::new());
+        let (pages, mut piece) = (
+            self.pages.get_mut(&pid).ok_or(MoveError::NOT_STOPPED)?,
+            Vec::new(),
+        );
         while pages.next(CHUNK_BYTES_MAX, &mut piece).map_err(read_error)? {
             sink(&mut piece)?;
         }
         Ok(())
     }
 
-    fn release(&mut self, pid: Pid) -> Result<(), String> {
-        let member = self.described.remove(&pid).ok_or("it is not stopped")?;
-        let process = self.stopped.get_mut(&pid).ok_or("it is not stopped")?;
+    fn release(&mut self, pid: Pid) -> Result<(), MoveError> {
+        let member = self.described.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
+        let process = self.stopped.get_mut(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let (target, deputy, name) = (self.target, &member.deputy, member.order.name.clone());
         target.register_running(deputy)?;
 
@@ -396,6 +410,6 @@ pub(super) fn survey(migrator: &Migrator, seeds: &[Pid], leaves_semaphores: bool
     Ok(survey)
 }
 
-fn read_error(error: std::io::Error) -> String {
-    format!("reading its memory: {error}")
+fn read_error(error: std::io::Error) -> MoveError {
+    MoveError::system("reading its memory")(error)
 }

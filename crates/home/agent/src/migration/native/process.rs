@@ -9,13 +9,13 @@ use afield_abi::state::process as rows;
 use afield_deputy::run::stand_in::{self, DeputyHandoff};
 use afield_image::{Image, Injection, Program, StoppedProcess, check_confinement, replace};
 use afield_link::migration::Refusal;
-use afield_link::wire::plain_error;
 use afield_linux::arch::{Call, PAGE_BYTES, nr};
 use afield_linux::inject::{self, Caller, Injector};
 use afield_linux::{Errno, Pid, memory, proc, ptrace};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use super::open_files;
+use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 
 /// Refuses to migrate a sandboxed process. The process must have the same namespaces and root directory as
@@ -42,8 +42,8 @@ pub(crate) fn refuse_foreign(pid: Pid, is_spread: bool) -> Result<(), Refusal> {
 }
 
 /// Returns the path of the afield binary that a migrating process executes to become a deputy.
-fn deputy_program() -> Result<Vec<u8>, String> {
-    let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
+fn deputy_program() -> Result<Vec<u8>, MoveError> {
+    let own = fs::read_link("/proc/self/exe")?;
     Ok(match own.exists() {
         true => own.into_os_string().into_vec(),
         // The executable has been replaced since the agent started.
@@ -75,13 +75,13 @@ impl Drop for Process {
 }
 
 impl Process {
-    pub(super) fn stop(pid: Pid) -> Result<Self, String> {
+    pub(super) fn stop(pid: Pid) -> Result<Self, MoveError> {
         Self::stop_for(pid, Injection::Fast)
     }
 
-    pub(super) fn stop_for(pid: Pid, injection: Injection) -> Result<Self, String> {
+    pub(super) fn stop_for(pid: Pid, injection: Injection) -> Result<Self, MoveError> {
         open_files::refuse_rings(pid)?;
-        let held = StoppedProcess::stop_for(pid, injection).map_err(|refusal| refusal.to_string())?;
+        let held = StoppedProcess::stop_for(pid, injection)?;
         Ok(Self {
             pid,
             held,
@@ -93,15 +93,15 @@ impl Process {
     fn inject<T>(
         &self,
         work: impl FnOnce(&Caller, &mut Injector) -> Result<T, inject::Error>,
-    ) -> Result<T, String> {
-        Injector::scope(self.pid, work).map_err(|error| error.to_string())
+    ) -> Result<T, MoveError> {
+        Ok(Injector::scope(self.pid, work)?)
     }
 
     /// Checks that a migrating process will be able to execute afield and become a deputy. This must be known
     /// in advance when several processes migrate together. Once one of them has become a deputy, the
     /// migration cannot be rolled back.
-    pub(super) fn check_deputy(&self) -> Result<(), String> {
-        let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
+    pub(super) fn check_deputy(&self) -> Result<(), MoveError> {
+        let path = std::ffi::CString::new(deputy_program()?).map_err(io::Error::from)?;
         let length = path.as_bytes_with_nul().len() as u64;
         let result = self.inject(|caller, injector| {
             let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
@@ -123,17 +123,16 @@ impl Process {
 
         match result {
             0 => Ok(()),
-            errno => Err(format!(
-                "it cannot execute {}: {}",
-                path.to_string_lossy(),
-                plain_error(Errno::from_raw(-errno as i32))
-            )),
+            errno => Err(MoveError::DeputyProgram {
+                program: path.to_string_lossy().into_owned(),
+                errno: Errno::from_raw(-errno as i32),
+            }),
         }
     }
 
     /// Creates a socket pair inside the stopped process, and returns one end. The process keeps the other end
     /// to communicate with the agent.
-    pub(super) fn make_channel(&mut self, process: &OwnedFd) -> Result<OwnedFd, String> {
+    pub(super) fn make_channel(&mut self, process: &OwnedFd) -> Result<OwnedFd, MoveError> {
         let [ours, its] = self
             .inject(|caller, injector| {
                 let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
@@ -151,12 +150,12 @@ impl Process {
                 let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(-1, i32::from_ne_bytes);
                 Ok(read.map(|()| [number(one), number(other)]))
             })?
-            .map_err(|error| format!("a channel to the agent: {error}"))?;
+            .map_err(MoveError::system("a channel to the agent"))?;
 
         self.channel = Some(its);
         let copy = pidfd_getfd(process, ours, PidfdGetfdFlags::empty());
         self.inject(|caller, injector| injector.call(caller, Call::new(nr::CLOSE, [ours as u64])))?;
-        copy.map_err(|errno| format!("a channel to the agent: {errno}"))
+        copy.map_err(MoveError::system("a channel to the agent"))
     }
 
     /// Turns a process into a deputy by making it execute afield, then resumes it. Called after the process
@@ -168,13 +167,13 @@ impl Process {
         closed_on_execve: &[u32],
         order: DeputyHandoff,
         deputy: &DeputyEntry,
-    ) -> Result<Vec<Vec<u8>>, String> {
-        let channel = self.channel.ok_or("it has no channel")?;
+    ) -> Result<Vec<Vec<u8>>, MoveError> {
+        let channel = self.channel.ok_or(MoveError::OutOfStep("has no channel"))?;
         let mut kept: Vec<RawFd> = closed_on_execve.iter().map(|&number| number as RawFd).collect();
         kept.push(channel);
         let path = deputy_program()?;
-        let environment = fs::read(format!("/proc/{}/environ", self.pid))
-            .map_err(|error| format!("its environment: {error}"))?;
+        let environment =
+            fs::read(format!("/proc/{}/environ", self.pid)).map_err(MoveError::system("its environment"))?;
         let environment = environment
             .split(|&byte| byte == 0)
             .filter(|entry| !entry.is_empty());
@@ -188,8 +187,7 @@ impl Process {
             environment: environment.map(<[u8]>::to_vec).collect(),
         };
 
-        let news =
-            replace(&self.held.threads, image, &kept, &program).map_err(|refusal| refusal.to_string())?;
+        let news = replace(&self.held.threads, image, &kept, &program)?;
         self.channel = None;
         // Block all signals: from now on they belong to the guest.
         let _ = ptrace::set_blocked(self.pid, u64::MAX);

@@ -14,8 +14,8 @@ use afield_link::wire::presentable;
 use afield_linux::Pid;
 use afield_sharing::{Object, Process, Survey};
 
-use crate::migration::Migrator;
 use crate::migration::removed::{as_path, directory_above, open_path};
+use crate::migration::{Migrator, MoveError, UnusableFile};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::process::supervisor::Sharers;
 use crate::session::Session;
@@ -75,8 +75,8 @@ impl SharedObjects {
         migrator: &Migrator,
         survey: Survey,
         order: Vec<Pid>,
-        path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, String>,
-    ) -> Result<Self, String> {
+        path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, UnusableFile>,
+    ) -> Result<Self, MoveError> {
         let mut paths = HashMap::new();
         for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
             let find_open = || {
@@ -89,10 +89,7 @@ impl SharedObjects {
                 open.next().or_else(|| find_on_nodes(migrator, object, device))
             };
             let path = find_by_name(object).or_else(find_open).map(&path_to);
-            paths.insert(
-                object.id,
-                path.transpose().map_err(|why| format!("it has mapped {why}"))?,
-            );
+            paths.insert(object.id, path.transpose().map_err(MoveError::Mapped)?);
         }
         Ok(Self { survey, order, paths })
     }

@@ -29,6 +29,7 @@ use rustix::net::AddressFamily;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use zerocopy::IntoBytes;
 
+use crate::migration::MoveError;
 use crate::migration::removed::leads_to;
 use holders::Holders;
 
@@ -202,19 +203,17 @@ impl Open {
 
     /// Refuses the migration if an open directory's inode number would differ on the node. The process may be
     /// walking a directory tree, and would no longer recognize the directory.
-    pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), String> {
+    pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), MoveError> {
         let is_renumbered = |(_, copy): &&(RawFd, OwnedFd)| {
             rustix::fs::fstat(copy).is_ok_and(|file| {
                 FileType::from_raw_mode(file.st_mode).is_dir()
                     && shown(file.st_dev, file.st_ino) != file.st_ino
             })
         };
-        self.copies.iter().find(is_renumbered).map_or(Ok(()), |(number, _)| {
-            Err(format!(
-                "its open directory (descriptor {number}) would change its device and inode numbers: the node does not mount \
-                 that file system separately, which needs Linux 6.2 and a mount point at home"
-            ))
-        })
+        self.copies
+            .iter()
+            .find(is_renumbered)
+            .map_or(Ok(()), |(number, _)| Err(MoveError::Renumbered(*number)))
     }
 }
 
