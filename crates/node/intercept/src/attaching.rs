@@ -8,142 +8,140 @@ use std::sync::Arc;
 
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid, kcmp};
 use afield_trace::{Order, Task, Waiter};
 
 use super::calls::complete_call;
-use super::handlers::InterceptedCall;
-use super::notify::{SyscallSupervisor, Verdict};
-use crate::SupervisorState;
+use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{InterceptedCall, Verdict};
+use crate::{SupervisorState, forward};
 
 /// Register set numbers for `PTRACE_GETREGSET` (`NT_PRSTATUS`, `NT_PRFPREG`).
 const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
-impl SyscallSupervisor {
-    /// Handles a guest's `ptrace` call. `PTRACE_ATTACH` to a process in another address space requires
-    /// migrating the guest home. Other requests are emulated on the thread dedicated to accessing guest
-    /// memory.
-    pub(super) fn trace(
-        &self,
-        notification: &Notification,
-        caller: (Pid, Pid),
-        arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
-            let is_own = match self
-                .supervisor
-                .mount
-                .guests
-                .find_inner(Pid::new(arguments[1] as u32))
-            {
-                Some((target, _)) => kcmp::same_memory(caller.0, target),
-                // The target may be a process at home, or may have migrated there to be traced.
-                None => self.uses_parents_memory(caller),
-            };
-            if !is_own {
-                return self.migrate_home_for(notification, caller, arguments, ReplyAction::Answer);
-            }
+/// Handles a guest's `ptrace` call. `PTRACE_ATTACH` to a process in another address space requires
+/// migrating the guest home. Other requests are emulated on the thread dedicated to accessing guest
+/// memory.
+pub(super) fn trace(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        arguments,
+        ..
+    } = *call;
+    let caller = call.caller();
+    if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
+        let is_own = match supervisor.mount.guests.find_inner(Pid::new(arguments[1] as u32)) {
+            Some((target, _)) => kcmp::same_memory(caller.0, target),
+            // The target may be a process at home, or may have migrated there to be traced.
+            None => uses_parents_memory(supervisor, caller),
+        };
+        if !is_own {
+            return forward::migrate_home_for(supervisor, call, ReplyAction::Answer);
         }
-        let (listener, id) = (Arc::clone(&self.listener), notification.id);
-        self.supervisor.with_memory(Box::new(move |supervisor| {
-            let result = request(supervisor, caller, arguments).map_or_else(Errno::negated, |()| 0);
-            if let Err(error) = listener.answer(id, Answer::Result(result)) {
-                tracing::debug!("answering a call: {error}");
-            }
-        }));
-        Ok(Verdict::Later)
     }
+    let (listener, id) = (Arc::clone(call.listener), notification.id);
+    supervisor.with_memory(Box::new(move |supervisor| {
+        let result = request(supervisor, caller, arguments).map_or_else(Errno::negated, |()| 0);
+        if let Err(error) = listener.answer(id, Answer::Result(result)) {
+            tracing::debug!("answering a call: {error}");
+        }
+    }));
+    Ok(Verdict::Later)
+}
 
-    /// Handles a guest's `ptrace` request that the node cannot emulate, by migrating the tracing and the
-    /// traced process home.
-    pub(super) fn trace_at_home(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let pid = call.pid;
-        let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;
-        let mut arguments = call.arguments;
-        if is_to_be_traced {
-            let maker = self
-                .supervisor
-                .mount
-                .guests
-                .lock()
-                .process(pid)
-                .and_then(|process| process.forking_thread);
-            // `PTRACE_TRACEME` ignores this argument. Use it to pass the parent thread that created the
-            // caller, which home's kernel does not know.
-            arguments[1] = maker.and_then(read_inner).unwrap_or(Pid::NONE).into();
-        }
-        if !is_to_be_traced && self.uses_parents_memory(call.caller()) {
-            self.report(pid, call.number, Errno::EPERM);
-            return Err(Errno::EPERM);
-        }
-        self.migrate_home_before_exec(call, arguments)
-    }
-
-    /// Like [`Self::migrate_home_for`], but also works for a `vfork` child that is about to call `execve`.
-    pub(super) fn migrate_home_before_exec(
-        &self,
-        call: &InterceptedCall,
-        arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        if !self.uses_parents_memory(call.caller()) {
-            return self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Answer);
-        }
-        // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
-        self.supervisor
+/// Handles a guest's `ptrace` request that the node cannot emulate, by migrating the tracing and the
+/// traced process home.
+pub(super) fn trace_at_home(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let pid = call.pid;
+    let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;
+    let mut arguments = call.arguments;
+    if is_to_be_traced {
+        let maker = supervisor
             .mount
             .guests
             .lock()
-            .set_moves_for_exec(call.pid, true);
-        let then = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-            if reply.result != Errno::EINTR.negated() {
-                supervisor.mount.guests.lock().set_moves_for_exec(call.pid, false);
-            }
-            complete_call(supervisor, call, &reply);
-        };
-        let then = ReplyAction::Continue(Box::new(then));
-        self.migrate_home_for(call.notification, call.caller(), arguments, then)
+            .process(pid)
+            .and_then(|process| process.forking_thread);
+        // `PTRACE_TRACEME` ignores this argument. Use it to pass the parent thread that created the
+        // caller, which home's kernel does not know.
+        arguments[1] = maker.and_then(read_inner).unwrap_or(Pid::NONE).into();
     }
+    if !is_to_be_traced && uses_parents_memory(supervisor, call.caller()) {
+        forwarder.report(pid, call.number, Errno::EPERM);
+        return Err(Errno::EPERM);
+    }
+    migrate_home_before_exec(supervisor, call, arguments)
+}
 
-    /// Returns whether a guest shares its parent's address space, as after `vfork`.
-    fn uses_parents_memory(&self, (tid, pid): (Pid, Pid)) -> bool {
-        let parent = self.supervisor.families.lock().parent_of(pid);
-        let parent = parent.and_then(|parent| self.supervisor.mount.guests.leader_of(parent));
-        parent.is_some_and(|parent| kcmp::same_memory(tid, parent))
+/// Like [`forward::migrate_home_for`], but also works for a `vfork` child that is about to call `execve`.
+pub(super) fn migrate_home_before_exec(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    arguments: [u64; 6],
+) -> Result<Verdict, Errno> {
+    if !uses_parents_memory(supervisor, call.caller()) {
+        return forward::migrate_home_for(
+            supervisor,
+            &call.replaced_by(call.number, arguments),
+            ReplyAction::Answer,
+        );
     }
+    // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
+    supervisor.mount.guests.lock().set_moves_for_exec(call.pid, true);
+    let then = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        if reply.result != Errno::EINTR.negated() {
+            supervisor.mount.guests.lock().set_moves_for_exec(call.pid, false);
+        }
+        complete_call(supervisor, call, &reply);
+    };
+    let then = ReplyAction::Continue(Box::new(then));
+    forward::migrate_home_for(supervisor, &call.replaced_by(call.number, arguments), then)
+}
 
-    /// Handles `wait4` for a thread that the caller has attached to with `ptrace`. Returns `None` for any
-    /// other target.
-    pub(super) fn wait_for_attached(&self, call: &InterceptedCall) -> Option<Verdict> {
-        let (tid, pid) = call.caller();
-        let [which, place, options, ..] = call.arguments;
-        if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
-            return None;
-        }
-        let guests = &self.supervisor.mount.guests;
-        let (target, _) = guests.find_inner(Pid::new(which as u32))?;
-        if !guests.lock().thread(target)?.attached {
-            return None;
-        }
-        let waiter = Waiter {
-            tid,
-            listener: Arc::clone(&self.listener),
-            notification: call.notification.id,
-            status_address: place,
-            result: Errno::ECHILD.negated(),
-        };
-        let waits = options as i32 & libc::WNOHANG == 0;
-        self.supervisor
-            .tracer
-            .send(Order::Do(Task(Box::new(move |tracer| {
-                tracer
-                    .debuggers
-                    .wait(pid, (target, Pid::new(which as u32)), waits, waiter);
-            }))));
-        Some(Verdict::Later)
+/// Returns whether a guest shares its parent's address space, as after `vfork`.
+fn uses_parents_memory(supervisor: &Arc<SupervisorState>, (tid, pid): (Pid, Pid)) -> bool {
+    let parent = supervisor.families.lock().parent_of(pid);
+    let parent = parent.and_then(|parent| supervisor.mount.guests.leader_of(parent));
+    parent.is_some_and(|parent| kcmp::same_memory(tid, parent))
+}
+
+/// Handles `wait4` for a thread that the caller has attached to with `ptrace`. Returns `None` for any
+/// other target.
+pub(super) fn wait_for_attached(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Option<Verdict> {
+    let (tid, pid) = call.caller();
+    let [which, place, options, ..] = call.arguments;
+    if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
+        return None;
     }
+    let guests = &supervisor.mount.guests;
+    let (target, _) = guests.find_inner(Pid::new(which as u32))?;
+    if !guests.lock().thread(target)?.attached {
+        return None;
+    }
+    let waiter = Waiter {
+        tid,
+        listener: Arc::clone(call.listener),
+        notification: call.notification.id,
+        status_address: place,
+        result: Errno::ECHILD.negated(),
+    };
+    let waits = options as i32 & libc::WNOHANG == 0;
+    supervisor.tracer.send(Order::Do(Task(Box::new(move |tracer| {
+        tracer
+            .debuggers
+            .wait(pid, (target, Pid::new(which as u32)), waits, waiter);
+    }))));
+    Some(Verdict::Later)
 }
 
 fn request(

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use afield_abi::syscalls::Restart;
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::{HANDLE, SPECIAL, handles};
+use afield_mount::fs::handles;
 use afield_trace::Watch;
 use tracing::debug;
 
 use super::calls;
-use super::notify::{SyscallSupervisor, Verdict, later};
-use crate::SupervisorState;
+use crate::descriptors::{home_handle, home_object};
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{InterceptedCall, Verdict, later};
 use crate::sockets::promotion::own_handle;
+use crate::{SupervisorState, forward};
 
 /// The `ioctl` that lists network interfaces.
 pub(super) const SIOCGIFCONF: u32 = 0x8912;
@@ -24,231 +25,224 @@ pub(super) const SIOCGIFCONF: u32 = 0x8912;
 /// Maximum size of a `SIOCGIFCONF` result.
 const INTERFACES_BYTES_MAX: usize = 64 << 10;
 
-impl SyscallSupervisor {
-    /// Handles an `ioctl` that FUSE cannot carry, on a file or socket that is open at home.
-    pub(crate) fn control(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        handle: u64,
-        descriptor: &Descriptor,
-        arguments: &[u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let command = arguments[1] & 0xffff_ffff;
-        let argument = arguments[2];
-        let (op, what, answer) = match command {
-            // These change the file status flags, both at home and on the node.
-            libc::FIONBIO | libc::FIOASYNC => {
-                let mut on = [0; 4];
-                memory::read(tid, argument, &mut on)?;
-                let (flag, then) = match command {
-                    libc::FIONBIO => (libc::O_NONBLOCK, ReplyAction::Execute),
-                    // FUSE does not support `O_ASYNC`.
-                    _ => (libc::O_ASYNC, ReplyAction::Answer),
-                };
-                let handles = &self.supervisor.mount.files.handles;
-                let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
-                let flags = if on == [0; 4] { flags } else { flags | flag as u64 };
-                handles.set_flags(handle, flags as u32, flag as u32);
-                (
-                    HandleOp::SetFlags,
-                    (arguments[0] as i64, flags, 0),
-                    (then, vec![]),
-                )
-            }
-            // The argument is the signal itself, although the request code declares a pointer.
-            libc::TIOCSIG => (
-                HandleOp::Ioctl,
-                (argument as i64, command, 0),
-                (ReplyAction::Answer, vec![]),
-            ),
-            _ => (
-                HandleOp::Ioctl,
-                (argument as i64, command, 4),
-                (ReplyAction::Answer, vec![(argument, 4)]),
-            ),
-        };
-        self.operate(notification, (tid, pid), op, handle, what, answer)
-    }
-
-    /// Sets `O_DIRECT` on the source of a guest's splice, if its size is unknown. Examples are a pipe at home
-    /// and a `/proc` file. The kernel would otherwise read through the page cache, where such a file appears
-    /// empty.
-    pub(super) fn bypass_page_cache(&self, tid: Pid, pid: Pid, number: u32) {
-        let is_unsized = match descriptor_kind(tid, number) {
-            Some(DescriptorKind::Handle(handle)) => !self.supervisor.mount.files.handles.is_seekable(handle),
-            Some(DescriptorKind::File) => is_synthetic(tid, number),
-            _ => false,
-        };
-        let is_direct = |descriptor: Descriptor| descriptor.flags & libc::O_DIRECT as u64 != 0;
-        if !is_unsized || look_up(tid, number).is_none_or(is_direct) {
-            return;
-        }
-        if let Err(error) = self.supervisor.installer.set_direct(pid, number) {
-            debug!("a descriptor of {pid}: {error}");
-        }
-    }
-
-    /// Handles `dup` and its variants. They matter only for files open at home: a later `close` must check for
-    /// duplicates before the deputy closes the file, and `lseek` on the duplicate must reach home.
-    pub(super) fn duplicate(&self, notification: &Notification, tid: Pid, pid: Pid) -> Verdict {
-        let (number, mount) = (notification.arguments[0] as u32, &self.supervisor.mount);
-        let Some(handle) = self.home_handle(tid, number) else {
-            return Verdict::Answer(Answer::Continue);
-        };
-        if let Some(process) = mount.guests.lock().process_mut(pid) {
-            process.duplicates.add(handle);
-        }
-
-        // Shells duplicate their output for every redirection, and the watch would slow all their descendants.
-        let is_readable = |file: Descriptor| file.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
-        match mount.files.handles.is_seekable(handle) && look_up(tid, number).is_some_and(is_readable) {
-            true => self.continue_with_watch(notification, tid, Watch::Seeks),
-            false => Verdict::Answer(Answer::Continue),
-        }
-    }
-
-    /// Forwards `fcntl` commands that control signal-driven I/O, such as `F_SETOWN`, because home's kernel
-    /// sends those signals.
-    pub(super) fn control_owner(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        handle: u64,
-    ) -> Result<Verdict, Errno> {
-        const F_SETOWN_EX: i32 = 15;
-        const F_GETOWN_EX: i32 = 16;
-        let arguments = notification.arguments;
-        let command = arguments[1] as i32;
-        let mut data = Vec::new();
-        let mut outputs = Vec::new();
-        match command {
-            F_SETOWN_EX => {
-                data = vec![0; 8];
-                memory::read(tid, arguments[2], &mut data)?;
-            }
-            F_GETOWN_EX => outputs.push((arguments[2], 8)),
-            _ => {}
-        }
-        let size = outputs.first().map_or(0, |(_, bytes)| *bytes);
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Answer, outputs),
-            Restart::Always,
-            Some(handle),
-        );
-        let what = (arguments[2] as i64, u64::from(command as u32), size);
-        let send = |id| {
-            handles::send_operation_with(
-                &self.supervisor.mount,
-                id,
-                pid,
-                (HandleOp::Control, handle),
-                what,
-                (&data, 0),
+/// Handles an `ioctl` that FUSE cannot carry, on a file or socket that is open at home.
+pub(crate) fn control(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+    descriptor: &Descriptor,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall { tid, arguments, .. } = *call;
+    let command = arguments[1] & 0xffff_ffff;
+    let argument = arguments[2];
+    let (op, what, answer) = match command {
+        // These change the file status flags, both at home and on the node.
+        libc::FIONBIO | libc::FIOASYNC => {
+            let mut on = [0; 4];
+            memory::read(tid, argument, &mut on)?;
+            let (flag, then) = match command {
+                libc::FIONBIO => (libc::O_NONBLOCK, ReplyAction::Execute),
+                // FUSE does not support `O_ASYNC`.
+                _ => (libc::O_ASYNC, ReplyAction::Answer),
+            };
+            let handles = &supervisor.mount.files.handles;
+            let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
+            let flags = if on == [0; 4] { flags } else { flags | flag as u64 };
+            handles.set_flags(handle, flags as u32, flag as u32);
+            (
+                HandleOp::SetFlags,
+                (arguments[0] as i64, flags, 0),
+                (then, vec![]),
             )
-        };
-        later(self.supervisor.begin(call, false, send))
-    }
-
-    /// Handles `ioctl(SIOCGIFCONF)`, the only supported socket `ioctl` whose structure contains a pointer.
-    pub(super) fn interfaces(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-    ) -> Result<Verdict, Errno> {
-        let arguments = notification.arguments;
-        let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
-            return Ok(Verdict::Answer(Answer::Continue));
-        };
-        // `struct ifconf`: the buffer length as an `int`, then the buffer address.
-        let place = arguments[2];
-        let mut structure = [0; 16];
-        memory::read(tid, place, &mut structure)?;
-        let length = i32::from_ne_bytes([structure[0], structure[1], structure[2], structure[3]]);
-        let address = u64::from_ne_bytes(structure[8..16].try_into().map_err(|_| Errno::EINVAL)?);
-        let capacity = if address == 0 {
-            0
-        } else {
-            usize::try_from(length)
-                .map_err(|_| Errno::EINVAL)?
-                .min(INTERFACES_BYTES_MAX)
-        };
-        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-            let mut result = reply.result;
-            if result >= 0 {
-                let put = memory::write(tid, address, &reply.data).and_then(|()| {
-                    let count = if address == 0 {
-                        result as i32
-                    } else {
-                        reply.data.len() as i32
-                    };
-                    memory::write(tid, place, &count.to_ne_bytes())
-                });
-                result = put.map_or_else(|error| Errno::from(&error).negated(), |()| 0);
-            }
-            calls::complete_call(supervisor, call, &Reply { result, ..reply });
-        };
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
-            Restart::Always,
-            Some(handle),
-        );
-        let what = (0, u64::from(SIOCGIFCONF), capacity);
-        let send =
-            |id| handles::send_operation(&self.supervisor.mount, id, pid, HandleOp::Ioctl, handle, what);
-        later(self.supervisor.begin(call, false, send))
-    }
-
-    /// Returns whether a guest's descriptor refers to an ordinary file at home, which `epoll_ctl` must
-    /// reject. The node's kernel would accept it, because all FUSE files are pollable.
-    pub(super) fn is_plain_file(&self, tid: Pid, number: u32) -> bool {
-        let Some(descriptor) = look_up(tid, number) else {
-            return false;
-        };
-        if descriptor.inode & (HANDLE | SPECIAL) != 0 {
-            let handle = self.supervisor.mount.files.object_of(descriptor.inode);
-            return handle.is_some_and(|handle| self.supervisor.mount.files.handles.is_seekable(handle));
         }
-        self.supervisor
-            .mount
-            .files
-            .mount_points
-            .is_mount(descriptor.mount)
+        // The argument is the signal itself, although the request code declares a pointer.
+        libc::TIOCSIG => (
+            HandleOp::Ioctl,
+            (argument as i64, command, 0),
+            (ReplyAction::Answer, vec![]),
+        ),
+        _ => (
+            HandleOp::Ioctl,
+            (argument as i64, command, 4),
+            (ReplyAction::Answer, vec![(argument, 4)]),
+        ),
+    };
+    forward::operate(supervisor, call, op, handle, what, answer)
+}
+
+/// Sets `O_DIRECT` on the source of a guest's splice, if its size is unknown. Examples are a pipe at home
+/// and a `/proc` file. The kernel would otherwise read through the page cache, where such a file appears
+/// empty.
+pub(super) fn bypass_page_cache(supervisor: &Arc<SupervisorState>, tid: Pid, pid: Pid, number: u32) {
+    let is_unsized = match descriptor_kind(tid, number) {
+        Some(DescriptorKind::Handle(handle)) => !supervisor.mount.files.handles.is_seekable(handle),
+        Some(DescriptorKind::File) => is_synthetic(tid, number),
+        _ => false,
+    };
+    let is_direct = |descriptor: Descriptor| descriptor.flags & libc::O_DIRECT as u64 != 0;
+    if !is_unsized || look_up(tid, number).is_none_or(is_direct) {
+        return;
+    }
+    if let Err(error) = supervisor.installer.set_direct(pid, number) {
+        debug!("a descriptor of {pid}: {error}");
+    }
+}
+
+/// Handles `dup` and its variants. They matter only for files open at home: a later `close` must check for
+/// duplicates before the deputy closes the file, and `lseek` on the duplicate must reach home.
+pub(super) fn duplicate(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let (number, mount) = (notification.arguments[0] as u32, &supervisor.mount);
+    let Some(handle) = home_handle(supervisor, tid, number) else {
+        return Verdict::Answer(Answer::Continue);
+    };
+    if let Some(process) = mount.guests.lock().process_mut(pid) {
+        process.duplicates.add(handle);
     }
 
-    /// Handles `lseek` on a file whose offset is shared with home.
-    pub(super) fn seek(&mut self, notification: &Notification, tid: Pid, pid: Pid) -> Result<Verdict, Errno> {
-        let arguments = notification.arguments;
-        match self.home_object(tid, arguments[0] as u32) {
-            Some((handle, descriptor)) if self.supervisor.mount.files.handles.is_seekable(handle) => {
-                // The node's kernel keeps the offset of a reopened file, whatever its descriptor number.
-                if own_handle(&self.supervisor, (pid, arguments[0] as u32), handle, &descriptor)? != handle {
-                    return Ok(Verdict::Answer(Answer::Continue));
-                }
+    // Shells duplicate their output for every redirection, and the watch would slow all their descendants.
+    let is_readable = |file: Descriptor| file.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
+    match mount.files.handles.is_seekable(handle) && look_up(tid, number).is_some_and(is_readable) {
+        true => forward::continue_with_watch(supervisor, call, Watch::Seeks),
+        false => Verdict::Answer(Answer::Continue),
+    }
+}
 
-                // The node's file offset does not change. Record it so that the next read is not mistaken for
-                // a seek.
-                self.supervisor
-                    .mount
-                    .files
-                    .handles
-                    .supersede_offset(handle, descriptor.offset);
-                let target = (arguments[1] as i64, arguments[2], 0);
-                self.operate(
-                    notification,
-                    (tid, pid),
-                    HandleOp::Seek,
-                    handle,
-                    target,
-                    (ReplyAction::Answer, vec![]),
-                )
-            }
-            _ => Ok(Verdict::Answer(Answer::Continue)),
+/// Forwards `fcntl` commands that control signal-driven I/O, such as `F_SETOWN`, because home's kernel
+/// sends those signals.
+pub(super) fn control_owner(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    const F_SETOWN_EX: i32 = 15;
+    const F_GETOWN_EX: i32 = 16;
+    let arguments = notification.arguments;
+    let command = arguments[1] as i32;
+    let mut data = Vec::new();
+    let mut outputs = Vec::new();
+    match command {
+        F_SETOWN_EX => {
+            data = vec![0; 8];
+            memory::read(tid, arguments[2], &mut data)?;
         }
+        F_GETOWN_EX => outputs.push((arguments[2], 8)),
+        _ => {}
+    }
+    let size = outputs.first().map_or(0, |(_, bytes)| *bytes);
+    let pending = call.pending((ReplyAction::Answer, outputs), Restart::Always, Some(handle));
+    let what = (arguments[2] as i64, u64::from(command as u32), size);
+    let send = |id| {
+        handles::send_operation_with(
+            &supervisor.mount,
+            id,
+            pid,
+            (HandleOp::Control, handle),
+            what,
+            (&data, 0),
+        )
+    };
+    later(supervisor.begin(pending, false, send))
+}
+
+/// Handles `ioctl(SIOCGIFCONF)`, the only supported socket `ioctl` whose structure contains a pointer.
+pub(super) fn interfaces(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = notification.arguments;
+    let Some(handle) = home_handle(supervisor, tid, arguments[0] as u32) else {
+        return Ok(Verdict::Answer(Answer::Continue));
+    };
+    // `struct ifconf`: the buffer length as an `int`, then the buffer address.
+    let place = arguments[2];
+    let mut structure = [0; 16];
+    memory::read(tid, place, &mut structure)?;
+    let length = i32::from_ne_bytes([structure[0], structure[1], structure[2], structure[3]]);
+    let address = u64::from_ne_bytes(structure[8..16].try_into().map_err(|_| Errno::EINVAL)?);
+    let capacity = if address == 0 {
+        0
+    } else {
+        usize::try_from(length)
+            .map_err(|_| Errno::EINVAL)?
+            .min(INTERFACES_BYTES_MAX)
+    };
+    let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let mut result = reply.result;
+        if result >= 0 {
+            let put = memory::write(tid, address, &reply.data).and_then(|()| {
+                let count = if address == 0 {
+                    result as i32
+                } else {
+                    reply.data.len() as i32
+                };
+                memory::write(tid, place, &count.to_ne_bytes())
+            });
+            result = put.map_or_else(|error| Errno::from(&error).negated(), |()| 0);
+        }
+        calls::complete_call(supervisor, call, &Reply { result, ..reply });
+    };
+    let pending = call.pending(
+        (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
+        Restart::Always,
+        Some(handle),
+    );
+    let what = (0, u64::from(SIOCGIFCONF), capacity);
+    let send = |id| handles::send_operation(&supervisor.mount, id, pid, HandleOp::Ioctl, handle, what);
+    later(supervisor.begin(pending, false, send))
+}
+
+/// Handles `lseek` on a file whose offset is shared with home.
+pub(super) fn seek(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = notification.arguments;
+    match home_object(supervisor, tid, arguments[0] as u32) {
+        Some((handle, descriptor)) if supervisor.mount.files.handles.is_seekable(handle) => {
+            // The node's kernel keeps the offset of a reopened file, whatever its descriptor number.
+            if own_handle(supervisor, (pid, arguments[0] as u32), handle, &descriptor)? != handle {
+                return Ok(Verdict::Answer(Answer::Continue));
+            }
+
+            // The node's file offset does not change. Record it so that the next read is not mistaken for
+            // a seek.
+            supervisor
+                .mount
+                .files
+                .handles
+                .supersede_offset(handle, descriptor.offset);
+            let target = (arguments[1] as i64, arguments[2], 0);
+            forward::operate(
+                supervisor,
+                call,
+                HandleOp::Seek,
+                handle,
+                target,
+                (ReplyAction::Answer, vec![]),
+            )
+        }
+        _ => Ok(Verdict::Answer(Answer::Continue)),
     }
 }
 

@@ -14,11 +14,11 @@ use afield_linux::{Errno, Pid, proc};
 use afield_mount::facts::FactQuery;
 use afield_trace::Order;
 
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
 use super::{calls, waits};
 use crate::SupervisorState;
+use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
 /// The id -1, which means "leave unchanged" in calls that set several ids.
 const UNCHANGED: u32 = u32::MAX;
@@ -27,94 +27,97 @@ const UNCHANGED: u32 = u32::MAX;
 const PREFERRED_VERSION: u32 = 0x2008_0522;
 const CAPABILITY_SETS_BYTES: usize = 24;
 
-impl SyscallSupervisor {
-    /// Arranges to drop `CAP_IPC_OWNER` on the node if a guest's system call, such as `setuid`, may give it
-    /// up at home. This is needed because the node's kernel checks access to System V IPC objects.
-    pub(super) fn track_ipc_owner(&self, call: &InterceptedCall) {
-        /// The capability number of `CAP_IPC_OWNER`.
-        const CAP_IPC_OWNER: u64 = 15;
-        if !self.supervisor.mount.files.home.is_privileged() {
-            return;
+/// Arranges to drop `CAP_IPC_OWNER` on the node if a guest's system call, such as `setuid`, may give it
+/// up at home. This is needed because the node's kernel checks access to System V IPC objects.
+pub(super) fn track_ipc_owner(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) {
+    /// The capability number of `CAP_IPC_OWNER`.
+    const CAP_IPC_OWNER: u64 = 15;
+    if !supervisor.mount.files.home.is_privileged() {
+        return;
+    }
+    let [first, second, ..] = call.arguments;
+    let gives_up = match call.number {
+        nr::SETUID => first as u32 != 0,
+        nr::SETREUID | nr::SETRESUID => !matches!(second as u32, 0 | UNCHANGED),
+        nr::CAPSET => {
+            let mut effective = [0; 4];
+            memory::read(call.tid, second, &mut effective).is_ok()
+                && !credentials::keeps_ipc(u32::from_ne_bytes(effective))
         }
-        let [first, second, ..] = call.arguments;
-        let gives_up = match call.number {
-            nr::SETUID => first as u32 != 0,
-            nr::SETREUID | nr::SETRESUID => !matches!(second as u32, 0 | UNCHANGED),
-            nr::CAPSET => {
-                let mut effective = [0; 4];
-                memory::read(call.tid, second, &mut effective).is_ok()
-                    && !credentials::keeps_ipc(u32::from_ne_bytes(effective))
-            }
-            nr::PRCTL => first as i32 == libc::PR_CAPBSET_DROP && second == CAP_IPC_OWNER,
-            _ => false,
-        };
-        if gives_up && credentials::owns_ipc(call.tid) {
-            let tid = call.tid;
-            self.supervisor.tracer.send(Order::DropIpcOwner { tid });
-        }
+        nr::PRCTL => first as i32 == libc::PR_CAPBSET_DROP && second == CAP_IPC_OWNER,
+        _ => false,
+    };
+    if gives_up && credentials::owns_ipc(call.tid) {
+        let tid = call.tid;
+        supervisor.tracer.send(Order::DropIpcOwner { tid });
+    }
+}
+
+/// Answers a guest's `capget` for itself from the cache, or else fills the cache from home's reply.
+pub(super) fn get_capabilities(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    let ([header, place, ..], (tid, pid)) = (call.arguments, call.caller());
+    if call.number != nr::CAPGET || place == 0 {
+        return Ok(None);
+    }
+    let mut words = [[0; 4]; 2];
+    memory::read(tid, header, words.as_flattened_mut())?;
+    let [version, target] = words.map(u32::from_ne_bytes);
+    if version != PREFERRED_VERSION || ![0, pid.get()].contains(&target) {
+        return Ok(None);
     }
 
-    /// Answers a guest's `capget` for itself from the cache, or else fills the cache from home's reply.
-    pub(super) fn get_capabilities(&mut self, call: &InterceptedCall) -> Result<Option<Verdict>, Errno> {
-        let ([header, place, ..], (tid, pid)) = (call.arguments, call.caller());
-        if call.number != nr::CAPGET || place == 0 {
-            return Ok(None);
-        }
-        let mut words = [[0; 4]; 2];
-        memory::read(tid, header, words.as_flattened_mut())?;
-        let [version, target] = words.map(u32::from_ne_bytes);
-        if version != PREFERRED_VERSION || ![0, pid.get()].contains(&target) {
-            return Ok(None);
-        }
-
-        let facts = &self.supervisor.mount.facts;
-        if let Some(cached) = facts.get(pid, FactQuery::Capabilities) {
-            memory::write(tid, place, &cached.data)?;
-            return Ok(Some(Verdict::Answer(Answer::Result(cached.result))));
-        }
-
-        let effect = facts.begin_query(FactQuery::Capabilities);
-        let then = move |supervisor: &Arc<SupervisorState>, call: Call, mut reply: Reply| {
-            // The reply begins with the header. Home must not choose how much is written to the guest.
-            if let (0, Some(sets)) = (reply.result, reply.data.last_chunk::<CAPABILITY_SETS_BYTES>()) {
-                supervisor.mount.facts.replied(pid, effect, 0, sets);
-            }
-            if reply.result == 0
-                && let Err(errno) = calls::write_outputs(&call, &reply.data)
-            {
-                reply.result = errno.negated();
-            }
-            calls::complete_call(supervisor, call, &reply);
-        };
-        self.forward_on(call, ReplyAction::Continue(Box::new(then)))
-            .map(Some)
+    let facts = &supervisor.mount.facts;
+    if let Some(cached) = facts.get(pid, FactQuery::Capabilities) {
+        memory::write(tid, place, &cached.data)?;
+        return Ok(Some(Verdict::Answer(Answer::Result(cached.result))));
     }
 
-    /// Handles `setuid` and related system calls. They run both at home and on the node, or only on the node
-    /// if they change no id.
-    pub(super) fn change_user(&self, call: &InterceptedCall) -> Option<Verdict> {
-        if changes_nothing(&self.supervisor, call.tid, call.number, &call.arguments) {
-            return Some(EXECUTE);
+    let effect = facts.begin_query(FactQuery::Capabilities);
+    let then = move |supervisor: &Arc<SupervisorState>, call: Call, mut reply: Reply| {
+        // The reply begins with the header. Home must not choose how much is written to the guest.
+        if let (0, Some(sets)) = (reply.result, reply.data.last_chunk::<CAPABILITY_SETS_BYTES>()) {
+            supervisor.mount.facts.replied(pid, effect, 0, sets);
         }
-        if matches!(call.number, nr::SETUID | nr::SETREUID | nr::SETRESUID) {
-            waits::change_user(&self.supervisor, call.pid);
+        if reply.result == 0
+            && let Err(errno) = calls::write_outputs(&call, &reply.data)
+        {
+            reply.result = errno.negated();
         }
-        None
-    }
+        calls::complete_call(supervisor, call, &reply);
+    };
+    forwarder
+        .forward(call, ReplyAction::Continue(Box::new(then)))
+        .map(Some)
+}
 
-    /// Handles `setfsuid` and `setfsgid`, which return the previous id whether or not they succeed.
-    pub(super) fn change_file_user(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let id = file_id(call.tid, call.number).ok_or(Errno::ESRCH)?;
-        let then = move |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
-            match reply.result {
-                0.. => call.then = ReplyAction::Execute,
-                // The caller does not see a refusal as an error.
-                _ => reply.result = id.into(),
-            }
-            calls::complete_call(supervisor, call, &reply);
-        };
-        self.forward_on(call, ReplyAction::Continue(Box::new(then)))
+/// Handles `setuid` and related system calls. They run both at home and on the node, or only on the node
+/// if they change no id.
+pub(super) fn change_user(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Option<Verdict> {
+    if changes_nothing(supervisor, call.tid, call.number, &call.arguments) {
+        return Some(EXECUTE);
     }
+    if matches!(call.number, nr::SETUID | nr::SETREUID | nr::SETRESUID) {
+        waits::change_user(supervisor, call.pid);
+    }
+    None
+}
+
+/// Handles `setfsuid` and `setfsgid`, which return the previous id whether or not they succeed.
+pub(super) fn change_file_user(forwarder: &mut Forwarder, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let id = file_id(call.tid, call.number).ok_or(Errno::ESRCH)?;
+    let then = move |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
+        match reply.result {
+            0.. => call.then = ReplyAction::Execute,
+            // The caller does not see a refusal as an error.
+            _ => reply.result = id.into(),
+        }
+        calls::complete_call(supervisor, call, &reply);
+    };
+    forwarder.forward(call, ReplyAction::Continue(Box::new(then)))
 }
 
 /// Returns whether a call only sets ids to their current values, so that it need not be forwarded.

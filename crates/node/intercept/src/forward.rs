@@ -7,34 +7,37 @@
 //! A descriptor that the deputy holds is identified by a numeric handle. For a call that creates a
 //! descriptor, such as `socket`, the node chooses the new handle in advance, so that one reply is enough.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
 use afield_linux::{Errno, Pid};
-use afield_mount::facts::CacheEffect;
 use afield_mount::fs::handles;
+use afield_trace::{Order, Task, Watch};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::notify::{SyscallSupervisor, Verdict, later};
-use super::paths::read_path;
 use super::waits;
+use crate::descriptors::home_handle;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
+use crate::intercepted::{InterceptedCall, Verdict, later};
+use crate::locate::{CWD, read_path};
+use crate::{SupervisorState, locate};
 
 /// Builds the header of a request to migrate a guest home. The guest is blocked in a system call that it can
 /// make only at home, and will repeat the call there.
-pub(super) fn homecoming_header(notification: &Notification, pid: Pid, arguments: [u64; 6]) -> CallHeader {
+pub(super) fn homecoming_header(call: &InterceptedCall) -> CallHeader {
     CallHeader {
-        pid: pid.into(),
-        tid: notification.tid.into(),
-        number: (notification.number as u32).into(),
+        pid: call.pid.into(),
+        tid: call.tid.into(),
+        number: call.number.into(),
         buffers: 0.into(),
-        arguments: arguments.map(Into::into),
+        arguments: call.arguments.map(Into::into),
         result: 0.into(),
     }
 }
@@ -57,73 +60,90 @@ impl crate::SupervisorState {
     }
 }
 
-impl SyscallSupervisor {
-    /// Builds the record that tracks an intercepted system call until home replies. `outputs` lists the guest
-    /// buffers that the reply fills, and `object` identifies the file or socket at home that the call uses,
-    /// if any.
-    pub(super) fn call(
-        &self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        (then, outputs): (ReplyAction, Vec<(u64, usize)>),
-        restart: Restart,
-        object: Option<u64>,
-    ) -> Call {
-        Call {
-            pid,
-            tid,
-            listener: Arc::clone(&self.listener),
-            notification: notification.id,
-            outputs,
-            sized_output: None,
-            then,
-            number: notification.number as u32,
-            restart,
-            cancelled: false,
-            object,
-            cache_effect: CacheEffect::None,
+/// Lets the node's kernel execute a call, and intercepts the calls of `watch` from its return on.
+pub(super) fn continue_with_watch(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    watch: Watch,
+) -> Verdict {
+    let InterceptedCall {
+        notification, tid, ..
+    } = *call;
+    let (listener, id) = (Arc::clone(call.listener), notification.id);
+    let go_on = move || {
+        if let Err(error) = listener.answer(id, Answer::Continue) {
+            debug!("answering {id}: {error}");
+        }
+    };
+    supervisor.tracer.send(Order::Watch {
+        tid,
+        watch,
+        then: Task(Box::new(go_on)),
+    });
+    Verdict::Later
+}
+
+/// Serves an intercepted system call by asking the deputy to perform `op` on the file or socket `handle`.
+/// Signals do not interrupt the wait, so use this only for system calls that never block natively.
+pub(super) fn operate(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    op: HandleOp,
+    handle: u64,
+    what: (i64, u64, usize),
+    then: (ReplyAction, Vec<(u64, usize)>),
+) -> Result<Verdict, Errno> {
+    let pending = call.pending(then, Restart::Always, Some(handle));
+    let send = |id| handles::send_operation(&supervisor.mount, id, call.pid, op, handle, what);
+    later(supervisor.begin(pending, false, send))
+}
+
+/// Handles a call that only a process at home can make. Home either migrates the guest back or replies
+/// with an error.
+pub(super) fn migrate_home_for(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    then: ReplyAction,
+) -> Result<Verdict, Errno> {
+    let pending = call.pending((then, Vec::new()), Restart::Always, None);
+    later(supervisor.request_homecoming(pending, &homecoming_header(call)))
+}
+
+/// Forwards the calls of one job's guests to their deputies, and reports those that nobody can execute.
+pub(crate) struct Forwarder {
+    supervisor: Arc<SupervisorState>,
+    /// The process for which each unsupported call was last reported to home.
+    reported: HashMap<u32, Pid>,
+}
+
+impl Forwarder {
+    pub(crate) fn new(supervisor: &Arc<SupervisorState>) -> Self {
+        Self {
+            supervisor: Arc::clone(supervisor),
+            reported: HashMap::new(),
         }
     }
 
-    /// Serves an intercepted system call by asking the deputy to perform `op` on the file or socket `handle`.
-    /// Signals do not interrupt the wait, so use this only for system calls that never block natively.
-    pub(super) fn operate(
-        &mut self,
-        notification: &Notification,
-        who: (Pid, Pid),
-        op: HandleOp,
-        handle: u64,
-        what: (i64, u64, usize),
-        then: (ReplyAction, Vec<(u64, usize)>),
-    ) -> Result<Verdict, Errno> {
-        let call = self.call(notification, who, then, Restart::Always, Some(handle));
-        let send = |id| handles::send_operation(&self.supervisor.mount, id, who.1, op, handle, what);
-        later(self.supervisor.begin(call, false, send))
-    }
-
     /// Forwards a system call to home.
-    pub(super) fn forward(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        number: u32,
-        arguments: [u64; 6],
-        then: ReplyAction,
-    ) -> Result<Verdict, Errno> {
-        self.forward_named(notification, (tid, pid), number, arguments, &[], then)
+    pub(super) fn forward(&mut self, call: &InterceptedCall, then: ReplyAction) -> Result<Verdict, Errno> {
+        self.forward_named(call, &[], then)
     }
 
     /// Forwards a guest's system call to home. `paths` replace the call's first string arguments.
     pub(super) fn forward_named(
         &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        number: u32,
-        arguments: [u64; 6],
+        call: &InterceptedCall,
         paths: &[Vec<u8>],
         then: ReplyAction,
     ) -> Result<Verdict, Errno> {
+        let InterceptedCall {
+            notification,
+            tid,
+            pid,
+            number,
+            arguments,
+            ..
+        } = *call;
         let row = syscalls::row(number).ok_or(Errno::ENOSYS)?;
 
         let mut payload = Vec::with_capacity(256);
@@ -146,7 +166,7 @@ impl SyscallSupervisor {
                 }
                 Arg::Value => continue,
                 Arg::Fd => {
-                    let Some(handle) = self.home_handle(tid, address as u32) else {
+                    let Some(handle) = home_handle(&self.supervisor, tid, address as u32) else {
                         return self.on_local_descriptor((tid, pid), number, address as u32);
                     };
                     object = Some(handle);
@@ -187,7 +207,7 @@ impl SyscallSupervisor {
                         memory::read(tid, address, &mut data)?;
                     }
                     if matches!(number, nr::BIND | nr::CONNECT) {
-                        data = self.socket_address(tid, data, true)?;
+                        data = locate::socket_address(&self.supervisor, tid, data, true)?;
                         if data.len() != length {
                             sent[index + 1] = data.len() as u64;
                         }
@@ -223,7 +243,7 @@ impl SyscallSupervisor {
         }
 
         // If the caller was killed and its thread id reused, the data was read from the wrong process.
-        if !self.listener.is_waiting(notification.id) {
+        if !call.listener.is_waiting(notification.id) {
             return Ok(Verdict::Later);
         }
         let mut result = 0;
@@ -258,16 +278,16 @@ impl SyscallSupervisor {
         payload[..size_of::<CallHeader>()].copy_from_slice(header.as_bytes());
 
         let restart = row.restart(&arguments);
-        let call = Call {
+        let pending = Call {
             number,
             sized_output: measured,
             cache_effect: self.supervisor.mount.facts.sent(number, &arguments, pid),
-            ..self.call(notification, (tid, pid), (then, outputs), restart, object)
+            ..call.pending((then, outputs), restart, object)
         };
         if matches!(number, nr::WAIT4 | nr::WAITID) {
             match waits::parse_wait(number, &arguments) {
                 Some(wait) if self.supervisor.families.lock().is_local(pid) => {
-                    return self.wait(call, wait, payload);
+                    return waits::wait(&self.supervisor, pending, wait, payload);
                 }
                 _ => waits::defer_to_home(&self.supervisor, pid),
             }
@@ -298,36 +318,14 @@ impl SyscallSupervisor {
         };
         later(
             self.supervisor
-                .begin(call, row.blocks && row.restart != Restart::Always, send),
-        )
-    }
-
-    /// Handles a call that only a process at home can make. Home either migrates the guest back or replies
-    /// with an error.
-    pub(super) fn migrate_home_for(
-        &self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        arguments: [u64; 6],
-        then: ReplyAction,
-    ) -> Result<Verdict, Errno> {
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (then, Vec::new()),
-            Restart::Always,
-            None,
-        );
-        later(
-            self.supervisor
-                .request_homecoming(call, &homecoming_header(notification, pid, arguments)),
+                .begin(pending, row.blocks && row.restart != Restart::Always, send),
         )
     }
 
     /// Lets the node's kernel execute a system call on a descriptor that exists only on the node. If the
     /// descriptor is a socket, `bind` and `connect` fail with `EOPNOTSUPP` instead, because they would have
     /// to run at home.
-    pub(super) fn on_local_descriptor(
+    fn on_local_descriptor(
         &mut self,
         (tid, pid): (Pid, Pid),
         number: u32,
@@ -338,6 +336,41 @@ impl SyscallSupervisor {
             return Err(Errno::EOPNOTSUPP);
         }
         Ok(Verdict::Answer(Answer::Continue))
+    }
+
+    /// Translates the path of a call that only home can execute: `inotify_add_watch` or `chroot`.
+    fn forwarded_path(
+        &mut self,
+        (tid, pid): (Pid, Pid),
+        number: u32,
+        arguments: &[u64; 6],
+        path: Vec<u8>,
+    ) -> Result<Vec<u8>, Errno> {
+        if path.is_empty() {
+            return Ok(path);
+        }
+        if number == nr::CHROOT {
+            return locate::locate(&self.supervisor, tid, CWD, &path, true)?
+                .named
+                .ok_or(Errno::ENOTDIR);
+        }
+
+        let follows = arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
+        locate::locate(&self.supervisor, tid, CWD, &path, follows)?
+            .path()
+            .ok_or_else(|| {
+                self.report(pid, number, Errno::EOPNOTSUPP);
+                Errno::EOPNOTSUPP
+            })
+    }
+
+    /// Reports an unsupported system call to home, unless the same process merely repeats it.
+    pub(super) fn report(&mut self, pid: Pid, call: u32, errno: Errno) {
+        if self.reported.insert(call, pid) != Some(pid)
+            && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
+        {
+            debug!("notifying home: {error}");
+        }
     }
 }
 

@@ -14,10 +14,11 @@ use afield_mount::fs::proc::MagicLink;
 
 use super::control::{self, SIOCGIFCONF};
 use super::forward::homecoming_header;
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
-use crate::SupervisorState;
+use crate::descriptors::{home_handle, home_object};
+use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::{SupervisorState, attaching, descriptors, forward, locked_memory, paths, rendezvous};
 
 /// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
 fn is_path(tid: Pid, number: u32) -> bool {
@@ -36,231 +37,228 @@ fn descriptor_in_path(call: &InterceptedCall) -> Option<u64> {
     }
 }
 
-impl SyscallSupervisor {
-    /// Returns whether a descriptor refers to a pipe, socket or other non-seekable file that is open at home.
-    fn is_stream(&self, tid: Pid, number: u64) -> bool {
-        let handle = self.home_handle(tid, number as u32);
-        handle.is_some_and(|handle| !self.supervisor.mount.files.handles.is_seekable(handle))
+/// Fails `accept` on a socket at home with `EMFILE` if the guest's descriptor table is full. This is
+/// checked before forwarding, because an accepted connection cannot be returned to the listen queue.
+pub(crate) fn accept(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    let is_homes = home_handle(supervisor, call.tid, call.arguments[0] as u32).is_some();
+    match is_homes && !has_free_descriptor(call.tid) {
+        true => Err(Errno::EMFILE),
+        false => Ok(None),
+    }
+}
+
+/// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
+pub(crate) fn watch_readiness(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let (tid, arguments) = (call.tid, call.arguments);
+    let number = arguments[2] as u32;
+    if arguments[1] as i32 == libc::EPOLL_CTL_ADD
+        && !is_path(tid, number)
+        && descriptors::is_plain_file(supervisor, tid, number)
+        && !control::is_pollable_synthetic(tid, number)
+    {
+        return Err(Errno::EPERM);
+    }
+    let mut events = [0; 4];
+    if memory::read(tid, arguments[3], &mut events).is_ok()
+        && u32::from_ne_bytes(events) & libc::EPOLLET as u32 != 0
+        && let Some(handle) = home_handle(supervisor, tid, number)
+    {
+        supervisor.mount.files.handles.want_edges(handle);
+    }
+    Ok(EXECUTE)
+}
+
+/// Handles `copy_file_range`, which is valid only for regular files.
+pub(crate) fn copy_range(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    match descriptors::is_stream(supervisor, call.tid, call.arguments[0])
+        || descriptors::is_stream(supervisor, call.tid, call.arguments[2])
+    {
+        true => Err(Errno::EINVAL),
+        false => Ok(EXECUTE),
+    }
+}
+
+/// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute. If the pipe is at
+/// home, asks to migrate the guest there.
+pub(crate) fn use_pipe_buffers(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    // With nothing to transfer they succeed on any file.
+    if call.arguments[2] == 0 {
+        return Ok(EXECUTE);
+    }
+    let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
+    let Some(handle) = numbers
+        .iter()
+        .find_map(|&number| home_handle(supervisor, call.tid, number as u32))
+    else {
+        return Ok(EXECUTE);
+    };
+    let header = homecoming_header(call);
+    let decide = move |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
+        // Unless it is a pipe, the node's kernel gives the right error.
+        call.then = ReplyAction::Execute;
+        if reply.result < 0 {
+            return crate::calls::complete_call(supervisor, call, &Reply { result: 0, ..reply });
+        }
+        // This fails only when the session ends.
+        let _ = supervisor.request_homecoming(call, &header);
+    };
+    let (query, then) = (
+        (0, libc::F_GETPIPE_SZ as u64, 0),
+        (ReplyAction::Continue(Box::new(decide)), vec![]),
+    );
+    forward::operate(supervisor, call, HandleOp::Control, handle, query, then)
+}
+
+/// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, nor
+/// a 32-bit or unreadable program, so this asks to migrate the guest there.
+pub(crate) fn execute_descriptor(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let guests = &supervisor.mount.guests;
+    let is_repeated = guests
+        .lock()
+        .thread_mut(call.tid)
+        .is_some_and(|thread| std::mem::take(&mut thread.executes_at_home));
+    if is_repeated {
+        return attaching::migrate_home_before_exec(supervisor, call, call.arguments);
     }
 
-    /// Fails `accept` on a socket at home with `EMFILE` if the guest's descriptor table is full. This is
-    /// checked before forwarding, because an accepted connection cannot be returned to the listen queue.
-    pub(crate) fn accept(&self, call: &InterceptedCall) -> Result<Option<Verdict>, Errno> {
-        let is_homes = self.home_handle(call.tid, call.arguments[0] as u32).is_some();
-        match is_homes && !has_free_descriptor(call.tid) {
-            true => Err(Errno::EMFILE),
-            false => Ok(None),
-        }
+    let number = match call.number {
+        nr::EXECVE => descriptor_in_path(call),
+        _ => Some(call.arguments[0]),
+    };
+    let Some(number) = number else {
+        return Ok(EXECUTE);
+    };
+    if home_handle(supervisor, call.tid, number as u32).is_none()
+        || descriptors::is_stream(supervisor, call.tid, number)
+    {
+        return Ok(EXECUTE);
     }
+    attaching::migrate_home_before_exec(supervisor, call, call.arguments)
+}
 
-    /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
-    pub(crate) fn watch_readiness(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let (tid, arguments) = (call.tid, call.arguments);
-        let number = arguments[2] as u32;
-        if arguments[1] as i32 == libc::EPOLL_CTL_ADD
-            && !is_path(tid, number)
-            && self.is_plain_file(tid, number)
-            && !control::is_pollable_synthetic(tid, number)
-        {
-            return Err(Errno::EPERM);
-        }
-        let mut events = [0; 4];
-        if memory::read(tid, arguments[3], &mut events).is_ok()
-            && u32::from_ne_bytes(events) & libc::EPOLLET as u32 != 0
-            && let Some(handle) = self.home_handle(tid, number)
-        {
-            self.supervisor.mount.files.handles.want_edges(handle);
-        }
-        Ok(EXECUTE)
+/// Handles `mmap` of a file or with `MAP_LOCKED`.
+pub(crate) fn map(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);
+    if flags & libc::MAP_LOCKED != 0 && (flags & libc::MAP_ANONYMOUS != 0 || flags & libc::MAP_SHARED == 0) {
+        return locked_memory::lock_memory(supervisor, call);
     }
-
-    /// Handles `copy_file_range`, which is valid only for regular files.
-    pub(crate) fn copy_range(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        match self.is_stream(call.tid, call.arguments[0]) || self.is_stream(call.tid, call.arguments[2]) {
-            true => Err(Errno::EINVAL),
-            false => Ok(EXECUTE),
-        }
+    if descriptors::is_stream(supervisor, tid, number) {
+        return Err(Errno::ENODEV);
     }
-
-    /// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute. If the pipe is at
-    /// home, asks to migrate the guest there.
-    pub(crate) fn use_pipe_buffers(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        // With nothing to transfer they succeed on any file.
-        if call.arguments[2] == 0 {
-            return Ok(EXECUTE);
-        }
-        let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
-        let Some(handle) = numbers
-            .iter()
-            .find_map(|&number| self.home_handle(call.tid, number as u32))
-        else {
-            return Ok(EXECUTE);
-        };
-        let header = homecoming_header(call.notification, call.pid, call.arguments);
-        let decide = move |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
-            // Unless it is a pipe, the node's kernel gives the right error.
-            call.then = ReplyAction::Execute;
-            if reply.result < 0 {
-                return crate::calls::complete_call(supervisor, call, &Reply { result: 0, ..reply });
-            }
-            // This fails only when the session ends.
-            let _ = supervisor.request_homecoming(call, &header);
-        };
-        let (query, then) = (
-            (0, libc::F_GETPIPE_SZ as u64, 0),
-            (ReplyAction::Continue(Box::new(decide)), vec![]),
+    let is_writable =
+        look_up(tid, number as u32).is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
+    if is_writable {
+        // Non-seekable objects were rejected above.
+        mapped::note(
+            &supervisor.mount,
+            call.pid,
+            home_handle(supervisor, tid, number as u32),
         );
-        self.operate(
-            call.notification,
-            call.caller(),
-            HandleOp::Control,
-            handle,
-            query,
-            then,
-        )
     }
-
-    /// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, nor
-    /// a 32-bit or unreadable program, so this asks to migrate the guest there.
-    pub(crate) fn execute_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let guests = &self.supervisor.mount.guests;
-        let is_repeated = guests
-            .lock()
-            .thread_mut(call.tid)
-            .is_some_and(|thread| std::mem::take(&mut thread.executes_at_home));
-        if is_repeated {
-            return self.migrate_home_before_exec(call, call.arguments);
-        }
-
-        let number = match call.number {
-            nr::EXECVE => descriptor_in_path(call),
-            _ => Some(call.arguments[0]),
-        };
-        let Some(number) = number else {
-            return Ok(EXECUTE);
-        };
-        if self.home_handle(call.tid, number as u32).is_none() || self.is_stream(call.tid, number) {
-            return Ok(EXECUTE);
-        }
-        self.migrate_home_before_exec(call, call.arguments)
+    if let Some(verdict) = rendezvous::map_at_home(supervisor, call) {
+        return verdict;
     }
-
-    /// Handles `mmap` of a file or with `MAP_LOCKED`.
-    pub(crate) fn map(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);
-        if flags & libc::MAP_LOCKED != 0
-            && (flags & libc::MAP_ANONYMOUS != 0 || flags & libc::MAP_SHARED == 0)
-        {
-            return self.lock_memory(call);
-        }
-        if self.is_stream(tid, number) {
-            return Err(Errno::ENODEV);
-        }
-        let is_writable = look_up(tid, number as u32)
-            .is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
-        if is_writable {
-            // Non-seekable objects were rejected above.
-            mapped::note(
-                &self.supervisor.mount,
-                call.pid,
-                self.home_handle(tid, number as u32),
-            );
-        }
-        if let Some(verdict) = self.map_at_home(call) {
-            return verdict;
-        }
-        let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
-        match self.home_handle(tid, number as u32) {
-            Some(handle) if is_writable && writes => self.map_unless_sealed(call, handle),
-            _ => Ok(EXECUTE),
-        }
+    let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
+    match home_handle(supervisor, tid, number as u32) {
+        Some(handle) if is_writable && writes => map_unless_sealed(supervisor, call, handle),
+        _ => Ok(EXECUTE),
     }
+}
 
-    /// Handles a shared writable `mmap` of a file open at home: asks home for the file's seals, and fails
-    /// with `EPERM` if they forbid writing.
-    fn map_unless_sealed(&mut self, call: &InterceptedCall, handle: u64) -> Result<Verdict, Errno> {
-        let decide = |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
-            let seals = reply.result.max(0) as i32;
-            let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
-            let result = if is_sealed { Errno::EPERM.negated() } else { 0 };
-            call.then = ReplyAction::Execute;
-            crate::calls::complete_call(supervisor, call, &Reply { result, ..reply });
-        };
-        let (query, then) = (
-            (0, libc::F_GET_SEALS as u64, 0),
-            (ReplyAction::Continue(Box::new(decide)), vec![]),
-        );
-        self.operate(
-            call.notification,
-            call.caller(),
-            HandleOp::Control,
-            handle,
-            query,
-            then,
-        )
+/// Handles a shared writable `mmap` of a file open at home: asks home for the file's seals, and fails
+/// with `EPERM` if they forbid writing.
+fn map_unless_sealed(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+) -> Result<Verdict, Errno> {
+    let decide = |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
+        let seals = reply.result.max(0) as i32;
+        let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
+        let result = if is_sealed { Errno::EPERM.negated() } else { 0 };
+        call.then = ReplyAction::Execute;
+        crate::calls::complete_call(supervisor, call, &Reply { result, ..reply });
+    };
+    let (query, then) = (
+        (0, libc::F_GET_SEALS as u64, 0),
+        (ReplyAction::Continue(Box::new(decide)), vec![]),
+    );
+    forward::operate(supervisor, call, HandleOp::Control, handle, query, then)
+}
+
+/// Handles the `fcntl` commands that duplicate a descriptor, set status flags or control signal-driven
+/// I/O.
+pub(crate) fn control_file(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let [number, command, flags, ..] = call.arguments;
+    if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
+        return Ok(control::duplicate(supervisor, call));
     }
-
-    /// Handles the `fcntl` commands that duplicate a descriptor, set status flags or control signal-driven
-    /// I/O.
-    pub(crate) fn control_file(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let [number, command, flags, ..] = call.arguments;
-        if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
-            return Ok(self.duplicate(call.notification, call.tid, call.pid));
-        }
-        match self.home_handle(call.tid, number as u32) {
-            Some(handle) if command as i32 == libc::F_GETFL => {
-                let at_home = u64::from(self.supervisor.mount.files.handles.home_flags(handle));
-                if at_home == 0 {
-                    return Ok(EXECUTE);
-                }
-                let here = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?.flags;
-                Ok(Verdict::Answer(Answer::Result(
-                    (here & !(libc::O_CLOEXEC as u64) | at_home) as i64,
-                )))
+    match home_handle(supervisor, call.tid, number as u32) {
+        Some(handle) if command as i32 == libc::F_GETFL => {
+            let at_home = u64::from(supervisor.mount.files.handles.home_flags(handle));
+            if at_home == 0 {
+                return Ok(EXECUTE);
             }
-            Some(handle) if command as i32 == libc::F_SETFL => {
-                let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
-                self.supervisor
-                    .mount
-                    .files
-                    .handles
-                    .set_flags(handle, flags as u32, settable);
-                let change = (number as i64, flags, 0);
-                let then = (ReplyAction::Execute, vec![]);
-                self.operate(
-                    call.notification,
-                    call.caller(),
-                    HandleOp::SetFlags,
-                    handle,
-                    change,
-                    then,
-                )
-            }
-            Some(handle) => self.control_owner(call.notification, call.caller(), handle),
-            None => Ok(EXECUTE),
+            let here = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?.flags;
+            Ok(Verdict::Answer(Answer::Result(
+                (here & !(libc::O_CLOEXEC as u64) | at_home) as i64,
+            )))
         }
+        Some(handle) if command as i32 == libc::F_SETFL => {
+            let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
+            supervisor
+                .mount
+                .files
+                .handles
+                .set_flags(handle, flags as u32, settable);
+            let change = (number as i64, flags, 0);
+            let then = (ReplyAction::Execute, vec![]);
+            forward::operate(supervisor, call, HandleOp::SetFlags, handle, change, then)
+        }
+        Some(handle) => control::control_owner(supervisor, call, handle),
+        None => Ok(EXECUTE),
     }
+}
 
-    /// Handles `ioctl` requests that cannot go through FUSE.
-    pub(crate) fn control_device(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let (notification, tid, arguments) = (call.notification, call.tid, call.arguments);
-        let request = arguments[1] as u32;
-        if request == SIOCGIFCONF {
-            return self.interfaces(notification, call.caller());
+/// Handles `ioctl` requests that cannot go through FUSE.
+pub(crate) fn control_device(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let (tid, arguments) = (call.tid, call.arguments);
+    let request = arguments[1] as u32;
+    if request == SIOCGIFCONF {
+        return control::interfaces(supervisor, call);
+    }
+    match home_object(supervisor, tid, arguments[0] as u32) {
+        Some((handle, descriptor)) => control::control(supervisor, call, handle, &descriptor),
+        // FUSE would treat the argument as a pointer.
+        None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {
+            Some(_) => Err(Errno::ENOTTY),
+            None => Err(Errno::EBADF),
+        },
+        None if matches!(request, SET_FILE_FLAGS | SET_FILE_ATTRIBUTES) => {
+            paths::set_file_flags(supervisor, forwarder, call)
         }
-        match self.home_object(tid, arguments[0] as u32) {
-            Some((handle, descriptor)) => {
-                self.control(notification, call.caller(), handle, &descriptor, &arguments)
-            }
-            // FUSE would treat the argument as a pointer.
-            None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {
-                Some(_) => Err(Errno::ENOTTY),
-                None => Err(Errno::EBADF),
-            },
-            None if matches!(request, SET_FILE_FLAGS | SET_FILE_ATTRIBUTES) => {
-                self.set_file_flags(notification, call.caller(), arguments)
-            }
-            None => Ok(EXECUTE),
-        }
+        None => Ok(EXECUTE),
     }
 }

@@ -1,6 +1,8 @@
 //! The syscall supervisor: handles the guests' system calls that seccomp intercepts on a node.
 //!
-//! * [`notify`]: receives the calls; `handlers` dispatches them.
+//! * [`notify`]: receives the calls (`intercepted`); `handlers` dispatches them. A handler is a function that takes
+//!   the call and the parts that it uses, and never calls back into these two modules.
+//! * `descriptors` and `locate`: find the file at home behind a guest's descriptor or path.
 //! * [`calls`], `forward` and `forwarded`: calls executed at home, and their replies.
 //! * [`waits`] and [`process_tree`]: the process tree, and waiting for children.
 //! * [`sockets`]: socket messages, descriptor passing, and moving pipes and sockets to home ("promotion").
@@ -25,6 +27,7 @@ mod attaching;
 pub mod calls;
 mod control;
 mod credentials;
+mod descriptors;
 mod filters;
 mod forward;
 mod forwarded;
@@ -32,6 +35,7 @@ mod handlers;
 mod home_objects;
 mod in_flight;
 pub mod installer;
+mod intercepted;
 mod limits;
 mod locate;
 mod locked_memory;
@@ -53,5 +57,5 @@ mod threads;
 mod traced;
 pub mod waits;
 
-pub use paths::NODE_DIRECTORIES;
+pub use locate::NODE_DIRECTORIES;
 pub use state::{MemoryTask, SupervisorState};

@@ -11,11 +11,11 @@ use afield_linux::{Errno, Pid};
 use afield_trace::{CallAnswer, Order};
 
 use super::calls::{complete_call, write_outputs};
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
 use super::threads;
-use crate::SupervisorState;
+use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::{SupervisorState, queries};
 
 /// A new `RLIMIT_FSIZE` value.
 #[derive(Debug, Clone, Copy)]
@@ -50,38 +50,39 @@ fn file_limit_of(call: &InterceptedCall) -> Result<Option<FileLimit>, Errno> {
     Ok(Some(FileLimit { process, soft }))
 }
 
-impl SyscallSupervisor {
-    /// Handles a guest's intercepted `getrlimit`, `setrlimit` or `prlimit64`. A new `RLIMIT_FSIZE` is set at
-    /// home first, and on the node only if that succeeds.
-    pub(super) fn limit(&mut self, call: &mut InterceptedCall) -> Result<Option<Verdict>, Errno> {
-        threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
-        if let Some(limit) = file_limit_of(call)? {
-            // Set the limit at home first, and on the node only if that succeeds.
-            let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-                finish(supervisor, call, reply, limit)
-            };
-            return self
-                .forward_on(call, ReplyAction::Continue(Box::new(go_on)))
-                .map(Some);
-        }
-        if call.number == nr::PRLIMIT64 && self.is_limit_of_guest(&call.arguments) {
-            return Ok(Some(EXECUTE));
-        }
-        self.answer_from_cache(call)
+/// Handles a guest's intercepted `getrlimit`, `setrlimit` or `prlimit64`. A new `RLIMIT_FSIZE` is set at
+/// home first, and on the node only if that succeeds.
+pub(super) fn limit(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &mut InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    threads::targets_single_thread(supervisor, call.number, &mut call.arguments, call.tid);
+    if let Some(limit) = file_limit_of(call)? {
+        // Set the limit at home first, and on the node only if that succeeds.
+        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+            finish(supervisor, call, reply, limit)
+        };
+        return forwarder
+            .forward(call, ReplyAction::Continue(Box::new(go_on)))
+            .map(Some);
     }
+    if call.number == nr::PRLIMIT64 && is_limit_of_guest(supervisor, &call.arguments) {
+        return Ok(Some(EXECUTE));
+    }
+    queries::answer_from_cache(supervisor, call)
+}
 
-    /// Returns whether a `prlimit64` call targets a guest and a resource that the node's kernel enforces,
-    /// rather than home's.
-    fn is_limit_of_guest(&self, arguments: &[u64; 6]) -> bool {
-        let at_home = syscalls::HOME_LIMITS.contains(&(arguments[1] as u32));
-        !at_home
-            && self
-                .supervisor
-                .mount
-                .guests
-                .process(Pid::new(arguments[0] as u32))
-                .is_some()
-    }
+/// Returns whether a `prlimit64` call targets a guest and a resource that the node's kernel enforces,
+/// rather than home's.
+fn is_limit_of_guest(supervisor: &Arc<SupervisorState>, arguments: &[u64; 6]) -> bool {
+    let at_home = syscalls::HOME_LIMITS.contains(&(arguments[1] as u32));
+    !at_home
+        && supervisor
+            .mount
+            .guests
+            .process(Pid::new(arguments[0] as u32))
+            .is_some()
 }
 
 fn finish(supervisor: &Arc<SupervisorState>, call: Call, mut reply: Reply, limit: FileLimit) {

@@ -4,17 +4,28 @@
 //! and paths such as `/proc/self/fd/3/name` are therefore resolved here, without a request to home.
 
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::sys::memory;
 use afield_link::identity::Anchor;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::RESERVED_BITS;
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
 
-use crate::notify::SyscallSupervisor;
-use crate::paths::NODE_DIRECTORIES;
+use crate::SupervisorState;
+use crate::descriptors::home_handle;
+
+/// Directories of the node that are mounted over home's in the sandbox.
+pub const NODE_DIRECTORIES: [&str; 4] = [
+    "/sys/devices/system/cpu",
+    "/sys/devices/system/node",
+    "/sys/kernel/mm",
+    "/proc/sysvipc",
+];
 
 /// The kernel's limit on the symbolic links in one path.
 const LINKS_MAX: usize = 40;
@@ -57,129 +68,157 @@ impl Location {
     }
 }
 
-impl SyscallSupervisor {
-    /// Resolves the path that thread `tid` has passed to a call. An empty path means `directory` itself.
-    /// `follows` tells whether the call follows a final symbolic link.
-    pub(super) fn locate(
-        &self,
-        tid: Pid,
-        directory: u32,
-        path: &[u8],
-        follows: bool,
-    ) -> Result<Location, Errno> {
-        let (mut owner, mut link, mut rest) = match path {
-            [b'/', ..] => (tid, MagicLink::Root, path.to_vec()),
-            [] => (tid, MagicLink::at(directory), Vec::new()),
-            _ => (tid, MagicLink::at(directory), [b"/", path].concat()),
+/// Resolves the path that thread `tid` has passed to a call. An empty path means `directory` itself.
+/// `follows` tells whether the call follows a final symbolic link.
+pub(super) fn locate(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    directory: u32,
+    path: &[u8],
+    follows: bool,
+) -> Result<Location, Errno> {
+    let (mut owner, mut link, mut rest) = match path {
+        [b'/', ..] => (tid, MagicLink::Root, path.to_vec()),
+        [] => (tid, MagicLink::at(directory), Vec::new()),
+        _ => (tid, MagicLink::at(directory), [b"/", path].concat()),
+    };
+    let root = std::fs::read_link(format!("/proc/{tid}/root"))?;
+
+    for followed in 0..LINKS_MAX {
+        let base = name_of(owner, link, &root)?;
+        let whole = base.as_ref().map(|base| match (&base[..], &rest[..]) {
+            (b"/", [_, ..]) => rest.clone(),
+            _ => [&base[..], &rest].concat(),
+        });
+
+        // The links of a process that is not a guest here mean the same to the deputy.
+        if let Some((process, next, tail)) = whole.as_deref().and_then(MagicLink::split)
+            && !rest.is_empty()
+            && (follows || !tail.is_empty())
+            && let Some(thread) =
+                process.map_or(Some(tid), |pid| Some(readable_guest(supervisor, tid, pid)?.0))
+        {
+            (owner, link, rest) = (thread, next, tail.to_vec());
+            continue;
+        }
+
+        // After `chroot`, the deputy has no `/proc` through which to reach an anchor.
+        let anchor = anchor(supervisor, owner, link).filter(|_| root == Path::new("/"));
+        let mut location = Location {
+            anchored: anchor.map(|anchor| anchor.join(&rest)),
+            ..Location::default()
         };
-        let root = std::fs::read_link(format!("/proc/{tid}/root"))?;
-
-        for followed in 0..LINKS_MAX {
-            let base = name_of(owner, link, &root)?;
-            let whole = base.as_ref().map(|base| match (&base[..], &rest[..]) {
-                (b"/", [_, ..]) => rest.clone(),
-                _ => [&base[..], &rest].concat(),
-            });
-
-            // The links of a process that is not a guest here mean the same to the deputy.
-            if let Some((process, next, tail)) = whole.as_deref().and_then(MagicLink::split)
-                && !rest.is_empty()
-                && (follows || !tail.is_empty())
-                && let Some(thread) = process.map_or(Some(tid), |pid| Some(self.readable_guest(tid, pid)?.0))
-            {
-                (owner, link, rest) = (thread, next, tail.to_vec());
-                continue;
-            }
-
-            // After `chroot`, the deputy has no `/proc` through which to reach an anchor.
-            let anchor = self.anchor(owner, link).filter(|_| root == Path::new("/"));
-            let mut location = Location {
-                anchored: anchor.map(|anchor| anchor.join(&rest)),
-                ..Location::default()
-            };
-            if let Some(Anchor::Handle(_)) = anchor {
-                return Ok(location);
-            }
-
-            location.is_local = whole
-                .as_ref()
-                .is_some_and(|whole| self.is_local(tid, whole, follows));
-            if followed == 0 && !path.is_empty() && !matches!(link, MagicLink::Descriptor(_)) {
-                (location.named, location.is_current) = (Some(path.to_vec()), true);
-            } else {
-                location.named = whole;
-                if let (Some(base), Some(Anchor::Inode(inode))) = (base, anchor) {
-                    location.is_current = self.supervisor.mount.files.coherent.leads_to(&base, inode);
-                }
-            }
+        if let Some(Anchor::Handle(_)) = anchor {
             return Ok(location);
         }
-        Err(Errno::ELOOP)
-    }
 
-    /// Like [`locate`](Self::locate), but returns `None` if the node's kernel should execute the call, either
-    /// because it has the file or to produce the error.
-    pub(super) fn locate_at_home(
-        &self,
-        tid: Pid,
-        directory: u32,
-        path: &[u8],
-        follows: bool,
-    ) -> Option<Location> {
-        self.locate(tid, directory, path, follows)
+        location.is_local = whole
+            .as_ref()
+            .is_some_and(|whole| is_local(supervisor, tid, whole, follows));
+        if followed == 0 && !path.is_empty() && !matches!(link, MagicLink::Descriptor(_)) {
+            (location.named, location.is_current) = (Some(path.to_vec()), true);
+        } else {
+            location.named = whole;
+            if let (Some(base), Some(Anchor::Inode(inode))) = (base, anchor) {
+                location.is_current = supervisor.mount.files.coherent.leads_to(&base, inode);
+            }
+        }
+        return Ok(location);
+    }
+    Err(Errno::ELOOP)
+}
+
+/// Like [`locate`], but returns `None` if the node's kernel should execute the call, either
+/// because it has the file or to produce the error.
+pub(super) fn locate_at_home(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    directory: u32,
+    path: &[u8],
+    follows: bool,
+) -> Option<Location> {
+    locate(supervisor, tid, directory, path, follows)
+        .ok()
+        .filter(|location| !location.is_local)
+}
+
+/// Translates the path in a UNIX socket address. Returns other addresses unchanged. Home accepts anchors
+/// only in calls, not in messages.
+pub(super) fn socket_address(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    address: Vec<u8>,
+    is_call: bool,
+) -> Result<Vec<u8>, Errno> {
+    let family = (libc::AF_UNIX as u16).to_ne_bytes();
+    let path = address
+        .strip_prefix(&family)
+        .and_then(|path| path.split(|&byte| byte == 0).next());
+    let Some(path) = path.filter(|path| MagicLink::split(path).is_some()) else {
+        return Ok(address);
+    };
+
+    // Peers and checkpoints see the bound address, so an ordinary path is more useful.
+    let location = locate(supervisor, tid, CWD, path, true)?;
+    let paths = [location.named, location.anchored.filter(|_| is_call)];
+    if paths == [None, None] {
+        return Err(Errno::ENOTDIR);
+    }
+    paths
+        .into_iter()
+        .flatten()
+        .map(|path| [&family[..], &path, b"\0"].concat())
+        .find(|address| address.len() <= size_of::<libc::sockaddr_un>())
+        .ok_or(Errno::ENAMETOOLONG)
+}
+
+fn anchor(supervisor: &Arc<SupervisorState>, tid: Pid, link: MagicLink) -> Option<Anchor> {
+    if let MagicLink::Descriptor(number) = link
+        && let Some(handle) = home_handle(supervisor, tid, number)
+    {
+        return Some(Anchor::Handle(handle));
+    }
+    let inode = inode_of(&supervisor.mount, tid, &link.entry())?;
+    (inode & RESERVED_BITS == 0).then_some(Anchor::Inode(inode))
+}
+
+/// Returns whether the node provides the file at the absolute `path`.
+fn is_local(supervisor: &Arc<SupervisorState>, tid: Pid, path: &[u8], follows: bool) -> bool {
+    let is_in_own_proc = match MagicLink::split(path) {
+        // The caller has followed the links of guests, so this is a link itself or leads out of `/proc`.
+        Some((_, _, rest)) => rest.is_empty() && !follows,
+        None => path.starts_with(b"/proc/"),
+    };
+    is_in_own_proc
+        || path.starts_with(format!("/{HIDDEN_DIRECTORY}/").as_bytes())
+        || NODE_DIRECTORIES
+            .iter()
+            .any(|own| path.starts_with(own.as_bytes()))
+        || is_lent(supervisor, tid, path)
+}
+
+/// Returns whether `path` leads to one of the node's devices or driver files. The deputy cannot see these
+/// files. A relative path starts at the working directory of thread `tid`.
+pub(super) fn is_lent(supervisor: &Arc<SupervisorState>, tid: Pid, path: &[u8]) -> bool {
+    let grafts = &supervisor.mount.files.grafts;
+    let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
+    grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
+}
+
+/// Looks up the guest whose pid in the sandbox is `pid`. Returns the ID of its main thread on the node,
+/// and its pid at home.
+///
+/// `tid` is a thread that wants to inspect that guest's descriptors. Returns `None` unless `tid` belongs
+/// to that guest or runs as the same user.
+pub(super) fn readable_guest(supervisor: &Arc<SupervisorState>, tid: Pid, pid: Pid) -> Option<(Pid, Pid)> {
+    let (leader, owner) = supervisor.mount.guests.find_inner(pid)?;
+    let user = |tid: Pid| {
+        std::fs::metadata(format!("/proc/{tid}"))
             .ok()
-            .filter(|location| !location.is_local)
-    }
-
-    /// Translates the path in a UNIX socket address. Returns other addresses unchanged. Home accepts anchors
-    /// only in calls, not in messages.
-    pub(super) fn socket_address(&self, tid: Pid, address: Vec<u8>, is_call: bool) -> Result<Vec<u8>, Errno> {
-        let family = (libc::AF_UNIX as u16).to_ne_bytes();
-        let path = address
-            .strip_prefix(&family)
-            .and_then(|path| path.split(|&byte| byte == 0).next());
-        let Some(path) = path.filter(|path| MagicLink::split(path).is_some()) else {
-            return Ok(address);
-        };
-
-        // Peers and checkpoints see the bound address, so an ordinary path is more useful.
-        let location = self.locate(tid, CWD, path, true)?;
-        let paths = [location.named, location.anchored.filter(|_| is_call)];
-        if paths == [None, None] {
-            return Err(Errno::ENOTDIR);
-        }
-        paths
-            .into_iter()
-            .flatten()
-            .map(|path| [&family[..], &path, b"\0"].concat())
-            .find(|address| address.len() <= size_of::<libc::sockaddr_un>())
-            .ok_or(Errno::ENAMETOOLONG)
-    }
-
-    fn anchor(&self, tid: Pid, link: MagicLink) -> Option<Anchor> {
-        if let MagicLink::Descriptor(number) = link
-            && let Some(handle) = self.home_handle(tid, number)
-        {
-            return Some(Anchor::Handle(handle));
-        }
-        let inode = inode_of(&self.supervisor.mount, tid, &link.entry())?;
-        (inode & RESERVED_BITS == 0).then_some(Anchor::Inode(inode))
-    }
-
-    /// Returns whether the node provides the file at the absolute `path`.
-    fn is_local(&self, tid: Pid, path: &[u8], follows: bool) -> bool {
-        let is_in_own_proc = match MagicLink::split(path) {
-            // The caller has followed the links of guests, so this is a link itself or leads out of `/proc`.
-            Some((_, _, rest)) => rest.is_empty() && !follows,
-            None => path.starts_with(b"/proc/"),
-        };
-        is_in_own_proc
-            || path.starts_with(format!("/{HIDDEN_DIRECTORY}/").as_bytes())
-            || NODE_DIRECTORIES
-                .iter()
-                .any(|own| path.starts_with(own.as_bytes()))
-            || self.is_lent(tid, path)
-    }
+            .map(|data| data.uid())
+    };
+    (supervisor.mount.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?)
+        .then_some((leader, owner))
 }
 
 /// Returns the path below `root` to which a link of thread `tid` leads, or `None` if the file has none.
@@ -195,4 +234,9 @@ fn name_of(tid: Pid, link: MagicLink, root: &Path) -> Result<Option<Vec<u8>>, Er
 
     let name = Path::new("/").join(inside).into_os_string().into_vec();
     Ok((!name.ends_with(b" (deleted)")).then_some(name))
+}
+
+/// Reads a path argument from a guest's memory.
+pub(super) fn read_path(tid: Pid, address: u64) -> Result<Vec<u8>, Errno> {
+    memory::read_string(tid, address, libc::PATH_MAX as usize - 1).map_err(Errno::from)
 }

@@ -12,32 +12,32 @@ use afield_linux::proc::{Status, limits_of};
 use tracing::debug;
 
 use super::calls;
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
-use crate::SupervisorState;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::{SupervisorState, forward};
 
-impl SyscallSupervisor {
-    /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
-    pub(super) fn lock_memory(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        if !self.supervisor.mount.files.home.is_privileged() || !exceeds_limit(call) {
-            return Ok(EXECUTE);
-        }
-        let then = |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
-            let has_to_stay = reply.result == Errno::EPERM.negated();
-            if has_to_stay && let Err(error) = credentials::lift_memlock_limit(call.tid) {
-                debug!("locking memory of {}: {error}", call.pid);
-            }
-            // The node's kernel determines the result.
-            if reply.result != Errno::EINTR.negated() {
-                call.then = ReplyAction::Execute;
-                reply.result = 0;
-            }
-            calls::complete_call(supervisor, call, &reply);
-        };
-        let then = ReplyAction::Continue(Box::new(then));
-        self.migrate_home_for(call.notification, call.caller(), call.arguments, then)
+/// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
+pub(super) fn lock_memory(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    if !supervisor.mount.files.home.is_privileged() || !exceeds_limit(call) {
+        return Ok(EXECUTE);
     }
+    let then = |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
+        let has_to_stay = reply.result == Errno::EPERM.negated();
+        if has_to_stay && let Err(error) = credentials::lift_memlock_limit(call.tid) {
+            debug!("locking memory of {}: {error}", call.pid);
+        }
+        // The node's kernel determines the result.
+        if reply.result != Errno::EINTR.negated() {
+            call.then = ReplyAction::Execute;
+            reply.result = 0;
+        }
+        calls::complete_call(supervisor, call, &reply);
+    };
+    let then = ReplyAction::Continue(Box::new(then));
+    forward::migrate_home_for(supervisor, call, then)
 }
 
 /// Returns whether a call would exceed `RLIMIT_MEMLOCK`, now or later through `MCL_FUTURE`.

@@ -12,64 +12,53 @@
 //! devices or set file flags (`chattr +i`). Reads of file capabilities are included if the guest's user
 //! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{
     CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
 };
-use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
+use afield_linux::Errno;
 use afield_linux::arch::AUDIT_ARCH;
-use afield_linux::{Errno, Pid};
-use afield_mount::fs::{HANDLE, SPECIAL, mapped};
+use afield_mount::fs::mapped;
 use afield_mount::session::start as start_thread;
 use afield_trace::BlockedThread;
-use tracing::{debug, warn};
+use tracing::warn;
 
-use super::handlers::InterceptedCall;
 use super::signal_checks;
-use super::sockets::promotion::own_handle;
-use crate::SupervisorState;
-use crate::forwarded::{ReplyAction, Unsent};
+use crate::forward::Forwarder;
+use crate::forwarded::ReplyAction;
+use crate::intercepted::{InterceptedCall, Verdict, respond};
+use crate::{SupervisorState, control, forward, handlers, paths};
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
 /// uses the filter. `is_spread` is true if the job's processes are spread over several machines.
 pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
-    let syscalls = SyscallSupervisor {
-        supervisor: Arc::clone(supervisor),
-        listener: Arc::new(listener),
-        is_spread,
-        reported: HashMap::new(),
-    };
+    let syscalls = SyscallSupervisor::new(supervisor, Arc::new(listener), is_spread);
     start_thread("notify", move || syscalls.serve())
 }
 
-pub(super) struct SyscallSupervisor {
-    pub(super) supervisor: Arc<SupervisorState>,
-    pub(super) listener: Arc<Listener>,
+/// Receives the calls that one seccomp filter intercepts, and passes them to their handlers.
+struct SyscallSupervisor {
+    supervisor: Arc<SupervisorState>,
+    listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
-    pub(super) is_spread: bool,
-    /// The process for which each unsupported call was last reported to home.
-    reported: HashMap<u32, Pid>,
-}
-
-/// The immediate outcome of handling an intercepted call.
-pub(super) enum Verdict {
-    Answer(Answer),
-    /// The call is answered later, usually when home replies.
-    Later,
-}
-
-/// Converts the result of forwarding a system call into a `Verdict`. If the call was sent, the guest waits
-/// for home's reply. Otherwise, returns the errno with which the call fails.
-pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, Errno> {
-    asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
+    is_spread: bool,
+    forwarder: Forwarder,
 }
 
 impl SyscallSupervisor {
+    fn new(supervisor: &Arc<SupervisorState>, listener: Arc<Listener>, is_spread: bool) -> Self {
+        Self {
+            supervisor: Arc::clone(supervisor),
+            listener,
+            is_spread,
+            forwarder: Forwarder::new(supervisor),
+        }
+    }
+
     fn serve(mut self) {
         signal_checks::begin();
         loop {
@@ -89,45 +78,46 @@ impl SyscallSupervisor {
 
     fn notified(&mut self, notification: &Notification) {
         let tid = notification.tid;
+        let answer = |answer| respond(&self.listener, notification, answer);
         let Some(pid) = self.supervisor.mount.guests.pid_of(tid) else {
             if self.supervisor.mount.guests.is_new_thread_injected(tid) {
-                return self.answer(notification.id, Answer::Continue);
+                return answer(Answer::Continue);
             }
             // The thread was killed in the meantime.
-            return self.answer(notification.id, Answer::Result(Errno::ESRCH.negated()));
+            return answer(Answer::Result(Errno::ESRCH.negated()));
         };
         if self.supervisor.mount.guests.is_injected(pid) {
             // The tracer injected this call while migrating the guest.
-            return self.answer(notification.id, Answer::Continue);
+            return answer(Answer::Continue);
         }
 
         // Any process that observes this call must also see the guest's earlier stores to mapped files.
         if self.supervisor.mount.files.mapped.is_active() && notification.number as u32 != nr::MMAP {
             mapped::flush(&self.supervisor.mount, Some(pid));
         }
-        let verdict = match self.decide(notification, tid, pid) {
-            Ok(verdict) => verdict,
-            Err(error) => Verdict::Answer(Answer::Result(error.negated())),
+        let call = InterceptedCall {
+            listener: &self.listener,
+            notification,
+            tid,
+            pid,
+            is_spread: self.is_spread,
+            number: notification.number as u32,
+            arguments: notification.arguments,
         };
-
-        if let Verdict::Answer(answer) = verdict {
-            self.answer(notification.id, answer);
+        match decide(&self.supervisor, &mut self.forwarder, call) {
+            Ok(Verdict::Answer(verdict)) => answer(verdict),
+            Ok(Verdict::Later) => {}
+            Ok(Verdict::AwaitData { handle, size }) => self.park(notification, handle, size),
+            Err(errno) => answer(Answer::Result(errno.negated())),
         }
     }
 
     /// Postpones a guest's receive call until more socket data arrives. Used when home is already sending
     /// that data. The call is then handled again from the start.
-    pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
-        let (listener, notification) = (Arc::clone(&self.listener), *notification);
-        let supervisor = Arc::clone(&self.supervisor);
-        let is_spread = self.is_spread;
+    fn park(&self, notification: &Notification, handle: u64, size: usize) {
+        let mut syscalls = Self::new(&self.supervisor, Arc::clone(&self.listener), self.is_spread);
+        let notification = *notification;
         let again = Box::new(move |_: &Arc<_>| {
-            let mut syscalls = Self {
-                supervisor,
-                listener,
-                is_spread,
-                reported: HashMap::new(),
-            };
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
                 syscalls.notified(&notification);
@@ -136,110 +126,85 @@ impl SyscallSupervisor {
         let streams = &self.supervisor.mount.files.handles.streams;
         streams.park(&self.supervisor.mount, handle, size, again);
     }
+}
 
-    pub(super) fn answer(&self, id: u64, answer: Answer) {
-        if let Err(error) = self.listener.answer(id, answer) {
-            warn!("answering a call: {error}");
-        }
+/// Handles foreign architectures and the call numbers that the tracer substitutes, and dispatches all other calls.
+fn decide(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    mut call: InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        number,
+        ..
+    } = call;
+    if notification.arch != AUDIT_ARCH {
+        forwarder.report(pid, number, Errno::ENOSYS);
+        return Err(Errno::ENOSYS);
     }
 
-    fn decide(&mut self, notification: &Notification, tid: Pid, pid: Pid) -> Result<Verdict, Errno> {
-        let number = notification.number as u32;
-        if notification.arch != AUDIT_ARCH {
-            self.report(pid, number, Errno::ENOSYS);
-            return Err(Errno::ENOSYS);
-        }
-
-        if number == SEEK_AT_HOME {
-            return self.seek(notification, tid, pid);
-        }
-        // The tracer rewrites `readlink` and `readlinkat` to these pseudo call numbers.
-        for (at_home, number) in [
-            (READLINK_AT_HOME, nr::READLINK),
-            (READLINKAT_AT_HOME, nr::READLINKAT),
-        ] {
-            if notification.number as u32 == at_home {
-                let call = Notification {
-                    number: number as i32,
-                    ..*notification
-                };
-                return self.read_link(&call, tid, pid, (number, true));
-            }
-        }
-        if number == CLONE3_AT_HOME {
-            return self.clone_at_home(notification, tid, pid);
-        }
-        if number == TAKE_DESCRIPTORS {
-            let waiting = BlockedThread {
-                tid,
-                listener: Arc::clone(&self.listener),
-                notification: notification.id,
+    if number == SEEK_AT_HOME {
+        return control::seek(supervisor, &call);
+    }
+    // The tracer rewrites `readlink` and `readlinkat` to these pseudo call numbers.
+    for (at_home, number) in [
+        (READLINK_AT_HOME, nr::READLINK),
+        (READLINKAT_AT_HOME, nr::READLINKAT),
+    ] {
+        if notification.number as u32 == at_home {
+            let notification = &Notification {
+                number: number as i32,
+                ..*notification
             };
-            // A guest can use this call number itself, without the tracer having injected it.
-            return match self.supervisor.tracer.arrived(waiting) {
-                true => Ok(Verdict::Later),
-                false => Err(Errno::ENOSYS),
-            };
+            return paths::read_link(
+                supervisor,
+                &InterceptedCall {
+                    notification,
+                    number,
+                    ..call
+                },
+                true,
+            );
         }
-
-        self.handle(&mut InterceptedCall {
-            notification,
+    }
+    if number == CLONE3_AT_HOME {
+        return clone_at_home(supervisor, &call);
+    }
+    if number == TAKE_DESCRIPTORS {
+        let waiting = BlockedThread {
             tid,
-            pid,
-            number,
-            arguments: notification.arguments,
-        })
-    }
-
-    /// Asks home to take back a guest for its `clone3`. Home gets the flags as the first argument, as for `clone`.
-    fn clone_at_home(&self, notification: &Notification, tid: Pid, pid: Pid) -> Result<Verdict, Errno> {
-        let mut flags = [0; size_of::<u64>()];
-        memory::read(tid, notification.arguments[0], &mut flags)?;
-
-        let call = Notification {
-            number: nr::CLONE3 as i32,
-            ..*notification
+            listener: Arc::clone(call.listener),
+            notification: notification.id,
         };
-        let arguments = [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0];
-        self.migrate_home_for(&call, (tid, pid), arguments, ReplyAction::Answer)
+        // A guest can use this call number itself, without the tracer having injected it.
+        return match supervisor.tracer.arrived(waiting) {
+            true => Ok(Verdict::Later),
+            false => Err(Errno::ENOSYS),
+        };
     }
 
-    /// Reports an unsupported system call to home, unless the same process merely repeats it.
-    pub(super) fn report(&mut self, pid: Pid, call: u32, errno: Errno) {
-        if self.reported.insert(call, pid) != Some(pid)
-            && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
-        {
-            debug!("notifying home: {error}");
-        }
-    }
+    handlers::handle(supervisor, forwarder, &mut call)
+}
 
-    /// Returns the handle of the file or socket at home behind descriptor `number` of guest thread `tid`.
-    pub(super) fn home_handle(&self, tid: Pid, number: u32) -> Option<u64> {
-        match descriptor_kind(tid, number)? {
-            DescriptorKind::Handle(handle) => Some(handle),
-            DescriptorKind::Private => None,
-            DescriptorKind::File => self.home_object(tid, number).map(|(handle, _)| handle),
-        }
-    }
+/// Asks home to take back a guest for its `clone3`. Home gets the flags as the first argument, as for `clone`.
+fn clone_at_home(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification, tid, ..
+    } = *call;
+    let mut flags = [0; size_of::<u64>()];
+    memory::read(tid, notification.arguments[0], &mut flags)?;
 
-    /// Returns the handle of the file or socket at home behind a guest's descriptor, with the descriptor's
-    /// flags and offset.
-    pub(super) fn home_object(&self, tid: Pid, number: u32) -> Option<(u64, Descriptor)> {
-        let descriptor = look_up(tid, number)?;
-        if descriptor.inode & (HANDLE | SPECIAL) == 0 {
-            return None;
-        }
-
-        let mount = &self.supervisor.mount;
-        let named = mount.files.object_of(descriptor.inode)?;
-        if descriptor.inode & HANDLE != 0 {
-            return Some((named, descriptor));
-        }
-
-        // The open files on a FIFO or device can differ in everything, as its reading and writing ends do.
-        let pid = mount.guests.pid_of(tid)?;
-        let own = own_handle(&self.supervisor, (pid, number), named, &descriptor);
-        let own = own.inspect_err(|errno| debug!("identifying descriptor {number} of {pid}: {errno}"));
-        Some((own.unwrap_or(named), descriptor))
-    }
+    let notification = &Notification {
+        number: nr::CLONE3 as i32,
+        ..*notification
+    };
+    let arguments = [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0];
+    let call = InterceptedCall {
+        notification,
+        ..call.replaced_by(nr::CLONE3, arguments)
+    };
+    forward::migrate_home_for(supervisor, &call, ReplyAction::Answer)
 }

@@ -2,7 +2,6 @@
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use afield_abi::fuse::ROOT_INODE;
@@ -10,491 +9,426 @@ use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{self, HIDDEN_PROC};
 use afield_mount::fs::path_walk::GuestPath;
 use afield_mount::fs::proc::descriptor_of_link;
-use afield_trace::{Order, Task, Watch};
-use tracing::debug;
+use afield_trace::Watch;
 
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::descriptors::home_handle;
+use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
-use crate::locate::{CWD, Location};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later};
+use crate::locate::{CWD, Location, NODE_DIRECTORIES, read_path};
+use crate::{SupervisorState, forward, locate};
 
-/// Directories of the node that are mounted over home's in the sandbox.
-pub const NODE_DIRECTORIES: [&str; 4] = [
-    "/sys/devices/system/cpu",
-    "/sys/devices/system/node",
-    "/sys/kernel/mm",
-    "/proc/sysvipc",
-];
-
-/// Reads a path argument from a guest's memory.
-pub(super) fn read_path(tid: Pid, address: u64) -> Result<Vec<u8>, Errno> {
-    memory::read_string(tid, address, libc::PATH_MAX as usize - 1).map_err(Errno::from)
+/// Handles a guest's `readlink` in `/proc/PID/fd`. A file or socket that is open at home must show the
+/// same link target as it does there.
+///
+/// `found` is true if the node's kernel has already executed the call and returned the wrong target. The
+/// call then cannot be passed to that kernel again.
+pub(super) fn read_link(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    found: bool,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = &notification.arguments;
+    let [directory, path, buffer, size] = match call.number {
+        nr::READLINK => [libc::AT_FDCWD as u64, arguments[0], arguments[1], arguments[2]],
+        _ => [arguments[0], arguments[1], arguments[2], arguments[3]],
+    };
+    // Let the kernel produce the error for an invalid call.
+    let execute = match found {
+        true => Err(Errno::ENOENT),
+        false => Ok(Verdict::Answer(Answer::Continue)),
+    };
+    let Ok(path) = memory::read_string(tid, path, libc::PATH_MAX as usize) else {
+        return execute;
+    };
+    let Some((owner, descriptor)) = descriptor_of_link(tid, pid, &path, directory as u32) else {
+        return execute;
+    };
+    let Some((place, owner)) = locate::readable_guest(supervisor, tid, owner) else {
+        return execute;
+    };
+    let size = (size as i32).max(0) as usize;
+    if size == 0 {
+        return execute;
+    }
+    if let Some(handle) = home_handle(supervisor, place, descriptor) {
+        let pending = call.pending((ReplyAction::Answer, vec![(buffer, size)]), Restart::Always, None);
+        // The object is held by the deputy of the descriptor's owner.
+        let what = (0, 0, size);
+        let send = |id| handles::send_operation(&supervisor.mount, id, owner, HandleOp::Name, handle, what);
+        return later(supervisor.begin(pending, false, send));
+    }
+    // Files in the sandbox's own `/proc` must show the path by which they were opened.
+    let hidden = format!("/{HIDDEN_DIRECTORY}");
+    let target = std::fs::read_link(format!("/proc/{place}/fd/{descriptor}")).ok();
+    let Some(target) = target.map(|target| target.into_os_string().into_vec()) else {
+        return execute;
+    };
+    let shown = match target.strip_prefix(hidden.as_bytes()) {
+        Some(shown) if shown.starts_with(b"/proc/") => shown,
+        _ if found => &target,
+        _ => return execute,
+    };
+    let shown = &shown[..shown.len().min(size)];
+    memory::write(tid, buffer, shown)?;
+    Ok(Verdict::Answer(Answer::Result(shown.len() as i64)))
 }
 
-impl SyscallSupervisor {
-    /// Handles a guest's `readlink` in `/proc/PID/fd`. A file or socket that is open at home must show the
-    /// same link target as it does there.
-    ///
-    /// `found` is true if the node's kernel has already executed the call and returned the wrong target. The
-    /// call then cannot be passed to that kernel again.
-    pub(super) fn read_link(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        (number, found): (u32, bool),
-    ) -> Result<Verdict, Errno> {
-        let arguments = &notification.arguments;
-        let [directory, path, buffer, size] = match number {
-            nr::READLINK => [libc::AT_FDCWD as u64, arguments[0], arguments[1], arguments[2]],
-            _ => [arguments[0], arguments[1], arguments[2], arguments[3]],
-        };
-        // Let the kernel produce the error for an invalid call.
-        let execute = match found {
-            true => Err(Errno::ENOENT),
-            false => Ok(Verdict::Answer(Answer::Continue)),
-        };
-        let Ok(path) = memory::read_string(tid, path, libc::PATH_MAX as usize) else {
-            return execute;
-        };
-        let Some((owner, descriptor)) = descriptor_of_link(tid, pid, &path, directory as u32) else {
-            return execute;
-        };
-        let Some((place, owner)) = self.readable_guest(tid, owner) else {
-            return execute;
-        };
-        let size = (size as i32).max(0) as usize;
-        if size == 0 {
-            return execute;
-        }
-        if let Some(handle) = self.home_handle(place, descriptor) {
-            let call = self.call(
-                notification,
-                (tid, pid),
-                (ReplyAction::Answer, vec![(buffer, size)]),
-                Restart::Always,
-                None,
-            );
-            // The object is held by the deputy of the descriptor's owner.
-            let what = (0, 0, size);
-            let send =
-                |id| handles::send_operation(&self.supervisor.mount, id, owner, HandleOp::Name, handle, what);
-            return later(self.supervisor.begin(call, false, send));
-        }
-        // Files in the sandbox's own `/proc` must show the path by which they were opened.
-        let hidden = format!("/{HIDDEN_DIRECTORY}");
-        let target = std::fs::read_link(format!("/proc/{place}/fd/{descriptor}")).ok();
-        let Some(target) = target.map(|target| target.into_os_string().into_vec()) else {
-            return execute;
-        };
-        let shown = match target.strip_prefix(hidden.as_bytes()) {
-            Some(shown) if shown.starts_with(b"/proc/") => shown,
-            _ if found => &target,
-            _ => return execute,
-        };
-        let shown = &shown[..shown.len().min(size)];
-        memory::write(tid, buffer, shown)?;
-        Ok(Verdict::Answer(Answer::Result(shown.len() as i64)))
+/// Handles a guest's `fchdir`. If the new directory is in `/proc`, the node starts intercepting the
+/// guest's `readlink` calls, because a relative path may now lead to `/proc/PID/fd`.
+pub(super) fn change_directory(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
+    let InterceptedCall {
+        notification, tid, ..
+    } = *call;
+    let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", notification.arguments[0] as u32));
+    let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
+    if !link.is_ok_and(|directory| directory.starts_with(hidden)) {
+        return Verdict::Answer(Answer::Continue);
+    }
+    forward::continue_with_watch(supervisor, call, Watch::Links)
+}
+
+/// Handles a guest's `getxattr`, `setxattr` or `removexattr`. The node's kernel does not pass some
+/// attributes to the FUSE server, so calls on those are forwarded to the deputy. A forwarded call names
+/// the file by path, even if the guest used a descriptor.
+pub(super) fn attribute(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        tid,
+        number,
+        arguments,
+        ..
+    } = *call;
+    let (by_path, by_descriptor) = match number {
+        nr::FGETXATTR => (nr::GETXATTR, true),
+        nr::FSETXATTR => (nr::SETXATTR, true),
+        nr::FREMOVEXATTR => (nr::REMOVEXATTR, true),
+        number => (number, false),
+    };
+    let (directory, path) = match by_descriptor {
+        true => (arguments[0] as u32, Vec::new()),
+        false => match read_path(tid, arguments[0]) {
+            Ok(path) if !path.is_empty() => (CWD, path),
+            _ => return Ok(EXECUTE),
+        },
+    };
+    forward_attribute(
+        supervisor,
+        forwarder,
+        &call.replaced_by(by_path, arguments),
+        (directory, &path),
+    )
+}
+
+/// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`
+/// are those of the variant that takes a path.
+fn forward_attribute(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+    (directory, path): (u32, &[u8]),
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        tid,
+        number,
+        mut arguments,
+        ..
+    } = *call;
+    let follows = matches!(number, nr::GETXATTR | nr::SETXATTR | nr::REMOVEXATTR);
+    let location = locate::locate_at_home(supervisor, tid, directory, path, follows).filter(|location| {
+        location.handle().is_some() || is_forwarded_attribute(supervisor, tid, number, arguments[1])
+    });
+    let named = location.as_ref().and_then(|location| location.named.clone());
+    let Some(path) = location.and_then(Location::path) else {
+        return Ok(EXECUTE);
+    };
+
+    if matches!(number, nr::GETXATTR | nr::LGETXATTR) {
+        arguments[4] = acl_query_inode(supervisor, tid, &named, arguments[1])?;
+    }
+    forwarder.forward_named(&call.replaced_by(number, arguments), &[path], ReplyAction::Answer)
+}
+
+/// Returns the FUSE inode id to send home with a POSIX ACL `getxattr` on `path`. Returns zero for other
+/// attributes, or if the id is not cached.
+///
+/// The id lets home also report which other files in the directory have no ACL. This saves round trips
+/// for programs such as `ls`, which query every file.
+///
+/// # Errors
+///
+/// The cached errno, if home has already reported that the file lacks this ACL.
+fn acl_query_inode(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    path: &Option<Vec<u8>>,
+    name: u64,
+) -> Result<u64, Errno> {
+    let coherent = &supervisor.mount.files.coherent;
+    let name = memory::read_string(tid, name, 255).unwrap_or_default();
+    let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
+    let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
+        return Ok(0);
+    };
+    let Some(directory) = way.directory(&supervisor.mount, tid) else {
+        return Ok(0);
+    };
+    let node = match way.split().1 {
+        b"." => Some(directory),
+        last => coherent.cached_entry(directory, last),
+    };
+    match node.and_then(|node| coherent.absent_xattr_errno(node, &name)) {
+        Some(errno) => Err(errno),
+        None => Ok(node.unwrap_or(0)),
+    }
+}
+
+/// Returns whether a call on the extended attribute `name` must be executed by the deputy.
+fn is_forwarded_attribute(supervisor: &Arc<SupervisorState>, tid: Pid, number: u32, name: u64) -> bool {
+    let name = memory::read_string(tid, name, 255).unwrap_or_default();
+    let gets = matches!(number, nr::GETXATTR | nr::LGETXATTR);
+    if name.starts_with(b"system.posix_acl_") || name.starts_with(b"trusted.") {
+        true
+    } else if gets {
+        // The kernel shows file capabilities correctly only if the sandbox maps home's root user.
+        name == b"security.capability" && supervisor.mount.files.home.owners().is_some()
+    } else {
+        name.starts_with(b"security.")
+    }
+}
+
+/// Handles `getxattrat`, `setxattrat` and `removexattrat`. Their `struct xattr_args` holds the value's
+/// address, its size and the flags.
+pub(super) fn attribute_at(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        tid,
+        number,
+        arguments,
+        ..
+    } = *call;
+    let [directory, path, flags, name, structure, size] = arguments;
+    let flags = flags as i32;
+    let path = match read_path(tid, path) {
+        Ok(path) if !path.is_empty() || flags & libc::AT_EMPTY_PATH != 0 => path,
+        _ => return Ok(EXECUTE),
+    };
+
+    let follows = path.is_empty() || flags & libc::AT_SYMLINK_NOFOLLOW == 0;
+    let by_path = match (number, follows) {
+        (nr::GETXATTRAT, true) => nr::GETXATTR,
+        (nr::GETXATTRAT, false) => nr::LGETXATTR,
+        (nr::SETXATTRAT, true) => nr::SETXATTR,
+        (nr::SETXATTRAT, false) => nr::LSETXATTR,
+        (_, true) => nr::REMOVEXATTR,
+        (_, false) => nr::LREMOVEXATTR,
+    };
+    if flags & !(libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH) != 0 {
+        return Ok(EXECUTE);
+    }
+    let mut value = [0; 16];
+    // Let the kernel produce the error for an invalid call.
+    if number != nr::REMOVEXATTRAT
+        && (size != value.len() as u64 || memory::read(tid, structure, &mut value).is_err())
+    {
+        return Ok(EXECUTE);
     }
 
-    /// Handles a guest's `fchdir`. If the new directory is in `/proc`, the node starts intercepting the
-    /// guest's `readlink` calls, because a relative path may now lead to `/proc/PID/fd`.
-    pub(super) fn change_directory(&self, notification: &Notification, tid: Pid) -> Verdict {
-        let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", notification.arguments[0] as u32));
-        let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
-        if !link.is_ok_and(|directory| directory.starts_with(hidden)) {
-            return Verdict::Answer(Answer::Continue);
+    let [address, rest] = [&value[..8], &value[8..]].map(|half| {
+        let half = half.try_into().unwrap_or_default();
+        u64::from_ne_bytes(half)
+    });
+    let flags = match number {
+        nr::GETXATTRAT => 0,
+        _ => rest >> 32,
+    };
+    let arguments = [0, name, address, rest & 0xffff_ffff, flags, 0];
+    forward_attribute(
+        supervisor,
+        forwarder,
+        &call.replaced_by(by_path, arguments),
+        (directory as u32, &path),
+    )
+}
+
+/// Handles `linkat` with a flag that lets the source be a descriptor. The file service does not know the
+/// files that the deputy holds, such as an `O_TMPFILE` that was opened before a move.
+pub(super) fn link_descriptor(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let [from_directory, from, to_directory, to, flags, _] = call.arguments;
+    let (from, to) = (read_path(call.tid, from)?, read_path(call.tid, to)?);
+    let needed = if from.is_empty() {
+        libc::AT_EMPTY_PATH
+    } else {
+        libc::AT_SYMLINK_FOLLOW
+    };
+    if flags as i32 & needed == 0 || to.is_empty() {
+        return Ok(EXECUTE);
+    }
+
+    let source = locate::locate_at_home(supervisor, call.tid, from_directory as u32, &from, true);
+    let source = source
+        .filter(|source| source.handle().is_some())
+        .and_then(Location::path);
+    let target = || locate::locate_at_home(supervisor, call.tid, to_directory as u32, &to, false)?.named;
+    let Some(paths) = source.and_then(|source| Some([source, target()?])) else {
+        return Ok(EXECUTE);
+    };
+
+    let flags = flags & !(libc::AT_EMPTY_PATH as u64) | libc::AT_SYMLINK_FOLLOW as u64;
+    let arguments = [CWD.into(), 0, CWD.into(), 0, flags, 0];
+    forwarder.forward_named(
+        &call.replaced_by(nr::LINKAT, arguments),
+        &paths,
+        ReplyAction::Answer,
+    )
+}
+
+/// Forwards `mknod` and `mknodat` of a device, which no user in the sandbox may create.
+pub(super) fn make_device(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let tid = call.tid;
+    let (directory, arguments) = match call.number {
+        nr::MKNOD => (libc::AT_FDCWD as u32, call.arguments),
+        _ => {
+            let [directory, path, mode, device, ..] = call.arguments;
+            (directory as u32, [path, mode, device, 0, 0, 0])
         }
-        self.continue_with_watch(notification, tid, Watch::Links)
-    }
-
-    /// Lets the node's kernel execute a call, and intercepts the calls of `watch` from its return on.
-    pub(super) fn continue_with_watch(&self, notification: &Notification, tid: Pid, watch: Watch) -> Verdict {
-        let (listener, id) = (Arc::clone(&self.listener), notification.id);
-        let go_on = move || {
-            if let Err(error) = listener.answer(id, Answer::Continue) {
-                debug!("answering {id}: {error}");
-            }
-        };
-        self.supervisor.tracer.send(Order::Watch {
-            tid,
-            watch,
-            then: Task(Box::new(go_on)),
-        });
-        Verdict::Later
-    }
-
-    /// Handles a guest's `getxattr`, `setxattr` or `removexattr`. The node's kernel does not pass some
-    /// attributes to the FUSE server, so calls on those are forwarded to the deputy. A forwarded call names
-    /// the file by path, even if the guest used a descriptor.
-    pub(super) fn attribute(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        number: u32,
-        arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let (by_path, by_descriptor) = match number {
-            nr::FGETXATTR => (nr::GETXATTR, true),
-            nr::FSETXATTR => (nr::SETXATTR, true),
-            nr::FREMOVEXATTR => (nr::REMOVEXATTR, true),
-            number => (number, false),
-        };
-        let (directory, path) = match by_descriptor {
-            true => (arguments[0] as u32, Vec::new()),
-            false => match read_path(tid, arguments[0]) {
-                Ok(path) if !path.is_empty() => (CWD, path),
-                _ => return Ok(EXECUTE),
-            },
-        };
-        self.forward_attribute(notification, (tid, pid), by_path, (directory, &path), arguments)
-    }
-
-    /// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`
-    /// are those of the variant that takes a path.
-    fn forward_attribute(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        number: u32,
-        (directory, path): (u32, &[u8]),
-        mut arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let follows = matches!(number, nr::GETXATTR | nr::SETXATTR | nr::REMOVEXATTR);
-        let location = self
-            .locate_at_home(tid, directory, path, follows)
-            .filter(|location| {
-                location.handle().is_some() || self.is_forwarded_attribute(tid, number, arguments[1])
-            });
-        let named = location.as_ref().and_then(|location| location.named.clone());
-        let Some(path) = location.and_then(Location::path) else {
-            return Ok(EXECUTE);
-        };
-
-        if matches!(number, nr::GETXATTR | nr::LGETXATTR) {
-            arguments[4] = self.acl_query_inode(tid, &named, arguments[1])?;
-        }
-        self.forward_named(
-            notification,
-            (tid, pid),
-            number,
-            arguments,
+    };
+    let path = read_path(tid, arguments[0])
+        .ok()
+        .filter(|path| !path.is_empty())
+        .and_then(|path| locate::locate_at_home(supervisor, tid, directory, &path, false)?.path());
+    match path {
+        Some(path) => forwarder.forward_named(
+            &call.replaced_by(nr::MKNOD, arguments),
             &[path],
             ReplyAction::Answer,
-        )
+        ),
+        None => Ok(Verdict::Answer(Answer::Continue)),
     }
+}
 
-    /// Returns whether `path` leads to one of the node's devices or driver files. The deputy cannot see these
-    /// files. A relative path starts at the working directory of thread `tid`.
-    pub(super) fn is_lent(&self, tid: Pid, path: &[u8]) -> bool {
-        let grafts = &self.supervisor.mount.files.grafts;
-        let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
-        grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
+/// Handles `chown` when the sandbox's user namespace maps only one user. A change to that user is left to
+/// the node's kernel. A change to any other owner fails with `EPERM`, since it would need privileges at
+/// home.
+pub(super) fn change_owner(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
+    let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
+    let owners = supervisor.mount.files.home.owners();
+    if owners.is_none_or(|owners| owners.are_mapped(owner)) {
+        return Ok(EXECUTE);
     }
+    forwarder.report(call.pid, call.number, Errno::EPERM);
+    Err(Errno::EPERM)
+}
 
-    /// Returns the FUSE inode id to send home with a POSIX ACL `getxattr` on `path`. Returns zero for other
-    /// attributes, or if the id is not cached.
-    ///
-    /// The id lets home also report which other files in the directory have no ACL. This saves round trips
-    /// for programs such as `ls`, which query every file.
-    ///
-    /// # Errors
-    ///
-    /// The cached errno, if home has already reported that the file lacks this ACL.
-    fn acl_query_inode(&self, tid: Pid, path: &Option<Vec<u8>>, name: u64) -> Result<u64, Errno> {
-        let coherent = &self.supervisor.mount.files.coherent;
-        let name = memory::read_string(tid, name, 255).unwrap_or_default();
-        let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
-        let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
-            return Ok(0);
-        };
-        let Some(directory) = way.directory(&self.supervisor.mount, tid) else {
-            return Ok(0);
-        };
-        let node = match way.split().1 {
-            b"." => Some(directory),
-            last => coherent.cached_entry(directory, last),
-        };
-        match node.and_then(|node| coherent.absent_xattr_errno(node, &name)) {
-            Some(errno) => Err(errno),
-            None => Ok(node.unwrap_or(0)),
-        }
+/// Handles an `ioctl` that sets file flags, as `chattr` does. If the user at home is root, the call is
+/// forwarded to home. The node's kernel would not let any user in the sandbox make a file immutable or
+/// change an immutable file.
+pub(super) fn set_file_flags(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall { tid, arguments, .. } = *call;
+    if !supervisor.mount.files.home.is_privileged() {
+        return Ok(Verdict::Answer(Answer::Continue));
     }
-
-    /// Returns whether a call on the extended attribute `name` must be executed by the deputy.
-    fn is_forwarded_attribute(&self, tid: Pid, number: u32, name: u64) -> bool {
-        let name = memory::read_string(tid, name, 255).unwrap_or_default();
-        let gets = matches!(number, nr::GETXATTR | nr::LGETXATTR);
-        if name.starts_with(b"system.posix_acl_") || name.starts_with(b"trusted.") {
-            true
-        } else if gets {
-            // The kernel shows file capabilities correctly only if the sandbox maps home's root user.
-            name == b"security.capability" && self.supervisor.mount.files.home.owners().is_some()
-        } else {
-            name.starts_with(b"security.")
-        }
-    }
-
-    /// Handles `getxattrat`, `setxattrat` and `removexattrat`. Their `struct xattr_args` holds the value's
-    /// address, its size and the flags.
-    pub(super) fn attribute_at(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        number: u32,
-        arguments: &[u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let &[directory, path, flags, name, structure, size] = arguments;
-        let flags = flags as i32;
-        let path = match read_path(tid, path) {
-            Ok(path) if !path.is_empty() || flags & libc::AT_EMPTY_PATH != 0 => path,
-            _ => return Ok(EXECUTE),
-        };
-
-        let follows = path.is_empty() || flags & libc::AT_SYMLINK_NOFOLLOW == 0;
-        let by_path = match (number, follows) {
-            (nr::GETXATTRAT, true) => nr::GETXATTR,
-            (nr::GETXATTRAT, false) => nr::LGETXATTR,
-            (nr::SETXATTRAT, true) => nr::SETXATTR,
-            (nr::SETXATTRAT, false) => nr::LSETXATTR,
-            (_, true) => nr::REMOVEXATTR,
-            (_, false) => nr::LREMOVEXATTR,
-        };
-        if flags & !(libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH) != 0 {
-            return Ok(EXECUTE);
-        }
-        let mut value = [0; 16];
-        // Let the kernel produce the error for an invalid call.
-        if number != nr::REMOVEXATTRAT
-            && (size != value.len() as u64 || memory::read(tid, structure, &mut value).is_err())
-        {
-            return Ok(EXECUTE);
-        }
-
-        let [address, rest] = [&value[..8], &value[8..]].map(|half| {
-            let half = half.try_into().unwrap_or_default();
-            u64::from_ne_bytes(half)
-        });
-        let flags = match number {
-            nr::GETXATTRAT => 0,
-            _ => rest >> 32,
-        };
-        let call = [0, name, address, rest & 0xffff_ffff, flags, 0];
-        self.forward_attribute(notification, (tid, pid), by_path, (directory as u32, &path), call)
-    }
-
-    /// Handles `linkat` with a flag that lets the source be a descriptor. The file service does not know the
-    /// files that the deputy holds, such as an `O_TMPFILE` that was opened before a move.
-    pub(super) fn link_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let [from_directory, from, to_directory, to, flags, _] = call.arguments;
-        let (from, to) = (read_path(call.tid, from)?, read_path(call.tid, to)?);
-        let needed = if from.is_empty() {
-            libc::AT_EMPTY_PATH
-        } else {
-            libc::AT_SYMLINK_FOLLOW
-        };
-        if flags as i32 & needed == 0 || to.is_empty() {
-            return Ok(EXECUTE);
-        }
-
-        let source = self.locate_at_home(call.tid, from_directory as u32, &from, true);
-        let source = source
-            .filter(|source| source.handle().is_some())
-            .and_then(Location::path);
-        let target = || {
-            self.locate_at_home(call.tid, to_directory as u32, &to, false)?
-                .named
-        };
-        let Some(paths) = source.and_then(|source| Some([source, target()?])) else {
-            return Ok(EXECUTE);
-        };
-
-        let flags = flags & !(libc::AT_EMPTY_PATH as u64) | libc::AT_SYMLINK_FOLLOW as u64;
-        let arguments = [CWD.into(), 0, CWD.into(), 0, flags, 0];
-        self.forward_named(
-            call.notification,
-            call.caller(),
-            nr::LINKAT,
-            arguments,
-            &paths,
+    match locate::locate_at_home(supervisor, tid, arguments[0] as u32, b"", true).and_then(|file| file.named)
+    {
+        Some(path) => forwarder.forward_named(
+            &call.replaced_by(nr::IOCTL, arguments),
+            &[path],
             ReplyAction::Answer,
-        )
+        ),
+        None => Ok(Verdict::Answer(Answer::Continue)),
     }
+}
 
-    /// Translates the path of a call that only home can execute: `inotify_add_watch` or `chroot`.
-    pub(super) fn forwarded_path(
-        &mut self,
-        (tid, pid): (Pid, Pid),
-        number: u32,
-        arguments: &[u64; 6],
-        path: Vec<u8>,
-    ) -> Result<Vec<u8>, Errno> {
-        if path.is_empty() {
-            return Ok(path);
+/// Handles `getcwd` by returning the deputy's working directory. If the guest is in a directory that the
+/// node provides, such as the sandbox's `/proc`, returns that directory's path instead.
+pub(super) fn working_directory(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        tid, mut arguments, ..
+    } = *call;
+    let link = std::fs::read_link(format!("/proc/{tid}/cwd"));
+    let path = link?.into_os_string().into_encoded_bytes();
+    let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
+    if let Some(rest) = path.strip_prefix(hidden.as_bytes()) {
+        if rest.ends_with(b" (deleted)") {
+            return Err(Errno::ENOENT);
         }
-        if number == nr::CHROOT {
-            return self.locate(tid, CWD, &path, true)?.named.ok_or(Errno::ENOTDIR);
+        let name = [b"/proc", rest, b"\0"].concat();
+        if (arguments[1] as usize) < name.len() {
+            return Err(Errno::ERANGE);
         }
-
-        let follows = arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
-        self.locate(tid, CWD, &path, follows)?.path().ok_or_else(|| {
-            self.report(pid, number, Errno::EOPNOTSUPP);
-            Errno::EOPNOTSUPP
-        })
+        memory::write(tid, arguments[0], &name)?;
+        return Ok(Verdict::Answer(Answer::Result(name.len() as i64)));
     }
-
-    /// Forwards `mknod` and `mknodat` of a device, which no user in the sandbox may create.
-    pub(super) fn make_device(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let InterceptedCall {
-            notification,
-            tid,
-            pid,
-            ..
-        } = *call;
-        let (directory, arguments) = match call.number {
-            nr::MKNOD => (libc::AT_FDCWD as u32, call.arguments),
-            _ => {
-                let [directory, path, mode, device, ..] = call.arguments;
-                (directory as u32, [path, mode, device, 0, 0, 0])
-            }
-        };
-        let path = read_path(tid, arguments[0])
-            .ok()
-            .filter(|path| !path.is_empty())
-            .and_then(|path| self.locate_at_home(tid, directory, &path, false)?.path());
-        match path {
-            Some(path) => self.forward_named(
-                notification,
-                (tid, pid),
-                nr::MKNOD,
-                arguments,
-                &[path],
-                ReplyAction::Answer,
-            ),
-            None => Ok(Verdict::Answer(Answer::Continue)),
-        }
+    if NODE_DIRECTORIES
+        .iter()
+        .any(|own| path.starts_with(own.as_bytes()))
+        || locate::is_lent(supervisor, tid, &path)
+    {
+        return Ok(Verdict::Answer(Answer::Continue));
     }
-
-    /// Handles `chown` when the sandbox's user namespace maps only one user. A change to that user is left to
-    /// the node's kernel. A change to any other owner fails with `EPERM`, since it would need privileges at
-    /// home.
-    pub(super) fn change_owner(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
-        let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
-        let owners = self.supervisor.mount.files.home.owners();
-        if owners.is_none_or(|owners| owners.are_mapped(owner)) {
-            return Ok(EXECUTE);
+    if let Some(name) = cached_working_directory(supervisor, tid, &path) {
+        if (arguments[1] as usize) < name.len() {
+            return Err(Errno::ERANGE);
         }
-        self.report(call.pid, call.number, Errno::EPERM);
-        Err(Errno::EPERM)
+        memory::write(tid, arguments[0], &name)?;
+        return Ok(Verdict::Answer(Answer::Result(name.len() as i64)));
     }
+    // The result never exceeds `PATH_MAX`, but the size argument can be any 64-bit value.
+    arguments[1] = arguments[1].min(libc::PATH_MAX as u64);
+    forwarder.forward(&call.replaced_by(nr::GETCWD, arguments), ReplyAction::Answer)
+}
 
-    /// Handles an `ioctl` that sets file flags, as `chattr` does. If the user at home is root, the call is
-    /// forwarded to home. The node's kernel would not let any user in the sandbox make a file immutable or
-    /// change an immutable file.
-    pub(super) fn set_file_flags(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        if !self.supervisor.mount.files.home.is_privileged() {
-            return Ok(Verdict::Answer(Answer::Continue));
-        }
-        match self
-            .locate_at_home(tid, arguments[0] as u32, b"", true)
-            .and_then(|file| file.named)
-        {
-            Some(path) => self.forward_named(
-                notification,
-                (tid, pid),
-                nr::IOCTL,
-                arguments,
-                &[path],
-                ReplyAction::Answer,
-            ),
-            None => Ok(Verdict::Answer(Answer::Continue)),
-        }
-    }
-
-    /// Handles `getcwd` by returning the deputy's working directory. If the guest is in a directory that the
-    /// node provides, such as the sandbox's `/proc`, returns that directory's path instead.
-    pub(super) fn working_directory(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        mut arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let link = std::fs::read_link(format!("/proc/{tid}/cwd"));
-        let path = link?.into_os_string().into_encoded_bytes();
-        let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
-        if let Some(rest) = path.strip_prefix(hidden.as_bytes()) {
-            if rest.ends_with(b" (deleted)") {
-                return Err(Errno::ENOENT);
-            }
-            let name = [b"/proc", rest, b"\0"].concat();
-            if (arguments[1] as usize) < name.len() {
-                return Err(Errno::ERANGE);
-            }
-            memory::write(tid, arguments[0], &name)?;
-            return Ok(Verdict::Answer(Answer::Result(name.len() as i64)));
-        }
-        if NODE_DIRECTORIES
-            .iter()
-            .any(|own| path.starts_with(own.as_bytes()))
-            || self.is_lent(tid, &path)
-        {
-            return Ok(Verdict::Answer(Answer::Continue));
-        }
-        if let Some(name) = self.cached_working_directory(tid, &path) {
-            if (arguments[1] as usize) < name.len() {
-                return Err(Errno::ERANGE);
-            }
-            memory::write(tid, arguments[0], &name)?;
-            return Ok(Verdict::Answer(Answer::Result(name.len() as i64)));
-        }
-        // The result never exceeds `PATH_MAX`, but the size argument can be any 64-bit value.
-        arguments[1] = arguments[1].min(libc::PATH_MAX as u64);
-        self.forward(notification, tid, pid, nr::GETCWD, arguments, ReplyAction::Answer)
-    }
-
-    /// Checks, without asking home, that `path` is still the working directory of thread `tid`. The path
-    /// comes from the node's kernel, and may be stale after a rename or removal.
-    ///
-    /// On success, returns `path` with a NUL appended. This requires every component to be cached on the node
-    /// and watched for changes by home.
-    fn cached_working_directory(&self, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
-        let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
-        let (mount, node) = fuse_inode(&place("cwd")?)?;
-        // After `chroot`, only home can resolve the path.
-        let (_, root) = fuse_inode(&place("root")?)?;
-        let files = &self.supervisor.mount.files;
-        let leads_there =
-            root == ROOT_INODE && files.mount_points.is_mount(mount) && files.coherent.leads_to(path, node);
-        leads_there.then(|| [path, b"\0"].concat())
-    }
-
-    /// Looks up the guest whose pid in the sandbox is `pid`. Returns the ID of its main thread on the node,
-    /// and its pid at home.
-    ///
-    /// `tid` is a thread that wants to inspect that guest's descriptors. Returns `None` unless `tid` belongs
-    /// to that guest or runs as the same user.
-    pub(super) fn readable_guest(&self, tid: Pid, pid: Pid) -> Option<(Pid, Pid)> {
-        let (leader, owner) = self.supervisor.mount.guests.find_inner(pid)?;
-        let user = |tid: Pid| {
-            std::fs::metadata(format!("/proc/{tid}"))
-                .ok()
-                .map(|data| data.uid())
-        };
-        (self.supervisor.mount.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?)
-            .then_some((leader, owner))
-    }
+/// Checks, without asking home, that `path` is still the working directory of thread `tid`. The path
+/// comes from the node's kernel, and may be stale after a rename or removal.
+///
+/// On success, returns `path` with a NUL appended. This requires every component to be cached on the node
+/// and watched for changes by home.
+fn cached_working_directory(supervisor: &Arc<SupervisorState>, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
+    let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
+    let (mount, node) = fuse_inode(&place("cwd")?)?;
+    // After `chroot`, only home can resolve the path.
+    let (_, root) = fuse_inode(&place("root")?)?;
+    let files = &supervisor.mount.files;
+    let leads_there =
+        root == ROOT_INODE && files.mount_points.is_mount(mount) && files.coherent.leads_to(path, node);
+    leads_there.then(|| [path, b"\0"].concat())
 }

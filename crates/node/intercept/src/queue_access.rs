@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::memory;
@@ -14,8 +15,8 @@ use rustix::fs::AtFlags;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::credentials;
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
+use crate::SupervisorState;
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
 const NAME_BYTES_MAX: usize = 255;
 
@@ -31,46 +32,46 @@ pub fn open_directory() -> io::Result<OwnedFd> {
     )?)
 }
 
-impl SyscallSupervisor {
-    /// Handles `mq_open` and `mq_unlink`.
-    pub(super) fn access_queue(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        match self.may_access_queue(call) {
-            Some(false) => Err(Errno::EACCES),
-            _ => Ok(EXECUTE),
-        }
+/// Handles `mq_open` and `mq_unlink`.
+pub(super) fn access_queue(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    match may_access_queue(supervisor, call) {
+        Some(false) => Err(Errno::EACCES),
+        _ => Ok(EXECUTE),
     }
+}
 
-    /// Returns whether a guest has permission to open or unlink a POSIX message queue. Returns `None` if
-    /// permissions are irrelevant, because the queue does not exist or the call will fail for another reason.
-    fn may_access_queue(&self, call: &InterceptedCall) -> Option<bool> {
-        const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
-        let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();
-        let name = name.filter(|name| !name.contains(&b'/'))?;
-        let queue =
-            rustix::fs::statat(self.supervisor.queues.as_ref()?, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
-        if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
-            return Some(true);
-        }
-        let status = Status::of(call.tid).ok()?;
-        let user: u32 = status.numbers("Uid").pop()?;
-        let group: u32 = status.numbers("Gid").pop()?;
-        if call.number == nr::MQ_UNLINK {
-            // The directory is sticky.
-            return Some(user == queue.st_uid);
-        }
-        let flags = call.arguments[1] as i32;
-        let wanted = match flags & libc::O_ACCMODE {
-            _ if flags & EXCLUSIVE == EXCLUSIVE => return None,
-            libc::O_RDONLY => 0o4,
-            libc::O_WRONLY => 0o2,
-            libc::O_RDWR => 0o6,
-            _ => return None,
-        };
-        let grants = |shift: u32| (queue.st_mode >> shift) & wanted == wanted;
-        Some(match user == queue.st_uid {
-            true => grants(6),
-            // Only home knows the supplementary groups, so the caller may be a member of any group.
-            false => grants(3) || group != queue.st_gid && grants(0),
-        })
+/// Returns whether a guest has permission to open or unlink a POSIX message queue. Returns `None` if
+/// permissions are irrelevant, because the queue does not exist or the call will fail for another reason.
+fn may_access_queue(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Option<bool> {
+    const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
+    let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();
+    let name = name.filter(|name| !name.contains(&b'/'))?;
+    let queue = rustix::fs::statat(supervisor.queues.as_ref()?, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
+        return Some(true);
     }
+    let status = Status::of(call.tid).ok()?;
+    let user: u32 = status.numbers("Uid").pop()?;
+    let group: u32 = status.numbers("Gid").pop()?;
+    if call.number == nr::MQ_UNLINK {
+        // The directory is sticky.
+        return Some(user == queue.st_uid);
+    }
+    let flags = call.arguments[1] as i32;
+    let wanted = match flags & libc::O_ACCMODE {
+        _ if flags & EXCLUSIVE == EXCLUSIVE => return None,
+        libc::O_RDONLY => 0o4,
+        libc::O_WRONLY => 0o2,
+        libc::O_RDWR => 0o6,
+        _ => return None,
+    };
+    let grants = |shift: u32| (queue.st_mode >> shift) & wanted == wanted;
+    Some(match user == queue.st_uid {
+        true => grants(6),
+        // Only home knows the supplementary groups, so the caller may be a member of any group.
+        false => grants(3) || group != queue.st_gid && grants(0),
+    })
 }

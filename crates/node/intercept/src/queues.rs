@@ -5,59 +5,61 @@
 //! module replaces that socket with one on the node.
 
 use std::os::fd::AsFd;
+use std::sync::Arc;
 
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
+use crate::SupervisorState;
+use crate::descriptors::home_handle;
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
-impl SyscallSupervisor {
-    /// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.
-    pub(super) fn notify_of_message(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        /// Size of the first three fields of `struct sigevent`: `sigev_value`, `sigev_signo` (a socket
-        /// descriptor for `SIGEV_THREAD`) and `sigev_notify`.
-        const EVENT_BYTES: usize = 16;
-        let place = call.arguments[1];
-        if place == 0 {
-            return Ok(EXECUTE);
-        }
-        let mut event = [0; EVENT_BYTES];
-        memory::read(call.tid, place, &mut event)?;
-        let word = |at: usize| {
-            event[at..]
-                .first_chunk()
-                .map_or(0, |word| i32::from_ne_bytes(*word))
-        };
-        let (number, how) = (word(8) as u32, word(12));
-        let handles = &self.supervisor.mount.files.handles;
-        let handle = match how {
-            libc::SIGEV_THREAD => self.home_handle(call.tid, number),
-            _ => None,
-        };
-        let Some(handle) = handle.filter(|&handle| handles.is_netlink(handle)) else {
-            return Ok(EXECUTE);
-        };
-        let socket = socket_with(
-            AddressFamily::NETLINK,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC,
-            None,
-        );
-        let socket = socket?;
-        let flags = look_up(call.tid, number).map_or(0, |descriptor| descriptor.flags as i32);
-        let replaced = self.listener.replace_descriptor(
-            call.notification.id,
-            socket.as_fd(),
-            flags & libc::O_CLOEXEC != 0,
-            number,
-        );
-        replaced?;
-        // The C library's helper thread may already be blocked at home. Restart its call on the new socket.
-        self.supervisor
-            .interrupt_calls(|waiting| waiting.object == Some(handle));
-        Ok(EXECUTE)
+/// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.
+pub(super) fn notify_of_message(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    /// Size of the first three fields of `struct sigevent`: `sigev_value`, `sigev_signo` (a socket
+    /// descriptor for `SIGEV_THREAD`) and `sigev_notify`.
+    const EVENT_BYTES: usize = 16;
+    let place = call.arguments[1];
+    if place == 0 {
+        return Ok(EXECUTE);
     }
+    let mut event = [0; EVENT_BYTES];
+    memory::read(call.tid, place, &mut event)?;
+    let word = |at: usize| {
+        event[at..]
+            .first_chunk()
+            .map_or(0, |word| i32::from_ne_bytes(*word))
+    };
+    let (number, how) = (word(8) as u32, word(12));
+    let handles = &supervisor.mount.files.handles;
+    let handle = match how {
+        libc::SIGEV_THREAD => home_handle(supervisor, call.tid, number),
+        _ => None,
+    };
+    let Some(handle) = handle.filter(|&handle| handles.is_netlink(handle)) else {
+        return Ok(EXECUTE);
+    };
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        None,
+    );
+    let socket = socket?;
+    let flags = look_up(call.tid, number).map_or(0, |descriptor| descriptor.flags as i32);
+    let replaced = call.listener.replace_descriptor(
+        call.notification.id,
+        socket.as_fd(),
+        flags & libc::O_CLOEXEC != 0,
+        number,
+    );
+    replaced?;
+    // The C library's helper thread may already be blocked at home. Restart its call on the new socket.
+    supervisor.interrupt_calls(|waiting| waiting.object == Some(handle));
+    Ok(EXECUTE)
 }

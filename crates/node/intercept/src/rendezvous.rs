@@ -7,78 +7,83 @@
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 
 use afield_abi::rendezvous::{self, Mapped};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::inodes::fuse_inode;
-use afield_guests::sys::seccomp::Notification;
 use afield_linux::Errno;
 
-use super::handlers::InterceptedCall;
-use super::notify::{SyscallSupervisor, Verdict, later};
 use crate::calls::complete_call;
+use crate::descriptors::home_handle;
 use crate::forward::homecoming_header;
 use crate::forwarded::{Call, Continuation, ReplyAction};
+use crate::intercepted::{InterceptedCall, Verdict, later};
+use crate::{SupervisorState, forward};
 
-impl SyscallSupervisor {
-    /// Asks home to take a guest back before the guest maps shared memory. If a job spans several machines,
-    /// its processes can share a mapping only by all running at home. Returns `None` if the `mmap` can run on
-    /// the node.
-    pub(super) fn map_at_home(&self, call: &InterceptedCall) -> Option<Result<Verdict, Errno>> {
-        let mut arguments = call.arguments;
-        arguments[0] = self.shared_object(call)? as u64;
-        Some(self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Execute))
+/// Asks home to take a guest back before the guest maps shared memory. If a job spans several machines,
+/// its processes can share a mapping only by all running at home. Returns `None` if the `mmap` can run on
+/// the node.
+pub(super) fn map_at_home(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Option<Result<Verdict, Errno>> {
+    let mut arguments = call.arguments;
+    arguments[0] = shared_object(supervisor, call)? as u64;
+    Some(forward::migrate_home_for(
+        supervisor,
+        &call.replaced_by(call.number, arguments),
+        ReplyAction::Execute,
+    ))
+}
+
+/// Asks home to take a guest back before `call` passes a memfd to a process that may be on another machine.
+/// Calls `send` if the guest has to stay.
+pub(super) fn pass_memory_at_home(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    mut pending: Call,
+    send: Continuation,
+) -> Result<Verdict, Errno> {
+    // Home treats this like the mapping that the receiver is about to create.
+    let arguments = [Mapped::File as u64, 0, 0, libc::MAP_SHARED as u64, 0, 0];
+    let header = homecoming_header(&call.replaced_by(nr::MMAP, arguments));
+    // The send itself has not blocked, so a signal must not make it fail with `EINTR`.
+    let restart = std::mem::replace(&mut pending.restart, Restart::Always);
+    pending.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
+        call.then = ReplyAction::Answer;
+        if reply.result < 0 {
+            return complete_call(supervisor, call, &reply);
+        }
+        call.restart = restart;
+        send(supervisor, call, reply);
+    }));
+    later(supervisor.request_homecoming(pending, &header))
+}
+
+fn shared_object(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Option<Mapped> {
+    let [_, _, _, flags, number, _] = call.arguments.map(|argument| argument as i32);
+    if !call.is_spread || flags & libc::MAP_SHARED == 0 {
+        return None;
     }
-
-    /// Asks home to take a guest back before `call` passes a memfd to a process that may be on another machine.
-    /// Calls `send` if the guest has to stay.
-    pub(super) fn pass_memory_at_home(
-        &self,
-        notification: &Notification,
-        mut call: Call,
-        send: Continuation,
-    ) -> Result<Verdict, Errno> {
-        // Home treats this like the mapping that the receiver is about to create.
-        let arguments = [Mapped::File as u64, 0, 0, libc::MAP_SHARED as u64, 0, 0];
-        let mut header = homecoming_header(notification, call.pid, arguments);
-        header.number = nr::MMAP.into();
-        // The send itself has not blocked, so a signal must not make it fail with `EINTR`.
-        let restart = std::mem::replace(&mut call.restart, Restart::Always);
-        call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
-            call.then = ReplyAction::Answer;
-            if reply.result < 0 {
-                return complete_call(supervisor, call, &reply);
-            }
-            call.restart = restart;
-            send(supervisor, call, reply);
-        }));
-        later(self.supervisor.request_homecoming(call, &header))
+    let file = look_up(call.tid, number as u32)?;
+    // Until it is passed over a socket, a memfd of the node reaches only the guest's descendants, which stay
+    // with it.
+    if !supervisor.mount.files.mount_points.is_mount(file.mount) {
+        return None;
     }
-
-    fn shared_object(&self, call: &InterceptedCall) -> Option<Mapped> {
-        let [_, _, _, flags, number, _] = call.arguments.map(|argument| argument as i32);
-        if !self.is_spread || flags & libc::MAP_SHARED == 0 {
-            return None;
-        }
-        let file = look_up(call.tid, number as u32)?;
-        // Until it is passed over a socket, a memfd of the node reaches only the guest's descendants, which stay
-        // with it.
-        if !self.supervisor.mount.files.mount_points.is_mount(file.mount) {
-            return None;
-        }
-        let link = format!("/proc/{}/fd/{number}", call.tid);
-        let path = std::fs::read_link(&link).ok()?;
-        // The requested protection does not matter, since `mprotect` is not intercepted.
-        let is_writable = file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
-        // Home does not look for the writers of a file that was inherited or received, such as a memfd.
-        let may_change = is_writable
-            || self.home_handle(call.tid, number as u32).is_some()
-            || fuse_inode(&CString::new(link).ok()?)
-                .is_some_and(|(_, inode)| self.supervisor.mount.files.home.is_written_elsewhere(inode));
-        match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
-            Mapped::File if !is_writable => Some(Mapped::ChangingFile),
-            kind => Some(kind),
-        }
+    let link = format!("/proc/{}/fd/{number}", call.tid);
+    let path = std::fs::read_link(&link).ok()?;
+    // The requested protection does not matter, since `mprotect` is not intercepted.
+    let is_writable = file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
+    // Home does not look for the writers of a file that was inherited or received, such as a memfd.
+    let may_change = is_writable
+        || home_handle(supervisor, call.tid, number as u32).is_some()
+        || fuse_inode(&CString::new(link).ok()?)
+            .is_some_and(|(_, inode)| supervisor.mount.files.home.is_written_elsewhere(inode));
+    match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
+        Mapped::File if !is_writable => Some(Mapped::ChangingFile),
+        kind => Some(kind),
     }
 }

@@ -1,6 +1,7 @@
 //! Forwards a guest's use of [semaphores that stay at home](afield_abi::semaphore) to its deputy.
 
 use std::io;
+use std::sync::Arc;
 
 use afield_abi::semaphore::BYTES;
 use afield_abi::syscalls::Restart;
@@ -15,9 +16,9 @@ use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::SupervisorState;
+use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
-use crate::handlers::{EXECUTE, InterceptedCall};
-use crate::notify::{SyscallSupervisor, Verdict, later};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later};
 
 /// How much code on each side of a faulting instruction the deputy gets. This covers the C library's loops.
 const REACH_BYTES: u64 = 160;
@@ -72,47 +73,43 @@ impl SupervisorState {
     }
 }
 
-impl SyscallSupervisor {
-    pub(super) fn futex(&mut self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let [address, command, value, timeout, _, bits] = call.arguments;
-        let Some(handle) = semaphore_at(call.tid, address) else {
-            return Ok(EXECUTE);
-        };
+pub(super) fn futex(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let [address, command, value, timeout, _, bits] = call.arguments;
+    let Some(handle) = semaphore_at(call.tid, address) else {
+        return Ok(EXECUTE);
+    };
 
-        let (op, bits) = match command as i32 & !libc::FUTEX_CLOCK_REALTIME {
-            libc::FUTEX_WAIT => (HandleOp::FutexWait, u64::MAX),
-            libc::FUTEX_WAIT_BITSET => (HandleOp::FutexWait, bits),
-            libc::FUTEX_WAKE => (HandleOp::FutexWake, u64::MAX),
-            libc::FUTEX_WAKE_BITSET => (HandleOp::FutexWake, bits),
-            _ => {
-                self.report(call.pid, call.number, Errno::ENOSYS);
-                return Err(Errno::ENOSYS);
-            }
-        };
-        let (restart, timeout_ns) = match (op, timeout) {
-            (HandleOp::FutexWake, _) => (Restart::Always, -1),
-            (_, 0) => (Restart::Restart, -1),
-            _ => (
-                Restart::NoHandler,
-                remaining_ns(call.tid, command as i32, timeout)?,
-            ),
-        };
+    let (op, bits) = match command as i32 & !libc::FUTEX_CLOCK_REALTIME {
+        libc::FUTEX_WAIT => (HandleOp::FutexWait, u64::MAX),
+        libc::FUTEX_WAIT_BITSET => (HandleOp::FutexWait, bits),
+        libc::FUTEX_WAKE => (HandleOp::FutexWake, u64::MAX),
+        libc::FUTEX_WAKE_BITSET => (HandleOp::FutexWake, bits),
+        _ => {
+            forwarder.report(call.pid, call.number, Errno::ENOSYS);
+            return Err(Errno::ENOSYS);
+        }
+    };
+    let (restart, timeout_ns) = match (op, timeout) {
+        (HandleOp::FutexWake, _) => (Restart::Always, -1),
+        (_, 0) => (Restart::Restart, -1),
+        _ => (
+            Restart::NoHandler,
+            remaining_ns(call.tid, command as i32, timeout)?,
+        ),
+    };
 
-        let what = (
-            timeout_ns,
-            bits << 32 | u64::from(value as u32),
-            (address % BYTES) as usize,
-        );
-        let pending = self.call(
-            call.notification,
-            call.caller(),
-            (ReplyAction::Answer, Vec::new()),
-            restart,
-            None,
-        );
-        let send = |id| handles::send_operation(&self.supervisor.mount, id, call.pid, op, handle, what);
-        later(self.supervisor.begin(pending, op == HandleOp::FutexWait, send))
-    }
+    let what = (
+        timeout_ns,
+        bits << 32 | u64::from(value as u32),
+        (address % BYTES) as usize,
+    );
+    let pending = call.pending((ReplyAction::Answer, Vec::new()), restart, None);
+    let send = |id| handles::send_operation(&supervisor.mount, id, call.pid, op, handle, what);
+    later(supervisor.begin(pending, op == HandleOp::FutexWait, send))
 }
 
 /// Converts the timeout at `address` to a duration, because home's clocks differ from the guest's.

@@ -1,17 +1,20 @@
 //! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
+use std::sync::Arc;
+
 use afield_abi::syscalls::nr;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_linux::proc::Stat;
 use afield_linux::{Errno, Pid};
 use afield_trace::Order;
 
-use super::handlers::{EXECUTE, InterceptedCall};
-use super::notify::{SyscallSupervisor, Verdict};
 use super::{threads, waits};
+use crate::SupervisorState;
+use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
 /// Returns whether a signal must be sent by home's kernel: `SIGKILL`, the job-control signals, and the
 /// existence check with signal 0.
@@ -32,185 +35,184 @@ pub(super) fn must_be_sent_by_home(signal: i32) -> bool {
 const ACTION_BYTES: usize = 32;
 const MASK_BYTES: u64 = 8;
 
-impl SyscallSupervisor {
-    /// Returns whether a guest has called `execve` since it was forked, according to the flags in
-    /// `/proc/PID/stat`.
-    pub(super) fn has_executed(&self, pid: Pid) -> bool {
-        const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
-        let leader = self.supervisor.mount.guests.leader_of(pid);
-        leader
-            .and_then(|leader| Stat::of(leader).ok()?.field::<u64>(9))
-            .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
-    }
+/// Returns whether a guest has called `execve` since it was forked, according to the flags in
+/// `/proc/PID/stat`.
+pub(super) fn has_executed(supervisor: &Arc<SupervisorState>, pid: Pid) -> bool {
+    const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
+    let leader = supervisor.mount.guests.leader_of(pid);
+    leader
+        .and_then(|leader| Stat::of(leader).ok()?.field::<u64>(9))
+        .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
+}
 
-    /// Handles `rt_sigaction` by reporting the new signal disposition to home. Used only for signals whose
-    /// disposition home's kernel must know.
-    ///
-    /// The guest waits for home's reply only for `SIGCHLD`. That disposition must be in effect before a
-    /// child's deputy exits or stops.
-    pub(super) fn set_action(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let [signal, action, _, mask_bytes, ..] = arguments;
-        // The call is only a query, or the kernel will reject it.
-        if action == 0 || mask_bytes != MASK_BYTES {
-            return Ok(EXECUTE);
-        }
-        let mut bytes = [0; ACTION_BYTES];
-        memory::read(tid, action, &mut bytes)?;
-        let word = |at: usize| {
-            bytes[at..]
-                .first_chunk()
-                .map_or(0, |word| u64::from_ne_bytes(*word))
-        };
-        let [handler, flags] = [0, 8].map(word);
-        let wanted = SigchldDisposition::new(handler, flags);
-        if signal as i32 != libc::SIGCHLD {
-            let sent = self
-                .supervisor
-                .mount
-                .home
-                .ignores(pid, signal as u32, wanted.ignored);
-            return sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE));
-        }
-        let known = match self.supervisor.mount.guests.lock().process_mut(pid) {
-            Some(process) => std::mem::replace(&mut process.sigchld, wanted),
-            None => return Ok(EXECUTE),
-        };
-        if !wanted.keeps_zombies() {
-            waits::defer_to_home(&self.supervisor, pid);
-        }
-        match known == wanted {
-            true => Ok(EXECUTE),
-            false => self.forward(
-                notification,
-                tid,
-                pid,
-                nr::RT_SIGACTION,
-                arguments,
-                ReplyAction::Execute,
-            ),
-        }
+/// Handles `rt_sigaction` by reporting the new signal disposition to home. Used only for signals whose
+/// disposition home's kernel must know.
+///
+/// The guest waits for home's reply only for `SIGCHLD`. That disposition must be in effect before a
+/// child's deputy exits or stops.
+pub(super) fn set_action(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        tid, pid, arguments, ..
+    } = *call;
+    let [signal, action, _, mask_bytes, ..] = arguments;
+    // The call is only a query, or the kernel will reject it.
+    if action == 0 || mask_bytes != MASK_BYTES {
+        return Ok(EXECUTE);
     }
-
-    /// Handles `kill` and `sigqueue`.
-    pub(super) fn signal(&mut self, call: &mut InterceptedCall) -> Result<Option<Verdict>, Errno> {
-        threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
-        // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
-        let follows_hangup = Pid::new(call.arguments[0] as u32) != call.pid
-            && self
-                .supervisor
-                .mount
-                .guests
-                .lock()
-                .process_mut(call.pid)
-                .is_some_and(|process| std::mem::take(&mut process.closed_terminal));
-        if !follows_hangup && self.signals_guest(call.notification, &call.arguments) {
-            return Ok(Some(Verdict::Later));
-        }
-        match threads::after_killing(self, call.number, &call.arguments) {
-            Some(then) => self.forward_on(call, then).map(Some),
-            None => Ok(None),
-        }
+    let mut bytes = [0; ACTION_BYTES];
+    memory::read(tid, action, &mut bytes)?;
+    let word = |at: usize| {
+        bytes[at..]
+            .first_chunk()
+            .map_or(0, |word| u64::from_ne_bytes(*word))
+    };
+    let [handler, flags] = [0, 8].map(word);
+    let wanted = SigchldDisposition::new(handler, flags);
+    if signal as i32 != libc::SIGCHLD {
+        let sent = supervisor.mount.home.ignores(pid, signal as u32, wanted.ignored);
+        return sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE));
     }
-
-    /// Tries to deliver a signal between guests through the node's kernel. The receiver then sees the true
-    /// sender.
-    ///
-    /// Returns false if home must send the signal instead. That applies to signals that stop, continue or
-    /// kill, and to targets that are outside the sandbox or migrating away.
-    fn signals_guest(&self, notification: &Notification, arguments: &[u64; 6]) -> bool {
-        let (target, signal) = (Pid::new(arguments[0] as u32), arguments[1] as i32);
-        // A migrating guest gets its signals through home.
-        let is_here = self.supervisor.mount.guests.process(target) == Some(true)
-            && !self.supervisor.mount.guests.is_departing(target);
-        if target.as_raw() <= 0 || must_be_sent_by_home(signal) || !is_here {
-            return false;
-        }
-        self.expect_queued(notification, target);
-        self.signal_natively(notification.id, target);
-        true
+    let known = match supervisor.mount.guests.lock().process_mut(pid) {
+        Some(process) => std::mem::replace(&mut process.sigchld, wanted),
+        None => return Ok(EXECUTE),
+    };
+    if !wanted.keeps_zombies() {
+        waits::defer_to_home(supervisor, pid);
     }
-
-    /// Handles a thread-directed signal, whose target may be a guest or a process at home.
-    pub(super) fn signal_thread(
-        &mut self,
-        notification: &Notification,
-        tid: Pid,
-        pid: Pid,
-        number: u32,
-        mut arguments: [u64; 6],
-    ) -> Result<Verdict, Errno> {
-        let (target, signal) = match number {
-            nr::TKILL => (arguments[0] as u32, arguments[1] as i32),
-            _ => (arguments[1] as u32, arguments[2] as i32),
-        };
-        if target as i32 <= 0 || arguments[0] as i32 <= 0 {
-            return Err(Errno::EINVAL);
-        }
-        match self.supervisor.mount.guests.find_inner(Pid::new(target)) {
-            Some((_, owner)) if number != nr::TKILL && owner != Pid::new(arguments[0] as u32) => {
-                Err(Errno::ESRCH)
-            }
-            Some((_, owner)) if owner == pid || !must_be_sent_by_home(signal) => {
-                self.expect_queued(notification, owner);
-                self.signal_natively(notification.id, owner);
-                Ok(Verdict::Later)
-            }
-            Some((_, owner)) => {
-                // Home knows only a guest's main thread, and these signals affect the whole process anyway.
-                let place = if number == nr::TKILL { 0 } else { 1 };
-                arguments[place] = u64::from(owner);
-                self.forward(notification, tid, pid, number, arguments, ReplyAction::Answer)
-            }
-            None if number != nr::TKILL && arguments[0] as u32 == pid.get() => Err(Errno::ESRCH),
-            None => self.forward(notification, tid, pid, number, arguments, ReplyAction::Answer),
-        }
+    match known == wanted {
+        true => Ok(EXECUTE),
+        false => forwarder.forward(
+            &call.replaced_by(nr::RT_SIGACTION, arguments),
+            ReplyAction::Execute,
+        ),
     }
+}
 
-    /// Records a signal that a guest is sending to guest `target` with `rt_sigqueueinfo` or
-    /// `rt_tgsigqueueinfo`. The node could otherwise discard the signal as coming from outside the sandbox.
-    /// Does nothing for other system calls.
-    fn expect_queued(&self, notification: &Notification, target: Pid) {
-        let (signal, address) = match (notification.number as u32, notification.arguments) {
-            (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])
-            | (nr::RT_TGSIGQUEUEINFO, [_, _, signal, address, ..]) => (signal, address),
-            _ => return,
-        };
-        let mut info = [0; 128];
-        if memory::read(notification.tid, address, &mut info).is_ok() {
-            // The kernel overwrites `si_signo`.
-            info[..4].copy_from_slice(&(signal as i32).to_ne_bytes());
-            self.supervisor.tracer.expect_signal(target, &info);
-        }
+/// Handles `kill` and `sigqueue`.
+pub(super) fn signal(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &mut InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    threads::targets_single_thread(supervisor, call.number, &mut call.arguments, call.tid);
+    // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
+    let follows_hangup = Pid::new(call.arguments[0] as u32) != call.pid
+        && supervisor
+            .mount
+            .guests
+            .lock()
+            .process_mut(call.pid)
+            .is_some_and(|process| std::mem::take(&mut process.closed_terminal));
+    if !follows_hangup && signals_guest(supervisor, call) {
+        return Ok(Some(Verdict::Later));
     }
+    match threads::after_killing(supervisor, call.number, &call.arguments) {
+        Some(then) => forwarder.forward(call, then).map(Some),
+        None => Ok(None),
+    }
+}
 
-    /// Lets the node's kernel deliver a signal from one guest to guest `target`. `notification` identifies
-    /// the sender's intercepted system call.
-    ///
-    /// If `target` is blocked in a system call forwarded to home, the signal alone would not interrupt that
-    /// call. This function therefore also arranges for the call to be interrupted.
-    pub(super) fn signal_natively(&self, notification: u64, target: Pid) {
-        // The signal becomes pending only some time after this answer.
-        self.answer(notification, Answer::Continue);
-        let waiting = {
-            let register = self.supervisor.mount.guests.lock();
-            let threads = register
-                .process(target)
-                .map(|process| process.threads.as_slice())
-                .unwrap_or_default();
-            threads
-                .iter()
-                .copied()
-                .find(|tid| register.thread(*tid).is_some_and(|thread| thread.call.is_some()))
-        };
-        if let Some(tid) = waiting {
-            self.supervisor.note_timer(target);
-            self.supervisor.tracer.send(Order::CheckSignals { tid });
+/// Tries to deliver a signal between guests through the node's kernel. The receiver then sees the true
+/// sender.
+///
+/// Returns false if home must send the signal instead. That applies to signals that stop, continue or
+/// kill, and to targets that are outside the sandbox or migrating away.
+fn signals_guest(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> bool {
+    let InterceptedCall { arguments, .. } = *call;
+    let (target, signal) = (Pid::new(arguments[0] as u32), arguments[1] as i32);
+    // A migrating guest gets its signals through home.
+    let is_here = supervisor.mount.guests.process(target) == Some(true)
+        && !supervisor.mount.guests.is_departing(target);
+    if target.as_raw() <= 0 || must_be_sent_by_home(signal) || !is_here {
+        return false;
+    }
+    expect_queued(supervisor, call, target);
+    signal_natively(supervisor, call, target);
+    true
+}
+
+/// Handles a thread-directed signal, whose target may be a guest or a process at home.
+pub(super) fn signal_thread(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        pid,
+        number,
+        mut arguments,
+        ..
+    } = *call;
+    let (target, signal) = match number {
+        nr::TKILL => (arguments[0] as u32, arguments[1] as i32),
+        _ => (arguments[1] as u32, arguments[2] as i32),
+    };
+    if target as i32 <= 0 || arguments[0] as i32 <= 0 {
+        return Err(Errno::EINVAL);
+    }
+    match supervisor.mount.guests.find_inner(Pid::new(target)) {
+        Some((_, owner)) if number != nr::TKILL && owner != Pid::new(arguments[0] as u32) => {
+            Err(Errno::ESRCH)
         }
+        Some((_, owner)) if owner == pid || !must_be_sent_by_home(signal) => {
+            expect_queued(supervisor, call, owner);
+            signal_natively(supervisor, call, owner);
+            Ok(Verdict::Later)
+        }
+        Some((_, owner)) => {
+            // Home knows only a guest's main thread, and these signals affect the whole process anyway.
+            let place = if number == nr::TKILL { 0 } else { 1 };
+            arguments[place] = u64::from(owner);
+            forwarder.forward(&call.replaced_by(number, arguments), ReplyAction::Answer)
+        }
+        None if number != nr::TKILL && arguments[0] as u32 == pid.get() => Err(Errno::ESRCH),
+        None => forwarder.forward(&call.replaced_by(number, arguments), ReplyAction::Answer),
+    }
+}
+
+/// Records a signal that a guest is sending to guest `target` with `rt_sigqueueinfo` or
+/// `rt_tgsigqueueinfo`. The node could otherwise discard the signal as coming from outside the sandbox.
+/// Does nothing for other system calls.
+fn expect_queued(supervisor: &Arc<SupervisorState>, call: &InterceptedCall, target: Pid) {
+    let InterceptedCall { notification, .. } = *call;
+    let (signal, address) = match (notification.number as u32, notification.arguments) {
+        (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])
+        | (nr::RT_TGSIGQUEUEINFO, [_, _, signal, address, ..]) => (signal, address),
+        _ => return,
+    };
+    let mut info = [0; 128];
+    if memory::read(notification.tid, address, &mut info).is_ok() {
+        // The kernel overwrites `si_signo`.
+        info[..4].copy_from_slice(&(signal as i32).to_ne_bytes());
+        supervisor.tracer.expect_signal(target, &info);
+    }
+}
+
+/// Lets the node's kernel deliver a signal from one guest to guest `target`. `call` is
+/// the sender's intercepted system call.
+///
+/// If `target` is blocked in a system call forwarded to home, the signal alone would not interrupt that
+/// call. This function therefore also arranges for the call to be interrupted.
+pub(super) fn signal_natively(supervisor: &Arc<SupervisorState>, call: &InterceptedCall, target: Pid) {
+    // The signal becomes pending only some time after this answer.
+    call.answer(Answer::Continue);
+    let waiting = {
+        let register = supervisor.mount.guests.lock();
+        let threads = register
+            .process(target)
+            .map(|process| process.threads.as_slice())
+            .unwrap_or_default();
+        threads
+            .iter()
+            .copied()
+            .find(|tid| register.thread(*tid).is_some_and(|thread| thread.call.is_some()))
+    };
+    if let Some(tid) = waiting {
+        supervisor.note_timer(target);
+        supervisor.tracer.send(Order::CheckSignals { tid });
     }
 }

@@ -6,7 +6,7 @@ use afield_guests::sys::signals;
 use afield_linux::Pid;
 
 use super::calls;
-use super::notify::SyscallSupervisor;
+use crate::SupervisorState;
 use crate::forwarded::ReplyAction;
 
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
@@ -18,7 +18,7 @@ const WHICH_PROCESS: [u32; 2] = [0, 1];
 /// For a process-wide call such as `kill`, returns false. If that call names a non-main thread, the thread id
 /// in `arguments` is replaced with the process's pid, which home knows.
 pub(super) fn targets_single_thread(
-    syscalls: &SyscallSupervisor,
+    supervisor: &SupervisorState,
     number: u32,
     arguments: &mut [u64; 6],
     tid: Pid,
@@ -29,7 +29,7 @@ pub(super) fn targets_single_thread(
         nr::IOPRIO_GET | nr::IOPRIO_SET if arguments[0] as u32 == WHICH_PROCESS[1] => 1,
         _ => return false,
     };
-    let guests = &syscalls.supervisor.mount.guests;
+    let guests = &supervisor.mount.guests;
     let named @ 0.. = arguments[place] as i32 else {
         return false;
     };
@@ -55,7 +55,7 @@ pub(super) fn targets_single_thread(
 /// If the `kill` succeeded at home, the callback kills the target guest at once. Without the callback, the
 /// target could still react to other signals until the node learns of its deputy's death.
 pub(super) fn after_killing(
-    syscalls: &SyscallSupervisor,
+    supervisor: &SupervisorState,
     number: u32,
     arguments: &[u64; 6],
 ) -> Option<ReplyAction> {
@@ -63,7 +63,7 @@ pub(super) fn after_killing(
     if number != nr::KILL || arguments[1] as i32 != libc::SIGKILL {
         return None;
     }
-    syscalls.supervisor.mount.guests.leader_of(target)?;
+    supervisor.mount.guests.leader_of(target)?;
     Some(ReplyAction::Continue(Box::new(move |supervisor, call, reply| {
         if reply.result == 0
             && let Some(leader) = supervisor.mount.guests.leader_of(target)

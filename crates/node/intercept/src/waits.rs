@@ -15,9 +15,9 @@ use afield_trace::{CallAnswer, Order};
 use tracing::debug;
 
 use super::calls;
-use super::handlers::InterceptedCall;
-use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::descriptors::home_handle;
 use crate::forwarded::{Call, Reply};
+use crate::intercepted::{InterceptedCall, Verdict, later};
 use crate::process_tree::{ChildExit, PendingWait, Wait, WaitOutcome, WaitResult, WaitTarget};
 use crate::{MemoryTask, SupervisorState};
 
@@ -56,51 +56,53 @@ pub(super) fn parse_wait(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
     })
 }
 
-impl SyscallSupervisor {
-    /// Handles the special cases of a guest's `wait4` and `waitid`. A `wait4` for a `ptrace` tracee is
-    /// emulated. A `waitid` on a pidfd from the node's kernel is rewritten to use the pid.
-    pub(super) fn wait_for_child(&self, call: &mut InterceptedCall) -> Result<Option<Verdict>, Errno> {
-        if call.number == nr::WAIT4 {
-            return Ok(self.wait_for_attached(call));
+/// Rewrites a `waitid` on a pidfd from the node's kernel to use the pid.
+pub(super) fn wait_for_child(
+    supervisor: &Arc<SupervisorState>,
+    call: &mut InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    let [kind, number, ..] = call.arguments;
+    if kind as u32 == libc::P_PIDFD && home_handle(supervisor, call.tid, number as u32).is_none() {
+        if (number as i32) < 0 {
+            return Err(Errno::EINVAL);
         }
-        let [kind, number, ..] = call.arguments;
-        if kind as u32 == libc::P_PIDFD && self.home_handle(call.tid, number as u32).is_none() {
-            if (number as i32) < 0 {
-                return Err(Errno::EINVAL);
-            }
-            let descriptor = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?;
-            let process = self.supervisor.mount.guests.pid_of_pidfd(&descriptor);
-            call.arguments[0] = libc::P_PID.into();
-            call.arguments[1] = u64::from(process.ok_or(Errno::EBADF)?);
-        }
-        Ok(None)
+        let descriptor = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?;
+        let process = supervisor.mount.guests.pid_of_pidfd(&descriptor);
+        call.arguments[0] = libc::P_PID.into();
+        call.arguments[1] = u64::from(process.ok_or(Errno::EBADF)?);
     }
+    Ok(None)
+}
 
-    /// Handles a guest's `wait4` or `waitid`. Answers from the node's record of the guest's children if
-    /// possible, and otherwise forwards the call to home.
-    pub(super) fn wait(&self, call: Call, wait: Wait, payload: Vec<u8>) -> Result<Verdict, Errno> {
-        let (pid, supervisor) = (call.pid, &self.supervisor);
-        later(supervisor.begin(call, true, |id| {
-            let order = supervisor.families.in_order();
-            let asked = supervisor
-                .families
-                .lock()
-                .wait(pid, PendingWait { id, wait, payload });
-            let task = match asked {
-                WaitOutcome::Transient(found) => answer(supervisor, pid, id, found),
-                WaitOutcome::Later => None,
-                WaitOutcome::Home(left) => {
-                    ask_home(supervisor, &left);
-                    None
-                }
-            };
-            drop(order);
-            if let Some(task) = task {
-                task(supervisor);
+/// Handles a guest's `wait4` or `waitid`. Answers from the node's record of the guest's children if
+/// possible, and otherwise forwards the call to home.
+pub(super) fn wait(
+    supervisor: &Arc<SupervisorState>,
+    call: Call,
+    wait: Wait,
+    payload: Vec<u8>,
+) -> Result<Verdict, Errno> {
+    let pid = call.pid;
+    later(supervisor.begin(call, true, |id| {
+        let order = supervisor.families.in_order();
+        let asked = supervisor
+            .families
+            .lock()
+            .wait(pid, PendingWait { id, wait, payload });
+        let task = match asked {
+            WaitOutcome::Transient(found) => answer(supervisor, pid, id, found),
+            WaitOutcome::Later => None,
+            WaitOutcome::Home(left) => {
+                ask_home(supervisor, &left);
+                None
             }
-            Ok(())
-        }))
-    }
+        };
+        drop(order);
+        if let Some(task) = task {
+            task(supervisor);
+        }
+        Ok(())
+    }))
 }
 
 /// Forwards a guest's blocked and future wait calls to home. Must not be called by the thread that reads from

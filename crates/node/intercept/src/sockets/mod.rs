@@ -22,16 +22,20 @@ use afield_abi::syscalls::{self, Restart, nr};
 use afield_guests::descriptors::has_free_descriptor;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::wire::HandleOp;
-use afield_linux::{Errno, Pid};
+use afield_linux::Errno;
 use afield_mount::fs::handles;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};
+pub(crate) use self::receive::receive;
+pub(crate) use self::send::send;
 use super::calls::complete_call;
-use super::notify::{SyscallSupervisor, Verdict, later};
 use crate::SupervisorState;
+use crate::descriptors::home_handle;
+use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::installer::NewDescriptor;
+use crate::intercepted::{InterceptedCall, Verdict, later};
 
 /// A lock that keeps tests from spawning programs while other tests close sockets. Until `execve`, a child
 /// holds all descriptors of the test process open, so a socket's peer would not see the close.
@@ -48,133 +52,127 @@ fn restart(notification: &Notification) -> Restart {
     row.map_or(Restart::Always, |row| row.restart(&notification.arguments))
 }
 
-impl SyscallSupervisor {
-    /// Handles the special cases of `getsockopt` and `setsockopt`. Returns `None` for an ordinary option.
-    ///
-    /// An option is special if its value contains a pointer or descriptor, which cannot simply be copied
-    /// between machines. `SO_ERROR` is special if the node has saved an error for the socket.
-    pub(crate) fn set_option(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-    ) -> Result<Option<Verdict>, Errno> {
-        let arguments = notification.arguments;
-        let number = notification.number as u32;
-        let (level, name) = (arguments[1] as i32, arguments[2] as i32);
-        if (number, level, name) == (nr::GETSOCKOPT, libc::SOL_SOCKET, libc::SO_ERROR)
-            && let Some(handle) = self.home_handle(tid, arguments[0] as u32)
-            && let Some(errno) = self.supervisor.mount.files.handles.streams.take_failure(handle)
-        {
-            let length: i32 = read_struct(tid, arguments[4])?;
-            let length = usize::try_from(length).map_err(|_| Errno::EINVAL)?.min(4);
-            write_bytes(tid, arguments[3], &errno.as_raw().to_ne_bytes()[..length])?;
-            write_bytes(tid, arguments[4], &(length as i32).to_ne_bytes())?;
-            return Ok(Some(Verdict::Answer(Answer::Result(0))));
-        }
-        let value = sockets::option_value(level, name, number == nr::SETSOCKOPT);
-        if value == OptionValue::Bytes {
-            return Ok(None);
-        }
-        let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
-            return Ok(Some(Verdict::Answer(Answer::Continue)));
-        };
-        if value == OptionValue::Refused {
-            self.report(pid, number, Errno::ENOPROTOOPT);
-            return Err(Errno::ENOPROTOOPT);
-        }
-        if value == OptionValue::Process {
-            return self.peer_process(notification, (tid, pid), handle).map(Some);
-        }
-        /// `struct sock_fprog`.
-        #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
-        #[repr(C)]
-        struct Program {
-            length: u16,
-            padding: [u16; 3],
-            address: u64,
-        }
-        if arguments[4] as i32 != size_of::<Program>() as i32 {
-            return Err(Errno::EINVAL);
-        }
-        let program: Program = read_struct(tid, arguments[3])?;
-        let count = usize::from(program.length);
-        if count == 0 || count > FILTER_INSTRUCTIONS_MAX {
-            return Err(Errno::EINVAL);
-        }
-        let instructions = read_bytes(tid, program.address, count * FILTER_INSTRUCTION_BYTES)?;
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Answer, Vec::new()),
-            Restart::Always,
-            Some(handle),
-        );
-        let option = u64::from(level as u32) << 32 | u64::from(name as u32);
-        let send = |id| {
-            handles::send_operation_with(
-                &self.supervisor.mount,
-                id,
-                pid,
-                (HandleOp::Filter, handle),
-                (0, option, 0),
-                (&instructions, 0),
-            )
-        };
-        later(self.supervisor.begin(call, false, send)).map(Some)
+/// Handles the special cases of `getsockopt` and `setsockopt`. Returns `None` for an ordinary option.
+///
+/// An option is special if its value contains a pointer or descriptor, which cannot simply be copied
+/// between machines. `SO_ERROR` is special if the node has saved an error for the socket.
+pub(crate) fn set_option(
+    supervisor: &Arc<SupervisorState>,
+    forwarder: &mut Forwarder,
+    call: &InterceptedCall,
+) -> Result<Option<Verdict>, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = notification.arguments;
+    let number = notification.number as u32;
+    let (level, name) = (arguments[1] as i32, arguments[2] as i32);
+    if (number, level, name) == (nr::GETSOCKOPT, libc::SOL_SOCKET, libc::SO_ERROR)
+        && let Some(handle) = home_handle(supervisor, tid, arguments[0] as u32)
+        && let Some(errno) = supervisor.mount.files.handles.streams.take_failure(handle)
+    {
+        let length: i32 = read_struct(tid, arguments[4])?;
+        let length = usize::try_from(length).map_err(|_| Errno::EINVAL)?.min(4);
+        write_bytes(tid, arguments[3], &errno.as_raw().to_ne_bytes()[..length])?;
+        write_bytes(tid, arguments[4], &(length as i32).to_ne_bytes())?;
+        return Ok(Some(Verdict::Answer(Answer::Result(0))));
     }
+    let value = sockets::option_value(level, name, number == nr::SETSOCKOPT);
+    if value == OptionValue::Bytes {
+        return Ok(None);
+    }
+    let Some(handle) = home_handle(supervisor, tid, arguments[0] as u32) else {
+        return Ok(Some(Verdict::Answer(Answer::Continue)));
+    };
+    if value == OptionValue::Refused {
+        forwarder.report(pid, number, Errno::ENOPROTOOPT);
+        return Err(Errno::ENOPROTOOPT);
+    }
+    if value == OptionValue::Process {
+        return peer_process(supervisor, call, handle).map(Some);
+    }
+    /// `struct sock_fprog`.
+    #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+    #[repr(C)]
+    struct Program {
+        length: u16,
+        padding: [u16; 3],
+        address: u64,
+    }
+    if arguments[4] as i32 != size_of::<Program>() as i32 {
+        return Err(Errno::EINVAL);
+    }
+    let program: Program = read_struct(tid, arguments[3])?;
+    let count = usize::from(program.length);
+    if count == 0 || count > FILTER_INSTRUCTIONS_MAX {
+        return Err(Errno::EINVAL);
+    }
+    let instructions = read_bytes(tid, program.address, count * FILTER_INSTRUCTION_BYTES)?;
+    let pending = call.pending((ReplyAction::Answer, Vec::new()), Restart::Always, Some(handle));
+    let option = u64::from(level as u32) << 32 | u64::from(name as u32);
+    let send = |id| {
+        handles::send_operation_with(
+            &supervisor.mount,
+            id,
+            pid,
+            (HandleOp::Filter, handle),
+            (0, option, 0),
+            (&instructions, 0),
+        )
+    };
+    later(supervisor.begin(pending, false, send)).map(Some)
+}
 
-    /// Handles `getsockopt(SO_PEERPIDFD)`, whose value is a new descriptor.
-    fn peer_process(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        handle: u64,
-    ) -> Result<Verdict, Errno> {
-        let [place, length_place] = [notification.arguments[3], notification.arguments[4]];
-        let length: i32 = read_struct(tid, length_place)?;
-        let length = usize::try_from(length)
-            .map_err(|_| Errno::EINVAL)?
-            .min(size_of::<i32>());
-        // Check that the buffer is writable before creating a descriptor whose number could not be returned.
-        let there = read_bytes(tid, place, length)?;
-        write_bytes(tid, place, &there)?;
-        if !has_free_descriptor(tid) {
-            return Err(Errno::EMFILE);
-        }
-        let process = self.supervisor.installer.new_handles(1);
-        self.supervisor.mount.files.handles.add(process, true, 0);
-        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-            let result = if reply.result < 0 {
-                supervisor.mount.files.handles.forget(process);
-                reply.result
-            } else {
-                match give_process(supervisor, &call, process, (place, length), length_place) {
-                    Ok(()) => 0,
-                    Err(errno) => errno.negated(),
-                }
-            };
-            complete_call(supervisor, call, &Reply { result, ..reply });
-        };
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
-            Restart::Always,
-            None,
-        );
-        let send = |id| {
-            let what = (0, process, 0);
-            handles::send_operation(
-                &self.supervisor.mount,
-                id,
-                pid,
-                HandleOp::PeerProcess,
-                handle,
-                what,
-            )
-        };
-        later(self.supervisor.begin(call, false, send))
+/// Handles `getsockopt(SO_PEERPIDFD)`, whose value is a new descriptor.
+fn peer_process(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let [place, length_place] = [notification.arguments[3], notification.arguments[4]];
+    let length: i32 = read_struct(tid, length_place)?;
+    let length = usize::try_from(length)
+        .map_err(|_| Errno::EINVAL)?
+        .min(size_of::<i32>());
+    // Check that the buffer is writable before creating a descriptor whose number could not be returned.
+    let there = read_bytes(tid, place, length)?;
+    write_bytes(tid, place, &there)?;
+    if !has_free_descriptor(tid) {
+        return Err(Errno::EMFILE);
     }
+    let process = supervisor.installer.new_handles(1);
+    supervisor.mount.files.handles.add(process, true, 0);
+    let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let result = if reply.result < 0 {
+            supervisor.mount.files.handles.forget(process);
+            reply.result
+        } else {
+            match give_process(supervisor, &call, process, (place, length), length_place) {
+                Ok(()) => 0,
+                Err(errno) => errno.negated(),
+            }
+        };
+        complete_call(supervisor, call, &Reply { result, ..reply });
+    };
+    let pending = call.pending(
+        (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
+        Restart::Always,
+        None,
+    );
+    let send = |id| {
+        let what = (0, process, 0);
+        handles::send_operation(&supervisor.mount, id, pid, HandleOp::PeerProcess, handle, what)
+    };
+    later(supervisor.begin(pending, false, send))
 }
 
 fn give_process(

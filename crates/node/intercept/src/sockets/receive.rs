@@ -7,7 +7,7 @@ use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_link::message::{
     self, BufferSizes, CONTROL_BYTES_MAX, DATA_BYTES_MAX, Incoming, NAME_BYTES_MAX, ReceiveRequest,
 };
@@ -22,261 +22,257 @@ use super::layout::{Layout, read_struct, read_vector, write_bytes};
 use super::{CHUNK_BYTES, restart, send};
 use crate::SupervisorState;
 use crate::calls::complete_call;
+use crate::descriptors::home_handle;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::in_flight::InstalledDescriptor;
 use crate::installer::{ExpectedFile, NewDescriptor};
-use crate::notify::{SyscallSupervisor, Verdict, later};
+use crate::intercepted::{InterceptedCall, Verdict, later};
 
-impl SyscallSupervisor {
-    /// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
-    pub(crate) fn receive(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-    ) -> Result<Verdict, Errno> {
-        let arguments = notification.arguments;
-        let number = notification.number as u32;
-        let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
-            if number != nr::RECVFROM
-                && let Some(process) = self.supervisor.mount.guests.lock().process_mut(pid)
-            {
-                // The message may carry duplicates of descriptors that the process already has.
-                process.duplicates.add_any();
-            }
-            return Ok(Verdict::Answer(Answer::Continue));
-        };
-        let flags = match number {
-            nr::RECVMSG => arguments[2],
-            _ => arguments[3],
-        } as u32;
-        let (mut timeout, mut bound) = (None, None);
-        let layouts = match number {
-            nr::RECVFROM => {
-                let name = match arguments[4] {
-                    0 => None,
-                    address => {
-                        let mut length = [0; 4];
-                        memory::read(tid, arguments[5], &mut length)?;
-                        let length = i32::from_ne_bytes(length);
-                        Some((address, usize::try_from(length).map_err(|_| Errno::EINVAL)?))
-                    }
-                };
-                vec![Layout::flat(arguments[1], arguments[2], name)]
-            }
-            nr::RECVMSG => vec![Layout::read(tid, arguments[1])?],
-            _ => {
-                if arguments[4] != 0 {
-                    let time: [i64; 2] = read_struct(tid, arguments[4])?;
-                    if time[0] < 0 || !(0..1_000_000_000).contains(&time[1]) {
-                        return Err(Errno::EINVAL);
-                    }
-                    timeout = Some((time[0], time[1]));
-                    bound = Some((arguments[4], Instant::now() + timeout_of(time)));
+/// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
+pub(crate) fn receive(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = notification.arguments;
+    let number = notification.number as u32;
+    let Some(handle) = home_handle(supervisor, tid, arguments[0] as u32) else {
+        if number != nr::RECVFROM
+            && let Some(process) = supervisor.mount.guests.lock().process_mut(pid)
+        {
+            // The message may carry duplicates of descriptors that the process already has.
+            process.duplicates.add_any();
+        }
+        return Ok(Verdict::Answer(Answer::Continue));
+    };
+    let flags = match number {
+        nr::RECVMSG => arguments[2],
+        _ => arguments[3],
+    } as u32;
+    let (mut timeout, mut bound) = (None, None);
+    let layouts = match number {
+        nr::RECVFROM => {
+            let name = match arguments[4] {
+                0 => None,
+                address => {
+                    let mut length = [0; 4];
+                    memory::read(tid, arguments[5], &mut length)?;
+                    let length = i32::from_ne_bytes(length);
+                    Some((address, usize::try_from(length).map_err(|_| Errno::EINVAL)?))
                 }
-                read_vector(tid, arguments[1], arguments[2])?
-            }
-        };
-        if layouts.is_empty() {
-            return Ok(Verdict::Answer(Answer::Result(0)));
-        }
-        if flags & libc::MSG_TRUNC as u32 == 0 && !layouts[0].is_mapped(tid) {
-            return self.receive_unmapped(notification, (tid, pid), handle, flags);
-        }
-        if let ([layout], true) = (&layouts[..], number != nr::RECVMMSG) {
-            let descriptor = arguments[0] as u32;
-            match self.receive_buffered((tid, pid), (handle, descriptor), layout, flags)? {
-                Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
-                Read::WouldBlock => return Err(Errno::EAGAIN),
-                Read::Failed(errno) => return Err(errno),
-                Read::InFlight => {
-                    let size = layout.total;
-                    self.park(notification, handle, size);
-                    return Ok(Verdict::Later);
-                }
-                Read::Forward => {}
-            }
-        }
-        let many = number == nr::RECVMMSG;
-        let limit = if flags & libc::MSG_WAITALL as u32 != 0 {
-            DATA_BYTES_MAX
-        } else {
-            CHUNK_BYTES
-        };
-        let mut left = DATA_BYTES_MAX;
-        let mut buffer_sizes = Vec::with_capacity(layouts.len());
-        let mut descriptors = 0;
-        for layout in &layouts {
-            let control = layout.control.1.min(CONTROL_BYTES_MAX).min(left);
-            let data = layout.total.min(limit).min(left - control);
-            if !buffer_sizes.is_empty() && data < layout.total.min(limit) {
-                // Request only the messages that fit in one reply; `recvmmsg` may return fewer than asked
-                // for.
-                break;
-            }
-            left -= control + data;
-            descriptors +=
-                (control.saturating_sub(sockets::CONTROL_HEAD_BYTES) / 4).min(sockets::DESCRIPTORS_MAX);
-            buffer_sizes.push(BufferSizes {
-                name: layout.name.map(|(_, length)| length.min(NAME_BYTES_MAX)),
-                control,
-                data,
-            });
-        }
-        let descriptors = descriptors.min(message::OBJECTS_MAX) as u64;
-        let first = self.supervisor.installer.new_handles(descriptors);
-        let wanted = ReceiveRequest {
-            buffers: buffer_sizes,
-            handles: (first..first + descriptors).collect(),
-            timeout,
-            is_recvmmsg: many,
-        };
-        let request = message::encode_receive_request(&wanted);
-        let from = (number == nr::RECVFROM).then_some(arguments[5]);
-        let vector = many.then_some(arguments[1]);
-        let how = InstallOptions {
-            cloexec: flags & libc::MSG_CMSG_CLOEXEC as u32 != 0,
-            peek: flags & libc::MSG_PEEK as u32 != 0,
-        };
-        let (all, peek) = (libc::MSG_WAITALL as u32, libc::MSG_PEEK as u32);
-        let rest = match (&layouts[..], &wanted.buffers[..]) {
-            ([layout], [buffer]) if !many && flags & (all | peek) == all && buffer.data < layout.total => {
-                Some((buffer.data, layout.clone()))
-            }
-            _ => None,
-        };
-        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-            let incoming = ReceiveTarget {
-                layouts,
-                wanted,
-                from,
-                vector,
-                timeout: bound,
-                how,
             };
-            match incoming.put(supervisor, &call, &reply) {
-                Ok(received) if received.is_complete() => match rest {
-                    Some((done, layout)) if reply.result == done as i64 && !call.cancelled => {
-                        send::continue_transfer(supervisor, call, (done, reply), |call| {
-                            receive_rest(supervisor, call, layout, (handle, flags), done)
-                        });
-                    }
-                    _ => complete_call(supervisor, call, &reply),
-                },
-                Ok(received) => settle_received(supervisor, call, &reply, received),
-                Err(errno) => {
-                    let result = errno.negated();
-                    complete_call(supervisor, call, &Reply { result, ..reply });
-                }
-            }
-        };
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
-            restart(notification),
-            Some(handle),
-        );
-        let supervisor = Arc::clone(&self.supervisor);
-        let send = |id| {
-            handles::send_operation_with(
-                &supervisor.mount,
-                id,
-                pid,
-                (HandleOp::Receive, handle),
-                (0, u64::from(flags), 0),
-                (&request, 0),
-            )
-        };
-        later(supervisor.begin(call, true, send))
-    }
-
-    /// Tries to answer a guest's socket receive call from data that home has already sent to the node.
-    /// Returns `Read::WouldBlock` only for a non-blocking call.
-    fn receive_buffered(
-        &self,
-        (tid, pid): (Pid, Pid),
-        (handle, descriptor): (u64, u32),
-        layout: &Layout,
-        flags: u32,
-    ) -> Result<Read, Errno> {
-        const PLAIN: i32 = libc::MSG_DONTWAIT
-            | libc::MSG_NOSIGNAL
-            | libc::MSG_WAITALL
-            | libc::MSG_PEEK
-            | libc::MSG_CMSG_CLOEXEC;
-        let streams = &self.supervisor.mount.files.handles.streams;
-        let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
-        if !is_plain {
-            return Ok(Read::Forward);
+            vec![Layout::flat(arguments[1], arguments[2], name)]
         }
-        let how = streams::ReadOptions {
-            all: flags & libc::MSG_WAITALL as u32 != 0,
-            peek: flags & libc::MSG_PEEK as u32 != 0,
-        };
-        let give = |bytes: &[u8]| {
-            layout.scatter(tid, bytes)?;
-            match layout.header {
-                Some(header) => write_bytes(tid, header + 40, &0u64.to_ne_bytes())
-                    .and_then(|()| write_bytes(tid, header + 48, &0u32.to_ne_bytes())),
-                None => Ok(()),
+        nr::RECVMSG => vec![Layout::read(tid, arguments[1])?],
+        _ => {
+            if arguments[4] != 0 {
+                let time: [i64; 2] = read_struct(tid, arguments[4])?;
+                if time[0] < 0 || !(0..1_000_000_000).contains(&time[1]) {
+                    return Err(Errno::EINVAL);
+                }
+                timeout = Some((time[0], time[1]));
+                bound = Some((arguments[4], Instant::now() + timeout_of(time)));
             }
-        };
-        let read = streams.read(&self.supervisor.mount, (handle, pid), layout.total, how, give);
-        let waits = || {
-            flags & libc::MSG_DONTWAIT as u32 == 0
-                && look_up(tid, descriptor).is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
-        };
-        Ok(match read {
-            Read::WouldBlock if waits() => Read::Forward,
-            read => read,
-        })
+            read_vector(tid, arguments[1], arguments[2])?
+        }
+    };
+    if layouts.is_empty() {
+        return Ok(Verdict::Answer(Answer::Result(0)));
     }
+    if flags & libc::MSG_TRUNC as u32 == 0 && !layouts[0].is_mapped(tid) {
+        return receive_unmapped(supervisor, call, handle, flags);
+    }
+    if let ([layout], true) = (&layouts[..], number != nr::RECVMMSG) {
+        let descriptor = arguments[0] as u32;
+        match receive_buffered(supervisor, (tid, pid), (handle, descriptor), layout, flags)? {
+            Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
+            Read::WouldBlock => return Err(Errno::EAGAIN),
+            Read::Failed(errno) => return Err(errno),
+            Read::InFlight => {
+                return Ok(Verdict::AwaitData {
+                    handle,
+                    size: layout.total,
+                });
+            }
+            Read::Forward => {}
+        }
+    }
+    let many = number == nr::RECVMMSG;
+    let limit = if flags & libc::MSG_WAITALL as u32 != 0 {
+        DATA_BYTES_MAX
+    } else {
+        CHUNK_BYTES
+    };
+    let mut left = DATA_BYTES_MAX;
+    let mut buffer_sizes = Vec::with_capacity(layouts.len());
+    let mut descriptors = 0;
+    for layout in &layouts {
+        let control = layout.control.1.min(CONTROL_BYTES_MAX).min(left);
+        let data = layout.total.min(limit).min(left - control);
+        if !buffer_sizes.is_empty() && data < layout.total.min(limit) {
+            // Request only the messages that fit in one reply; `recvmmsg` may return fewer than asked
+            // for.
+            break;
+        }
+        left -= control + data;
+        descriptors +=
+            (control.saturating_sub(sockets::CONTROL_HEAD_BYTES) / 4).min(sockets::DESCRIPTORS_MAX);
+        buffer_sizes.push(BufferSizes {
+            name: layout.name.map(|(_, length)| length.min(NAME_BYTES_MAX)),
+            control,
+            data,
+        });
+    }
+    let descriptors = descriptors.min(message::OBJECTS_MAX) as u64;
+    let first = supervisor.installer.new_handles(descriptors);
+    let wanted = ReceiveRequest {
+        buffers: buffer_sizes,
+        handles: (first..first + descriptors).collect(),
+        timeout,
+        is_recvmmsg: many,
+    };
+    let request = message::encode_receive_request(&wanted);
+    let from = (number == nr::RECVFROM).then_some(arguments[5]);
+    let vector = many.then_some(arguments[1]);
+    let how = InstallOptions {
+        cloexec: flags & libc::MSG_CMSG_CLOEXEC as u32 != 0,
+        peek: flags & libc::MSG_PEEK as u32 != 0,
+    };
+    let (all, peek) = (libc::MSG_WAITALL as u32, libc::MSG_PEEK as u32);
+    let rest = match (&layouts[..], &wanted.buffers[..]) {
+        ([layout], [buffer]) if !many && flags & (all | peek) == all && buffer.data < layout.total => {
+            Some((buffer.data, layout.clone()))
+        }
+        _ => None,
+    };
+    let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let incoming = ReceiveTarget {
+            layouts,
+            wanted,
+            from,
+            vector,
+            timeout: bound,
+            how,
+        };
+        match incoming.put(supervisor, &call, &reply) {
+            Ok(received) if received.is_complete() => match rest {
+                Some((done, layout)) if reply.result == done as i64 && !call.cancelled => {
+                    send::continue_transfer(supervisor, call, (done, reply), |call| {
+                        receive_rest(supervisor, call, layout, (handle, flags), done)
+                    });
+                }
+                _ => complete_call(supervisor, call, &reply),
+            },
+            Ok(received) => settle_received(supervisor, call, &reply, received),
+            Err(errno) => {
+                let result = errno.negated();
+                complete_call(supervisor, call, &Reply { result, ..reply });
+            }
+        }
+    };
+    let pending = call.pending(
+        (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
+        restart(notification),
+        Some(handle),
+    );
+    let send = |id| {
+        handles::send_operation_with(
+            &supervisor.mount,
+            id,
+            pid,
+            (HandleOp::Receive, handle),
+            (0, u64::from(flags), 0),
+            (&request, 0),
+        )
+    };
+    later(supervisor.begin(pending, true, send))
+}
 
-    /// Handles a receive call whose buffer is not mapped in the guest. The call blocks until data arrives and
-    /// then fails with `EFAULT`, without consuming the data.
-    fn receive_unmapped(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-        handle: u64,
-        flags: u32,
-    ) -> Result<Verdict, Errno> {
-        let wanted = ReceiveRequest {
-            buffers: vec![BufferSizes {
-                data: 1,
-                ..BufferSizes::default()
-            }],
-            ..ReceiveRequest::default()
-        };
-        let request = message::encode_receive_request(&wanted);
-        let go_on = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
-            let result = match reply.result {
-                1.. => Errno::EFAULT.negated(),
-                result => result,
-            };
-            complete_call(supervisor, call, &Reply { result, ..reply });
-        };
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
-            restart(notification),
-            Some(handle),
-        );
-        let flags = flags & !(libc::MSG_WAITALL as u32) | libc::MSG_PEEK as u32;
-        let what = (0, u64::from(flags), 0);
-        let send = |id| {
-            handles::send_operation_with(
-                &self.supervisor.mount,
-                id,
-                pid,
-                (HandleOp::Receive, handle),
-                what,
-                (&request, 0),
-            )
-        };
-        later(self.supervisor.begin(call, true, send))
+/// Tries to answer a guest's socket receive call from data that home has already sent to the node.
+/// Returns `Read::WouldBlock` only for a non-blocking call.
+fn receive_buffered(
+    supervisor: &Arc<SupervisorState>,
+    (tid, pid): (Pid, Pid),
+    (handle, descriptor): (u64, u32),
+    layout: &Layout,
+    flags: u32,
+) -> Result<Read, Errno> {
+    const PLAIN: i32 =
+        libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL | libc::MSG_WAITALL | libc::MSG_PEEK | libc::MSG_CMSG_CLOEXEC;
+    let streams = &supervisor.mount.files.handles.streams;
+    let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
+    if !is_plain {
+        return Ok(Read::Forward);
     }
+    let how = streams::ReadOptions {
+        all: flags & libc::MSG_WAITALL as u32 != 0,
+        peek: flags & libc::MSG_PEEK as u32 != 0,
+    };
+    let give = |bytes: &[u8]| {
+        layout.scatter(tid, bytes)?;
+        match layout.header {
+            Some(header) => write_bytes(tid, header + 40, &0u64.to_ne_bytes())
+                .and_then(|()| write_bytes(tid, header + 48, &0u32.to_ne_bytes())),
+            None => Ok(()),
+        }
+    };
+    let read = streams.read(&supervisor.mount, (handle, pid), layout.total, how, give);
+    let waits = || {
+        flags & libc::MSG_DONTWAIT as u32 == 0
+            && look_up(tid, descriptor).is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
+    };
+    Ok(match read {
+        Read::WouldBlock if waits() => Read::Forward,
+        read => read,
+    })
+}
+
+/// Handles a receive call whose buffer is not mapped in the guest. The call blocks until data arrives and
+/// then fails with `EFAULT`, without consuming the data.
+fn receive_unmapped(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+    flags: u32,
+) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification, pid, ..
+    } = *call;
+    let wanted = ReceiveRequest {
+        buffers: vec![BufferSizes {
+            data: 1,
+            ..BufferSizes::default()
+        }],
+        ..ReceiveRequest::default()
+    };
+    let request = message::encode_receive_request(&wanted);
+    let go_on = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let result = match reply.result {
+            1.. => Errno::EFAULT.negated(),
+            result => result,
+        };
+        complete_call(supervisor, call, &Reply { result, ..reply });
+    };
+    let pending = call.pending(
+        (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
+        restart(notification),
+        Some(handle),
+    );
+    let flags = flags & !(libc::MSG_WAITALL as u32) | libc::MSG_PEEK as u32;
+    let what = (0, u64::from(flags), 0);
+    let send = |id| {
+        handles::send_operation_with(
+            &supervisor.mount,
+            id,
+            pid,
+            (HandleOp::Receive, handle),
+            what,
+            (&request, 0),
+        )
+    };
+    later(supervisor.begin(pending, true, send))
 }
 
 /// Receives the next chunk of a `MSG_WAITALL` read that is too large for one reply.

@@ -8,7 +8,7 @@ use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::inodes::fuse_inode;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
 use afield_link::message::{
     self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, PassedDescriptor,
@@ -24,10 +24,11 @@ use zerocopy::IntoBytes;
 use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, LocalObject, Promoted, Refusal};
 use super::{CHUNK_BYTES, restart};
-use crate::SupervisorState;
 use crate::calls::complete_call;
+use crate::descriptors::home_handle;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
-use crate::notify::{SyscallSupervisor, Verdict, later};
+use crate::intercepted::{InterceptedCall, Verdict, later};
+use crate::{SupervisorState, locate, rendezvous};
 
 /// The messages of a guest's `sendto`, `sendmsg` or `sendmmsg`, with their destination addresses, ancillary
 /// data and passed descriptors.
@@ -107,262 +108,250 @@ impl Drop for HeldResources {
     }
 }
 
-impl SyscallSupervisor {
-    /// Handles `sendto`, `sendmsg` and `sendmmsg`.
-    pub(crate) fn send(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-    ) -> Result<Verdict, Errno> {
-        let arguments = notification.arguments;
-        let number = notification.number as u32;
-        let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
-            return self.send_on_local_socket(notification, (tid, pid));
+/// Handles `sendto`, `sendmsg` and `sendmmsg`.
+pub(crate) fn send(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification,
+        tid,
+        pid,
+        ..
+    } = *call;
+    let arguments = notification.arguments;
+    let number = notification.number as u32;
+    let Some(handle) = home_handle(supervisor, tid, arguments[0] as u32) else {
+        return send_on_local_socket(supervisor, call);
+    };
+    let flags = match number {
+        nr::SENDMSG => arguments[2],
+        _ => arguments[3],
+    } as u32;
+    let (layouts, vector) = match number {
+        nr::SENDTO => {
+            let name = match (arguments[4], arguments[5] as i32) {
+                (0, _) => None,
+                (_, length) if !(0..=NAME_BYTES_MAX as i32).contains(&length) => {
+                    return Err(Errno::EINVAL);
+                }
+                (address, length) => Some((address, length as usize)),
+            };
+            (vec![Layout::flat(arguments[1], arguments[2], name)], None)
+        }
+        nr::SENDMSG => (vec![Layout::read(tid, arguments[1])?], None),
+        _ => (read_vector(tid, arguments[1], arguments[2])?, Some(arguments[1])),
+    };
+    if let ([layout], None) = (&layouts[..], vector)
+        && let Some(sent) = send_on_credit(supervisor, (tid, pid), handle, layout, flags)?
+    {
+        return Ok(Verdict::Answer(Answer::Result(sent as i64)));
+    }
+    let mut letter = OutgoingMessages {
+        layouts,
+        names: Vec::new(),
+        controls: Vec::new(),
+        objects: Vec::new(),
+        files: Vec::new(),
+        private: Vec::new(),
+        shares_memory: false,
+        kept: HeldResources {
+            supervisor: Arc::clone(supervisor),
+            pid,
+            placeholders: Vec::new(),
+            opened: Vec::new(),
+        },
+        vector,
+    };
+    for index in 0..letter.layouts.len() {
+        let layout = &letter.layouts[index];
+        // The kernel truncates an overlong `msg_name` to the maximum length.
+        let name = layout
+            .name
+            .map(|(address, length)| read_bytes(tid, address, length.min(NAME_BYTES_MAX)))
+            .transpose()?;
+        let (address, length) = layout.control;
+        if length > CONTROL_BYTES_MAX {
+            return Err(Errno::ENOBUFS);
+        }
+        let mut control = read_bytes(tid, address, length)?;
+        objects_of(supervisor, tid, pid, &mut control, &mut letter)?;
+        let name = match name {
+            Some(name) => Some(locate::socket_address(supervisor, tid, name, false)?),
+            None => None,
         };
-        let flags = match number {
-            nr::SENDMSG => arguments[2],
-            _ => arguments[3],
-        } as u32;
-        let (layouts, vector) = match number {
-            nr::SENDTO => {
-                let name = match (arguments[4], arguments[5] as i32) {
-                    (0, _) => None,
-                    (_, length) if !(0..=NAME_BYTES_MAX as i32).contains(&length) => {
-                        return Err(Errno::EINVAL);
-                    }
-                    (address, length) => Some((address, length as usize)),
-                };
-                (vec![Layout::flat(arguments[1], arguments[2], name)], None)
-            }
-            nr::SENDMSG => (vec![Layout::read(tid, arguments[1])?], None),
-            _ => (read_vector(tid, arguments[1], arguments[2])?, Some(arguments[1])),
+        letter.names.push(name);
+        letter.controls.push(control);
+    }
+    let pending = call.pending(
+        (ReplyAction::Answer, Vec::new()),
+        restart(notification),
+        Some(handle),
+    );
+    if call.is_spread && letter.shares_memory {
+        let send = move |supervisor: &Arc<SupervisorState>, call, reply| {
+            fail_unsent(
+                supervisor,
+                send_files(supervisor, call, letter, handle, flags),
+                reply,
+            );
         };
-        if let ([layout], None) = (&layouts[..], vector)
-            && let Some(sent) = self.send_on_credit((tid, pid), handle, layout, flags)?
+        return rendezvous::pass_memory_at_home(supervisor, call, pending, Box::new(send));
+    }
+    if !letter.kept.placeholders.is_empty() || !letter.files.is_empty() {
+        let sent = send_files(supervisor, pending, letter, handle, flags);
+        return later(sent);
+    }
+    later(send_from(supervisor, pending, letter, handle, flags, 0))
+}
+
+/// Sends a guest's data to a socket at home without waiting for home's reply, if flow control allows.
+/// Returns the number of bytes sent, or `None` if the system call must be forwarded as usual.
+fn send_on_credit(
+    supervisor: &Arc<SupervisorState>,
+    (tid, pid): (Pid, Pid),
+    handle: u64,
+    layout: &Layout,
+    flags: u32,
+) -> Result<Option<usize>, Errno> {
+    const PLAIN: u32 = (libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) as u32;
+    let streams = &supervisor.mount.files.handles.streams;
+    let plain = flags & !PLAIN == 0 && layout.name.is_none() && layout.control.1 == 0;
+    if !plain || !streams.may_write(handle, layout.total) {
+        return streams.take_failure(handle).map_or(Ok(None), Err);
+    }
+    let Ok(data) = layout.gather(tid, 0, layout.total) else {
+        return Ok(None);
+    };
+    let written = streams.write(&supervisor.mount, (handle, pid), &data)?;
+    Ok(written.then_some(data.len()))
+}
+
+/// Collects the `SCM_RIGHTS` descriptors from the ancillary data `control` into `letter.objects`. Each
+/// descriptor number in `control` is replaced with an index into that list.
+fn objects_of(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    pid: Pid,
+    control: &mut [u8],
+    letter: &mut OutgoingMessages,
+) -> Result<(), Errno> {
+    for piece in sockets::controls(control)? {
+        if !piece.has_descriptors() {
+            continue;
+        }
+        let (places, _) = control[piece.data()].as_chunks_mut::<4>();
+        if places.len() > sockets::DESCRIPTORS_MAX
+            || letter.objects.len() + places.len() > message::OBJECTS_MAX
         {
-            return Ok(Verdict::Answer(Answer::Result(sent as i64)));
+            return Err(Errno::EINVAL);
         }
-        let mut letter = OutgoingMessages {
-            layouts,
-            names: Vec::new(),
-            controls: Vec::new(),
-            objects: Vec::new(),
-            files: Vec::new(),
-            private: Vec::new(),
-            shares_memory: false,
-            kept: HeldResources {
-                supervisor: Arc::clone(&self.supervisor),
-                pid,
-                placeholders: Vec::new(),
-                opened: Vec::new(),
-            },
-            vector,
-        };
-        for index in 0..letter.layouts.len() {
-            let layout = &letter.layouts[index];
-            // The kernel truncates an overlong `msg_name` to the maximum length.
-            let name = layout
-                .name
-                .map(|(address, length)| read_bytes(tid, address, length.min(NAME_BYTES_MAX)))
-                .transpose()?;
-            let (address, length) = layout.control;
-            if length > CONTROL_BYTES_MAX {
-                return Err(Errno::ENOBUFS);
-            }
-            let mut control = read_bytes(tid, address, length)?;
-            self.objects_of(tid, pid, &mut control, &mut letter)?;
-            let name = match name {
-                Some(name) => Some(self.socket_address(tid, name, false)?),
-                None => None,
-            };
-            letter.names.push(name);
-            letter.controls.push(control);
+        for place in places {
+            let number = i32::from_ne_bytes(*place) as u32;
+            let index = letter.objects.len();
+            let object = object_of(supervisor, tid, pid, number, letter)?;
+            *place = (index as i32).to_ne_bytes();
+            letter.objects.push(object);
         }
-        let supervisor = Arc::clone(&self.supervisor);
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Answer, Vec::new()),
-            restart(notification),
-            Some(handle),
-        );
-        if self.is_spread && letter.shares_memory {
-            let send = move |supervisor: &Arc<SupervisorState>, call, reply| {
-                fail_unsent(
-                    supervisor,
-                    send_files(supervisor, call, letter, handle, flags),
-                    reply,
-                );
-            };
-            return self.pass_memory_at_home(notification, call, Box::new(send));
-        }
-        if !letter.kept.placeholders.is_empty() || !letter.files.is_empty() {
-            let sent = send_files(&supervisor, call, letter, handle, flags);
-            return later(sent);
-        }
-        later(send_from(&supervisor, call, letter, handle, flags, 0))
     }
+    Ok(())
+}
 
-    /// Sends a guest's data to a socket at home without waiting for home's reply, if flow control allows.
-    /// Returns the number of bytes sent, or `None` if the system call must be forwarded as usual.
-    fn send_on_credit(
-        &self,
-        (tid, pid): (Pid, Pid),
-        handle: u64,
-        layout: &Layout,
-        flags: u32,
-    ) -> Result<Option<usize>, Errno> {
-        const PLAIN: u32 = (libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) as u32;
-        let streams = &self.supervisor.mount.files.handles.streams;
-        let plain = flags & !PLAIN == 0 && layout.name.is_none() && layout.control.1 == 0;
-        if !plain || !streams.may_write(handle, layout.total) {
-            return streams.take_failure(handle).map_or(Ok(None), Err);
-        }
-        let Ok(data) = layout.gather(tid, 0, layout.total) else {
-            return Ok(None);
-        };
-        let written = streams.write(&self.supervisor.mount, (handle, pid), &data)?;
-        Ok(written.then_some(data.len()))
+/// Converts descriptor `number`, which a guest is passing with `SCM_RIGHTS`, to the form that is sent to
+/// home. Unless the deputy already holds the descriptor, records it in `letter`, the batch of outgoing
+/// messages.
+fn object_of(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    pid: Pid,
+    number: u32,
+    letter: &mut OutgoingMessages,
+) -> Result<PassedDescriptor, Errno> {
+    let descriptor = look_up(tid, number).ok_or(Errno::EBADF)?;
+    if let Some(named) = home_handle(supervisor, tid, number) {
+        let handle = promotion::outgoing_handle(supervisor, (pid, number), named, &descriptor)?;
+        let streams = &supervisor.mount.files.handles.streams;
+        streams.untrack(&supervisor.mount, handle);
+        return Ok(PassedDescriptor::Handle(handle));
     }
+    let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}"))?;
+    let link = link.into_os_string().into_encoded_bytes();
+    if PRIVATE.iter().any(|prefix| link.starts_with(prefix)) {
+        let copy = copy_of(pid, supervisor, number as i32)?;
+        letter.shares_memory |= fcntl_get_seals(&copy).is_ok_and(|seals| !seals.contains(SealFlags::WRITE));
+        let promise = supervisor.in_flight.keep(copy)?;
+        letter.kept.placeholders.push(promise);
+        letter.private.push(LocalObject {
+            index: letter.objects.len(),
+            number,
+            placeholder: promise,
+        });
+        return Ok(PassedDescriptor::InFlight(promise));
+    }
+    let node = CString::new(format!("/proc/{tid}/fd/{number}"))
+        .ok()
+        .and_then(|path| fuse_inode(&path))
+        .filter(|&(mount, node)| {
+            supervisor.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
+        });
+    letter.files.push(File {
+        index: letter.objects.len(),
+        number,
+        inode: node.map(|(_, node)| node),
+        named: link.starts_with(b"/") && !link.ends_with(b" (deleted)"),
+        only_path: descriptor.flags & libc::O_PATH as u64 != 0,
+        has_offset: uses_offset(descriptor.flags),
+    });
+    Ok(PassedDescriptor::File {
+        path: link,
+        flags: descriptor.flags as u32,
+        offset: descriptor.offset,
+    })
+}
 
-    /// Collects the `SCM_RIGHTS` descriptors from the ancillary data `control` into `letter.objects`. Each
-    /// descriptor number in `control` is replaced with an index into that list.
-    fn objects_of(
-        &mut self,
-        tid: Pid,
-        pid: Pid,
-        control: &mut [u8],
-        letter: &mut OutgoingMessages,
-    ) -> Result<(), Errno> {
-        for piece in sockets::controls(control)? {
+/// Handles a guest's send on a socket in the node's kernel.
+///
+/// If the message passes files that are open at home (`SCM_RIGHTS`), first asks home to duplicate their
+/// descriptors. The receiving guest's deputy needs the duplicates to access those files.
+fn send_on_local_socket(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let InterceptedCall {
+        notification, tid, ..
+    } = *call;
+    const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
+    let arguments = notification.arguments;
+    let layouts = match notification.number as u32 {
+        nr::SENDMSG => Layout::read(tid, arguments[1]).map(|layout| vec![layout]),
+        nr::SENDMMSG => read_vector(tid, arguments[1], arguments[2]),
+        _ => return Ok(EXECUTE),
+    };
+    // Let the kernel produce the error for an invalid call.
+    let Ok(layouts) = layouts else {
+        return Ok(EXECUTE);
+    };
+    let mut travelling = Vec::new();
+    for layout in layouts {
+        let (address, length) = layout.control;
+        if length == 0 || length > CONTROL_BYTES_MAX {
+            continue;
+        }
+        let Ok(control) = read_bytes(tid, address, length) else {
+            return Ok(EXECUTE);
+        };
+        for piece in sockets::controls(&control).unwrap_or_default() {
             if !piece.has_descriptors() {
                 continue;
             }
-            let (places, _) = control[piece.data()].as_chunks_mut::<4>();
-            if places.len() > sockets::DESCRIPTORS_MAX
-                || letter.objects.len() + places.len() > message::OBJECTS_MAX
-            {
-                return Err(Errno::EINVAL);
-            }
+            let (places, _) = control[piece.data()].as_chunks::<4>();
             for place in places {
-                let number = i32::from_ne_bytes(*place) as u32;
-                let index = letter.objects.len();
-                let object = self.object_of(tid, pid, number, letter)?;
-                *place = (index as i32).to_ne_bytes();
-                letter.objects.push(object);
-            }
-        }
-        Ok(())
-    }
-
-    /// Converts descriptor `number`, which a guest is passing with `SCM_RIGHTS`, to the form that is sent to
-    /// home. Unless the deputy already holds the descriptor, records it in `letter`, the batch of outgoing
-    /// messages.
-    fn object_of(
-        &mut self,
-        tid: Pid,
-        pid: Pid,
-        number: u32,
-        letter: &mut OutgoingMessages,
-    ) -> Result<PassedDescriptor, Errno> {
-        let descriptor = look_up(tid, number).ok_or(Errno::EBADF)?;
-        if let Some(named) = self.home_handle(tid, number) {
-            let handle = promotion::outgoing_handle(&self.supervisor, (pid, number), named, &descriptor)?;
-            let streams = &self.supervisor.mount.files.handles.streams;
-            streams.untrack(&self.supervisor.mount, handle);
-            return Ok(PassedDescriptor::Handle(handle));
-        }
-        let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}"))?;
-        let link = link.into_os_string().into_encoded_bytes();
-        if PRIVATE.iter().any(|prefix| link.starts_with(prefix)) {
-            let copy = copy_of(pid, &self.supervisor, number as i32)?;
-            letter.shares_memory |=
-                fcntl_get_seals(&copy).is_ok_and(|seals| !seals.contains(SealFlags::WRITE));
-            let promise = self.supervisor.in_flight.keep(copy)?;
-            letter.kept.placeholders.push(promise);
-            letter.private.push(LocalObject {
-                index: letter.objects.len(),
-                number,
-                placeholder: promise,
-            });
-            return Ok(PassedDescriptor::InFlight(promise));
-        }
-        let node = CString::new(format!("/proc/{tid}/fd/{number}"))
-            .ok()
-            .and_then(|path| fuse_inode(&path))
-            .filter(|&(mount, node)| {
-                self.supervisor.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
-            });
-        letter.files.push(File {
-            index: letter.objects.len(),
-            number,
-            inode: node.map(|(_, node)| node),
-            named: link.starts_with(b"/") && !link.ends_with(b" (deleted)"),
-            only_path: descriptor.flags & libc::O_PATH as u64 != 0,
-            has_offset: uses_offset(descriptor.flags),
-        });
-        Ok(PassedDescriptor::File {
-            path: link,
-            flags: descriptor.flags as u32,
-            offset: descriptor.offset,
-        })
-    }
-
-    /// Handles a guest's send on a socket in the node's kernel.
-    ///
-    /// If the message passes files that are open at home (`SCM_RIGHTS`), first asks home to duplicate their
-    /// descriptors. The receiving guest's deputy needs the duplicates to access those files.
-    fn send_on_local_socket(
-        &mut self,
-        notification: &Notification,
-        (tid, pid): (Pid, Pid),
-    ) -> Result<Verdict, Errno> {
-        const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
-        let arguments = notification.arguments;
-        let layouts = match notification.number as u32 {
-            nr::SENDMSG => Layout::read(tid, arguments[1]).map(|layout| vec![layout]),
-            nr::SENDMMSG => read_vector(tid, arguments[1], arguments[2]),
-            _ => return Ok(EXECUTE),
-        };
-        // Let the kernel produce the error for an invalid call.
-        let Ok(layouts) = layouts else {
-            return Ok(EXECUTE);
-        };
-        let mut travelling = Vec::new();
-        for layout in layouts {
-            let (address, length) = layout.control;
-            if length == 0 || length > CONTROL_BYTES_MAX {
-                continue;
-            }
-            let Ok(control) = read_bytes(tid, address, length) else {
-                return Ok(EXECUTE);
-            };
-            for piece in sockets::controls(&control).unwrap_or_default() {
-                if !piece.has_descriptors() {
-                    continue;
-                }
-                let (places, _) = control[piece.data()].as_chunks::<4>();
-                for place in places {
-                    let descriptor = i32::from_ne_bytes(*place) as u32;
-                    if let Some(handle) = self.home_handle(tid, descriptor) {
-                        travelling.push(handle);
-                    }
+                let descriptor = i32::from_ne_bytes(*place) as u32;
+                if let Some(handle) = home_handle(supervisor, tid, descriptor) {
+                    travelling.push(handle);
                 }
             }
         }
-        if travelling.is_empty() {
-            return Ok(EXECUTE);
-        }
-        let call = self.call(
-            notification,
-            (tid, pid),
-            (ReplyAction::Execute, Vec::new()),
-            Restart::Always,
-            None,
-        );
-        let supervisor = Arc::clone(&self.supervisor);
-        later(share(&supervisor, call, travelling))
     }
+    if travelling.is_empty() {
+        return Ok(EXECUTE);
+    }
+    let pending = call.pending((ReplyAction::Execute, Vec::new()), Restart::Always, None);
+    later(share(supervisor, pending, travelling))
 }
 
 /// Open flags that are preserved when a file is reopened for a process at home.
