@@ -6,7 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc::stat_field;
-use afield_linux::{Pid, pidfd, proc};
+use afield_linux::proc::ProcessTree;
+use afield_linux::{Pid, pidfd};
 use afield_proto::place::Place;
 use afield_proto::reports::{Process, Progress};
 use afield_proto::runtime::RuntimeDir;
@@ -153,36 +154,16 @@ fn related(guests: &[Process], pid: Pid, whole_job: bool) -> Vec<Pid> {
         found.extend(of_job.map(|guest| guest.pid));
         return found;
     }
-    descendants(&parents(guests), pid)
-}
 
-/// Returns `pid` and its descendants, given a list of (child, parent) pairs.
-fn descendants(parents: &[(Pid, Pid)], pid: Pid) -> Vec<Pid> {
-    let mut found = vec![pid];
-    let mut index = 0;
-    while let Some(&process) = found.get(index) {
-        for (child, parent) in parents {
-            // A pid that was reused while the list was built may appear to be its own ancestor.
-            if *parent == process && !found.contains(child) {
-                found.push(*child);
-            }
-        }
-        index += 1;
-    }
-    found
-}
-
-/// Returns a (pid, parent) pair for every process except afield's own helpers.
-fn parents(guests: &[Process]) -> Vec<(Pid, Pid)> {
     let program = |pid: &str| {
         let program = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
         Some((program.dev(), program.ino()))
     };
     let own = program("self");
-    let pids = proc::processes().into_iter().flatten();
-    pids.filter(|&pid| guests.iter().any(|guest| guest.pid == pid) || program(&pid.to_string()) != own)
-        .filter_map(|pid| Some((pid, proc::parent(pid)?)))
-        .collect()
+    // afield's own helpers stay where they are.
+    let is_wanted =
+        |pid: Pid| guests.iter().any(|guest| guest.pid == pid) || program(&pid.to_string()) != own;
+    ProcessTree::snapshot().map_or(found, |tree| tree.descendants(&[pid], is_wanted))
 }
 
 #[cfg(test)]
@@ -190,17 +171,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descendants_are_found_once() {
-        let parents = [(5, 4), (3, 1), (4, 3), (6, 1), (3, 5)]
-            .map(|(child, parent)| (Pid::new(child), Pid::new(parent)));
-        assert_eq!(descendants(&parents, Pid::new(3)), [3, 4, 5].map(Pid::new));
-        assert_eq!(descendants(&parents, Pid::new(6)), [Pid::new(6)]);
-    }
-
-    #[test]
     fn processes_are_known_by_their_parents_and_ends() {
         let pid = Pid::current();
-        assert_eq!(proc::parent(pid), Some(Pid::current_parent()));
+        assert_eq!(afield_linux::proc::parent(pid), Some(Pid::current_parent()));
         assert!(!has_ended(pid));
         assert!(has_ended(Pid::new(u32::MAX)));
     }

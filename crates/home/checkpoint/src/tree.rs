@@ -25,20 +25,6 @@ pub fn has_exited(pid: Pid) -> bool {
         .is_none_or(|state| state == "X" || state == "Z" && stat_number(pid, 20) <= Some(1))
 }
 
-/// Returns `roots` and their descendants, parents first, omitting the subtrees that `is_wanted` rejects.
-pub fn descendants(roots: &[Pid], is_wanted: impl Fn(Pid) -> bool) -> Vec<Pid> {
-    let (mut found, mut next) = (roots.to_vec(), 0);
-    while let Some(&pid) = found.get(next) {
-        for child in children(pid) {
-            if !found.contains(&child) && is_wanted(child) {
-                found.push(child);
-            }
-        }
-        next += 1;
-    }
-    found
-}
-
 /// Returns whether a process is outside its terminal's foreground process group.
 pub(crate) fn is_in_background(pid: Pid) -> bool {
     if stat_number(pid, 5) == Some(0)

@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use afield_abi::semaphore::PATH_PREFIX;
-use afield_home_sys::proc::{self, Status};
+use afield_home_sys::proc::{self, ProcessTree, Status};
 use afield_linux::{Pid, pidfd};
 use afield_proto::messages::RemoteProgress;
 use afield_sched::{Activity, Program, WORKER_CPU_MIN};
@@ -126,20 +126,17 @@ fn maps_semaphore(process: Pid) -> bool {
 impl Supervisor {
     /// Starts tracking the unknown children of the job's processes at home. Returns the number of parents examined.
     pub(crate) fn find_workers(&mut self) -> u32 {
-        let (mut parents, mut count) = (self.running.sampled_here(), 0);
-
-        while let Some(parent) = parents.pop() {
-            count += 1;
-            for child in proc::children(parent) {
-                if self.running.get(child).is_none()
-                    && self.context.runs_own_program(child) == Some(false)
-                    && let Some((_, used)) = caller::state(child)
-                    && self.adopt(child, parent, None, (None, used.cpu))
-                {
-                    parents.push(child);
-                }
-            }
-        }
+        let mut count = 0;
+        ProcessTree::LIVE.walk(&self.running.sampled_here(), |pid, parent| {
+            let is_tracked = parent.is_none_or(|parent| {
+                self.running.get(pid).is_none()
+                    && self.context.runs_own_program(pid) == Some(false)
+                    && caller::state(pid)
+                        .is_some_and(|(_, used)| self.adopt(pid, parent, None, (None, used.cpu)))
+            });
+            count += u32::from(is_tracked);
+            is_tracked
+        });
         count
     }
 

@@ -1,9 +1,7 @@
 //! Finds the processes that must migrate together because they share memory, and stops them, at home or on a
 //! node.
 
-use std::collections::HashMap;
-
-use afield_home_sys::proc;
+use afield_home_sys::proc::{self, ProcessTree};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_supervisor::parent;
@@ -23,19 +21,7 @@ const MEMBERS_MAX: usize = 4096;
 pub(super) fn members(source: &mut impl Source, seeds: &[Pid]) -> Result<Vec<Pid>, Refusal> {
     let (mut pids, has_names) = source.sharers(seeds)?;
     if has_names {
-        let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
-        for pid in proc::processes()? {
-            children
-                .entry(parent(pid).unwrap_or_default())
-                .or_default()
-                .push(pid);
-        }
-        let mut next = 0;
-        while let Some(pid) = pids.get(next).copied() {
-            pids.extend(children.remove(&pid).unwrap_or_default());
-            next += 1;
-        }
-        (pids, _) = source.sharers(&pids)?;
+        (pids, _) = source.sharers(&ProcessTree::snapshot()?.descendants(&pids, |_| true))?;
     }
 
     pids.extend(seeds);

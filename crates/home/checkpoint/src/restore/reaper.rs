@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
 use afield_home_sys::{proc, signals};
 use afield_linux::Pid;
+use afield_linux::proc::ProcessTree;
 use rustix::event::Timespec;
 use rustix::io::Errno;
 use rustix::process::WaitOptions;
@@ -148,7 +149,7 @@ impl Reaper {
             Ok(1) => Some(signal[0]),
             Err(Errno::AGAIN) => None,
             _ => {
-                for pid in tree::descendants(&[child], |_| true) {
+                for pid in ProcessTree::LIVE.descendants(&[child], |_| true) {
                     sys::signal(pid.as_raw(), libc::SIGKILL);
                 }
                 super::proxy::die_with(child)

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::{process, signals};
+use afield_linux::proc::ProcessTree;
 use afield_linux::{Pid, proc};
 use rustix::fs::{Mode, OFlags};
 
@@ -84,7 +85,7 @@ fn end_descendants() {
     let own = Pid::current();
     let (children, mut others) = (
         tree::children(own),
-        tree::descendants(&[own], |_| true).split_off(1),
+        ProcessTree::LIVE.descendants(&[own], |_| true).split_off(1),
     );
     for &pid in &others {
         // A deputy may have exited already.

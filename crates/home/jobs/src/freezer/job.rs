@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::proc;
+use afield_home_sys::proc::{self, ProcessTree};
 use afield_home_sys::thread::lock;
 use afield_linux::{Pid, ptrace};
 use afield_proto::freeze::Frozen;
@@ -133,30 +133,33 @@ impl Job<'_> {
     /// `vfork` cannot stop while its child is stopped.
     fn scan(&mut self) -> Result<(), FreezeError> {
         let guests = self.freezer.cluster.guests();
+        let mut roots = vec![self.root];
         // The job's orphans are no longer descendants.
-        let mut pending: Vec<Pid> = guests
-            .iter()
-            .filter(|guest| guest.job == self.root)
-            .map(|guest| guest.pid)
-            .collect();
-        pending.extend(self.natives.keys());
-        pending.extend(
+        roots.extend(
+            guests
+                .iter()
+                .filter(|guest| guest.job == self.root)
+                .map(|guest| guest.pid),
+        );
+        roots.extend(self.natives.keys());
+        roots.extend(
             self.guests
                 .drain(..)
                 .filter(|pid| guests.iter().any(|guest| guest.pid == *pid)),
         );
 
-        pending.push(self.root);
         let (mut members, mut result) = (HashSet::new(), Ok(()));
-        while let Some(pid) = pending.pop() {
+        ProcessTree::LIVE.walk(&roots, |pid, _| {
             let is_foreign = self
                 .freezer
                 .frozen
                 .job_of(pid)
                 .is_some_and(|root| root != self.root);
-            if is_foreign || pid == Pid::current() || native::has_ended(pid) || !members.insert(pid) {
-                continue;
+            if is_foreign || pid == Pid::current() || native::has_ended(pid) {
+                return false;
             }
+
+            members.insert(pid);
             if guests.iter().any(|guest| guest.pid == pid) {
                 self.guests.push(pid);
             } else if !self.natives.contains_key(&pid) && !native::is_afield(pid) {
@@ -166,12 +169,12 @@ impl Job<'_> {
                     Ok(process) => drop(self.natives.insert(pid, process)),
                     Err(why) => {
                         result = Err(self.blame(pid, why));
-                        continue;
+                        return false;
                     }
                 }
             }
-            pending.extend(proc::children(pid));
-        }
+            true
+        });
 
         if let Some(entry) = lock(&self.freezer.frozen.jobs).get_mut(&self.root) {
             entry.members = members;

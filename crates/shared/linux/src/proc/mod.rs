@@ -36,7 +36,7 @@ pub use maps::{Maps, MapsEntry};
 pub use stat::Stat;
 pub use status::Status;
 pub use syscall::{Call, CurrentCall, call_now};
-pub use tree::{children, numbers_in, parent, processes, threads};
+pub use tree::{ProcessTree, children, numbers_in, parent, processes, threads};
 
 /// A descriptor of `/proc`, opened before the first `chroot` and inherited by children.
 static PROC_DIR: OnceLock<OwnedFd> = OnceLock::new();

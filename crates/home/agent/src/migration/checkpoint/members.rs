@@ -9,6 +9,7 @@ use afield_checkpoint::tree;
 use afield_home_sys::{proc, process};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
+use afield_linux::proc::ProcessTree;
 use afield_proto::checkpoint::SaveRequest;
 use afield_streams::readers::is_afield;
 use afield_supervisor::parent;
@@ -132,7 +133,7 @@ impl<'a> Members<'a> {
                 .map(|deputy| deputy.pid),
         );
 
-        let mut pids = tree::descendants(&pids, is_wanted);
+        let mut pids = ProcessTree::LIVE.descendants(&pids, is_wanted);
         let mut natives = pids.clone();
         for session in self.sessions {
             let guests: Vec<Pid> = natives
