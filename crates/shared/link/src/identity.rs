@@ -1,5 +1,7 @@
 //! How home and a node identify a file without using its name.
 
+use std::cell::Cell;
+
 /// Offset of the reserved word of a `struct stat` in which home sends the file's mount ID.
 pub const STAT_MOUNT: usize = 120;
 
@@ -52,6 +54,32 @@ impl Anchor {
     }
 }
 
+/// The root directories of `/proc`, tmpfs and ext4 have inode numbers up to this. A node's device numbers are small
+/// too, and any process may contain such a pair by chance, for example a chunk size of `malloc` before a counter.
+const ROOT_INODE_MAX: u64 = 2;
+
+/// Returns a test for successive, overlapping pairs of words in a process's memory. It finds a node's `st_dev` next to
+/// the `st_ino` of an open file. `devices` has home's and the node's number of each file system, and `files` each file's
+/// inode number and the value to return for it.
+pub fn recorded_file<T: Copy>(devices: &[(u64, u64)], files: &[(u64, T)]) -> impl Fn([u64; 2]) -> Option<T> {
+    let file = |[device, inode]: [u64; 2]| {
+        devices.iter().find(|&&(_, shown)| shown == device)?;
+        files
+            .iter()
+            .find(|(open, _)| *open == inode)
+            .map(|&(_, value)| value)
+    };
+
+    let earlier = Cell::new([0; 2]);
+    move |pair @ [first, second]| {
+        let numbers = earlier.replace([earlier.get()[1], first]);
+        // In `struct stat`, `st_nlink` and `st_mode` follow the numbers.
+        let is_root_status = numbers[1] <= ROOT_INODE_MAX && second as u32 & libc::S_IFMT == libc::S_IFDIR;
+        let root = is_root_status.then(|| file(numbers)).flatten();
+        root.or_else(|| file(pair).filter(|_| second > ROOT_INODE_MAX))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
@@ -88,5 +116,16 @@ mod tests {
         ] {
             assert_eq!(Anchor::split(path.as_bytes()), None);
         }
+    }
+
+    #[test]
+    fn a_root_directory_counts_only_with_its_whole_status() {
+        let find = |words: &[u64]| {
+            let test = recorded_file(&[(7, 49)], &[(1, 3), (4711, 4)]);
+            words.windows(2).find_map(|pair| test([pair[0], pair[1]]))
+        };
+        assert_eq!(find(&[0, 49, 1, 0, 0]), None);
+        assert_eq!(find(&[0, 49, 1, 200, u64::from(libc::S_IFDIR | 0o555)]), Some(3));
+        assert_eq!(find(&[49, 4711]), Some(4));
     }
 }

@@ -6,7 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use afield_image::{Stacks, find_words};
-use afield_link::identity::merged_inode;
+use afield_link::identity::{merged_inode, recorded_file};
 
 use crate::error::Error;
 use crate::state::{Kind, Target, as_path, shown};
@@ -53,19 +53,17 @@ pub(super) fn refuse_recorded(
         true => "",
         false => "; restore it with `--on NODE` or `--on embedded`",
     };
+    let searches = [(&directories, Stacks::Search), (&files, Stacks::Skip)];
+    let searches: Vec<_> = searches
+        .into_iter()
+        .filter(|(open, _)| !open.is_empty())
+        .map(|(open, stacks)| (recorded_file(&process.devices, open), stacks))
+        .collect();
+
     checkpoint.memory(process, |chunk| {
-        let searches = [(&directories, Stacks::Search), (&files, Stacks::Skip)];
         let recorded = searches
-            .into_iter()
-            .filter(|(open, _)| !open.is_empty())
-            .find_map(|(open, stacks)| {
-                find_words(&process.image, [&*chunk], stacks, |[device, inode]| {
-                    process.devices.iter().find(|&&(_, seen)| seen == device)?;
-                    open.iter()
-                        .find(|(number, _)| *number == inode)
-                        .map(|(_, path)| *path)
-                })
-            });
+            .iter()
+            .find_map(|(test, stacks)| find_words(&process.image, [&*chunk], *stacks, test));
         recorded.map_or(Ok(()), |path| {
             Err(Error::Refused(format!(
                 "{} has recorded a node's device number for {}, and would not recognize it at home{remedy}",
