@@ -9,6 +9,7 @@ use afield_checkpoint::tree;
 use afield_home_sys::{proc, process};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
+use afield_linux::proc::ProcessTree;
 use afield_proto::checkpoint::SaveRequest;
 use afield_streams::readers::is_afield;
 use afield_supervisor::parent;
@@ -17,7 +18,7 @@ use crate::migration::driver::{Sink, Source};
 use crate::migration::guest::Guests;
 use crate::migration::in_progress::MigrationGuard;
 use crate::migration::native::checkpoint::Native;
-use crate::migration::{Migrator, native};
+use crate::migration::{Migrator, MoveError, native};
 use crate::session::{Session, reachability};
 
 /// Maximum number of processes in a checkpoint.
@@ -47,7 +48,7 @@ pub(super) struct Member<'a> {
 }
 
 impl Member<'_> {
-    pub fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), String> {
+    pub fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
         match &mut self.location {
             Location::Home(native) => native.read(sink),
             Location::Node(guest, _) => guest.read(pid, sink),
@@ -132,7 +133,7 @@ impl<'a> Members<'a> {
                 .map(|deputy| deputy.pid),
         );
 
-        let mut pids = tree::descendants(&pids, is_wanted);
+        let mut pids = ProcessTree::LIVE.descendants(&pids, is_wanted);
         let mut natives = pids.clone();
         for session in self.sessions {
             let guests: Vec<Pid> = natives
@@ -142,7 +143,7 @@ impl<'a> Members<'a> {
                 let sharers = check(session)?
                     .node
                     .sharers(guests)
-                    .map_err(|error| format!("node {}: {error}", session.name))?;
+                    .map_err(|error| MoveError::link(&session.name, error))?;
                 pids.extend(
                     sharers
                         .pids
