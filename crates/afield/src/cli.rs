@@ -270,6 +270,9 @@ pub struct Explain {
     /// Process ID, as listed by `afield ps`, or a program's name for its latest run
     #[arg(value_name = "PID|PROGRAM", value_parser = subject)]
     pub subject: Option<Subject>,
+    /// Show how many file requests each connected node has answered without home, by shortcut
+    #[arg(long, conflicts_with = "subject")]
+    pub shortcuts: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,

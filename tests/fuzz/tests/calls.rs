@@ -212,6 +212,14 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn disable_shortcuts(&self, _: afield_link::shortcuts::Shortcuts) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn shortcut_hits(&self) -> Result<Vec<u64>, ()> {
+        Ok(Vec::new())
+    }
+
     fn rights_differ(&self) -> Result<(), ()> {
         Ok(())
     }

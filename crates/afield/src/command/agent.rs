@@ -57,6 +57,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         caches_shared: settings.cache_shared.value,
         prefetch_policy: PrefetchBudget {
             answers_max: usize::try_from(settings.ahead_answers_max.value).unwrap_or(usize::MAX),
+            disabled: settings.shortcuts_off.value,
             bytes_max: usize::try_from(settings.ahead_bytes_max.value).unwrap_or(usize::MAX),
         },
         node_arguments,

@@ -39,6 +39,7 @@ mod registries;
 mod retry;
 mod run;
 mod setup;
+mod shortcuts;
 mod storage;
 mod summary;
 mod syscalls;
@@ -201,6 +202,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                     let pid = log::latest_run(&settings.runtime(), &name)?;
                     explain::explain(&settings, pid, choice.json)
                 }
+                None if choice.shortcuts => shortcuts::shortcuts(&settings, choice.json),
                 None => programs::programs(&settings, choice.json),
             }
         }

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use afield_link::shortcuts::{Shortcuts, UnknownShortcut};
+
 use super::{ConfigError, Environment, GRACE_SECONDS_MAX, READERS_MAX, Setting, Source, file};
 
 /// Returns the default path of the configuration file.
@@ -69,6 +71,22 @@ pub(super) fn names(
 ) -> Result<Option<Vec<String>>, ConfigError> {
     let names = |text: String| text.split(',').map(|name| name.trim().to_owned()).collect();
     Ok(text(environment, name)?.map(names))
+}
+
+/// Validates the names in `files.shortcuts_off`.
+pub(super) fn shortcuts(names: Setting<Vec<String>>) -> Result<Setting<Shortcuts>, ConfigError> {
+    let Setting { value, source } = names;
+    let value = value
+        .join(",")
+        .parse()
+        .map_err(|error: UnknownShortcut| ConfigError::Value {
+            name: match source {
+                Source::Environment(name) => name,
+                _ => "files.shortcuts_off",
+            },
+            message: error.to_string(),
+        })?;
+    Ok(Setting { value, source })
 }
 
 pub(super) fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {

@@ -77,6 +77,7 @@ pub struct Files {
     #[serde(deserialize_with = "spelling::size")]
     pub ahead_bytes_max: Entry<u64>,
     pub asked: Entry<PathBuf>,
+    pub shortcuts_off: Entry<Vec<String>>,
 }
 
 /// The `[contents]` table, which configures a node's on-disk cache of homes' files.

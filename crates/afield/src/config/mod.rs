@@ -20,6 +20,7 @@ use std::path::PathBuf;
 
 use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
+use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_proto::batch::BatchJob;
 use afield_proto::place::{Place, is_address, is_ssh};
 use afield_proto::runtime::RuntimeDir;
@@ -29,7 +30,8 @@ use tracing_subscriber::filter::Targets;
 
 use access::NodeAccess;
 use environment::{
-    boolean, choose, default_path, folder, folder_in, grace, log, names, number, readers, size, text,
+    boolean, choose, default_path, folder, folder_in, grace, log, names, number, readers, shortcuts, size,
+    text,
 };
 use file::with_line;
 
@@ -218,6 +220,8 @@ pub struct Settings {
     pub ahead_bytes_max: Setting<u64>,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub asked: Setting<PathBuf>,
+    /// The shortcuts for file requests that are switched off.
+    pub shortcuts_off: Setting<Shortcuts>,
     /// Maximum size in bytes of a node's on-disk cache of homes' files.
     pub contents_bytes_max: Setting<u64>,
     /// Directory of a node's on-disk cache of homes' files.
@@ -429,6 +433,15 @@ impl Settings {
                 with_line(&source, file.files.ahead_bytes_max),
                 AHEAD_BYTES_MAX_DEFAULT,
             ),
+            shortcuts_off: shortcuts(choose(
+                ("", None),
+                (
+                    "AFIELD_FILES_SHORTCUTS_OFF",
+                    names(environment, "AFIELD_FILES_SHORTCUTS_OFF")?,
+                ),
+                with_line(&source, file.files.shortcuts_off),
+                Vec::new(),
+            ))?,
             asked: choose(
                 ("", None),
                 (
@@ -707,6 +720,16 @@ impl fmt::Display for Settings {
         line(f, "ahead_bytes_max", &bytes.value.to_string(), &bytes.source)?;
         let asked = self.asked.value.to_string_lossy();
         line(f, "asked", &quoted(&asked), &self.asked.source)?;
+        let off = Shortcut::ALL
+            .iter()
+            .filter(|shortcut| self.shortcuts_off.value.contains(**shortcut));
+        let off: Vec<String> = off.map(|shortcut| quoted(shortcut.name())).collect();
+        line(
+            f,
+            "shortcuts_off",
+            &format!("[{}]", off.join(", ")),
+            &self.shortcuts_off.source,
+        )?;
         writeln!(f, "\n[contents]")?;
         let bytes = &self.contents_bytes_max;
         line(f, "bytes_max", &bytes.value.to_string(), &bytes.source)?;

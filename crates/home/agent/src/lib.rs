@@ -65,7 +65,6 @@ use std::time::{Duration, Instant};
 
 use afield_dial::incarnation::Incarnation;
 use afield_dial::login;
-use afield_export::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::{lock, spawn};
 use afield_home_sys::{daemon, interrupt, signals};
 use afield_hub::Service;
@@ -205,7 +204,7 @@ fn start_layers(
     reload: Loader,
     main_thread: Sender<MainRequest>,
 ) -> Result<Arc<Listener>, AgentError> {
-    if options.prefetch_policy != PrefetchBudget::NONE
+    if !options.prefetch_policy.is_zero()
         && let Err(error) = afield_export::files::prefetch::load_traces(&options.access_history)
     {
         tracing::warn!("{}: {error}", options.access_history.display());

@@ -132,6 +132,17 @@ pub fn explain(runtime: &RuntimeDir, pid: Pid) -> Result<Option<Explained>, Clie
     }
 }
 
+/// Returns the node of each session, and how many requests each shortcut has answered there.
+pub fn shortcut_hits(runtime: &RuntimeDir) -> Result<Vec<(String, Vec<u64>)>, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::ShortcutHits)? {
+        Answer::ShortcutHits(hits) => Ok(hits),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Queries the state of the named nodes. A node that does not reply within `time_max` counts as unreachable.
 /// The agent must be running.
 pub fn nodes(

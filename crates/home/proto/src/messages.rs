@@ -23,7 +23,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 31;
+pub const PROTOCOL: u32 = 32;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,6 +197,8 @@ pub enum Request {
     /// Measure this home's part of a connected node's cache, after emptying it if the flag is set. Answered by
     /// [`Answer::Cache`].
     Cache((Place, String), bool),
+    /// Ask the connected nodes how often each shortcut has answered. Answered by [`Answer::ShortcutHits`].
+    ShortcutHits,
 }
 
 /// Maximum number of sandboxes tried on one node when starting a job. If the job's pid is already in use in
@@ -295,6 +297,8 @@ pub enum Answer {
     HomeJobs(Vec<Pid>),
     /// The size of this home's part of a node's cache, or why it is unknown.
     Cache(Result<afield_link::control::CacheUsage, String>),
+    /// The name of the node of each session, and its counts in the order of the shortcuts.
+    ShortcutHits(Vec<(String, Vec<u64>)>),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job, the process that distributes the job's

@@ -9,6 +9,7 @@ use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
+use afield_link::shortcuts::Shortcuts;
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
 use afield_linux::{Pid, lock};
 use afield_mount::fs::handles::ReadinessSample;
@@ -100,6 +101,15 @@ impl Node for Server {
             let usage = cache.map_or(Ok(CacheUsage::default()), |cache| cache.usage(clears));
             usage.map_err(|error| error.to_string())
         })
+    }
+
+    fn disable_shortcuts(&self, shortcuts: Shortcuts) -> Result<(), SessionError> {
+        self.supervisor.mount.files.home.disable(shortcuts);
+        Ok(())
+    }
+
+    fn shortcut_hits(&self) -> Result<Vec<u64>, SessionError> {
+        Ok(self.supervisor.mount.files.home.client().hits().to_vec())
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {

@@ -125,7 +125,7 @@ impl Spawner {
             return;
         }
         let places = &self.supervisor.mount.files.mount_points;
-        places.begin(&points);
+        self.supervisor.mount.files.begin_mounts(&points);
         let made = self.sandbox.mount(points);
         places.end(
             made.inspect_err(|error| debug!("mounting home's file systems: {error}"))

@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn owners_and_root_set_modes_and_times() {
-        let none = AcceptedOwners::new();
+        let none = AcceptedOwners::default();
         let both = set(set_flag::MODE | set_flag::MODIFY_TIME);
         for caller in [0, USER] {
             let after = by(caller, &file(USER), &both, &none).unwrap();
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn async_chown_requires_a_previously_accepted_owner() {
-        let mut given = AcceptedOwners::new();
+        let mut given = AcceptedOwners::default();
         let owner = set(set_flag::UID | set_flag::GID);
         // The owner is unchanged.
         assert!(by(USER, &file(USER), &owner, &given).is_some());

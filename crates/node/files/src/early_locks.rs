@@ -174,7 +174,12 @@ impl EarlyLocks {
     }
 
     /// Flags a creation by `program` so that home locks the new file, if an `flock` is expected.
-    pub fn ask(&self, program: u64, header: RequestHeader, create: &mut CreateRequest) -> Option<PendingCreate> {
+    pub fn ask(
+        &self,
+        program: u64,
+        header: RequestHeader,
+        create: &mut CreateRequest,
+    ) -> Option<PendingCreate> {
         let way = CreatePattern::of(program, create)?;
         if self.expects(way) {
             create.open_flags |= CREATE_LOCKED;
@@ -183,9 +188,22 @@ impl EarlyLocks {
     }
 
     /// Starts watching whether a guest locks the file that it has created. `is_locked` is true if home has.
-    pub fn made(&mut self, making: PendingCreate, (inode, handle): (u64, u64), is_locked: bool, now: Instant) {
+    pub fn made(
+        &mut self,
+        making: PendingCreate,
+        (inode, handle): (u64, u64),
+        is_locked: bool,
+        now: Instant,
+    ) {
         let locked = is_locked.then(|| now + self.wait(making.way));
-        self.unused.insert(handle, Unused { making, inode, locked });
+        self.unused.insert(
+            handle,
+            Unused {
+                making,
+                inode,
+                locked,
+            },
+        );
     }
 
     pub fn has_unused(&self) -> bool {

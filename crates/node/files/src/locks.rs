@@ -7,8 +7,8 @@
 use std::collections::{HashMap, HashSet};
 
 use afield_abi::fuse::{
-    FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockReply, LockRequest, Opcode, RequestHeader,
-    ioctl_flag,
+    FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockReply, LockRequest, Opcode,
+    RequestHeader, ioctl_flag,
 };
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;

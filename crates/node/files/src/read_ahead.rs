@@ -86,7 +86,12 @@ impl ReadAhead {
 
     /// Answers a read from buffered data or enlarges it. Returns `None` if it must go home as it is. `changes` is the
     /// logical time.
-    pub fn read(&mut self, request: &mut Request<'_>, (changes, now): (u64, Instant), is_unmodified_since: impl FnOnce(u64) -> bool) -> Option<Step> {
+    pub fn read(
+        &mut self,
+        request: &mut Request<'_>,
+        (changes, now): (u64, Instant),
+        is_unmodified_since: impl FnOnce(u64) -> bool,
+    ) -> Option<Step> {
         let read: ReadRequest = request.record().ok()?;
         // Reads without a lock owner fill the pages of a mapping.
         if read.read_flags & READ_LOCK_OWNER == 0 || read.flags & libc::O_DIRECT as u32 != 0 {

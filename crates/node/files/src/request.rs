@@ -21,7 +21,11 @@ impl<'a> Request<'a> {
     pub fn parse(bytes: &'a mut [u8]) -> Option<Self> {
         let header = header_of(bytes)?;
         let opcode = Opcode::from_wire(header.opcode)?;
-        Some(Self { opcode, header, bytes })
+        Some(Self {
+            opcode,
+            header,
+            bytes,
+        })
     }
 
     /// Returns the bytes after the header.
@@ -54,9 +58,9 @@ impl<'a> Request<'a> {
     fn handle_position(&self) -> Option<usize> {
         use Opcode::*;
         match self.opcode {
-            Read | ReadDirectory | ReadDirectoryPlus | Sync | SyncDirectory | Flush | Seek | Poll | Allocate
-            | Write | Ioctl | CopyRange | CopyRange64 | GetLock | SetLock | SetLockWait | Release
-            | ReleaseDirectory => Some(0),
+            Read | ReadDirectory | ReadDirectoryPlus | Sync | SyncDirectory | Flush | Seek | Poll
+            | Allocate | Write | Ioctl | CopyRange | CopyRange64 | GetLock | SetLock | SetLockWait
+            | Release | ReleaseDirectory => Some(0),
             GetAttributes | Statx => {
                 let record: GetAttributesRequest = self.record().ok()?;
                 (record.flags & GET_HANDLE != 0).then_some(8)
@@ -85,7 +89,9 @@ impl<'a> Request<'a> {
 }
 
 pub fn header_of(bytes: &[u8]) -> Option<RequestHeader> {
-    RequestHeader::read_from_prefix(bytes).ok().map(|(header, _)| header)
+    RequestHeader::read_from_prefix(bytes)
+        .ok()
+        .map(|(header, _)| header)
 }
 
 /// Builds a request from `parts`, with the header's length set to match.

@@ -80,7 +80,10 @@ pub enum Purpose {
     /// A read whose data goes into the content cache.
     Chunks(CachedRead),
     /// A read that has not gone home, because its data is on the node's disk or on its way.
-    Queued { read: CachedRead, request: Vec<u8> },
+    Queued {
+        read: CachedRead,
+        request: Vec<u8>,
+    },
     /// A request for a lock, which may block at home.
     Lock {
         is_interrupted: bool,
@@ -108,7 +111,8 @@ impl PendingOpen {
     pub fn new(opcode: Opcode, flags: u32, requested_at: Instant) -> Self {
         let access = flags as i32 & libc::O_ACCMODE;
         Self {
-            is_read_only: opcode == Opcode::OpenDirectory || opcode == Opcode::Open && access == libc::O_RDONLY,
+            is_read_only: opcode == Opcode::OpenDirectory
+                || opcode == Opcode::Open && access == libc::O_RDONLY,
             is_mappable: access == libc::O_RDWR,
             // Only home knows the file's current end, and thus where an append goes.
             is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0,
@@ -173,16 +177,21 @@ impl Table {
 
     /// Returns the forwarded requests for which the kernel waits.
     pub fn in_flight(&self) -> impl Iterator<Item = &Forwarded> {
-        self.entries.range(..OWN_REQUEST).filter_map(|(_, entry)| match entry {
-            Entry::Forwarded(request) => Some(&**request),
-            _ => None,
-        })
+        self.entries
+            .range(..OWN_REQUEST)
+            .filter_map(|(_, entry)| match entry {
+                Entry::Forwarded(request) => Some(&**request),
+                _ => None,
+            })
     }
 
     /// Returns the IDs of the requests that wait for the file `handle` to be opened.
     pub fn parked_on(&self, handle: u64) -> Vec<u64> {
         let waits = |entry: &Entry| matches!(entry, Entry::Parked { handle: of, .. } if *of == handle);
-        let parked = self.entries.range(..OWN_REQUEST).filter(|(_, entry)| waits(entry));
+        let parked = self
+            .entries
+            .range(..OWN_REQUEST)
+            .filter(|(_, entry)| waits(entry));
         parked.map(|(unique, _)| *unique).collect()
     }
 

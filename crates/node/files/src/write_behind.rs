@@ -275,10 +275,7 @@ impl WriteBehind {
     /// Returns whether a guest has `inode` open read-write. If so, the guest can modify the file through
     /// a shared mapping.
     pub fn is_mappable(&self, inode: u64) -> bool {
-        self
-            .inodes
-            .get(&inode)
-            .is_some_and(|inode| inode.mappable > 0)
+        self.inodes.get(&inode).is_some_and(|inode| inode.mappable > 0)
     }
 
     /// Returns whether `handle` is a writable open file of `inode`.
@@ -288,15 +285,19 @@ impl WriteBehind {
 
     /// Decides whether a guest's file write returns at once or waits for home. Sets the flags of the FUSE
     /// `request` to match. Returns `None` if the file handle is not registered.
-    pub fn write(&mut self, request: &mut Request<'_>, now: Instant) -> Result<Option<WriteCompletion>, Errno> {
+    pub fn write(
+        &mut self,
+        request: &mut Request<'_>,
+        now: Instant,
+    ) -> Result<Option<WriteCompletion>, Errno> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;
         let bytes = record.size as usize;
 
         let of_cache = record.write_flags & write_flag::CACHE != 0;
         let is_full = self.is_full(bytes);
-        let is_due = self.since_ack_request.0 >= ACK_INTERVAL_BYTES
-            || self.since_ack_request.1 >= ACK_INTERVAL_WRITES;
+        let is_due =
+            self.since_ack_request.0 >= ACK_INTERVAL_BYTES || self.since_ack_request.1 >= ACK_INTERVAL_WRITES;
         let Some(file) = self.files.get_mut(&record.handle) else {
             return Ok(None);
         };
@@ -539,7 +540,7 @@ mod tests {
             }
         }
 
-        fn fails(&self, unique: u64, errno: Errno) {
+        fn fails(&mut self, unique: u64, errno: Errno) {
             let word = self.write_behind.replied(unique, -errno.as_raw(), &[], self.now);
             assert_eq!(word, Some(WriteResult::Failed { inode: INODE }));
         }

@@ -412,7 +412,11 @@ impl KernelCache {
     pub fn drop_names(&mut self, inode: u64, notices: &mut Vec<Invalidation>) {
         if let Some(directory) = self.directories.remove(&inode) {
             self.count -= directory.names.len();
-            notices.extend(sorted(directory.names.into_keys()).into_iter().map(|name| self.notice(inode, name)));
+            notices.extend(
+                sorted(directory.names.into_keys())
+                    .into_iter()
+                    .map(|name| self.notice(inode, name)),
+            );
         }
     }
 

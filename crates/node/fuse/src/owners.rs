@@ -44,7 +44,10 @@ impl IdMap {
     pub fn new(ids: Ids, shown: Owner) -> Option<Self> {
         match ids {
             Ids::Range => None,
-            Ids::Below(below) => Some(Self { shown, below: Some(below) }),
+            Ids::Below(below) => Some(Self {
+                shown,
+                below: Some(below),
+            }),
             Ids::Single => Some(Self { shown, below: None }),
         }
     }

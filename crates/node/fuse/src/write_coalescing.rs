@@ -193,8 +193,9 @@ mod tests {
                 ..WriteRequest::default()
             };
             let bytes = [header.as_bytes(), record.as_bytes(), data].concat();
-            if !self.joined.send(&self.writer, &bytes, self.now).unwrap() {
-                self.other(&bytes);
+            match WriteCoalescer::accepts(&bytes) {
+                true => drop(self.joined.send(&self.writer, &bytes, self.now).unwrap()),
+                false => self.other(&bytes),
             }
         }
 

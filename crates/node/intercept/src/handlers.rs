@@ -157,7 +157,9 @@ fn by_handler(
             supervisor
                 .mount
                 .files
-                .home.client().add_watch(arguments[2] as u32 & READING != 0);
+                .home
+                .client()
+                .add_watch(arguments[2] as u32 & READING != 0);
             // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
             // session.
             let _ = afield_mount::fs::drain_requests(&supervisor.mount);

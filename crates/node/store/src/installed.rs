@@ -45,7 +45,8 @@ impl Installed {
         let system = rustix::fs::open(SYSTEM, flags, Mode::empty()).ok()?;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        let file = File::from(rustix::fs::openat2(&system, &self.path[..], flags, Mode::empty(), within).ok()?);
+        let file =
+            File::from(rustix::fs::openat2(&system, &self.path[..], flags, Mode::empty(), within).ok()?);
 
         let status = file.metadata().ok()?;
         let public = status.uid() == 0 && status.mode() & 0o004 != 0 && status.mode() & 0o022 == 0;

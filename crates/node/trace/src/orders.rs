@@ -192,6 +192,7 @@ impl From<FileOrder> for Order {
                 then: Task(then),
             },
             FileOrder::HoldStopped => Self::BeginInvalidation,
+            FileOrder::ReleaseStopped => Self::EndInvalidation,
             FileOrder::ReplyAndStop { tid, reply } => Self::ReplyAndStop { tid, reply },
         }
     }

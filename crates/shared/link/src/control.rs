@@ -15,11 +15,12 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::sharing::{ReadMapping, SharedDescriptors, Sharers};
+use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
 use crate::wire::{InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 15)]
+#[interface(name = "afield.node", version = 16)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -222,6 +223,13 @@ pub trait Node {
     #[at_least_once(timeout = "15s")]
     #[later]
     fn cache(&self, clears: bool) -> Result<CacheUsage, String>;
+    /// Switches shortcuts off. Home calls this before it starts a guest.
+    #[maybe]
+    fn disable_shortcuts(&self, shortcuts: Shortcuts);
+    /// Returns how many requests each shortcut has answered, in the order of
+    /// [`Shortcut::ALL`](crate::shortcuts::Shortcut::ALL).
+    #[at_least_once(timeout = "5s")]
+    fn shortcut_hits(&self) -> Vec<u64>;
 }
 
 /// Operations that a node calls on home.

@@ -128,7 +128,7 @@ impl Shortcut {
 
 /// A name that no shortcut has.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not a shortcut; `afield explain --shortcuts` lists them")]
+#[error("`{0}` is not a shortcut; they are {names}", names = Shortcut::ALL.iter().map(|one| one.name()).collect::<Vec<_>>().join(", "))]
 pub struct UnknownShortcut(String);
 
 /// A set of shortcuts.
@@ -148,7 +148,10 @@ impl Shortcuts {
 
 impl FromIterator<Shortcut> for Shortcuts {
     fn from_iter<T: IntoIterator<Item = Shortcut>>(all: T) -> Self {
-        Self(all.into_iter().fold(0, |set, shortcut| set | 1 << shortcut as u32))
+        Self(
+            all.into_iter()
+                .fold(0, |set, shortcut| set | 1 << shortcut as u32),
+        )
     }
 }
 
@@ -161,7 +164,10 @@ impl FromStr for Shortcuts {
             let found = Shortcut::ALL.iter().find(|shortcut| shortcut.name() == name);
             found.copied().ok_or_else(|| UnknownShortcut(name.to_owned()))
         };
-        text.split([',', ' ']).filter(|name| !name.is_empty()).map(find).collect()
+        text.split([',', ' '])
+            .filter(|name| !name.is_empty())
+            .map(find)
+            .collect()
     }
 }
 

@@ -220,6 +220,16 @@ impl Listener {
                 let explained = self.migrator.returned.explain(pid).or_else(of_session);
                 reply(&socket, Answer::Explained(explained.map(Box::new)))
             }
+            Request::ShortcutHits => {
+                let sessions = self.sessions();
+                let hits = sessions.iter().filter_map(|session| {
+                    let hits = session.node.shortcut_hits();
+                    let hits = hits
+                        .inspect_err(|error| tracing::warn!("{}: counting shortcuts: {error}", session.name));
+                    Some((session.name.clone(), hits.ok()?))
+                });
+                reply(&socket, Answer::ShortcutHits(hits.collect()))
+            }
             Request::Manage(request) => {
                 reply(&socket, Answer::InUse(as_text(self.connections.manage(request))))
             }

@@ -301,13 +301,18 @@ impl Session {
             session.set_notifier(move || drop(teller.try_flush_piggyback()));
         }
 
+        let node = NodeClient::new(calls.remote(0));
+        if budget.disabled != Default::default() {
+            node.disable_shortcuts(budget.disabled)?;
+        }
+
         Ok(Self {
             name,
             runtime,
             welcome,
             embedded_pid,
             writer,
-            node: NodeClient::new(calls.remote(0)),
+            node,
             calls,
             turns: SharedReader::new(reader)?,
             mounts: Mutex::new(reported),

@@ -4,7 +4,7 @@
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use afield_export::files::prefetch::{PrefetchBatch, Program};
+use afield_export::files::prefetch::PrefetchBatch;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::piggyback::ReplyContext;
@@ -28,26 +28,10 @@ pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Re
         status.program.tracker.current().cloned()
     });
 
-    // This comes first, since only a program without any recorded request gets its libraries predicted.
-    if let Some(program) = &program {
-        for_program(session, program)?;
-    }
     let send = |answers: PrefetchBatch| send_batch(session, &answers);
-    session
-        .prefetcher
-        .record_request(asking.as_ref(), request, reply, send)?;
-    if program.is_some() {
-        return Ok(());
-    }
-
-    session.prefetcher.prefetch_siblings(request, send)?;
-    session.prefetcher.prefetch_scan(request, reply, send)?;
-    session
-        .prefetcher
-        .prefetch_sequential(asking.as_ref(), request, reply, send)?;
     Ok(session
         .prefetcher
-        .prefetch_listings(asking.as_ref(), request, reply, send)?)
+        .before_reply((asking.as_ref(), program.as_ref()), request, reply, send)?)
 }
 
 /// Like [`for_request`] for a request that home executes in order. Called after home has replied.
@@ -69,7 +53,7 @@ pub(crate) fn for_spawn(session: &Session, spawn: &Spawn) -> Result<ProgramTrack
     if let Ok(path) = std::fs::canonicalize(path) {
         let program = path.into_os_string().into_vec().into();
         executed.open(&program);
-        for_program(session, &program)?;
+        session.prefetcher.prefetch_program(&program, send)?;
     }
     Ok(executed)
 }
@@ -81,11 +65,6 @@ pub(crate) fn sibling_acls(session: &Session, node: u64) -> Result<(), SessionEr
     Ok(session.prefetcher.prefetch_acls(node, send)?)
 }
 
-fn for_program(session: &Session, program: &Program) -> Result<(), SessionError> {
-    let send = |answers: PrefetchBatch| send_batch(session, &answers);
-    Ok(session.prefetcher.prefetch_program(program, send)?)
-}
-
 fn send_batch(session: &Session, answers: &PrefetchBatch) -> Result<(), LinkError> {
     let answer = ReplyContext {
         file: None,
@@ -93,5 +72,5 @@ fn send_batch(session: &Session, answers: &PrefetchBatch) -> Result<(), LinkErro
     };
     session
         .writer
-        .write_frame_then(Kind::Prefetch, 0, &[&answers.payload], answer)
+        .write_frame_then(Kind::Prefetch, answers.source as u64, &[&answers.payload], answer)
 }

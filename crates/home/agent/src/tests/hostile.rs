@@ -245,6 +245,7 @@ fn late_client_is_notified() {
     let coherence = Coherence::start().unwrap();
     let budget = PrefetchBudget {
         answers_max: 100,
+        disabled: Default::default(),
         bytes_max: 100_000,
     };
     let Node { session, .. } = Node::with((Some(&coherence), budget));

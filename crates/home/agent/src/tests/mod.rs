@@ -119,7 +119,12 @@ impl Asked for RecordedCalls {
         answer.send(&lock(&self.1)).map_err(|error| error.to_string())
     }
 
+    fn shortcut_hits(&self) -> Result<Vec<u64>, String> {
+        Ok(Vec::new())
+    }
+
     recorded! {
+        disable_shortcuts(shortcuts: afield_link::shortcuts::Shortcuts);
         mounts(points: Vec<MountPoint>);
         spare(parent: Pid, pid: Pid);
         spares_end(parent: Pid);

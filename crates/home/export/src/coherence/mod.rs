@@ -286,7 +286,7 @@ impl Coherence {
 
     /// Starts the thread that sends cache invalidations to idle nodes.
     pub fn start() -> io::Result<Arc<Self>> {
-        let coherence = Self::new(Interface::from_environment())?;
+        let coherence = Self::without_thread()?;
         let weak = Arc::downgrade(&coherence);
         let ready = rustix::io::fcntl_dupfd_cloexec(&coherence.lock().sources.ready, 3)?;
         let mounts = File::open(MOUNTS)?;
@@ -295,6 +295,15 @@ impl Coherence {
             .stack_size(256 << 10)
             .spawn(move || watch(&ready, &mounts, &weak))?;
         Ok(coherence)
+    }
+
+    /// Like [`start`](Self::start), without the thread that notifies idle nodes. Changes are then noticed only
+    /// before a frame, at moments that the caller chooses.
+    ///
+    /// # Errors
+    /// As for `start`.
+    pub fn without_thread() -> io::Result<Arc<Self>> {
+        Self::new(Interface::from_environment())
     }
 
     fn new(interface: Interface) -> io::Result<Arc<Self>> {

@@ -83,7 +83,10 @@ impl Creations {
         fresh: &[&PostOpAttributes],
         now: Instant,
     ) {
-        if !matches!(opcode, Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink) {
+        if !matches!(
+            opcode,
+            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
+        ) {
             return;
         }
 
@@ -94,7 +97,8 @@ impl Creations {
             && (opcode == Opcode::Create || new.flags & (EMPTY | DEFERRABLE) == EMPTY | DEFERRABLE)
             && let Some(job) = job.filter(|_| opcode != Opcode::SymbolicLink)
         {
-            self.tree.insert_new((directory, new.inode), job, new.attributes, now);
+            self.tree
+                .insert_new((directory, new.inode), job, new.attributes, now);
             self.tree.lease(new.inode, new.attributes, now);
         }
     }

@@ -168,7 +168,13 @@ impl Caches {
 
     /// Caches the attributes in a reply from home. `changes` is the logical time at which the request was
     /// sent, used to detect a stale reply.
-    pub fn learn(&mut self, inode: u64, attributes: &mut Attributes, lasting: bool, (changes, now): (u64, Instant)) {
+    pub fn learn(
+        &mut self,
+        inode: u64,
+        attributes: &mut Attributes,
+        lasting: bool,
+        (changes, now): (u64, Instant),
+    ) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.
         let lasting = lasting && self.is_fresh(inode, changes);

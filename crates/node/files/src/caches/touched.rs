@@ -3,11 +3,11 @@
 
 use afield_abi::fuse::{CopyRangeRequest, LinkRequest, Opcode, OpenRequest, WriteRequest, write_flag};
 
-use super::effects::ReplyEffect;
 use super::attributes::AttributeCache;
-use afield_fuse::kernel_cache::KernelCache;
+use super::effects::ReplyEffect;
 use super::prefetch::{HomeResource, PrefetchCache};
 use crate::request::Request;
+use afield_fuse::kernel_cache::KernelCache;
 
 /// The names and inodes that a request modifies.
 #[derive(Debug, Default, PartialEq, Eq)]

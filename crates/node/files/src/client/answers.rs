@@ -51,7 +51,12 @@ impl Client {
             entry_valid: FOREVER_SECONDS,
             ..EntryReply::default()
         };
-        if caches.creations.tree.recent(directory, now).is_some_and(|new| new.lacks(name)) {
+        if caches
+            .creations
+            .tree
+            .recent(directory, now)
+            .is_some_and(|new| new.lacks(name))
+        {
             note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
             return exchange.answer(entry.as_bytes());
         }
@@ -69,7 +74,8 @@ impl Client {
                 Some(_) => return None,
             }
         }
-        self.entry_reply(&exchange.request.header, &entry).map(Step::Reply)
+        self.entry_reply(&exchange.request.header, &entry)
+            .map(Step::Reply)
     }
 
     /// Answers the lookup with which the kernel rechecks a cached directory before it fails a `mkdir` of that name, as
@@ -96,15 +102,21 @@ impl Client {
         };
         match exchange.context.call {
             None => Some(Step::Ask(Question::Call)),
-            Some(CallKind::MakesDirectory) => self.entry_reply(&exchange.request.header, &entry).map(Step::Reply),
+            Some(CallKind::MakesDirectory) => self
+                .entry_reply(&exchange.request.header, &entry)
+                .map(Step::Reply),
             Some(_) => None,
         }
     }
 
     pub(super) fn look_up_fixed(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let entry = self.caches.fixed_entries.get(exchange.inode(), exchange.request.name().ok()?);
+        let entry = self
+            .caches
+            .fixed_entries
+            .get(exchange.inode(), exchange.request.name().ok()?);
         let entry = entry.filter(|_| !exchange.context.is_mounter)?;
-        self.repeat_lookup(&exchange.request.header, &entry).map(Step::Reply)
+        self.repeat_lookup(&exchange.request.header, &entry)
+            .map(Step::Reply)
     }
 
     /// Reports a name as absent in the lookup with which the kernel begins an exclusive creation. If it exists, the
@@ -142,7 +154,10 @@ impl Client {
     }
 
     fn entry_reply(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {
-        let is_known = self.caches.kernel_cache.count_own(entry.inode, connection_of(lookup.unique));
+        let is_known = self
+            .caches
+            .kernel_cache
+            .count_own(entry.inode, connection_of(lookup.unique));
         is_known.then(|| data_reply(lookup.unique, &[entry.as_bytes()]))
     }
 
@@ -161,7 +176,12 @@ impl Client {
     pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let attributes = self.caches.attributes.get(exchange.inode(), self.now);
         let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
-        exchange.answer(self.caches.births.reply(exchange.inode(), &attributes)?.as_bytes())
+        exchange.answer(
+            self.caches
+                .births
+                .reply(exchange.inode(), &attributes)?
+                .as_bytes(),
+        )
     }
 
     pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

@@ -12,7 +12,9 @@ impl Client {
         let mut current = news.fresh_attributes;
         for FreshAttributes { attributes, .. } in &mut current {
             attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
-            self.owners.iter_mut().for_each(|owners| owners.hide_in(attributes));
+            self.owners
+                .iter_mut()
+                .for_each(|owners| owners.hide_in(attributes));
         }
 
         let (mut invalidations, mut handles, mut resources) = (Vec::new(), Vec::new(), Vec::new());
@@ -40,6 +42,10 @@ impl Client {
     /// Makes the kernel drop its pages of the given files before the next frame is handled.
     pub fn invalidate_pages(&mut self, inodes: impl IntoIterator<Item = u64>) {
         let parents = Vec::new;
-        self.gate.invalidate(inodes.into_iter().map(|inode| Invalidation::Contents { inode, parents: parents() }));
+        self.gate
+            .invalidate(inodes.into_iter().map(|inode| Invalidation::Contents {
+                inode,
+                parents: parents(),
+            }));
     }
 }

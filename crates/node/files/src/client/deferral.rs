@@ -236,7 +236,8 @@ impl Deferral<'_> {
             created,
             changes: caches.changes,
         };
-        self.table.insert(self.header.unique, Entry::Deferred(unconfirmed));
+        self.table
+            .insert(self.header.unique, Entry::Deferred(unconfirmed));
         Some(())
     }
 }
@@ -261,7 +262,10 @@ fn is_being_read(table: &Table, caches: &Caches, touched: &Modifications) -> boo
 impl Client {
     /// Answers a change, and sends it home without waiting.
     pub(super) fn defer(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let caller = exchange.context.caller.filter(|caller| caller.scope != Scope::Nothing)?;
+        let caller = exchange
+            .context
+            .caller
+            .filter(|caller| caller.scope != Scope::Nothing)?;
         let (request, inode) = (&exchange.request, exchange.inode());
         let must_wait = !self.has_service_credentials(&request.header)
             || exchange.context.is_retained
@@ -289,16 +293,22 @@ impl Client {
             handles: Vec::new(),
         };
         let mut body = match request.opcode {
-            Opcode::Create if self.write_behind.deferred_count() < OPEN_MAX => deferral.create(request, caller.scope),
+            Opcode::Create if self.write_behind.deferred_count() < OPEN_MAX => {
+                deferral.create(request, caller.scope)
+            }
             // Changes to an open file are sent like its writes, which need no reply.
-            Opcode::SetAttributes if !self.write_behind.knows(inode, inode) => deferral.set_attributes(request),
+            Opcode::SetAttributes if !self.write_behind.knows(inode, inode) => {
+                deferral.set_attributes(request)
+            }
             _ if caller.scope < Scope::OwnNames => None,
             Opcode::Unlink | Opcode::RemoveDirectory => deferral.remove(&self.write_behind, request),
             Opcode::Rename => deferral.rename(request),
             _ => None,
         }?;
 
-        let Deferral { resources, handles, .. } = deferral;
+        let Deferral {
+            resources, handles, ..
+        } = deferral;
         self.close(handles);
         self.release(resources);
         self.outbox.push_back(encode(header, &[request.body()]));
@@ -311,7 +321,12 @@ impl Client {
 
     /// Handles home's reply to a deferred request, with the real attributes in `all`. Failures and unexpected results
     /// need no handling here, because home sends invalidations for them.
-    pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, all: &[PostOpAttributes], passing: bool) {
+    pub(super) fn confirm_deferred(
+        &mut self,
+        request: &Unconfirmed,
+        all: &[PostOpAttributes],
+        passing: bool,
+    ) {
         if request.changes_names {
             self.caches.creations.confirmed.extend(&request.changed);
             self.caches.note_order(passing);
@@ -347,7 +362,9 @@ impl Client {
     pub(super) fn resume_prefetch(&mut self, inode: u64, sent_at: u64) {
         if self.caches.is_fresh(inode, sent_at) {
             self.caches.prefetched.forgotten(inode);
-            self.contents.iter_mut().for_each(|contents| contents.confirm_written(inode));
+            self.contents
+                .iter_mut()
+                .for_each(|contents| contents.confirm_written(inode));
         }
     }
 }

@@ -75,7 +75,10 @@ pub struct Context {
 #[derive(Debug)]
 pub enum Event {
     /// Send this reply to the kernel.
-    Reply { bytes: Vec<u8>, treatment: Treatment },
+    Reply {
+        bytes: Vec<u8>,
+        treatment: Treatment,
+    },
     /// Serve this request of the kernel again.
     Retry(Vec<u8>),
     Load(Load),
@@ -99,7 +102,11 @@ pub enum Treatment {
     /// Its `execve` must be repeated at home.
     ExecuteAtHome(Pid),
     /// Its `statfs` must report these values, which FUSE cannot pass on.
-    FileSystem { thread: Pid, kind: u32, flags: u32 },
+    FileSystem {
+        thread: Pid,
+        kind: u32,
+        flags: u32,
+    },
 }
 
 /// A request to which home is about to reply.

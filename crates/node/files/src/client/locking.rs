@@ -19,7 +19,11 @@ impl Client {
 
     pub(super) fn note_lock(&mut self, exchange: &Exchange<'_, '_>) {
         self.locks.add_inode(exchange.inode());
-        if let (Ok(record), Some(_), None) = (exchange.request.record(), exchange.context.caller, &exchange.ioctl) {
+        if let (Ok(record), Some(_), None) = (
+            exchange.request.record(),
+            exchange.context.caller,
+            &exchange.ioctl,
+        ) {
             self.locks.requested(&record);
         }
     }
@@ -77,8 +81,13 @@ impl Client {
 
     /// Completes an unlock at once. It cannot fail, and home executes it before any later request.
     pub(super) fn unlock_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let record = exchange.request.edit::<LockRequest>().filter(|_| exchange.ioctl.is_none());
-        record.filter(|record| record.lock.kind as i32 == libc::F_UNLCK)?.flags |= LOCK_ASYNC;
+        let record = exchange
+            .request
+            .edit::<LockRequest>()
+            .filter(|_| exchange.ioctl.is_none());
+        record
+            .filter(|record| record.lock.kind as i32 == libc::F_UNLCK)?
+            .flags |= LOCK_ASYNC;
 
         self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
         exchange.answer(&[])

@@ -1,8 +1,8 @@
 //! The stages that open and close files, and that translate the node's file handles into home's.
 
 use afield_abi::fuse::{
-    Attributes, CreateRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_FLOCK, LOCK_OFD, LockRequest, OPEN_ASYNC,
-    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
+    Attributes, CreateRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
+    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
 };
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
@@ -91,7 +91,10 @@ impl Client {
     pub(super) fn reopened(&mut self, key: OpenKey, open: &OpenReply, is_current: bool) {
         let flags = open.open_flags & (open_reply_flag::KEEP_CACHE | open_reply_flag::SINGLE_USE);
         let mut handle = Some((open.handle, key));
-        if is_current && self.caches.kernel_cache.is_watched(key.inode) && flags == open_reply_flag::KEEP_CACHE {
+        if is_current
+            && self.caches.kernel_cache.is_watched(key.inode)
+            && flags == open_reply_flag::KEEP_CACHE
+        {
             self.count(Shortcut::DormantFiles);
             handle = self.caches.opens.hold_unused(key, open.handle);
         }
@@ -116,9 +119,18 @@ impl Client {
 
     /// Asks home to open a file read-only for guest `pid`, and returns the handle for the kernel at once.
     pub fn open_behind(&mut self, request: &Request<'_>, pid: Pid) -> Option<u64> {
-        let key = self.open_key(request).filter(|key| key.flags & OPEN_FOR_EXECUTION == 0)?;
+        let key = self
+            .open_key(request)
+            .filter(|key| key.flags & OPEN_FOR_EXECUTION == 0)?;
         let handle = self.caches.opens.promise();
-        let unique = self.send_open(RequestHeader { pid, ..request.header }, key, OPEN_ASYNC);
+        let unique = self.send_open(
+            RequestHeader {
+                pid,
+                ..request.header
+            },
+            key,
+            OPEN_ASYNC,
+        );
         self.table.insert(unique, Entry::Open { handle, key });
         Some(handle)
     }
@@ -138,12 +150,14 @@ impl Client {
 
     /// Makes a request wait until home has opened its file, unless the node can answer it.
     pub(super) fn await_open(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let handle = local_handle(&exchange.request).filter(|handle| self.caches.opens.is_promised(*handle))?;
+        let handle =
+            local_handle(&exchange.request).filter(|handle| self.caches.opens.is_promised(*handle))?;
         let inode = exchange.inode();
         let is_known = match exchange.request.opcode {
             Opcode::Read => self.uses(Shortcut::NewFiles) && self.caches.new_files.has(inode),
             Opcode::GetAttributes => {
-                self.uses(Shortcut::Attributes) && self.caches.attributes.for_page_cache(inode, self.now).is_some()
+                self.uses(Shortcut::Attributes)
+                    && self.caches.attributes.for_page_cache(inode, self.now).is_some()
             }
             Opcode::Release | Opcode::ReleaseDirectory => true,
             _ => false,
@@ -152,8 +166,12 @@ impl Client {
     }
 
     fn park(&mut self, exchange: &mut Exchange<'_, '_>, handle: u64) -> Step {
-        let request = exchange.ioctl.take().unwrap_or_else(|| exchange.request.bytes.to_vec());
-        self.table.insert(exchange.unique(), Entry::Parked { handle, request });
+        let request = exchange
+            .ioctl
+            .take()
+            .unwrap_or_else(|| exchange.request.bytes.to_vec());
+        self.table
+            .insert(exchange.unique(), Entry::Parked { handle, request });
         Step::Taken
     }
 
@@ -178,7 +196,10 @@ impl Client {
     /// Replaces a handle of the node with home's. A lock that belongs to the open file needs one that is not shared.
     pub(super) fn translate_handle(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let handle = local_handle(&exchange.request)?;
-        let is_lock = matches!(exchange.request.opcode, Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait);
+        let is_lock = matches!(
+            exchange.request.opcode,
+            Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait
+        );
         // Process-associated locks belong to the deputy.
         let is_exclusive = |record: LockRequest| record.flags & (LOCK_FLOCK | LOCK_OFD) != 0;
         let home = match is_lock && exchange.request.record().is_ok_and(is_exclusive) {
@@ -208,15 +229,20 @@ impl Client {
         // Both records begin with the flags.
         let flags = request.record::<u32>().unwrap_or(0);
         let mut open = PendingOpen::new(request.opcode, flags, self.now);
-        open.key = self.open_key(request).filter(|_| self.uses(Shortcut::CachedOpens));
+        open.key = self
+            .open_key(request)
+            .filter(|_| self.uses(Shortcut::CachedOpens));
 
         match (request.opcode, request.header) {
             (Opcode::Open | Opcode::OpenDirectory, _) => {
-                self.contents.iter().for_each(|contents| contents.annotate_open(request));
+                self.contents
+                    .iter()
+                    .for_each(|contents| contents.annotate_open(request));
             }
             (Opcode::Create, header) if self.uses(Shortcut::EarlyLocks) => {
                 let asking = exchange.context.caller.zip(request.edit::<CreateRequest>());
-                open.create = asking.and_then(|(caller, create)| self.early_locks.ask(caller.program, header, create));
+                open.create =
+                    asking.and_then(|(caller, create)| self.early_locks.ask(caller.program, header, create));
             }
             _ => {}
         }
@@ -225,10 +251,17 @@ impl Client {
 
     /// Records the handle in the `body` of a successful reply to an open or creation, and sets the flags that tell the
     /// kernel what to cache.
-    pub(super) fn opened(&mut self, (opcode, inode): (Opcode, u64), how: &PendingOpen, body: &mut [u8]) -> Option<()> {
+    pub(super) fn opened(
+        &mut self,
+        (opcode, inode): (Opcode, u64),
+        how: &PendingOpen,
+        body: &mut [u8],
+    ) -> Option<()> {
         let is_new = matches!(opcode, Opcode::Create | Opcode::TemporaryFile);
         let (inode, body) = match is_new {
-            true => EntryReply::mut_from_prefix(body).map(|(entry, rest)| (entry.inode, rest)).ok()?,
+            true => EntryReply::mut_from_prefix(body)
+                .map(|(entry, rest)| (entry.inode, rest))
+                .ok()?,
             false => (inode, body),
         };
         let (open, _) = OpenReply::mut_from_prefix(body).ok()?;
@@ -237,7 +270,8 @@ impl Client {
 
         if let Some(create) = how.create {
             let is_locked = has(open_reply_flag::LOCKED);
-            self.early_locks.made(create, (inode, open.handle), is_locked, self.now);
+            self.early_locks
+                .made(create, (inode, open.handle), is_locked, self.now);
             self.events.extend(is_locked.then_some(Event::Deadline));
         }
         if let Some(contents) = self.contents.as_mut().filter(|_| !how.is_read_only) {
@@ -274,7 +308,8 @@ impl Client {
             }
         } else {
             let has_lease = has(open_reply_flag::BEHIND) && self.uses(Shortcut::WriteBehind);
-            self.write_behind.opened(open.handle, inode, has_lease, how.is_mappable, self.now);
+            self.write_behind
+                .opened(open.handle, inode, has_lease, how.is_mappable, self.now);
         }
         Some(())
     }
@@ -286,7 +321,10 @@ impl Client {
 
     /// Returns the handle that a `FLUSH` closes, unless that may release a lock.
     fn unlocked_handle(&self, exchange: &Exchange<'_, '_>) -> Option<u64> {
-        exchange.request.handle().filter(|_| !self.locks.has_inode(exchange.inode()))
+        exchange
+            .request
+            .handle()
+            .filter(|_| !self.locks.has_inode(exchange.inode()))
     }
 
     pub(super) fn close_locally(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

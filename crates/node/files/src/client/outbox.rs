@@ -18,16 +18,29 @@ const CONDITIONAL_READS_MAX: usize = 64;
 
 /// Copies a request for home, which knows the caller by `pid`.
 pub fn for_home(request: &Request<'_>, pid: Pid) -> Vec<u8> {
-    encode(RequestHeader { pid, ..request.header }, &[request.body()])
+    encode(
+        RequestHeader {
+            pid,
+            ..request.header
+        },
+        &[request.body()],
+    )
 }
 
 impl Client {
     /// Sends a [tracked](Self::track) request home, and awaits the reply.
     pub(super) fn forward(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        debug_assert!(exchange.forwarded.is_some(), "a request is tracked before it is sent");
+        debug_assert!(
+            exchange.forwarded.is_some(),
+            "a request is tracked before it is sent"
+        );
         let mut forwarded = exchange.forwarded.take()?;
         forwarded.note = exchange.context.note.take();
-        self.send(exchange.unique(), forwarded, for_home(&exchange.request, exchange.pid()));
+        self.send(
+            exchange.unique(),
+            forwarded,
+            for_home(&exchange.request, exchange.pid()),
+        );
         Some(Step::Taken)
     }
 
@@ -37,8 +50,16 @@ impl Client {
         }
         if forwarded.opcode == Opcode::Read
             && self.uses(Shortcut::ConditionalReads)
-            && let Some((conditional, data)) = self.contents.as_ref().and_then(|it| it.make_conditional(&request))
-            && self.table.in_flight().filter(|other| other.expected.is_some()).count() < CONDITIONAL_READS_MAX
+            && let Some((conditional, data)) = self
+                .contents
+                .as_ref()
+                .and_then(|it| it.make_conditional(&request))
+            && self
+                .table
+                .in_flight()
+                .filter(|other| other.expected.is_some())
+                .count()
+                < CONDITIONAL_READS_MAX
         {
             (request, forwarded.expected) = (conditional, Some(data));
         }
@@ -114,8 +135,16 @@ impl Client {
             match resource {
                 HomeResource::Nothing => {}
                 HomeResource::Inode(inode) => forgets.push(ForgetOne { inode, lookups: 1 }),
-                HomeResource::Open { handle, inode, directory } => {
-                    let key = OpenKey { inode, flags: 0, directory };
+                HomeResource::Open {
+                    handle,
+                    inode,
+                    directory,
+                } => {
+                    let key = OpenKey {
+                        inode,
+                        flags: 0,
+                        directory,
+                    };
                     self.close([(handle, key)]);
                 }
             }
@@ -137,7 +166,8 @@ impl Client {
             opcode: Opcode::BatchForget as u32,
             ..RequestHeader::default()
         };
-        self.outbox.push_back(encode(header, &[batch.as_bytes(), forgets.as_bytes()]));
+        self.outbox
+            .push_back(encode(header, &[batch.as_bytes(), forgets.as_bytes()]));
     }
 
     /// Handles the kernel's `FORGET` for one inode. Returns the number of lookups to [pass on](Self::send_forgets),
@@ -150,7 +180,9 @@ impl Client {
         }
 
         if !self.is_referenced(inode) {
-            self.contents.iter_mut().for_each(|contents| contents.forget(inode));
+            self.contents
+                .iter_mut()
+                .for_each(|contents| contents.forget(inode));
             self.locks.forget(inode);
         }
         lookups

@@ -9,7 +9,9 @@
 //! After a guest writes to a file without waiting for home, prefetched replies about that file may be stale.
 //! The node rejects them until the kernel forgets the inode.
 
-use afield_abi::fuse::{AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, RequestHeader, StatxReply, open_reply_flag};
+use afield_abi::fuse::{
+    AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, RequestHeader, StatxReply, open_reply_flag,
+};
 use afield_fuse::RESERVED_BITS;
 use afield_link::contents::{self, ContentInfo};
 use afield_link::invalidation::FOREVER_SECONDS;
@@ -80,7 +82,10 @@ impl Client {
             return Ok(());
         }
 
-        let cache = self.contents.as_mut().ok_or(WireError::Malformed("prefetched reply"))?;
+        let cache = self
+            .contents
+            .as_mut()
+            .ok_or(WireError::Malformed("prefetched reply"))?;
         let told = contents::decode(&encoded)?;
         let chunks = cache.opened(inode, &told, None);
         self.save(chunks);
@@ -126,7 +131,10 @@ impl Client {
             Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => {
                 let ReadRequest { offset, size, .. } = request.record().ok()?;
                 let plus = request.opcode == Opcode::ReadDirectoryPlus;
-                Ok(self.caches.prefetched.list(exchange.inode(), offset, size as usize, plus)?)
+                Ok(self
+                    .caches
+                    .prefetched
+                    .list(exchange.inode(), offset, size as usize, plus)?)
             }
             _ => {
                 let key = PrefetchKey::of(request, self.open_key(request))?;
@@ -136,7 +144,10 @@ impl Client {
         self.count_prefetched();
 
         let unique = exchange.unique();
-        let bytes = answer.map_or_else(|errno| error_reply(unique, errno), |body| data_reply(unique, &[&body]));
+        let bytes = answer.map_or_else(
+            |errno| error_reply(unique, errno),
+            |body| data_reply(unique, &[&body]),
+        );
         let forwarded = *exchange.forwarded.take()?;
         self.caches.note_order(false);
         match HomeReply::parse(unique, bytes).and_then(|reply| self.complete(forwarded, reply, false)) {

@@ -67,7 +67,11 @@ impl Client {
             return Some(errno);
         }
 
-        let errno = self.caches.prefetched.take(&PrefetchKey::Query(inode, query.clone()))?.err()?;
+        let errno = self
+            .caches
+            .prefetched
+            .take(&PrefetchKey::Query(inode, query.clone()))?
+            .err()?;
         self.count_prefetched();
         let generation = self.caches.answers.now();
         self.caches.answers.learn(inode, query, errno, generation);
@@ -76,7 +80,10 @@ impl Client {
 
     /// Returns the FUSE connections on which the kernel may have cached any of these inodes.
     pub fn connections_of(&self, inodes: &[u64]) -> ConnectionSet {
-        inodes.iter().map(|inode| self.caches.kernel_cache.connections(*inode)).collect()
+        inodes
+            .iter()
+            .map(|inode| self.caches.kernel_cache.connections(*inode))
+            .collect()
     }
 
     /// Returns home's handle for an open file that may hold an `flock` or open file description lock.
@@ -99,7 +106,10 @@ impl Client {
 
     /// Returns whether a guest is reading a file that another process had open for writing when the guest opened it.
     pub fn is_written_elsewhere(&self, inode: u64) -> bool {
-        self.written_elsewhere.range((inode, 0)..=(inode, u64::MAX)).next().is_some()
+        self.written_elsewhere
+            .range((inode, 0)..=(inode, u64::MAX))
+            .next()
+            .is_some()
     }
 
     /// Returns the real owner of the file with this inode number, if the kernel was given a substitute.

@@ -19,7 +19,9 @@ impl Client {
 
     pub(super) fn read_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let ReadRequest { offset, size, .. } = exchange.request.record().ok()?;
-        let data = self.caches.read_new_file(exchange.inode(), offset, size as usize, self.now)?;
+        let data = self
+            .caches
+            .read_new_file(exchange.inode(), offset, size as usize, self.now)?;
         let reply = data_reply(exchange.unique(), &[&data]);
         Some(self.answer_read(exchange, reply))
     }
@@ -40,7 +42,10 @@ impl Client {
     pub(super) fn read_ahead(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (caches, inode) = (&self.caches, exchange.inode());
         let is_unmodified = |since| caches.is_fresh(inode, since);
-        match self.read_ahead.read(&mut exchange.request, (caches.changes, self.now), is_unmodified)? {
+        match self
+            .read_ahead
+            .read(&mut exchange.request, (caches.changes, self.now), is_unmodified)?
+        {
             read_ahead::Step::Reply(reply) => Some(Step::Reply(reply)),
             read_ahead::Step::Enlarged(read) => {
                 exchange.forwarded.as_mut()?.purpose = Purpose::Enlarged(read);
@@ -59,7 +64,11 @@ impl Client {
             record: exchange.request.record().ok()?,
         };
         let forwarded = exchange.forwarded.take()?;
-        let following = if looks_ahead { contents.look_ahead(&read) } else { Vec::new() };
+        let following = if looks_ahead {
+            contents.look_ahead(&read)
+        } else {
+            Vec::new()
+        };
 
         let request = for_home(&exchange.request, exchange.pid());
         self.advance_read(exchange.unique(), forwarded, read, request, None);
@@ -81,7 +90,9 @@ impl Client {
     ) -> Option<()> {
         let contents = self.contents.as_mut()?;
         let step = match load {
-            Some(load) => contents.reply_from(&read, load).map_or(contents::Step::Ask, contents::Step::Reply),
+            Some(load) => contents
+                .reply_from(&read, load)
+                .map_or(contents::Step::Ask, contents::Step::Reply),
             None => contents.step(&read),
         };
 
@@ -106,7 +117,9 @@ impl Client {
     }
 
     fn resume_read(&mut self, unique: u64, load: Option<&Load>) -> Option<()> {
-        self.table.forwarded(unique).filter(|read| matches!(read.purpose, Purpose::Queued { .. }))?;
+        self.table
+            .forwarded(unique)
+            .filter(|read| matches!(read.purpose, Purpose::Queued { .. }))?;
         let mut forwarded = self.table.take_forwarded(unique)?;
         let Purpose::Queued { read, request } = std::mem::take(&mut forwarded.purpose) else {
             return None;
@@ -116,14 +129,23 @@ impl Client {
 
     /// Continues the reads whose chunks have arrived, or will not.
     pub(super) fn resume_reads(&mut self) {
-        for unique in self.contents.as_mut().map(|it| it.take_woken()).unwrap_or_default() {
+        for unique in self
+            .contents
+            .as_mut()
+            .map(|it| it.take_woken())
+            .unwrap_or_default()
+        {
             self.resume_read(unique, None);
         }
     }
 
     /// Gets chunks from home, unless they are on the node's disk.
     pub(super) fn fetch(&mut self, fetch: Fetch, reader: Reader, wants_data: bool) {
-        match self.contents.as_mut().and_then(|it| it.search_disk(&fetch, reader, wants_data)) {
+        match self
+            .contents
+            .as_mut()
+            .and_then(|it| it.search_disk(&fetch, reader, wants_data))
+        {
             Some(load) => self.events.push(Event::Load(load)),
             None => self.send_fetch(fetch, reader),
         }
@@ -137,13 +159,18 @@ impl Client {
 
     /// Ends a read-ahead, with home's `reply` if its data may be cached.
     pub(super) fn fetched(&mut self, fetch: Fetch, reply: Option<Vec<u8>>) {
-        self.contents.iter_mut().for_each(|contents| contents.release(&fetch));
+        self.contents
+            .iter_mut()
+            .for_each(|contents| contents.release(&fetch));
         let (from, _) = fetch.range();
         self.digest((fetch, from), reply);
     }
 
     pub(super) fn digest(&mut self, (fetch, from): (Fetch, u64), reply: Option<Vec<u8>>) {
-        let digest = self.contents.as_mut().and_then(|it| it.received(fetch, from, reply));
+        let digest = self
+            .contents
+            .as_mut()
+            .and_then(|it| it.received(fetch, from, reply));
         self.events.extend(digest.map(Event::Digest));
     }
 
@@ -154,10 +181,16 @@ impl Client {
     }
 
     pub fn handle_loaded(&mut self, load: &Load) {
-        let missing = self.contents.as_mut().map(|it| it.loaded(load)).unwrap_or_default();
+        let missing = self
+            .contents
+            .as_mut()
+            .map(|it| it.loaded(load))
+            .unwrap_or_default();
         match load.purpose {
             LoadPurpose::Read(unique) => drop(self.resume_read(unique, Some(load))),
-            LoadPurpose::Fetch { reader, .. } => missing.into_iter().for_each(|fetch| self.send_fetch(fetch, reader)),
+            LoadPurpose::Fetch { reader, .. } => missing
+                .into_iter()
+                .for_each(|fetch| self.send_fetch(fetch, reader)),
         }
     }
 
@@ -168,6 +201,8 @@ impl Client {
 
     /// Records that the disk cache accepts no more chunks.
     pub fn handle_disk_full(&mut self) {
-        self.contents.iter_mut().for_each(|contents| contents.is_full = true);
+        self.contents
+            .iter_mut()
+            .for_each(|contents| contents.is_full = true);
     }
 }

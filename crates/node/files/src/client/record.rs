@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, ReplyHeader, StatxReply};
+use afield_abi::fuse::{
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, ReplyHeader, StatxReply,
+};
 use afield_fuse::OWN_DEVICES;
 use afield_fuse::connections::connection_of;
 use afield_fuse::kernel_cache::{Contents, Invalidation};
@@ -25,11 +27,19 @@ type MountEntries = HashMap<u64, (u64, Box<[u8]>)>;
 
 impl Client {
     /// Caches what `reply` tells, and adjusts the cache timeouts in it. Returns the invalidations that must follow it.
-    pub(super) fn record(&mut self, sent: &Forwarded, reply: &mut HomeReply, passing: bool) -> Vec<Invalidation> {
+    pub(super) fn record(
+        &mut self,
+        sent: &Forwarded,
+        reply: &mut HomeReply,
+        passing: bool,
+    ) -> Vec<Invalidation> {
         let (inode, now) = (sent.inode, self.now);
-        let is_fresh = |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
+        let is_fresh =
+            |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
         let fresh: Vec<&PostOpAttributes> = reply.after.iter().filter(is_fresh).collect();
-        self.caches.creations.replied((sent.opcode, inode, sent.job), &reply.after, &fresh, now);
+        self.caches
+            .creations
+            .replied((sent.opcode, inode, sent.job), &reply.after, &fresh, now);
         if !passing && sent.opcode == Opcode::Release && inode & ASSIGNED != 0 {
             self.resume_prefetch(inode, sent.sent_at);
         }
@@ -65,7 +75,11 @@ impl Client {
             passing,
             now,
         };
-        success.record(&mut self.caches, &mut self.mount_entries, &mut reply.bytes[size_of::<ReplyHeader>()..]);
+        success.record(
+            &mut self.caches,
+            &mut self.mount_entries,
+            &mut reply.bytes[size_of::<ReplyHeader>()..],
+        );
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);
@@ -112,7 +126,9 @@ impl Success<'_> {
                 new,
                 exchanged,
             } => {
-                caches.kernel_cache.moved((directory, old), (*to, new), *exchanged);
+                caches
+                    .kernel_cache
+                    .moved((directory, old), (*to, new), *exchanged);
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());
                 }
@@ -149,7 +165,9 @@ impl Success<'_> {
                         (reply.valid, reply.valid_nanoseconds) = (0, 0);
                     }
                     if *sets_owner {
-                        caches.accepted_owners.insert((reply.attributes.uid, reply.attributes.gid));
+                        caches
+                            .accepted_owners
+                            .insert((reply.attributes.uid, reply.attributes.gid));
                     }
                 }
             }
@@ -157,7 +175,12 @@ impl Success<'_> {
                 if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
                     let lasting = sent.opcode == Opcode::GetAttributes && reply.valid > 0;
                     let is_read = caches.is_read(sent.inode, &reply.attributes, sent.sent_at);
-                    caches.learn(sent.inode, &mut reply.attributes, lasting, (sent.sent_at, self.now));
+                    caches.learn(
+                        sent.inode,
+                        &mut reply.attributes,
+                        lasting,
+                        (sent.sent_at, self.now),
+                    );
                     caches.kernel_cache.set_watched(sent.inode, reply.valid > 0);
                     if is_read {
                         (reply.valid, reply.valid_nanoseconds) = (0, 0);
@@ -174,7 +197,13 @@ impl Success<'_> {
         }
     }
 
-    fn record_entry(&self, caches: &mut Caches, mount_entries: &mut MountEntries, name: Option<&[u8]>, body: &mut [u8]) {
+    fn record_entry(
+        &self,
+        caches: &mut Caches,
+        mount_entries: &mut MountEntries,
+        name: Option<&[u8]>,
+        body: &mut [u8],
+    ) {
         let (sent, fresh, passing) = (self.sent, self.fresh, self.passing);
         let directory = sent.inode;
         let Ok((entry, rest)) = EntryReply::mut_from_prefix(body) else {
@@ -187,13 +216,18 @@ impl Success<'_> {
         {
             caches.kernel_cache.anchor(directory, name);
             if mount_entries.len() < MOUNT_ENTRIES_MAX {
- mount_entries.insert(entry.inode, (directory, name.into()));
-}
+                mount_entries.insert(entry.inode, (directory, name.into()));
+            }
         }
 
         let lasting = !passing && sent.opcode == Opcode::Lookup && entry.attributes_valid > 0;
         if entry.inode != 0 {
-            caches.learn(entry.inode, &mut entry.attributes, lasting, (sent.sent_at, self.now));
+            caches.learn(
+                entry.inode,
+                &mut entry.attributes,
+                lasting,
+                (sent.sent_at, self.now),
+            );
         }
         note_entry(&mut caches.kernel_cache, directory, name, entry, passing);
         if let Some(name) = name

@@ -57,7 +57,10 @@ impl Client {
     /// Fails if the reply is malformed.
     pub fn handle_reply(&mut self, mut reply: HomeReply) -> Result<(), WireError> {
         if let Some(owners) = &mut self.owners {
-            reply.after.iter_mut().for_each(|after| owners.hide_in(&mut after.attributes));
+            reply
+                .after
+                .iter_mut()
+                .for_each(|after| owners.hide_in(&mut after.attributes));
         }
         let (unique, error) = (reply.unique, reply.error);
         match self.write_behind.replied(unique, error, reply.body(), self.now) {
@@ -97,7 +100,12 @@ impl Client {
 
     /// Adjusts home's reply for the kernel, and updates the caches. A reply that is `passing` has overtaken an
     /// invalidation, so it may be from a later version of the file than the caches, or an earlier one.
-    pub(super) fn complete(&mut self, mut request: Forwarded, mut reply: HomeReply, passing: bool) -> Result<(), WireError> {
+    pub(super) fn complete(
+        &mut self,
+        mut request: Forwarded,
+        mut reply: HomeReply,
+        passing: bool,
+    ) -> Result<(), WireError> {
         if let Some(data) = request.expected.take().filter(|_| reply.error == -READ_MATCHES) {
             self.count(Shortcut::ConditionalReads);
             (reply.error, reply.bytes) = (0, data_reply(reply.unique, &[&data]));
@@ -109,7 +117,9 @@ impl Client {
         let (thread, error) = (request.thread, reply.error);
         let mut treatment = Treatment::Plain;
         match std::mem::take(&mut request.purpose) {
-            Purpose::Open(_) if error == -EXECUTE_AT_HOME.as_raw() => treatment = Treatment::ExecuteAtHome(thread),
+            Purpose::Open(_) if error == -EXECUTE_AT_HOME.as_raw() => {
+                treatment = Treatment::ExecuteAtHome(thread)
+            }
             Purpose::Open(how) if error == 0 => {
                 self.opened((request.opcode, request.inode), &how, reply.body());
                 if request.opcode == Opcode::Open {
@@ -122,7 +132,9 @@ impl Client {
             Purpose::Confirms(point) => self.write_behind.confirmed(point),
             Purpose::Fill(fill) if error == 0 => self.snapshots.filled(fill, reply.body()),
             Purpose::Enlarged(read) if error == 0 => {
-                let wanted = self.read_ahead.completed(&read, &reply.bytes[size_of::<ReplyHeader>()..], self.now);
+                let wanted =
+                    self.read_ahead
+                        .completed(&read, &reply.bytes[size_of::<ReplyHeader>()..], self.now);
                 reply.bytes = data_reply(reply.unique, &[wanted]);
             }
             // Perhaps only the added part has failed.
@@ -139,13 +151,20 @@ impl Client {
             Purpose::Lock { is_ioctl: true, .. } if error == 0 => {
                 reply.bytes = data_reply(reply.unique, &[IoctlReply::default().as_bytes()]);
             }
-            Purpose::Lock { is_interrupted: true, .. } if error == -libc::EINTR => {
+            Purpose::Lock {
+                is_interrupted: true, ..
+            } if error == -libc::EINTR => {
                 treatment = Treatment::Interrupted(thread);
             }
             _ => {}
         }
-        if let (Opcode::FileSystem, Ok((figures, _))) = (request.opcode, FileSystemReply::mut_from_prefix(reply.body())) {
-            let (kind, flags) = (std::mem::take(&mut figures.kind), std::mem::take(&mut figures.mount_flags));
+        if let (Opcode::FileSystem, Ok((figures, _))) =
+            (request.opcode, FileSystemReply::mut_from_prefix(reply.body()))
+        {
+            let (kind, flags) = (
+                std::mem::take(&mut figures.kind),
+                std::mem::take(&mut figures.mount_flags),
+            );
             treatment = Treatment::FileSystem { thread, kind, flags };
         }
 
@@ -170,16 +189,27 @@ impl Client {
             return Err(WireError::Malformed("file reply"));
         }
 
-        if let Some(owners) = self.owners.as_mut().filter(|_| Owners::reply_has_owners(request.opcode)) {
+        if let Some(owners) = self
+            .owners
+            .as_mut()
+            .filter(|_| Owners::reply_has_owners(request.opcode))
+        {
             owners.hide_in_reply(request.opcode, body);
         }
         Ok(())
     }
 
     /// Moves the description of the contents from the reply to an `OPEN` into the content cache.
-    fn take_contents(&mut self, inode: u64, how: &PendingOpen, reply: &mut HomeReply, passing: bool) -> Result<(), WireError> {
+    fn take_contents(
+        &mut self,
+        inode: u64,
+        how: &PendingOpen,
+        reply: &mut HomeReply,
+        passing: bool,
+    ) -> Result<(), WireError> {
         let unique = reply.unique;
-        let (Some(cache), Ok((open, told))) = (&mut self.contents, OpenReply::read_from_prefix(reply.body())) else {
+        let (Some(cache), Ok((open, told))) = (&mut self.contents, OpenReply::read_from_prefix(reply.body()))
+        else {
             return Ok(());
         };
 

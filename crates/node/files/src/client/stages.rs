@@ -170,7 +170,10 @@ impl Client {
                 Some(Step::Ask(question)) => return Some(question),
                 Some(Step::Taken) => {}
                 Some(Step::Reply(reply)) => {
-                    stage.shortcut.into_iter().for_each(|shortcut| self.count(shortcut));
+                    stage
+                        .shortcut
+                        .into_iter()
+                        .for_each(|shortcut| self.count(shortcut));
                     self.reply(reply);
                 }
             }
@@ -183,7 +186,9 @@ impl Client {
 
     fn refuse_unknown_ioctl(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let control = exchange.request.record().ok()?;
-        FileIoctl::from_request(&control).is_none().then(|| exchange.fail(Errno::ENOTTY))?
+        FileIoctl::from_request(&control)
+            .is_none()
+            .then(|| exchange.fail(Errno::ENOTTY))?
     }
 
     /// Updates the records of open, locked and written files.
@@ -268,7 +273,9 @@ impl Client {
             Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile => {
                 Purpose::Open(self.begin_open(exchange))
             }
-            Opcode::Flush | Opcode::Sync => Purpose::Confirms(self.write_behind.sync_point(exchange.request.handle()?)),
+            Opcode::Flush | Opcode::Sync => {
+                Purpose::Confirms(self.write_behind.sync_point(exchange.request.handle()?))
+            }
             opcode if is_ioctl || opcode == Opcode::SetLockWait => Purpose::Lock {
                 is_interrupted: false,
                 is_ioctl,

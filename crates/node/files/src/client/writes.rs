@@ -35,7 +35,9 @@ impl Client {
                 self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
                 return Some(Step::Reply(reply));
             }
-            Ok(Some(WriteCompletion::Wait(point))) => exchange.forwarded.as_mut()?.purpose = Purpose::Confirms(point),
+            Ok(Some(WriteCompletion::Wait(point))) => {
+                exchange.forwarded.as_mut()?.purpose = Purpose::Confirms(point)
+            }
             Ok(None) => {}
         }
 
@@ -57,7 +59,9 @@ impl Client {
         }
 
         let ranges = self.snapshots.modified_ranges(inode, record.offset, data);
-        if ranges.iter().any(|range| range.len() == data.len()) || !self.write_behind.knows(record.handle, inode) {
+        if ranges.iter().any(|range| range.len() == data.len())
+            || !self.write_behind.knows(record.handle, inode)
+        {
             return None;
         }
         for range in ranges {
@@ -73,7 +77,10 @@ impl Client {
             };
             let mut part = encode(header, &[record.as_bytes(), &data[range]]);
             let completion = self.write_behind.write(&mut Request::parse(&mut part)?, self.now);
-            debug_assert!(matches!(completion, Ok(Some(WriteCompletion::Answer(_)))), "writeback never waits");
+            debug_assert!(
+                matches!(completion, Ok(Some(WriteCompletion::Answer(_)))),
+                "writeback never waits"
+            );
             self.outbox.push_back(part);
         }
 
@@ -91,7 +98,12 @@ impl Client {
         // The kernel takes the size from the reply, so it has to be right.
         let before = self.caches.attributes.for_page_cache(inode, self.now);
         let before = before.filter(|_| self.has_service_credentials(&request.header))?;
-        let after = attributes_after(&request.header, &before, &request.record().ok()?, &self.caches.accepted_owners)?;
+        let after = attributes_after(
+            &request.header,
+            &before,
+            &request.record().ok()?,
+            &self.caches.accepted_owners,
+        )?;
         if !self.write_behind.set(&mut exchange.request, self.now) {
             return None;
         }

@@ -57,8 +57,9 @@ impl Manifest {
     /// Returns whether home's latest description of the file agrees with this one. If home has sent neither hashes nor
     /// data, only the size is compared.
     pub fn matches(&self, announced: &Contents<'_>) -> bool {
-        let is_known =
-            |received: &[Hash]| self.hashes.iter().flatten().eq(received) && self.hashes.len() == received.len();
+        let is_known = |received: &[Hash]| {
+            self.hashes.iter().flatten().eq(received) && self.hashes.len() == received.len()
+        };
         self.version.size == announced.size
             && match announced.info {
                 ContentInfo::Nothing => true,
@@ -87,7 +88,10 @@ impl Manifest {
 
     /// Records what a load has found out about the node's disk.
     pub fn loaded(&mut self, load: &Load) {
-        self.is_absent |= load.chunks.iter().any(|chunk| matches!(chunk.found, Found::Nothing));
+        self.is_absent |= load
+            .chunks
+            .iter()
+            .any(|chunk| matches!(chunk.found, Found::Nothing));
         self.installed.take_if(|_| load.installed.is_none());
         self.is_installed = self.installed.is_some() && (self.is_installed || load.is_installed);
     }

@@ -127,7 +127,9 @@ pub(crate) struct Contents {
 
 /// Returns the manifest of `version`, unless the file has changed since.
 fn current(files: &mut HashMap<u64, Manifest>, version: Version) -> Option<&mut Manifest> {
-    files.get_mut(&version.inode).filter(|file| file.version == version)
+    files
+        .get_mut(&version.inode)
+        .filter(|file| file.version == version)
 }
 
 /// Counts one more chunk as in flight, unless `bytes_max` is reached.
@@ -140,7 +142,10 @@ fn try_reserve(in_flight_bytes: &mut usize, bytes_max: usize) -> bool {
 impl Contents {
     /// Tells home not to send a file's hashes again if the node has them all.
     pub fn annotate_open(&self, request: &mut Request<'_>) {
-        if self.files.get(&request.header.inode).is_some_and(Manifest::is_complete)
+        if self
+            .files
+            .get(&request.header.inode)
+            .is_some_and(Manifest::is_complete)
             && let Some(open) = request.edit::<OpenRequest>()
         {
             open.open_flags |= OPEN_HAS_HASHES;
@@ -163,7 +168,8 @@ impl Contents {
 
     pub fn all_changed(&mut self) {
         let files = std::mem::take(&mut self.files);
-        self.woken.extend(files.into_values().flat_map(|file| file.readahead.into_waiting()));
+        self.woken
+            .extend(files.into_values().flat_map(|file| file.readahead.into_waiting()));
         self.hashes = 0;
     }
 
@@ -175,7 +181,12 @@ impl Contents {
 
     /// Records what home's reply to a read-only open says about the contents. `requested_at` is when the open was sent,
     /// or `None` for a prefetched reply. Returns the chunks to save.
-    pub fn opened(&mut self, inode: u64, told: &contents::Contents<'_>, requested_at: Option<Instant>) -> Chunks {
+    pub fn opened(
+        &mut self,
+        inode: u64,
+        told: &contents::Contents<'_>,
+        requested_at: Option<Instant>,
+    ) -> Chunks {
         let is_known = self.files.get(&inode).is_some_and(|file| file.matches(told));
         if is_known || !self.writers.is_current(inode, requested_at) {
             return Chunks::new();
@@ -220,7 +231,10 @@ impl Contents {
             offset: read.offset,
             size: (read.size as usize).min(TRANSFER_BYTES_MAX),
             from: read.offset,
-            fetch: Fetch { version, pieces: 0..0 },
+            fetch: Fetch {
+                version,
+                pieces: 0..0,
+            },
         })
     }
 
@@ -232,7 +246,10 @@ impl Contents {
         if let Some(pieces) = hashes.as_ref().and_then(|hashes| self.pool.all(hashes)) {
             return Step::Reply(read.reply(&pieces));
         }
-        if read.covered().is_some_and(|pieces| file.readahead.wait(pieces, read.unique).is_ok()) {
+        if read
+            .covered()
+            .is_some_and(|pieces| file.readahead.wait(pieces, read.unique).is_ok())
+        {
             return Step::Wait;
         }
 
@@ -321,7 +338,10 @@ impl Contents {
     /// Returns a task that looks for the chunks of `fetch` on disk, unless none of their hashes is known.
     pub fn search_disk(&mut self, fetch: &Fetch, reader: Reader, wants_data: bool) -> Option<Load> {
         let file = current(&mut self.files, fetch.version)?;
-        let known = fetch.pieces.clone().filter_map(|index| Some((index, file.hash_of(index)?)));
+        let known = fetch
+            .pieces
+            .clone()
+            .filter_map(|index| Some((index, file.hash_of(index)?)));
         let known: Vec<(u64, Hash)> = known.collect();
         let purpose = LoadPurpose::Fetch {
             fetch: fetch.clone(),

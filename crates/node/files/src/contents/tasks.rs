@@ -47,7 +47,11 @@ pub(crate) enum LoadPurpose {
     /// The kernel's request with this ID waits for the data.
     Read(u64),
     /// The chunks are expected to be read. The missing ones are fetched.
-    Fetch { fetch: Fetch, reader: Reader, wants_data: bool },
+    Fetch {
+        fetch: Fetch,
+        reader: Reader,
+        wants_data: bool,
+    },
 }
 
 impl Load {
@@ -68,7 +72,13 @@ impl Load {
 
     /// Returns whether the chunks must be read, rather than only looked for.
     pub fn wants_data(&self) -> bool {
-        !matches!(self.purpose, LoadPurpose::Fetch { wants_data: false, .. })
+        !matches!(
+            self.purpose,
+            LoadPurpose::Fetch {
+                wants_data: false,
+                ..
+            }
+        )
     }
 }
 
@@ -97,7 +107,9 @@ impl Digest {
     pub fn run(&mut self) {
         let data = &self.reply[size_of::<ReplyHeader>()..];
         let pieces = whole_pieces(self.fetch.version.size, self.from, data);
-        self.chunks = pieces.map(|(index, piece)| (index, hash(piece), piece.into())).collect();
+        self.chunks = pieces
+            .map(|(index, piece)| (index, hash(piece), piece.into()))
+            .collect();
     }
 }
 

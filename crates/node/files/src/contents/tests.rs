@@ -5,7 +5,11 @@ use super::tasks::whole_pieces;
 use super::*;
 
 fn version(size: u64) -> Version {
-    Version { inode: 2, number: 1, size }
+    Version {
+        inode: 2,
+        number: 1,
+        size,
+    }
 }
 
 fn reading(version: Version, offset: u64, size: usize) -> CachedRead {
@@ -14,7 +18,10 @@ fn reading(version: Version, offset: u64, size: usize) -> CachedRead {
         offset,
         size,
         from: offset,
-        fetch: Fetch { version, pieces: 0..0 },
+        fetch: Fetch {
+            version,
+            pieces: 0..0,
+        },
     }
 }
 
@@ -67,7 +74,10 @@ fn reply_is_assembled_from_chunks() {
 #[test]
 fn requests_to_home_are_chunk_aligned() {
     let request = |offset, size| {
-        let header = RequestHeader { opcode: Opcode::Read as u32, ..RequestHeader::default() };
+        let header = RequestHeader {
+            opcode: Opcode::Read as u32,
+            ..RequestHeader::default()
+        };
         let read = ReadRequest {
             offset,
             size,
@@ -77,7 +87,10 @@ fn requests_to_home_are_chunk_aligned() {
     };
     let widened = |bytes: u64, offset: u64, size: u32| {
         let mut request = request(offset, size);
-        let reading = Contents::default().widen(reading(version(bytes), offset, size as usize), &mut Request::parse(&mut request).unwrap());
+        let reading = Contents::default().widen(
+            reading(version(bytes), offset, size as usize),
+            &mut Request::parse(&mut request).unwrap(),
+        );
         let (read, _) = ReadRequest::read_from_prefix(&request[size_of::<RequestHeader>()..]).unwrap();
         assert_eq!(read.offset, reading.from);
         (read.offset, read.size)

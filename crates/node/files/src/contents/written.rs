@@ -46,7 +46,9 @@ impl Contents {
         let (inode, mut noted) = (request.header.inode, Noted::default());
         match request.opcode {
             Opcode::Open => {
-                let flags = request.record::<OpenRequest>().map_or(0, |open| open.flags as i32);
+                let flags = request
+                    .record::<OpenRequest>()
+                    .map_or(0, |open| open.flags as i32);
                 if flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY {
                     self.begin_change(inode);
                 }
@@ -66,12 +68,14 @@ impl Contents {
             }
             Opcode::Allocate => {
                 if let Ok(range @ AllocateRequest { mode: 0, .. }) = request.record() {
-                    self.assembler.extend(inode, range.offset.saturating_add(range.length));
+                    self.assembler
+                        .extend(inode, range.offset.saturating_add(range.length));
                 }
             }
             Opcode::Write => {
                 if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
-                    self.writers.note_size(inode, write.offset.saturating_add(write.size.into()));
+                    self.writers
+                        .note_size(inode, write.offset.saturating_add(write.size.into()));
                     noted.chunks = self.assembler.write(inode, write.offset, data);
                 }
             }

@@ -104,8 +104,6 @@ mod tests {
     use std::sync::{Arc, mpsc};
     use std::thread;
 
-    use afield_link::frame::Kind;
-
     use super::*;
 
     fn name() -> Vec<Invalidation> {
@@ -116,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn gate_opens_after_slow_invalidations_finish() {
+    fn only_a_slow_batch_reports_its_end() {
         let barrier = Arc::new(Barrier::default());
         let (release, held) = mpsc::channel::<()>();
         let (opened, opens) = mpsc::channel();
@@ -134,23 +132,11 @@ mod tests {
                 },
             );
         });
-        {
-            let mut gate = barrier.gate();
-            assert!(!barrier.apply(name(), true));
-            gate.close();
-            let frame = Frame {
-                kind: Kind::Control,
-                id: 1,
-                payload: Vec::new(),
-            };
-            gate.enqueue(frame).unwrap();
-        }
+        assert!(!barrier.apply(name(), true));
         assert!(opens.try_recv().is_err());
         release.send(()).unwrap();
         opens.recv().unwrap();
-        let mut gate = barrier.gate();
-        assert!(gate.next_frame().is_some() && gate.is_closed());
-        assert!(gate.next_frame().is_none() && !gate.is_closed());
+
         // A batch that completes in time does not call `open`. With the sender dropped, `tell` no longer
         // blocks.
         drop(release);

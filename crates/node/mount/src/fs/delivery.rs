@@ -42,7 +42,13 @@ impl<'a> Delivery<'a> {
         };
 
         if files.handles.mapped.has_pages() {
-            let read = || files.home.client().read_by(unique).filter(|_| frame.kind == Kind::FileReply);
+            let read = || {
+                files
+                    .home
+                    .client()
+                    .read_by(unique)
+                    .filter(|_| frame.kind == Kind::FileReply)
+            };
             self.invalidate_pages(files.handles.mapped.outdated(paged.or_else(read)));
         }
         Ok(files.home.client().admit(frame, paged.is_some())?)
@@ -62,7 +68,9 @@ impl<'a> Delivery<'a> {
         if news.process_info_stale {
             self.shared.facts.invalidate_all();
         }
-        news.changes.iter().for_each(|change| self.shared.files.special.changed(change));
+        news.changes
+            .iter()
+            .for_each(|change| self.shared.files.special.changed(change));
 
         step(self.shared, Sending::Later, |client| client.handle_changes(news));
         self.invalidate(true);
@@ -71,7 +79,9 @@ impl<'a> Delivery<'a> {
 
     /// Handles a [`Prefetch`](Kind::Prefetch) frame.
     pub fn prefetch(&mut self, frame: &Frame) -> Result<(), LinkError> {
-        Ok(step(self.shared, Sending::Later, |client| client.handle_prefetch(frame.id, &frame.payload))?)
+        Ok(step(self.shared, Sending::Later, |client| {
+            client.handle_prefetch(frame.id, &frame.payload)
+        })?)
     }
 
     /// Makes the kernel drop its pages of the given files before the next frame.
@@ -136,7 +146,7 @@ impl Files {
             }
         };
         // If the receiver is gone, the session is ending.
-        self.barrier.run(apply, || drop(finished.send(())));
+        self.barrier.run(apply, || _ = finished.send(()));
     }
 
     /// Applies and removes the invalidations that cannot block.
@@ -151,6 +161,9 @@ impl Files {
     }
 
     fn connections_for(&self, invalidation: &Invalidation) -> ConnectionSet {
-        self.home.client().kernel_cache().connections(invalidation.inode())
+        self.home
+            .client()
+            .kernel_cache()
+            .connections(invalidation.inode())
     }
 }

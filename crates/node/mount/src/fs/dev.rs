@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{EntryReply, Opcode, device_number};
 pub use afield_files::request::is_special;
-use afield_link::shortcuts::Shortcut;
 use afield_guests::descriptors::current_call;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use tracing::debug;
@@ -244,5 +244,9 @@ pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(P
         shared.facts.get(pid, FactQuery::Terminal)?;
         opens_with(tid).filter(|flags| is_plain(*flags))
     };
-    shared.files.home.try_shortcut(Shortcut::NoTerminal, fails).is_some()
+    shared
+        .files
+        .home
+        .try_shortcut(Shortcut::NoTerminal, fails)
+        .is_some()
 }

@@ -53,8 +53,8 @@ use afield_abi::fuse::{
 use afield_files::request::header_of;
 pub use afield_files::request::{Request, data_reply, error_reply};
 pub use afield_fuse::{
-    HANDLE, HIDDEN, OWN_DEVICES, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections,
-    grafts, notifier, owners, revalidator,
+    HANDLE, HIDDEN, OWN_DEVICES, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX,
+    connections, grafts, notifier, owners, revalidator,
 };
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::frame::FILE_ID;
@@ -180,8 +180,8 @@ impl Files {
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
             delivery: Mutex::default(),
-barrier: barrier::Barrier::default(),
-revalidation: revalidate::Revalidation::default(),
+            barrier: barrier::Barrier::default(),
+            revalidation: revalidate::Revalidation::default(),
         }
     }
 
@@ -281,7 +281,9 @@ revalidation: revalidate::Revalidation::default(),
     pub fn end_requests_of(&self, pid: Pid) {
         let mut operations = lock(&self.operations);
         let ended = operations.extract_if(|_, operation| operation.pid == pid);
-        let ended: Vec<u64> = ended.filter_map(|(unique, operation)| operation.waiting(unique)).collect();
+        let ended: Vec<u64> = ended
+            .filter_map(|(unique, operation)| operation.waiting(unique))
+            .collect();
         drop(operations);
 
         self.handles.mapped.ended(pid);
@@ -478,7 +480,9 @@ fn interrupt(shared: &Arc<Shared>, request: &Request<'_>) {
     let Ok(InterruptRequest { unique }) = request.record() else {
         return;
     };
-    let operation = lock(&shared.files.operations).get_mut(&unique).map(PendingOperation::interrupt);
+    let operation = lock(&shared.files.operations)
+        .get_mut(&unique)
+        .map(PendingOperation::interrupt);
     if operation.unwrap_or_else(|| shared.files.home.client().handle_interrupt(unique)) {
         shared.cancel(unique | FILE_ID);
     }

@@ -182,7 +182,12 @@ fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, Err
         .ok()
         .and_then(|name| name.strip_prefix(PLACE_PREFIX)?.parse().ok())
         .ok_or(Errno::ENOENT)?;
-    let (directory, name) = shared.files.home.client().mount_entry(inode).ok_or(Errno::ENOENT)?;
+    let (directory, name) = shared
+        .files
+        .home
+        .client()
+        .mount_entry(inode)
+        .ok_or(Errno::ENOENT)?;
     let header = RequestHeader {
         length: (size_of::<RequestHeader>() + name.len() + 1) as u32,
         inode: directory,

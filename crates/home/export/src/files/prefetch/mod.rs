@@ -58,6 +58,7 @@ use afield_abi::fuse::{
 use afield_link::contents::CHUNK_BYTES;
 use afield_link::invalidation::{self, Change};
 use afield_link::prefetch::CHUNK_MAX;
+use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::{Pid, lock};
 use rustix::fs::OFlags;
 use tracing::trace;
@@ -148,6 +149,8 @@ pub struct PrefetchBudget {
     pub answers_max: usize,
     /// Maximum total size of the prefetched replies.
     pub bytes_max: usize,
+    /// The shortcuts that are switched off, at home and on the node.
+    pub disabled: Shortcuts,
 }
 
 impl PrefetchBudget {
@@ -155,7 +158,13 @@ impl PrefetchBudget {
     pub const NONE: Self = Self {
         answers_max: 0,
         bytes_max: 0,
+        disabled: Shortcuts::NONE,
     };
+
+    /// Returns whether both limits are zero.
+    pub fn is_zero(&self) -> bool {
+        (self.answers_max, self.bytes_max) == (0, 0)
+    }
 }
 
 /// Home's state for prefetching file data and metadata to one node.
@@ -194,6 +203,8 @@ pub struct Prefetcher {
 pub struct PrefetchBatch {
     /// The prefetched FUSE replies to send to the node, in the [`afield_link::prefetch`] wire format.
     pub payload: Vec<u8>,
+    /// The shortcut that has predicted them. Its number is the ID of the frame.
+    pub source: Shortcut,
     begun: Option<LogPosition>,
     changes: u64,
     /// IDs of the inodes that this batch's prefetched replies concern.
@@ -209,9 +220,12 @@ impl Prefetcher {
             budget: if files.deferral.is_enabled {
                 budget
             } else {
-                PrefetchBudget::NONE
+                PrefetchBudget {
+                    disabled: budget.disabled,
+                    ..PrefetchBudget::NONE
+                }
             },
-            siblings: budget != PrefetchBudget::NONE && !files.tree.inodes.chain.has(Level::Observe),
+            siblings: !budget.is_zero() && !files.tree.inodes.chain.has(Level::Observe),
             recent_programs: Mutex::default(),
             replays: Mutex::default(),
             listed: Mutex::default(),
@@ -229,6 +243,36 @@ impl Prefetcher {
 
     fn is_off(&self) -> bool {
         self.budget.answers_max == 0
+    }
+
+    fn uses(&self, shortcut: Shortcut) -> bool {
+        !self.budget.disabled.contains(shortcut)
+    }
+
+    /// Passes the replies to a guest's likely next requests to `send`. Call before sending the `reply` to its current
+    /// `request`. `asking` is the guest's program, and `executed` the one that the request opens for `execve`.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `send`.
+    pub fn before_reply<E>(
+        &self,
+        (asking, executed): (Option<&Program>, Option<&Program>),
+        request: &[u8],
+        reply: &[u8],
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // This comes first, since only a program without any recorded request gets its libraries predicted.
+        if let Some(program) = executed {
+            self.prefetch_program(program, &mut send)?;
+            return self.record_request(asking, request, reply, send);
+        }
+
+        self.record_request(asking, request, reply, &mut send)?;
+        self.prefetch_siblings(request, &mut send)?;
+        self.prefetch_scan(request, reply, &mut send)?;
+        self.prefetch_sequential(asking, request, reply, &mut send)?;
+        self.prefetch_listings(asking, request, reply, send)
     }
 
     /// Returns true if home remembers prefetching this directory's listing. Otherwise, records that the
@@ -271,7 +315,7 @@ impl Prefetcher {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn record_request<E>(
+    fn record_request<E>(
         &self,
         program: Option<&Program>,
         request: &[u8],
@@ -409,7 +453,7 @@ impl Prefetcher {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn prefetch_listings<E>(
+    fn prefetch_listings<E>(
         &self,
         program: Option<&Program>,
         request: &[u8],
@@ -443,7 +487,7 @@ impl Prefetcher {
 
         if self.is_link(found)
             && is_due(&self.listed, found)
-            && let Some(mut round) = Round::new(self)
+            && let Some(mut round) = Round::new(self, Shortcut::Symlinks)
         {
             // Record the link in the trace now, since the node will not request it.
             note(found, Operation::Link);
@@ -464,14 +508,14 @@ impl Prefetcher {
                 .is_ok_and(|inode| inode.is_directory())
         };
         for inode in [header.inode, found] {
-            let is_due = is_directory(inode) && is_due(&self.listed, inode);
+            let is_due = self.uses(Shortcut::Listings) && is_directory(inode) && is_due(&self.listed, inode);
             // A current listing would have answered this. Other names may have gone too, as after `make clean`.
             let is_outdated = opcode == Some(Opcode::Lookup) && found == 0 && inode != 0;
             if !is_due && !is_outdated {
                 continue;
             }
-            let Some(mut round) = Round::new(self) else {
-                return Ok(());
+            let Some(mut round) = Round::new(self, Shortcut::Listings) else {
+                break;
             };
             match is_due {
                 true => round.list(inode),
@@ -484,7 +528,7 @@ impl Prefetcher {
         }
 
         if found != 0
-            && let Some(mut round) = Round::new(self)
+            && let Some(mut round) = Round::new(self, Shortcut::Habits)
         {
             round.answer_habits(found);
             round.finish(&mut send)?;
@@ -546,7 +590,9 @@ impl Prefetcher {
         counts: RangeInclusive<usize>,
         send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(mut round) = Round::new(self).filter(|_| !self.files.cache.guests_watch(READING)) else {
+        let Some(mut round) =
+            Round::new(self, Shortcut::NewDirectories).filter(|_| !self.files.cache.guests_watch(READING))
+        else {
             return Ok(());
         };
         if round.list_within(directory, counts)
@@ -571,7 +617,7 @@ impl Prefetcher {
         if self.is_off() || self.files.names.starts.is_unreachable(pid) {
             return Ok(());
         }
-        let Some(mut round) = Round::new(self) else {
+        let Some(mut round) = Round::new(self, Shortcut::WorkingDirectory) else {
             return Ok(());
         };
         round.resolve(path, DEPTH_MAX);
@@ -620,8 +666,9 @@ fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
 }
 
 impl PrefetchBatch {
-    fn begin(files: &FileService) -> Self {
+    fn begin(files: &FileService, source: Shortcut) -> Self {
         Self {
+            source,
             payload: Vec::new(),
             begun: files.cache.coherence().map(|session| session.begin()),
             changes: files.changes.settled().unwrap_or(u64::MAX),
@@ -629,8 +676,8 @@ impl PrefetchBatch {
         }
     }
 
-    fn new(files: &FileService) -> Option<Self> {
+    fn new(files: &FileService, source: Shortcut) -> Option<Self> {
         files.changes.settled()?;
-        Some(Self::begin(files))
+        Some(Self::begin(files, source))
     }
 }

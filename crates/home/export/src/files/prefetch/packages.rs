@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use afield_abi::fuse::Opcode;
 use afield_link::contents::INLINE_BYTES_MAX;
+use afield_link::shortcuts::Shortcut;
 use rustix::fs::Statx;
 
 use super::round::{Reading, Round};
@@ -162,7 +163,9 @@ impl Prefetcher {
             return Ok(());
         };
         // A guest's `inotify` watch would see the opens.
-        let Some(mut round) = Round::new(self).filter(|_| !self.files.cache.guests_watch(READING)) else {
+        let Some(mut round) =
+            Round::new(self, Shortcut::Packages).filter(|_| !self.files.cache.guests_watch(READING))
+        else {
             return Ok(());
         };
 

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use afield_link::shortcuts::Shortcut;
 use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
@@ -98,7 +99,7 @@ impl Prefetcher {
     ) -> Result<(), E> {
         let window = replay.asks.iter().skip(replay.position).take(replay.window);
         let (mut asks, mut count) = (window.cloned().peekable(), 0);
-        let mut round = Round::new(self);
+        let mut round = Round::new(self, Shortcut::Programs);
         while let Some(round) = round.as_mut().filter(|round| !round.is_exhausted())
             && let Some(mut ask) = asks.next()
         {

@@ -16,6 +16,7 @@ use afield_abi::fuse::{
 };
 use afield_link::contents::{self, ContentInfo, Contents, INLINE_BYTES_MAX};
 use afield_link::prefetch::{self, CHUNK_MAX, Item, PrefetchedRequest};
+use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
 use rustix::fs::OFlags;
 use zerocopy::{FromBytes, IntoBytes};
@@ -70,13 +71,13 @@ pub(super) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Starts collecting prefetched FUSE replies for the node. Returns `None` if caching is disabled, or
+    /// Starts collecting prefetched FUSE replies for the node. Returns `None` if caching or `source` is disabled, or
     /// while a request from this node is modifying files.
-    pub(super) fn new(prefetcher: &'a Prefetcher) -> Option<Self> {
+    pub(super) fn new(prefetcher: &'a Prefetcher, source: Shortcut) -> Option<Self> {
         let files = &*prefetcher.files;
-        files.cache.coherence()?;
+        files.cache.coherence().filter(|_| prefetcher.uses(source))?;
         Some(Self {
-            answers: PrefetchBatch::new(files)?,
+            answers: PrefetchBatch::new(files, source)?,
             prefetcher,
             files,
             count: 0,
@@ -97,6 +98,7 @@ impl<'a> Round<'a> {
         let PrefetchBudget {
             answers_max,
             bytes_max,
+            ..
         } = self.prefetcher.budget;
         self.count >= answers_max || self.bytes >= bytes_max
     }
@@ -105,7 +107,7 @@ impl<'a> Round<'a> {
     /// batch.
     pub(super) fn take_batch(&mut self) -> PrefetchBatch {
         // Changes that started during a batch are invalidated right after it; later changes do not affect it.
-        let next = PrefetchBatch::begin(self.files);
+        let next = PrefetchBatch::begin(self.files, self.answers.source);
         std::mem::replace(&mut self.answers, next)
     }
 

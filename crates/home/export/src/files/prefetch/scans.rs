@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
+use afield_link::shortcuts::Shortcut;
 use zerocopy::FromBytes;
 
 use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
@@ -175,7 +176,10 @@ impl Prefetcher {
             let mut scans = lock(&self.scans);
             (scans.count(directory), scans.take(directory))
         };
-        let Some(mut round) = (misses >= MISSES_MIN).then(|| Round::new(self)).flatten() else {
+        let Some(mut round) = (misses >= MISSES_MIN)
+            .then(|| Round::new(self, Shortcut::Lookups))
+            .flatten()
+        else {
             return Ok(());
         };
 

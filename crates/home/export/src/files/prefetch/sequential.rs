@@ -17,6 +17,7 @@ use std::time::Instant;
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
 use afield_link::contents::CHUNK_BYTES;
 use afield_link::prefetch::Item;
+use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
 
@@ -299,7 +300,7 @@ impl Prefetcher {
             return Ok(());
         }
 
-        let Some(mut round) = Round::new(self) else {
+        let Some(mut round) = Round::new(self, Shortcut::Files) else {
             return Ok(());
         };
         loop {

@@ -19,6 +19,7 @@ use afield_abi::fuse::{
     StatxRequest,
 };
 use afield_link::prefetch::PrefetchedRequest;
+use afield_link::shortcuts::Shortcut;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -145,7 +146,7 @@ impl Prefetcher {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn prefetch_siblings<E>(
+    pub(super) fn prefetch_siblings<E>(
         &self,
         request: &[u8],
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
@@ -183,7 +184,7 @@ impl Prefetcher {
         let is_learned = habits.any(|(habit, misses)| {
             habit == query && misses.fetch_add(1, Ordering::Relaxed) + 1 == HABIT_MISSES_MIN
         });
-        let Some(mut round) = is_learned.then(|| Round::new(self)).flatten() else {
+        let Some(mut round) = is_learned.then(|| Round::new(self, Shortcut::Habits)).flatten() else {
             return Ok(());
         };
 
@@ -227,7 +228,7 @@ impl Prefetcher {
             return Ok(());
         }
 
-        let Some(mut round) = Round::new(self) else {
+        let Some(mut round) = Round::new(self, Shortcut::Siblings) else {
             return Ok(());
         };
         // Use the inode table: opening the directory would be visible to watchers.
@@ -269,6 +270,7 @@ impl Round<'_> {
         for (habit, misses) in HABITS.iter().zip(&prefetcher.habit_misses) {
             if misses.load(Ordering::Relaxed) >= HABIT_MISSES_MIN
                 && !prefetcher.is_off()
+                && prefetcher.uses(Shortcut::Habits)
                 && let Ok(inode) = self.files.tree.inodes.get(inode)
                 && inode.mark().is_some()
                 && !inode.is_shared()

@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
 use afield_abi::fuse::Opcode;
+use afield_link::shortcuts::Shortcut;
 
 use super::round::Round;
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, RECENT_MAX, REPEAT_INTERVAL, is_due, lock};
@@ -104,7 +105,7 @@ impl Prefetcher {
         if count == 0 || self.files.cache.guests_watch(READING) {
             return Ok(());
         }
-        let Some(mut round) = Round::new(self) else {
+        let Some(mut round) = Round::new(self, Shortcut::Walks) else {
             return Ok(());
         };
 

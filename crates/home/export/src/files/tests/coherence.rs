@@ -481,6 +481,7 @@ fn metadata_is_prefetched_throughout_a_large_directory() {
     }
     let budget = PrefetchBudget {
         answers_max: FILES,
+        disabled: Default::default(),
         bytes_max: 1 << 20,
     };
     let prefetcher = Prefetcher::new(&client.service.into(), budget);

@@ -32,19 +32,22 @@ pub(in crate::sockets) struct SharedFile {
 ///
 /// Blocks while the sandbox's init process probes the descriptor.
 pub fn locked_file(supervisor: &SupervisorState, pid: Pid, number: u32) -> std::io::Result<Option<u64>> {
-    let files = &supervisor.mount.files.home.locked_files;
-    if files.is_empty() {
+    let home = &supervisor.mount.files.home;
+    if !home.client().locks.has_handles() {
         return Ok(None);
     }
 
-    let probe = files.new_probe();
+    let probe = home.client().locks.new_probe();
     match supervisor.installer.identify_file(pid, number, probe) {
         // A closed or `O_PATH` descriptor holds no lock.
         Err(error) if error.raw_os_error() == Some(libc::EBADF) => return Ok(None),
         probed => probed?,
     }
-    let handle = files.take_probed(probe).filter(|&handle| files.contains(handle));
-    Ok(handle.and_then(|handle| supervisor.mount.files.coherent.home_of_locked(handle)))
+    let mut client = home.client();
+    Ok(client
+        .locks
+        .take_probed(probe)
+        .and_then(|handle| client.locked_handle(handle)))
 }
 
 /// Returns the handle of the open file behind a guest's descriptor, given the `handle` that its inode names.
@@ -63,11 +66,16 @@ pub fn own_handle(
         return Ok(handle);
     }
 
-    let probes = &mount.files.home.locked_files;
-    let question = probes.new_probe();
+    let question = mount.files.home.client().locks.new_probe();
     let probed = supervisor.installer.identify_file(pid, number, question);
     probed?;
-    probes.take_probed(question).ok_or(Errno::EBADF)
+    mount
+        .files
+        .home
+        .client()
+        .locks
+        .take_probed(question)
+        .ok_or(Errno::EBADF)
 }
 
 /// Like [`own_handle`], for a descriptor that leaves the node. Sends home the offset of a reopened file.

@@ -79,23 +79,43 @@ impl DiskCache {
 
     /// Hashes on the calling thread, so that an immediate read finds the chunks.
     pub(super) fn save_written(&self, chunks: Vec<Vec<u8>>) {
-        self.save(chunks.into_iter().map(|chunk| (hash(&chunk), chunk.into())).collect());
+        self.save(
+            chunks
+                .into_iter()
+                .map(|chunk| (hash(&chunk), chunk.into()))
+                .collect(),
+        );
     }
 
     /// Tries every chunk even after a miss, so that corrupt ones are removed now and replaced by the fetch.
     fn find(&self, load: &mut Load) {
         let wants_data = load.wants_data();
-        for chunk in load.chunks.iter_mut().filter(|chunk| matches!(chunk.found, Found::Nothing)) {
+        for chunk in load
+            .chunks
+            .iter_mut()
+            .filter(|chunk| matches!(chunk.found, Found::Nothing))
+        {
             if let Some(data) = lock(&self.unsaved).get(&chunk.hash) {
-                chunk.found = if wants_data { Found::Data(Arc::clone(data)) } else { Found::Stored };
+                chunk.found = if wants_data {
+                    Found::Data(Arc::clone(data))
+                } else {
+                    Found::Stored
+                };
                 continue;
             }
             if !wants_data {
-                chunk.found = if self.store.has(&chunk.hash) { Found::Stored } else { Found::Nothing };
+                chunk.found = if self.store.has(&chunk.hash) {
+                    Found::Stored
+                } else {
+                    Found::Nothing
+                };
                 continue;
             }
 
-            let installed = load.installed.as_ref().and_then(|file| file.read(chunk.index, &chunk.hash));
+            let installed = load
+                .installed
+                .as_ref()
+                .and_then(|file| file.read(chunk.index, &chunk.hash));
             load.is_installed = installed.is_some();
             load.installed.take_if(|_| installed.is_none());
             if let Some(data) = installed.or_else(|| self.store.read(&chunk.hash)) {
@@ -107,7 +127,9 @@ impl DiskCache {
     /// Writes chunks to the disk. The first error disables further writes.
     fn write(&self, shared: &Shared, chunks: &Chunks) {
         if !self.is_full.load(Ordering::Relaxed)
-            && let Err(error) = self.store.add(chunks.iter().map(|(hash, data)| (*hash, &data[..])))
+            && let Err(error) = self
+                .store
+                .add(chunks.iter().map(|(hash, data)| (*hash, &data[..])))
         {
             warn!("content caching is disabled for the rest of this session: {error}");
             self.is_full.store(true, Ordering::Relaxed);
@@ -145,7 +167,9 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     }
     let start = |name: &str, body: fn(&Arc<Shared>, &DiskCache)| {
         let shared = Arc::clone(shared);
-        session::start(name, move || shared.files.contents.iter().for_each(|disk| body(&shared, disk)))
+        session::start(name, move || {
+            shared.files.contents.iter().for_each(|disk| body(&shared, disk))
+        })
     };
 
     for _ in 0..READERS {
@@ -156,7 +180,11 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
             })
         })?;
     }
-    start("cache writer", |shared, disk| disk.digests.serve(|digest| run_digest(shared, digest)))?;
+    start("cache writer", |shared, disk| {
+        disk.digests.serve(|digest| run_digest(shared, digest))
+    })?;
     // At a low priority, this thread would starve during a build, and its queue would overflow.
-    start("disk", |shared, disk| disk.writes.serve(|chunks| disk.write(shared, &chunks)))
+    start("disk", |shared, disk| {
+        disk.writes.serve(|chunks| disk.write(shared, &chunks))
+    })
 }

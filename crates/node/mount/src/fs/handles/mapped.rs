@@ -207,7 +207,9 @@ pub(super) fn write_back(
     };
 
     let parts = shared
-        .files.home.client()
+        .files
+        .home
+        .client()
         .snapshots
         .modified_ranges(header.inode, request.offset, data);
     // Home executes the parts in order, so only the last one needs to be awaited.

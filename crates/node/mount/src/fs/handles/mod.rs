@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use afield_linux::{Errno, Pid};
 
-use afield_files::page_snapshots::PageFill;
 use super::{Driver, HANDLE, HIDDEN, Outcome, Request};
 use crate::facts::CacheEffect;
 use crate::session::Shared;
+use afield_files::page_snapshots::PageFill;
 use hidden::hidden;
 pub use hidden::hidden_entry;
 pub use operations::{send_operation, send_operation_with};
@@ -172,7 +172,10 @@ impl Driver for Handles {
         }
 
         let probe = || shared.files.home.client().locks.answer_probe(&request);
-        match (request.opcode == afield_abi::fuse::Opcode::GetLock).then(probe).flatten() {
+        match (request.opcode == afield_abi::fuse::Opcode::GetLock)
+            .then(probe)
+            .flatten()
+        {
             Some(reply) => Ok(Outcome::Reply(reply)),
             None => requests::serve(shared, &request),
         }

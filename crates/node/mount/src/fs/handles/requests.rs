@@ -23,12 +23,10 @@ use super::streams::{Read, ReadOptions};
 use super::table::poll_events;
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, replies};
 use crate::fs::home::annotate::mark_description_lock;
-use afield_files::page_snapshots::PageFill;
 use crate::fs::terminal::{Transfer, legacy_transfer};
-use crate::fs::{
-    HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again,
-};
+use crate::fs::{HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again};
 use crate::session::{Shared, is_status_call};
+use afield_files::page_snapshots::PageFill;
 
 /// The ioctls that programs use to probe for a terminal. They fail on all other objects.
 const TERMINAL_IOCTLS: [u32; 4] = [

@@ -1,10 +1,12 @@
 //! Adds information to FUSE requests that the kernel does not supply.
 
-use afield_abi::fuse::{ACCESS_CHDIR, AccessRequest, LOCK_OFD, LockRequest, Opcode, OpenRequest, RequestHeader};
+use afield_abi::fuse::{
+    ACCESS_CHDIR, AccessRequest, LOCK_OFD, LockRequest, Opcode, OpenRequest, RequestHeader,
+};
 use afield_guests::descriptors::current_call;
+use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
-use afield_linux::Pid;
 use zerocopy::FromBytes;
 
 use crate::fs::Request;

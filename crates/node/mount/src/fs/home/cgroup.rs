@@ -15,8 +15,8 @@ use afield_abi::fuse::{
     open_reply_flag,
 };
 use afield_files::basic_status;
-use afield_link::shortcuts::Shortcut;
 use afield_guests::descriptors::current_call;
+use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::nr;
 use afield_linux::cgroup::{Groups, LimitFile, Memory};
 use afield_linux::proc::resident_bytes;
@@ -245,7 +245,12 @@ pub(super) fn sought_by(request: &Request<'_>) -> Option<(u64, LimitFile)> {
 fn member(shared: &Shared, request: &Request<'_>, directory: u64) -> Option<(Pid, Pid)> {
     let (tid, pid) = shared.guests.find_inner(request.header.pid)?;
     shared.facts.get(pid, FactQuery::Cgroup(directory))?;
-    shared.files.home.client().uses(Shortcut::LimitFiles).then_some((tid, pid))
+    shared
+        .files
+        .home
+        .client()
+        .uses(Shortcut::LimitFiles)
+        .then_some((tid, pid))
 }
 
 fn opens_for_reading(tid: Pid) -> bool {

@@ -46,8 +46,12 @@ impl Sender {
     }
 
     fn wait(&self, deadline: Option<Instant>) {
-        let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
-        let waited = self.woken.wait_timeout_while(lock(&self.is_woken), left, |is_woken| !*is_woken);
+        let left = deadline.map_or(Duration::MAX, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
+        });
+        let waited = self
+            .woken
+            .wait_timeout_while(lock(&self.is_woken), left, |is_woken| !*is_woken);
         *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
     }
 }
@@ -92,11 +96,18 @@ fn flush(shared: &Arc<Shared>, sending: Sending) -> bool {
 fn send(shared: &Shared, request: &[u8]) -> Result<(), LinkError> {
     let home = &shared.files.home;
     let inode = header_of(request).map_or(0, |header| header.inode);
-    if !WriteCoalescer::accepts(request) || home.retained.has(inode) || !home.client().uses(Shortcut::Coalescing) {
+    if !WriteCoalescer::accepts(request)
+        || home.retained.has(inode)
+        || !home.client().uses(Shortcut::Coalescing)
+    {
         return home.retained.send(shared, request);
     }
 
-    if home.sender.coalescer.send(&shared.writer, request, Instant::now())? {
+    if home
+        .sender
+        .coalescer
+        .send(&shared.writer, request, Instant::now())?
+    {
         home.client().count(Shortcut::Coalescing);
     }
     Ok(())
@@ -110,7 +121,9 @@ fn carry_out(shared: &Arc<Shared>, event: Event, has_failed: bool) {
             files.reply(&error_reply(unique, Errno::EIO));
         }
         (Event::Reply { bytes, treatment }, _) => reply(shared, bytes, treatment),
-        (Event::Retry(mut request), _) => shared.with_memory(Box::new(move |shared| serve_again(shared, &mut request))),
+        (Event::Retry(mut request), _) => {
+            shared.with_memory(Box::new(move |shared| serve_again(shared, &mut request)))
+        }
         (Event::Deadline, _) => files.home.sender.wake(),
         (Event::Load(load), Some(disk)) => disk.load(load),
         (Event::Digest(digest), Some(disk)) => disk.digest(digest),
@@ -129,11 +142,18 @@ fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
         | Treatment::ExecuteAtHome(thread)
         | Treatment::FileSystem { thread, .. } => thread,
     };
-    let Some((tid, _)) = (inner != Pid::NONE).then(|| shared.guests.find_inner(inner)).flatten() else {
+    let Some((tid, _)) = (inner != Pid::NONE)
+        .then(|| shared.guests.find_inner(inner))
+        .flatten()
+    else {
         return shared.files.reply(&reply);
     };
 
-    let correct = |correction, reply| TracerCommand::Correct { tid, correction, reply };
+    let correct = |correction, reply| TracerCommand::Correct {
+        tid,
+        correction,
+        reply,
+    };
     shared.session.order(match treatment {
         Treatment::Plain | Treatment::Stop(_) => {
             shared.session.order(TracerCommand::HoldStopped);

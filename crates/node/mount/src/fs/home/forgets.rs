@@ -16,16 +16,23 @@ fn parse(request: &Request<'_>) -> Vec<ForgetOne> {
         return vec![ForgetOne { inode, lookups }];
     }
 
-    let records = request.body().get(size_of::<BatchForgetRequest>()..).unwrap_or_default();
+    let records = request
+        .body()
+        .get(size_of::<BatchForgetRequest>()..)
+        .unwrap_or_default();
     let records = records.chunks_exact(size_of::<ForgetOne>());
-    records.filter_map(|record| ForgetOne::read_from_bytes(record).ok()).collect()
+    records
+        .filter_map(|record| ForgetOne::read_from_bytes(record).ok())
+        .collect()
 }
 
 /// Drops the node's state for the inodes that the kernel has forgotten, and decreases home's lookup counts.
 pub fn forget(shared: &Arc<Shared>, request: &Request<'_>) {
     let (files, home) = (&shared.files, &shared.files.home);
     let mut forgets = parse(request);
-    let proxies: Vec<ForgetOne> = forgets.extract_if(.., |forget| forget.inode & RESERVED_BITS != 0).collect();
+    let proxies: Vec<ForgetOne> = forgets
+        .extract_if(.., |forget| forget.inode & RESERVED_BITS != 0)
+        .collect();
     step(shared, Sending::Now, |client| {
         for forget in &mut forgets {
             forget.lookups = client.handle_forget(forget.inode, forget.lookups);
@@ -34,7 +41,12 @@ pub fn forget(shared: &Arc<Shared>, request: &Request<'_>) {
 
     // Of the node's own inodes, only the proxy of a FIFO or device stands for a lookup at home.
     for proxy in proxies.into_iter().filter(|proxy| proxy.inode & SPECIAL != 0) {
-        forgets.extend(files.special.forget(proxy.inode).map(|inode| ForgetOne { inode, ..proxy }));
+        forgets.extend(
+            files
+                .special
+                .forget(proxy.inode)
+                .map(|inode| ForgetOne { inode, ..proxy }),
+        );
     }
     files.proc.forget(forgets.iter().map(|forget| forget.inode));
     forgets.retain(|forget| !home.retained.withholds(shared, forget));

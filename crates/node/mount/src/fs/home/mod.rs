@@ -95,7 +95,11 @@ impl Home {
     }
 
     /// Runs one of this crate's own shortcuts unless it is switched off, and counts it if it answers.
-    pub(super) fn try_shortcut<T>(&self, shortcut: Shortcut, answer: impl FnOnce() -> Option<T>) -> Option<T> {
+    pub(super) fn try_shortcut<T>(
+        &self,
+        shortcut: Shortcut,
+        answer: impl FnOnce() -> Option<T>,
+    ) -> Option<T> {
         let is_used = self.client().uses(shortcut);
         is_used.then(answer)?.inspect(|_| self.client().count(shortcut))
     }
@@ -195,11 +199,15 @@ impl Home {
                 }
                 context.note = Note::for_lookup(shared, request);
             }
-            (Opcode::Read, Some(Inspection::NodeText(half)), _) => match shared.files.proc.reads(shared, request, half) {
-                Some(proc::Read::Merge(read)) => context.note = Some(Box::new(Note::Merge(read))),
-                Some(proc::Read::Rest(text)) => return Ok(Some(Outcome::Reply(data_reply(unique, &[&text])))),
-                None => {}
-            },
+            (Opcode::Read, Some(Inspection::NodeText(half)), _) => {
+                match shared.files.proc.reads(shared, request, half) {
+                    Some(proc::Read::Merge(read)) => context.note = Some(Box::new(Note::Merge(read))),
+                    Some(proc::Read::Rest(text)) => {
+                        return Ok(Some(Outcome::Reply(data_reply(unique, &[&text]))));
+                    }
+                    None => {}
+                }
+            }
             (Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait, _, Some(tid)) => {
                 mark_description_lock(tid, request.bytes);
             }
@@ -233,11 +241,17 @@ impl Driver for Home {
         }
         self.retained.describe(&request, &mut context);
 
-        while let Some(question) = step(shared, Sending::Request, |client| client.handle_request(&mut request, &mut context)) {
+        while let Some(question) = step(shared, Sending::Request, |client| {
+            client.handle_request(&mut request, &mut context)
+        }) {
             match (question, tid) {
-                (Question::SeesResult, _) => context.sees_result = Some(tid.is_none_or(afield_linux::proc::has_program)),
+                (Question::SeesResult, _) => {
+                    context.sees_result = Some(tid.is_none_or(afield_linux::proc::has_program))
+                }
                 (Question::Call, _) => context.call = Some(create_lookup::call_kind(tid)),
-                (Question::CreatedName, Some(tid)) => return Ok(create_lookup::inspect(shared, &request, tid)),
+                (Question::CreatedName, Some(tid)) => {
+                    return Ok(create_lookup::inspect(shared, &request, tid));
+                }
                 (Question::CreatedName, None) => context.is_created_name = Some(false),
             }
         }

@@ -50,12 +50,21 @@ pub fn replied(shared: &Arc<Shared>, unique: u64, payload: Vec<u8>) -> Result<()
 
 fn edit(shared: &Arc<Shared>, mut awaited: Awaited, reply: &mut HomeReply) -> Result<(), WireError> {
     let limit_files = &shared.files.home.limit_files;
-    let note = awaited.note.take().and_then(|note| note.downcast().ok()).map(|note| *note);
+    let note = awaited
+        .note
+        .take()
+        .and_then(|note| note.downcast().ok())
+        .map(|note| *note);
     match (awaited.opcode, reply.error, note) {
         (Opcode::Lookup, 0, note) => {
             let entry = EntryReply::mut_from_prefix(reply.body()).ok();
             let entry = entry.filter(|(entry, _)| entry.inode & RESERVED_BITS == 0);
-            edit_entry(shared, &awaited, note, entry.ok_or(WireError::Malformed("file reply"))?.0);
+            edit_entry(
+                shared,
+                &awaited,
+                note,
+                entry.ok_or(WireError::Malformed("file reply"))?.0,
+            );
         }
         (_, error, Some(Note::LimitFile(file))) if error == -libc::ENOENT => {
             limit_files.looked_up((awaited.inode, file), None);
@@ -64,7 +73,9 @@ fn edit(shared: &Arc<Shared>, mut awaited: Awaited, reply: &mut HomeReply) -> Re
             reply.bytes = data_reply(reply.unique, &[&proc::merged(shared, &read, reply.body())]);
         }
         (Opcode::Open, ..) => match OpenReply::mut_from_prefix(reply.body()) {
-            Ok((open, _)) if !awaited.is_behind => limit_files.opened(shared, (awaited.inode, awaited.thread), open),
+            Ok((open, _)) if !awaited.is_behind => {
+                limit_files.opened(shared, (awaited.inode, awaited.thread), open)
+            }
             Ok((open, _)) if open.backing != 0 => {}
             _ if awaited.is_behind => limit_files.revoke(shared, awaited.inode),
             _ => {}

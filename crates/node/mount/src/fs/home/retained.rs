@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use afield_abi::fuse::{
     AllocateRequest, AttributesReply, CopyRangeRequest, EntryReply, ForgetOne, GetAttributesRequest, Opcode,
-    OpenReply, OpenRequest, ReadRequest, RequestHeader, SeekReply, SeekRequest,
-    SetAttributesRequest, WriteRequest, open_reply_flag, set_flag, write_flag,
+    OpenReply, OpenRequest, ReadRequest, RequestHeader, SeekReply, SeekRequest, SetAttributesRequest,
+    WriteRequest, open_reply_flag, set_flag, write_flag,
 };
 use afield_files::{Context, HomeReply};
 use afield_link::deferred::{DEFERRED, assigned_id};
@@ -268,7 +268,9 @@ impl RetainedFiles {
             _ if state.is_disabled => return None,
             // The reply to a deferred request comes too late to act on.
             opcode if header.padding == DEFERRED => {
-                state.blank.extend((opcode == Opcode::Create).then(|| (assigned_id(header), 0)));
+                state
+                    .blank
+                    .extend((opcode == Opcode::Create).then(|| (assigned_id(header), 0)));
                 return None;
             }
             Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
@@ -383,7 +385,9 @@ impl RetainedFiles {
         };
         shared.with_memory(Box::new(move |shared| {
             let lookups = file.lookups.load(Ordering::Relaxed);
-            step(shared, Sending::Now, |client| client.send_forgets(&[ForgetOne { inode, lookups }]));
+            step(shared, Sending::Now, |client| {
+                client.send_forgets(&[ForgetOne { inode, lookups }])
+            });
         }));
     }
 

@@ -62,7 +62,9 @@ pub fn look_up_own(shared: &Shared, request: &Request<'_>, pid: Pid) -> Option<V
     let cached = shared.facts.get(pid, FactQuery::ProcDirectory)?;
     let entry = EntryReply::read_from_bytes(&cached.data).ok()?;
     let home = &shared.files.home;
-    let reply = home.try_shortcut(Shortcut::OwnProc, || home.client().repeat_lookup(&request.header, &entry))?;
+    let reply = home.try_shortcut(Shortcut::OwnProc, || {
+        home.client().repeat_lookup(&request.header, &entry)
+    })?;
     shared.files.proc.found(shared, sought, &entry);
     Some(reply)
 }
