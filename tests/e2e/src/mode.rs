@@ -79,6 +79,7 @@ impl Mode {
 /// | `root` | `tcp_root` | `embedded_root` |
 /// | `local` | `embedded` | `embedded_no_subids`, `embedded_root` |
 /// | `long` | | all modes |
+/// | `long_unprivileged` | | all modes without root |
 /// | `long_remote` | | `tcp`, `tcp_no_subids`, `tcp_root` |
 #[macro_export]
 macro_rules! cases {
@@ -122,6 +123,7 @@ macro_rules! modes {
     (@set [root]) => { $crate::modes!(@tests tcp_root; embedded_root); };
     (@set [local]) => { $crate::modes!(@tests embedded; embedded_no_subids embedded_root); };
     (@set [long]) => { $crate::modes!(@tests ; tcp tcp_no_subids tcp_root embedded embedded_no_subids embedded_root); };
+    (@set [long_unprivileged]) => { $crate::modes!(@tests ; tcp tcp_no_subids embedded embedded_no_subids); };
     (@set [long_remote]) => { $crate::modes!(@tests ; tcp tcp_no_subids tcp_root); };
 
     (@tests $($short:ident)*; $($long:ident)*) => {

@@ -53,6 +53,7 @@ fn compares(name: &str, options: &[&str]) {
 }
 
 #[test]
+#[ignore = "long run"]
 fn files_near() {
     compares("files_near", &[]);
 }

@@ -215,6 +215,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
 /// afield can start one or more nodes through any configured command that provides a shell, not only through
 /// ssh.
 #[test]
+#[ignore = "long run"]
 fn commands_that_give_a_shell() {
     let mode = Mode::EMBEDDED;
     if !mode.is_wanted("commands_that_give_a_shell") {

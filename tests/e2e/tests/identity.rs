@@ -116,7 +116,7 @@ cases! {
         Case::guest(&format!("cat > show.py <<'END'\n{CHANGED_BY_GUESTS}END\npython3 show.py; rm show.py"))
         .tools(&["python3"]);
     changed_by_home: held(CHANGED_BY_HOME).tools(&["prlimit"]);
-    tools: Case::guest(&format!("{CHILD} {}", script!("identity/tools.sh"))).tools(&["ps", "pgrep", "pidof"]);
+    tools [long]: Case::guest(&format!("{CHILD} {}", script!("identity/tools.sh"))).tools(&["ps", "pgrep", "pidof"]);
 }
 
 cases! {

@@ -85,7 +85,7 @@ cases! {
     python_files: python(PYTHON_FILES);
     python_modules: Case::guest(script!("languages/python_modules.sh")).tools(&["python3"]);
     python_asyncio: python(script!("languages/python_asyncio.py"));
-    perl: Case::guest("exec perl script.pl").setup(&format!("cat > script.pl <<'END'\n{PERL}\nEND\n")).tools(&["perl"]).exits(11);
+    perl [long]: Case::guest("exec perl script.pl").setup(&format!("cat > script.pl <<'END'\n{PERL}\nEND\n")).tools(&["perl"]).exits(11);
     node: Case::guest("node main.js; echo $?").tools(&["node"]).seconds(120)
         .setup(&format!(r#"cat > main.js << 'END'
 {NODE}
@@ -100,5 +100,5 @@ flock $SHARED/go.lock go build -o program main.go")).stderr("err");
     awk_sed_bc: Case::guest(script!("languages/awk_sed_bc.sh"));
     busybox: Case::guest(script!("languages/busybox.sh")).tools(&["busybox"]);
     dynamic_loading: Case::guest(script!("languages/dynamic_loading.sh")).tools(&["cc"]);
-    compile: Case::guest(script!("languages/compile.sh")).tools(&["c++"]).seconds(120);
+    compile [long]: Case::guest(script!("languages/compile.sh")).tools(&["c++"]).seconds(120);
 }

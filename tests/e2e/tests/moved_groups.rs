@@ -102,6 +102,7 @@ fn pool_by_fork() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn pool_by_spawn() {
     python("pool_by_spawn", POOL, "spawn", &[TQDM]);
 }
@@ -156,6 +157,7 @@ for worker in workers: tasks.put(None)
 for worker in workers: worker.join(); print(worker.exitcode)";
 
 #[test]
+#[ignore = "long run"]
 fn data_loader() {
     python("data_loader", LOADER, "", &[]);
 }
@@ -171,6 +173,7 @@ for count in tqdm.tqdm(rounds(), file=open(os.devnull, 'w')):
 print(tqdm.tqdm.get_lock().mp_lock)";
 
 #[test]
+#[ignore = "long run"]
 fn progress_bar() {
     python("progress_bar", PROGRESS_BAR, "", &[TQDM]);
 }

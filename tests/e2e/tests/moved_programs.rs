@@ -83,6 +83,7 @@ for each in clients: each.join()
 print('wrong:', wrong)";
 
 #[test]
+#[ignore = "long run"]
 fn redis() {
     let script = script!("moved_programs/redis.sh");
     moved(
@@ -277,6 +278,7 @@ rm base* begun"
 
 /// Migrates SQLite in WAL mode, in which it permanently holds a lock on a mapped file.
 #[test]
+#[ignore = "long run"]
 fn sqlite() {
     database("sqlite", "wal", (5, 300));
 }
@@ -344,6 +346,7 @@ leave('exit 7\r')";
 }
 
 #[test]
+#[ignore = "long run"]
 fn vim() {
     let dialog = r#"
 type_in(':echo "be" . "gun"\r', b'begun')
@@ -409,6 +412,7 @@ rm -rf log server* Server*"
 }
 
 #[test]
+#[ignore = "long run"]
 fn node_js() {
     let server = script!("moved_programs/node_js.js");
     lines(
@@ -434,6 +438,7 @@ for _ in range(5): threading.Thread(target=client).start()";
 /// Migrates a tokio server started at home, then one started on a node. This covers tokio's internal
 /// descriptors whether home's kernel or the node's created them.
 #[test]
+#[ignore = "long run"]
 fn tokio() {
     let script = "for start in '' \"$AF\"; do
             $start $BIN/tokio-server > log & p=$!; until grep -qs ready log; do sleep 0.05; done
@@ -451,6 +456,7 @@ fn tokio() {
 
 /// Migrates a tmux server that starts at home and writes to the master side of its pane's terminal.
 #[test]
+#[ignore = "long run"]
 fn tmux() {
     let script = script!("moved_programs/tmux.sh");
     moved("tmux", "tmux", script, &[], (5, 200));
@@ -471,6 +477,7 @@ print(len(names), len(set(names)))";
 /// Migrates a running `find`, which needs stable device numbers. `find` compares device numbers when it
 /// leaves a deep directory and, with `-xdev`, when it enters any directory.
 #[test]
+#[ignore = "long run"]
 fn find() {
     let script = "for top in $(seq 20); do d=tree/$top/a/b/c/d/e/f/g; mkdir -p $d; seq -f $d/%0200g 100 | xargs touch; done
         mkfifo names; find tree -xdev > names & p=$!; python3 reader.py < names & c=$!

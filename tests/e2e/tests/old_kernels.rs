@@ -14,7 +14,7 @@ fn masked(program: &'static str, arguments: &[&'static str]) -> Case {
 cases! {
     storm: masked("storm", &[]);
     storm_with_killable_waits: Case::program("storm").seconds(120);
-    signals: masked("signals", &[]);
+    signals [long]: masked("signals", &[]);
     stops: masked("stops", &[]);
     children: masked("children", &[]);
     connecting: masked("connecting", &[]);

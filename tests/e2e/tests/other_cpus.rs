@@ -178,6 +178,7 @@ fn a_portable_job_leaves_a_richer_home() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn portable_numpy_uses_only_common_features() {
     for (lacks, places) in [
         (("avx2", ""), "from=node to=home"),

@@ -46,6 +46,7 @@ fn pool_by_fork() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn executor_by_spawn() {
     run(&[], "same python3 pools.py executor spawn");
 }

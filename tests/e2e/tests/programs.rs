@@ -34,7 +34,7 @@ cases! {
     /// A guest can read, stat and open the links in `/proc/self/ns`. `ip netns identify` and Go's netns
     /// package rely on these operations.
     namespaces: Case::guest(script!("programs/namespaces.sh")).stderr("/proc/self/ns/none");
-    children_static: Case::static_program("children");
+    children_static [long]: Case::static_program("children");
     descent: Case::program("descent");
     descriptors_of_processes: Case::program("descriptors_of_processes");
     /// A guest uses a pidfd that refers to a process at home.
@@ -65,7 +65,7 @@ cases! {
     capacities: Case::home("true | $AF $BIN/capacities 3> file").with_program("capacities");
     other_processes: Case::home("$AF $BIN/other_processes $$; chrt -p $$ | grep -o SCHED.*").with_program("other_processes");
     signals: Case::program("signals");
-    signals_static: Case::static_program("signals");
+    signals_static [long]: Case::static_program("signals");
     stops: Case::program("stops");
     threads: Case::program("threads");
     threads_static: Case::static_program("threads");
@@ -90,7 +90,7 @@ cases! {
     /// Deputies leave no core dump files of their own.
     core_directory: Case::home_bash(script!("programs/core_directory.sh")).dumps_core().comes_home();
     /// Home's kernel dumps the guest's core, and a debugger finds the same state in it as natively.
-    core_in_debugger: Case::home_bash(script!("programs/core_in_debugger.sh")).dumps_core()
+    core_in_debugger [long]: Case::home_bash(script!("programs/core_in_debugger.sh")).dumps_core()
         .with_program("crash")
         .tools(&["gdb"])
         .mask(mask::numbers)
@@ -99,7 +99,7 @@ cases! {
     /// `strace -f` works when started as a guest: it migrates home together with the processes that it
     /// traces. The CPU times in `SIGCHLD` vary between runs, so they are removed.
     tracer: Case::guest(script!("programs/tracer.sh")).tools(&["strace"]).mask(mask::numbers).comes_home();
-    debugger_that_attaches: Case::guest(script!("programs/debugger_that_attaches.sh"))
+    debugger_that_attaches [long]: Case::guest(script!("programs/debugger_that_attaches.sh"))
         .with_program("deep")
         .tools(&["gdb"])
         .mask(mask::numbers)

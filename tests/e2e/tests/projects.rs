@@ -17,7 +17,7 @@ cases! {
 }
 
 cases! {
-    make_at_home: Case::home("make -C p -s -j2 CC=\"$AF cc\" && p/program && md5sum p/program")
+    make_at_home [long]: Case::home("make -C p -s -j2 CC=\"$AF cc\" && p/program && md5sum p/program")
         .setup(PROJECT)
         .tools(&["make", "cc"])
         .seconds(180);
@@ -27,7 +27,7 @@ cases! {
         .seconds(180)
         .stderr("No rule to make");
     git_work: git(script!("projects/git_work.sh"));
-    git_clone: git(script!("projects/git_clone.sh"));
+    git_clone [long]: git(script!("projects/git_clone.sh"));
     git_of_home: Case::home(&format!("{GIT}\n{}", script!("projects/git_of_home.sh"))).tools(&["git"]).seconds(120);
     sqlite: Case::guest(script!("projects/sqlite.sh")).tools(&["sqlite3"]).seconds(120);
     /// Home and a guest write to one database concurrently, serialized by locks.

@@ -44,7 +44,7 @@ cases! {
 const REDIS: &str = script!("servers/redis_prelude.sh");
 
 cases! {
-    redis: at_home(&format!("{REDIS}\n{}", script!("servers/redis.sh"))).tools(&["redis-server", "redis-cli"]).seconds(120);
+    redis [long]: at_home(&format!("{REDIS}\n{}", script!("servers/redis.sh"))).tools(&["redis-server", "redis-cli"]).seconds(120);
 }
 
 /// Makes the working directory the user's home directory, through nss_wrapper.
@@ -111,8 +111,8 @@ cases! {
 }
 
 cases! {
-    postgres [unprivileged]: postgres();
-    ssh_client [unprivileged]: ssh("", "$AF");
+    postgres [long_unprivileged]: postgres();
+    ssh_client [long_unprivileged]: ssh("", "$AF");
     ssh_server [unprivileged]: ssh("$AF", "");
     /// ssh connection multiplexing works: later `ssh` clients pass their descriptors to the master `ssh` over
     /// a UNIX socket.
@@ -160,9 +160,9 @@ const GO: &str = script!("servers/go.go");
 
 cases! {
     python_asyncio: python(ASYNCIO);
-    python_multiprocessing_forkserver: python(FORKSERVER);
-    python_socketserver: python(SOCKETSERVER);
-    node: Case::guest("node main.js; echo $?; rm -f u")
+    python_multiprocessing_forkserver [long]: python(FORKSERVER);
+    python_socketserver [long]: python(SOCKETSERVER);
+    node [long]: Case::guest("node main.js; echo $?; rm -f u")
         .tools(&["node"])
         .seconds(120)
         .setup(&format!("cat > main.js <<'END'\n{NODE}\nEND\n"));
@@ -202,7 +202,7 @@ fn x11(afield: &str) -> Case {
 
 cases! {
     display_client: display("client=$AF");
-    x11_client: x11("client=$AF");
+    x11_client [long]: x11("client=$AF");
 }
 
 cases! {

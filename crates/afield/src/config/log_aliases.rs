@@ -26,7 +26,7 @@ const ALIASES: &[(&str, &[&str])] = &[
         "afield_home::agent::requests",
         &["afield_agent::session::requests"],
     ),
-    ("afield_mount", &["afield_store", "afield_fuse"]),
+    ("afield_mount", &["afield_store", "afield_fuse", "afield_files"]),
     ("afield_node", &["afield_daemon"]),
 ];
 

@@ -52,6 +52,23 @@ pub enum Tool {
     Pandas,
     Pdflatex,
     Git,
+    Cmake,
+    Meson,
+    Make,
+    Pip,
+    Uv,
+    Npm,
+    Mypy,
+    Sqlite3,
+    Duckdb,
+    Ffmpeg,
+    Ripgrep,
+    Ls,
+    Tar,
+    Pytorch,
+    Julia,
+    Mpirun,
+    Jupyter,
 }
 
 impl Tool {

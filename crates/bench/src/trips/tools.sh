@@ -34,6 +34,30 @@ rust_source() {
     echo 'pub fn next(n: u32) -> u32 { n + 1 }' > a.rs
 }
 
+# Twenty directories with fifty files each.
+tree() {
+    for directory in $(seq 20); do
+        mkdir "d$directory"
+        for file in $(seq 50); do echo "$directory $file" > "d$directory/f$file"; done
+    done
+}
+
+# A wheel with a hundred modules.
+wheel() {
+    find_python zipfile
+    mkdir a a-1.dist-info
+    for module in $(seq 100); do echo "N = $module" > "a/m$module.py"; done
+    words 'Metadata-Version: 2.1' 'Name: a' 'Version: 1' > a-1.dist-info/METADATA
+    words 'Wheel-Version: 1.0' 'Root-Is-Purelib: true' 'Tag: py3-none-any' > a-1.dist-info/WHEEL
+    printf '%s,,\n' a/* a-1.dist-info/* a-1.dist-info/RECORD > a-1.dist-info/RECORD
+    "$python" -m zipfile -c a-1-py3-none-any.whl a a-1.dist-info
+}
+
+# For a command that prints times: its result is the names that it has made in `scratch`.
+names_made_by() {
+    words sh -c '"$@" > /dev/null && echo scratch/* scratch/*/*' sh "$@"
+}
+
 case $1 in
     gcc | clang)
         need "$1"
@@ -88,13 +112,81 @@ case $1 in
         words env SOURCE_DATE_EPOCH=0 FORCE_SOURCE_DATE=1 pdflatex -interaction=batchmode -output-directory=out a.tex ;;
     git)
         need git
-        for directory in $(seq 20); do
-            mkdir "d$directory"
-            for file in $(seq 50); do echo "$directory $file" > "d$directory/f$file"; done
-        done
+        tree
         # Git reads files again if they are as new as the index.
         touch -d 2020-01-01 d*/*
         { git init -q && git add -A && git -c user.name=a -c user.email=a@b commit -qm a; } >&2
         echo changed > d1/f1
         words git status --short ;;
+    cmake)
+        need cmake
+        c_source
+        words 'cmake_minimum_required(VERSION 3.10)' 'project(a C)' 'add_executable(a a.c)' > CMakeLists.txt
+        names_made_by cmake -S . -B scratch ;;
+    meson)
+        need meson
+        need ninja
+        c_source
+        words "project('a', 'c')" "executable('a', 'a.c')" > meson.build
+        names_made_by meson setup scratch ;;
+    make)
+        need make
+        mkdir many
+        (cd many && seq -f %g.c 5000 | xargs touch -d 2020-01-01)
+        words 'done: $(foreach n, $(shell seq 5000), many/$n.c); touch $@' > Makefile
+        words make -rs ;;
+    pip)
+        wheel
+        find_python pip
+        names_made_by "$python" -m pip install --disable-pip-version-check --no-index --target scratch ./*.whl ;;
+    uv)
+        need uv
+        wheel
+        names_made_by uv pip install --python "$python" --no-cache --no-index --target scratch ./*.whl ;;
+    npm)
+        need npm
+        mkdir package
+        echo '{"name": "a", "version": "1.0.0"}' > package/package.json
+        for module in $(seq 100); do echo "exports.n = $module;" > "package/m$module.js"; done
+        tar czf a.tgz package
+        names_made_by npm install --offline --no-audit --no-update-notifier --cache cache --prefix scratch ./a.tgz ;;
+    mypy)
+        find_python mypy
+        echo 'def next(n: int) -> int: return n + 1' > a.py
+        words "$python" -m mypy --cache-dir scratch a.py ;;
+    sqlite3)
+        need sqlite3
+        rows='with recursive n(i) as (select 1 union all select i + 1 from n where i < 200000) select i, hex(i * i) from n'
+        words sqlite3 scratch/a.db "create table t(i, s); insert into t $rows; create index by_s on t(s); select max(s) from t" ;;
+    duckdb)
+        find_python duckdb
+        query='create table t as from range(1000000); checkpoint; select sum(range) from t'
+        words "$python" -c "import duckdb; print(duckdb.connect('scratch/a.db').execute('$query').fetchall())" ;;
+    ffmpeg)
+        need ffmpeg
+        words ffmpeg -v error -f lavfi -i testsrc=duration=2 out/%02d.png ;;
+    ripgrep)
+        need rg
+        tree
+        words rg -l '^7 7$' . ;;
+    ls)
+        tree
+        words sh -c 'ls -lR d*' ;;
+    tar)
+        tree
+        words sh -c 'tar cf out/a.tar d*' ;;
+    pytorch)
+        find_python torch
+        words "$python" -c 'import torch; print(torch.nn.functional.relu(torch.ones(9, 9) @ torch.ones(9)).sum())' ;;
+    julia)
+        need julia
+        words julia --startup-file=no -e 'println(sum(1:100))' ;;
+    mpirun)
+        need mpirun
+        words env OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 mpirun -n 1 true ;;
+    jupyter)
+        find_python 'ipykernel, jupyter_client'
+        words 'from jupyter_client.manager import run_kernel' 'with run_kernel() as kernel:' \
+            '    for cell in range(20): print(kernel.execute_interactive(f"{cell} * 2")["content"]["status"])' > a.py
+        words env IPYTHONDIR=scratch JUPYTER_RUNTIME_DIR=scratch "$python" a.py ;;
 esac

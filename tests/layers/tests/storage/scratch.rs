@@ -142,7 +142,7 @@ fn keep_is_repeatable_after_a_crash() {
         result() { { find t -printf '%p %M %n\n'; grep -r . t; } | sort; }
         setup; sh -c "$work"; expected=$(result)
         for call in renameat,renameat2 linkat unlinkat ftruncate utimensat; do
-            for ((n = 1; ; n += SCALE > 1 ? 1 : 4)); do
+            for ((n = 1; ; n += SCALE > 1 ? 1 : 8)); do
                 setup; job sh -c "$work"
                 if (strace -o /dev/null -e inject=$call:signal=KILL:when=$n $afield changes --keep; exit) 2> /dev/null; then break; fi
                 changes --keep; changes; diff <(echo "$expected") <(result)

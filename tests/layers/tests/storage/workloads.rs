@@ -147,10 +147,10 @@ afield_e2e::cases! {
     make_install_combined: make_install().encrypted("--scratch");
     pip_install_scratch [long]: pip_install().scratch();
     pip_install_encrypted [long]: pip_install().encrypted("");
-    pip_install_combined: pip_install().encrypted("--scratch");
+    pip_install_combined [long]: pip_install().encrypted("--scratch");
     git_scratch: git().scratch();
     git_encrypted: git().encrypted("");
-    git_combined: git().encrypted("--scratch");
+    git_combined [long]: git().encrypted("--scratch");
     sqlite_scratch: sqlite().scratch();
     sqlite_encrypted: sqlite().encrypted("");
     sqlite_combined: sqlite().encrypted("--scratch");

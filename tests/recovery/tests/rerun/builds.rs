@@ -143,6 +143,7 @@ fn c() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn c_plus_plus() {
     if need("builds::c_plus_plus", "g++") {
         let setup = format!("SUFFIX=cc; {MAKE_PROJECT}; sed -i '1i #include <vector>' a.cc main.cc");
@@ -158,6 +159,7 @@ fn c_plus_plus() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn cargo() {
     let build = "env PATH=$RUST/bin:$PATH CARGO_HOME=$PWD/cargo cargo build --release --offline -q -j4 --target-dir out";
     survives(

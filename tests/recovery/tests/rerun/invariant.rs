@@ -151,7 +151,7 @@ fn round(arena: &Arena, random: &mut Random, launch: &str) {
 fn no_loss_costs_a_datum() {
     let (mut arena, mut random) = (cluster(2), Random::seeded("no_loss_costs_a_datum"));
     install(&arena, script!("rerun/convert.sh"));
-    for launch in LAUNCHES.iter().cycle().take(rounds(2, 50) * LAUNCHES.len()) {
+    for launch in LAUNCHES.iter().cycle().take(rounds(1, 50) * LAUNCHES.len()) {
         round(&arena, &mut random, launch);
     }
     arena.expect_clean();

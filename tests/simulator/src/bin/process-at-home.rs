@@ -1,0 +1,53 @@
+//! Executes the calls of the simulator's process at home, one per line. It is a process of its own because the file
+//! service tells its own changes from others' by pid.
+
+use std::fs::{self, File, FileTimes, Permissions};
+use std::io::{self, BufRead};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+use std::time::{Duration, SystemTime};
+
+use afield_simulator::{PAGE_BYTES, pages};
+use rustix::fs::{Mode, OFlags};
+
+fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
+    let number = |word: &str| word.parse::<u32>().expect("a number");
+    let bytes = |word: &str| u64::from(number(word)) * PAGE_BYTES as u64;
+    let open_path = |path: &str, flags: u32| {
+        let flags = OFlags::from_bits_retain(flags) | OFlags::NOFOLLOW;
+        io::Result::Ok(File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?))
+    };
+    let target = |path: &str| match (path, &*open) {
+        ("-", Some(file)) => file.try_clone(),
+        _ => open_path(path, 0),
+    };
+
+    match *words {
+        ["cd", path] => std::env::set_current_dir(path),
+        ["open", path, flags] => open_path(path, number(flags)).map(|file| *open = Some(file)),
+        ["close"] => open.take().map(drop).ok_or(io::ErrorKind::NotFound.into()),
+        ["write", start, count, tag] => target("-")?.write_all_at(&pages(number(tag), number(count) as usize), bytes(start)),
+        ["truncate", size] => target("-")?.set_len(bytes(size)),
+        ["chmod", path, mode] => target(path)?.set_permissions(Permissions::from_mode(number(mode))),
+        ["time", path, seconds] => {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(number(seconds).into());
+            target(path)?.set_times(FileTimes::new().set_modified(time))
+        }
+        ["mkdir", path] => fs::create_dir(path),
+        ["rmdir", path] => fs::remove_dir(path),
+        ["unlink", path] => fs::remove_file(path),
+        ["rename", from, to] => fs::rename(from, to),
+        ["link", from, to] => fs::hard_link(from, to),
+        ["symlink", path, target] => symlink(target, path),
+        _ => panic!("unknown call {words:?}"),
+    }
+}
+
+fn main() -> io::Result<()> {
+    let mut open = None;
+    for line in io::stdin().lock().lines() {
+        let line = line?;
+        let words: Vec<&str> = line.split('\t').collect();
+        println!("{}", execute(&mut open, &words).is_ok());
+    }
+    Ok(())
+}

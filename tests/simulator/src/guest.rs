@@ -1,0 +1,85 @@
+//! Runs a guest's script.
+
+use std::rc::Rc;
+
+use afield_abi::fuse::Opcode;
+use afield_files::CallKind;
+use afield_linux::Errno;
+
+use crate::kernel::{File, Result, Thread};
+use crate::node::Node;
+use crate::script::Call;
+
+pub async fn run(node: Rc<Node>, thread: Rc<Thread>, script: Vec<Call>) {
+    let mut open = None;
+    for call in script.iter().take_while(|_| !thread.is_killed.get()) {
+        if let Call::Open(..) = call {
+            system_call(&node, &thread, &mut open, &Call::Close).await;
+        }
+        system_call(&node, &thread, &mut open, call).await;
+    }
+
+    thread.is_exiting.set(true);
+    system_call(&node, &thread, &mut open, &Call::Close).await;
+}
+
+async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) {
+    if open.is_none() && *call == Call::Close {
+        return;
+    }
+    thread.call.set(Some(match call {
+        Call::Chmod(..) | Call::SetTime(..) | Call::Unlink(_) | Call::Rename(..) => CallKind::ChangesByPath,
+        Call::Mkdir(_) => CallKind::MakesDirectory,
+        Call::Symlink(..) => CallKind::CreatesExclusively,
+        Call::Open(_, flags) if flags & libc::O_EXCL != 0 => CallKind::CreatesExclusively,
+        _ => CallKind::Other,
+    }));
+
+    node.enter(thread, call);
+    if let (Call::Unlock | Call::Close, Some(_)) = (call, &open) {
+        node.unlock(thread);
+    }
+    let result = execute(node, thread, open, call).await;
+    if let (Call::Lock, Some(file), Ok(())) = (call, &open, result) {
+        node.lock(thread, file.inode.number);
+    }
+    node.leave(thread, result).await;
+}
+
+async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) -> Result<()> {
+    let kernel = &node.kernel;
+    let file = open.as_ref().ok_or(Errno::EBADF);
+    let target = async |path: &Option<String>| match path {
+        Some(path) => kernel.walk(thread, path).await,
+        None => Ok(Rc::clone(&file?.inode)),
+    };
+
+    match *call {
+        Call::Stat(ref path) => kernel.stat(thread, &*kernel.walk(thread, path).await?).await,
+        Call::Access(ref path) => kernel.access(thread, &*kernel.walk(thread, path).await?).await,
+        Call::List(ref path) => {
+            let plus = kernel.event.get() % 3 > 0;
+            kernel.list(thread, kernel.walk(thread, path).await?, plus).await
+        }
+        Call::ReadLink(ref path) => kernel.read_link(thread, &*kernel.walk(thread, path).await?).await,
+        Call::Open(ref path, flags) => kernel.open(thread, path, flags).await.map(|file| *open = Some(file)),
+        Call::Close => kernel.close(thread, open.take().ok_or(Errno::EBADF)?).await,
+        Call::Fstat => kernel.stat(thread, &file?.inode).await,
+        Call::Read(start, count) => kernel.read(thread, file?, start, count).await,
+        Call::Write(start, count, tag) => kernel.write(thread, file?, (start, count, tag)).await,
+        Call::Truncate(size) => kernel.truncate(thread, file?, size).await,
+        Call::Sync => kernel.sync(thread, file?).await,
+        Call::Lock => kernel.flock(thread, file?, libc::F_WRLCK).await,
+        Call::Unlock => kernel.flock(thread, file?, libc::F_UNLCK).await,
+        Call::Chmod(ref path, mode) => kernel.chmod(thread, &target(path).await?, mode).await,
+        Call::SetTime(ref path, seconds) => kernel.set_time(thread, &target(path).await?, seconds.into()).await,
+        Call::Mkdir(ref path) if path.is_empty() => Err(Errno::EEXIST),
+        Call::Mkdir(ref path) => kernel.mkdir(thread, path).await,
+        Call::Rmdir(ref path) => kernel.remove(thread, path, Opcode::RemoveDirectory).await,
+        Call::Unlink(ref path) => kernel.remove(thread, path, Opcode::Unlink).await,
+        Call::Rename(ref from, ref to) => kernel.rename(thread, from, to).await,
+        Call::Link(ref from, ref to) => kernel.link(thread, from, to).await,
+        Call::Symlink(ref path, target) => kernel.symlink(thread, path, target).await,
+        Call::Message => node.message(thread).await,
+    }
+}

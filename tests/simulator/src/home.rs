@@ -1,0 +1,290 @@
+//! Home's end of a session, and the process at home.
+
+use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::Arc;
+
+use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
+use afield_export::coherence::Coherence;
+use afield_export::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
+use afield_export::files::{FileService, Options, Outcome, Validity};
+use afield_files::request::header_of;
+use afield_link::deferred::ASSIGNED;
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::piggyback::PiggybackFrames;
+use afield_link::shortcuts::Shortcuts;
+use zerocopy::FromBytes;
+
+use crate::oracle::{History, Number};
+use crate::script::Call;
+
+/// The size above which the link lets later frames overtake a reply, except for invalidations.
+const BULK_BYTES: usize = 16 << 10;
+
+/// What a node sends.
+#[derive(Debug)]
+pub enum Upward {
+    /// A file request, and its index among the acknowledged ones.
+    File(Vec<u8>, Option<usize>),
+    /// A forwarded call of the guest with this index.
+    Message(u64),
+}
+
+/// A request that has been executed, and whose reply has not been sent.
+struct Executed {
+    request: Vec<u8>,
+    reply: Option<Vec<u8>>,
+    validity: Option<Validity>,
+}
+
+/// Serves one node as the agent does. Requests that need no order wait for a thread, and again for the link.
+pub struct Session {
+    pub files: Arc<FileService>,
+    prefetcher: Prefetcher,
+    pub upward: VecDeque<Upward>,
+    unstarted: Vec<Vec<u8>>,
+    executed: Vec<Executed>,
+    /// The frames for the node, each with the time at which it was sent.
+    downward: VecDeque<(Frame, usize)>,
+    /// The inode numbers of the files whose creation was deferred.
+    pub numbers: HashMap<Number, Number>,
+    /// The acknowledged requests that have succeeded, with the resulting times.
+    pub confirmed: Vec<(usize, usize)>,
+    /// The failure that has ended the job.
+    pub failure: Option<String>,
+}
+
+pub fn describe(request: &[u8]) -> String {
+    let header = header_of(request).expect("a request");
+    let opcode = Opcode::from_wire(header.opcode).expect("an opcode");
+    format!("{opcode:?} {:x} on {:x}", header.unique, header.inode)
+}
+
+impl Session {
+    pub fn new(root: &Path, coherence: &Arc<Coherence>, content_cache: bool, disabled: Shortcuts) -> Self {
+        let options = Options {
+            content_cache,
+            speculates: true,
+        };
+        let files = FileService::new(root, Some(coherence), Default::default(), options);
+        let files = Arc::new(files.expect("a file service"));
+        let budget = PrefetchBudget {
+            answers_max: 1024,
+            bytes_max: 1 << 20,
+            disabled,
+        };
+        Self {
+            prefetcher: Prefetcher::new(&files, budget),
+            files,
+            upward: VecDeque::new(),
+            unstarted: Vec::new(),
+            executed: Vec::new(),
+            downward: VecDeque::new(),
+            numbers: HashMap::new(),
+            confirmed: Vec::new(),
+            failure: None,
+        }
+    }
+
+    /// Takes the next frame from the node.
+    pub fn receive(&mut self, history: &mut History) -> Option<String> {
+        let (request, index) = match self.upward.pop_front()? {
+            Upward::Message(guest) => {
+                self.send((Kind::CallReply, guest, Vec::new()), None, |_| {}, history.now);
+                return Some(format!("answers guest {guest}"));
+            }
+            Upward::File(request, index) => (request, index),
+        };
+        let mut text = describe(&request);
+        if !self.files.is_in_order(&request) {
+            self.unstarted.push(request);
+            return Some(format!("receives {text}"));
+        }
+
+        let executed = self.execute(request, history);
+        let reply = executed.reply.as_deref().unwrap_or_default();
+        let has_failed = ReplyHeader::read_from_prefix(reply).is_ok_and(|(reply, _)| reply.error != 0);
+        self.failure = self.files.deferral.failure(&executed.request, reply);
+        match index {
+            Some(_) if has_failed => drop(self.failure.get_or_insert_with(|| "a write has failed".to_owned())),
+            Some(index) if self.failure.is_none() => self.confirmed.push((index, history.now)),
+            _ => {}
+        }
+        text += &self.failure.as_ref().map_or(String::new(), |failure| format!(": {failure}"));
+
+        self.reply(&executed, history.now);
+        let mut batches = Vec::new();
+        let Ok(()) = self.prefetcher.prefetch_spent_directory(&executed.request, collect(&mut batches));
+        self.send_batches(batches, history.now);
+        Some(format!("executes {text} in order"))
+    }
+
+    /// Executes one of the requests that need no order.
+    pub fn start(&mut self, choice: usize, history: &mut History) -> Option<String> {
+        let request = self.unstarted.remove(choice.checked_rem(self.unstarted.len())?);
+        let mut executed = self.execute(request, history);
+        executed.validity = self.files.open_files.update_validity(&executed.request, executed.validity);
+        let text = format!("executes {}", describe(&executed.request));
+        self.executed.push(executed);
+        Some(text)
+    }
+
+    /// Sends the reply to one of them.
+    pub fn finish(&mut self, choice: usize, now: usize) -> Option<String> {
+        let executed = self.executed.remove(choice.checked_rem(self.executed.len())?);
+        let (request, reply) = (&executed.request, executed.reply.as_deref().unwrap_or_default());
+        let mut batches = Vec::new();
+        let Ok(()) = self.prefetcher.before_reply((None, None), request, reply, collect(&mut batches));
+
+        self.send_batches(batches, now);
+        self.reply(&executed, now);
+        Some(format!("replies to {}", describe(request)))
+    }
+
+    fn execute(&mut self, request: Vec<u8>, history: &mut History) -> Executed {
+        let (validity, mut reply) = (self.files.cache.begin(), Vec::new());
+        let has_reply = match self.files.handle(&request, &mut reply) {
+            Outcome::Reply | Outcome::Flush { .. } => true,
+            Outcome::NoReply => false,
+            other => panic!("no script leads to {other:?}"),
+        };
+
+        let opcode = header_of(&request).and_then(|header| Opcode::from_wire(header.opcode)).expect("an opcode");
+        if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
+            history.record(opcode == Opcode::Write);
+        }
+        let body = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
+        if let (Opcode::Create, Ok((entry, _))) = (opcode, EntryReply::read_from_prefix(body))
+            && entry.inode & ASSIGNED != 0
+        {
+            self.numbers.insert(entry.inode, entry.attributes.inode);
+        }
+        Executed {
+            request,
+            reply: has_reply.then_some(reply),
+            validity,
+        }
+    }
+
+    fn reply(&mut self, executed: &Executed, now: usize) {
+        let Some(reply) = executed.reply.clone() else {
+            return;
+        };
+        let id = header_of(&executed.request).expect("a request").unique | FILE_ID;
+        let (files, validity) = (Arc::clone(&self.files), executed.validity);
+        let hot = validity.and_then(|validity| validity.hot_inode());
+        self.send((Kind::FileReply, id, reply), hot, |payload| files.cache.trailer(validity, payload), now);
+    }
+
+    fn send_batches(&mut self, batches: Vec<PrefetchBatch>, now: usize) {
+        for batch in batches {
+            self.flush(None, now);
+            let mut trailer = Vec::new();
+            self.prefetcher.prefetch_trailer(&batch, &mut trailer);
+            self.push((Kind::Prefetch, batch.source as u64, batch.payload), now);
+            self.push_changes(trailer, now);
+        }
+    }
+
+    fn send(&mut self, frame: (Kind, u64, Vec<u8>), hot: Option<u64>, trailer: impl FnOnce(&mut Vec<u8>), now: usize) {
+        self.flush(hot, now);
+        self.push(frame, now);
+        let mut payload = Vec::new();
+        trailer(&mut payload);
+        self.push_changes(payload, now);
+    }
+
+    /// Sends the pending invalidations. Returns whether there were any.
+    pub fn flush(&mut self, hot: Option<u64>, now: usize) -> bool {
+        let mut news = PiggybackFrames::default();
+        let session = self.files.cache.coherence().expect("caching");
+        session.piggyback().piggyback(hot, &mut news);
+        self.push_changes(news.changes, now)
+    }
+
+    fn push_changes(&mut self, payload: Vec<u8>, now: usize) -> bool {
+        let has_any = !payload.is_empty();
+        if has_any {
+            self.push((Kind::Invalidate, 0, payload), now);
+        }
+        has_any
+    }
+
+    fn push(&mut self, (kind, id, payload): (Kind, u64, Vec<u8>), now: usize) {
+        self.downward.push_back((Frame { kind, id, payload }, now));
+    }
+
+    /// Takes the next frame for the node, or with `overtakes` the first one behind bulk data.
+    pub fn transmit(&mut self, overtakes: bool) -> Option<(Frame, usize)> {
+        let is_bulk = |frame: &Frame| frame.kind == Kind::FileReply && frame.payload.len() > BULK_BYTES;
+        let first = self.downward.iter().position(|(frame, _)| !is_bulk(frame));
+        let first = first.filter(|first| overtakes && self.downward[*first].0.kind != Kind::Invalidate);
+        self.downward.remove(first.unwrap_or(0))
+    }
+}
+
+fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Result<(), Infallible> {
+    |batch| {
+        batches.push(batch);
+        Ok(())
+    }
+}
+
+/// The process at home.
+pub struct Process {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Process {
+    pub fn start(program: &Path) -> Self {
+        let child = Command::new(program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = child.expect("the process at home");
+        let output = BufReader::new(child.stdout.take().expect("a pipe"));
+        Self { child, output }
+    }
+
+    pub fn enter(&mut self, tree: &Path) {
+        self.execute(&Call::Close);
+        assert!(self.ask(&format!("cd\t{}", tree.display())));
+    }
+
+    /// Returns whether the call has succeeded, and may have changed something.
+    pub fn execute(&mut self, call: &Call) -> bool {
+        let or_open = |path: &Option<String>| path.clone().unwrap_or_else(|| "-".to_owned());
+        let line = match call {
+            Call::Open(path, flags) => format!("open\t{path}\t{flags}"),
+            Call::Close => "close".to_owned(),
+            Call::Write(start, count, tag) => format!("write\t{start}\t{count}\t{tag}"),
+            Call::Truncate(size) => format!("truncate\t{size}"),
+            Call::Chmod(path, mode) => format!("chmod\t{}\t{mode}", or_open(path)),
+            Call::SetTime(path, seconds) => format!("time\t{}\t{seconds}", or_open(path)),
+            Call::Mkdir(path) => format!("mkdir\t{path}"),
+            Call::Rmdir(path) => format!("rmdir\t{path}"),
+            Call::Unlink(path) => format!("unlink\t{path}"),
+            Call::Rename(from, to) => format!("rename\t{from}\t{to}"),
+            Call::Link(from, to) => format!("link\t{from}\t{to}"),
+            Call::Symlink(path, target) => format!("symlink\t{path}\t{target}"),
+            _ => return false,
+        };
+        self.ask(&line)
+    }
+
+    fn ask(&mut self, line: &str) -> bool {
+        let input = self.child.stdin.as_mut().expect("a pipe");
+        input.write_all(format!("{line}\n").as_bytes()).expect("the process at home");
+        let mut answer = String::new();
+        self.output.read_line(&mut answer).expect("the process at home");
+        answer.trim().parse().expect("true or false")
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // This closes its input first.
+        self.child.wait().expect("the process at home");
+    }
+}

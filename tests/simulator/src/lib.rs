@@ -1,0 +1,104 @@
+//! Runs the shipped file client against the shipped file service, in an order that a seed chooses.
+//!
+//! A run has two nodes with three guests each, and a real process at home. Each follows a random [`script`] on one small
+//! tree in a temporary directory. The guests call a model of the [`kernel`]'s caches and locks. The [`world`] delays
+//! every request, frame, task and invalidation at random. It also kills guests and cuts links, and each run switches a
+//! random set of shortcuts off. The [`oracle`] then checks what the guests have seen.
+//!
+//! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
+//! compare in the same way, which they usually do.
+//!
+//! Not covered are mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
+
+mod guest;
+mod home;
+mod kernel;
+mod node;
+mod oracle;
+mod script;
+mod tasks;
+mod trees;
+mod world;
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use afield_link::shortcuts::Shortcut;
+
+use self::script::Plan;
+use self::trees::Trees;
+use self::world::{Failure, World};
+
+/// The unit in which files are written and compared. A page holds copies of one number.
+pub const PAGE_BYTES: usize = 4096;
+
+/// Maximum time spent on shortening a failed run.
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Number of events that are printed for a failure.
+const HISTORY_LINES_MAX: usize = 150;
+
+/// Returns the contents of `count` pages.
+pub fn pages(tag: u32, count: usize) -> Vec<u8> {
+    tag.to_ne_bytes().repeat(count * PAGE_BYTES / 4)
+}
+
+fn tags(data: &[u8]) -> Vec<u32> {
+    let tag = |page: &[u8]| u32::from_ne_bytes(*page.first_chunk().expect("a whole page"));
+    data.chunks(PAGE_BYTES).map(tag).collect()
+}
+
+/// What a series of runs has covered.
+#[derive(Debug)]
+pub struct Coverage {
+    pub runs: u64,
+    pub observations: usize,
+    /// The requests that each shortcut has answered, in the order of [`Shortcut::ALL`].
+    pub hits: Vec<u64>,
+}
+
+/// Simulates a run for each of `seeds`. `process` is the executable of the process at home.
+///
+/// # Errors
+/// Describes the first run that fails, with its seed and a shortened history.
+pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Coverage, String> {
+    let (mut trees, mut process) = (Trees::default(), home::Process::start(process));
+    let mut coverage = Coverage {
+        runs: 0,
+        observations: 0,
+        hits: vec![0; Shortcut::ALL.len()],
+    };
+
+    for seed in seeds {
+        let mut run = |plan: &Plan, coverage: &mut Coverage| World::new(plan, trees.take(), &mut process).run(coverage);
+        let plan = Plan::new(seed);
+        if let Err(failure) = run(&plan, &mut coverage) {
+            let (plan, failure) = shrink(plan, failure, |plan| run(plan, &mut coverage).err());
+            return Err(report(seed, &plan, &failure));
+        }
+    }
+    Ok(coverage)
+}
+
+/// Removes calls from the scripts for as long as the run fails. Without them the order of events is different, so each
+/// candidate also gets other schedules.
+fn shrink(mut plan: Plan, mut failure: Failure, mut run: impl FnMut(&Plan) -> Option<Failure>) -> (Plan, Failure) {
+    let (start, mut random) = (Instant::now(), fastrand::Rng::with_seed(plan.schedule));
+    while start.elapsed() < SHRINK_TIME_MAX {
+        let candidate = plan.shortened(&mut random);
+        if let Some(other) = run(&candidate) {
+            (plan, failure) = (candidate, other);
+        }
+    }
+    (plan, failure)
+}
+
+fn report(seed: u64, plan: &Plan, failure: &Failure) -> String {
+    let mut text = format!("seed {seed} fails; repeat it with AFIELD_FILES_SEED={seed}\n\nShortened to:\n{plan}\n");
+    let skipped = failure.history.len().saturating_sub(HISTORY_LINES_MAX);
+    for line in &failure.history[skipped..] {
+        writeln!(text, "{line}").expect("a string");
+    }
+    text + "\n" + &failure.violation
+}

@@ -1,0 +1,403 @@
+//! A node: the file client between the model of the kernel and the link, driven as `afield_mount` drives it.
+
+use std::cell::RefCell;
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use afield_abi::fuse::{EntryReply, ForgetOne, ReplyHeader, RequestHeader, init_flag};
+use afield_files::contents::Found;
+use afield_files::request::{Request, error_reply, header_of};
+use afield_files::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
+use afield_fuse::kernel_cache::Invalidation;
+use afield_link::contents::{Hash, hash};
+use afield_link::deferred::Scope;
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::invalidation;
+use afield_link::shortcuts::Shortcuts;
+use afield_linux::Errno;
+use zerocopy::FromBytes;
+
+use crate::home::{Upward, describe};
+use crate::kernel::{Kernel, NEW_FILE, Queued, Result, Submitted, Thread, pid_of};
+use crate::oracle::{Acknowledged, Change, Number, Observation};
+use crate::script::{Call, GUESTS};
+use crate::tasks::{preempt, until};
+
+pub struct Node {
+    pub kernel: Kernel,
+    pub state: RefCell<State>,
+}
+
+/// What the node knows about a guest's current system call.
+#[derive(Debug, Default)]
+struct Activity {
+    begun: usize,
+    /// What the node knew when the call began, and what it will know when it has returned.
+    known: usize,
+    learned: usize,
+    /// The files that other calls were changing then, and what the node knew when those began.
+    unsettled: Vec<(Number, usize)>,
+    is_stopped: bool,
+    has_message: bool,
+    /// The indices of the requests that the node has acknowledged.
+    acknowledged: Vec<usize>,
+    /// The file that the guest has locked, and since which event.
+    lock: Option<(Number, usize)>,
+}
+
+pub struct State {
+    pub client: Client,
+    scope: Scope,
+    /// The requests of the kernel that have no reply.
+    open: HashMap<u64, Submitted>,
+    /// The time at which home has sent each frame that waits for an invalidation, or is being handled.
+    sent_at: HashMap<(u8, u64), usize>,
+    tasks: VecDeque<Event>,
+    disk: HashMap<Hash, Arc<[u8]>>,
+    guests: [Activity; GUESTS],
+    known: usize,
+    pub upward: Vec<Upward>,
+    pub is_connected: bool,
+
+    pub log: Vec<String>,
+    pub observations: Vec<Observation>,
+    pub acknowledged: Vec<Acknowledged>,
+    /// The files that guests have held an exclusive lock on, from one event to another.
+    pub locks: Vec<(Number, usize, usize)>,
+}
+
+impl Node {
+    pub fn new(root: Number, scope: Scope, has_content_cache: bool, disabled: Shortcuts, now: Instant) -> Self {
+        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let mut client = Client::new(owner, None, has_content_cache, now);
+        client.set_kernel(init_flag::DIRECT_IO_ALLOW_MMAP, true);
+        client.set_can_revalidate(true);
+        client.disable(disabled);
+
+        let state = State {
+            client,
+            scope,
+            open: HashMap::new(),
+            sent_at: HashMap::new(),
+            tasks: VecDeque::new(),
+            disk: HashMap::new(),
+            guests: Default::default(),
+            known: 1,
+            upward: Vec::new(),
+            is_connected: true,
+            log: Vec::new(),
+            observations: Vec::new(),
+            acknowledged: Vec::new(),
+            locks: Vec::new(),
+        };
+        Self {
+            kernel: Kernel::new(root),
+            state: RefCell::new(state),
+        }
+    }
+
+    pub fn enter(&self, thread: &Thread, call: &Call) {
+        let state = &mut *self.state.borrow_mut();
+        let changing = self.kernel.changing.borrow();
+        let unsettled = changing.iter().map(|(guest, file)| (*file, state.guests[*guest].known)).collect();
+        state.guests[thread.guest] = Activity {
+            begun: self.kernel.event.get(),
+            known: state.known,
+            unsettled,
+            lock: state.guests[thread.guest].lock,
+            ..Activity::default()
+        };
+        state.log.push(format!("guest {} calls {call:?}, knowing time {}", thread.guest, state.known));
+    }
+
+    /// Returns to user mode, where the guest can tell the node's other guests what it has learned.
+    pub async fn leave(&self, thread: &Thread, result: Result<()>) {
+        self.kernel.changing.borrow_mut().retain(|(guest, _)| *guest != thread.guest);
+        until(|| (!self.state.borrow().guests[thread.guest].is_stopped).then_some(())).await;
+        self.conclude(thread, result);
+        preempt().await;
+    }
+
+    fn conclude(&self, thread: &Thread, result: Result<()>) {
+        let state = &mut *self.state.borrow_mut();
+        let (activity, seen) = (&state.guests[thread.guest], thread.seen.take());
+        let facts: Vec<_> = seen.iter().map(|(_, fact, _)| fact).take(8).collect();
+        state.log.push(format!("guest {} returns {result:?}: {facts:?}", thread.guest));
+        if matches!(result, Err(Errno::EIO | Errno::ESTALE)) && state.is_connected {
+            self.kernel.violation.replace(Some(format!("a call fails with {result:?}")));
+        }
+
+        for (file, fact, seen) in seen.into_iter().filter(|_| state.is_connected) {
+            let unsettled = activity.unsettled.iter().filter(|(other, _)| *other == file);
+            let known = unsettled.map(|(_, known)| *known).fold(activity.known, usize::min);
+            let begun = activity.begun;
+            state.observations.push(Observation { file, fact, known, begun, seen });
+        }
+        for index in &activity.acknowledged {
+            state.acknowledged[*index].returned = self.kernel.event.get();
+        }
+        state.known = state.known.max(activity.learned);
+    }
+
+    pub fn lock(&self, thread: &Thread, file: Number) {
+        self.state.borrow_mut().guests[thread.guest].lock.get_or_insert((file, self.kernel.event.get()));
+    }
+
+    pub fn unlock(&self, thread: &Thread) {
+        self.state.borrow_mut().end_lock(thread.guest, self.kernel.event.get());
+    }
+
+    pub async fn message(&self, thread: &Thread) -> Result<()> {
+        self.state.borrow_mut().upward.push(Upward::Message(thread.guest as u64));
+        until(|| match &*self.state.borrow() {
+            state if !state.is_connected => Some(Err(Errno::EIO)),
+            state => state.guests[thread.guest].has_message.then_some(Ok(())),
+        })
+        .await
+    }
+
+    /// Serves the next request in the kernel's queue.
+    pub fn serve(&self) -> Option<String> {
+        let state = &mut *self.state.borrow_mut();
+        let next = self.kernel.queue.borrow_mut().pop_front()?;
+        let submitted = match next {
+            Queued::Request(submitted) => submitted,
+            Queued::Forget(ForgetOne { inode, lookups }) => {
+                let lookups = state.client.handle_forget(inode, lookups);
+                state.client.send_forgets(&[ForgetOne { inode, lookups }]);
+                state.collect(&self.kernel, 0);
+                return Some(format!("forgets {inode:x}"));
+            }
+        };
+
+        let (mut bytes, text) = (submitted.bytes.clone(), describe(&submitted.bytes));
+        let mut request = Request::parse(&mut bytes).expect("a request");
+        let (unique, thread) = (request.header.unique, submitted.thread.as_deref());
+        if !state.is_connected {
+            self.kernel.replies.borrow_mut().insert(unique, error_reply(unique, Errno::EIO));
+            return Some(format!("fails {text}"));
+        }
+
+        let caller = |thread: &Thread| Caller {
+            pid: pid_of(thread.guest),
+            has_started: true,
+            program: 1,
+            job: pid_of(0),
+            scope: state.scope,
+        };
+        let mut context = Context {
+            caller: thread.map(caller),
+            ..Context::default()
+        };
+        while let Some(question) = state.client.handle_request(&mut request, &mut context) {
+            match question {
+                Question::Call => context.call = thread.and_then(|thread| thread.call.get()),
+                Question::CreatedName => context.is_created_name = Some(submitted.is_created_name),
+                Question::SeesResult => context.sees_result = Some(thread.is_some_and(|it| !it.is_exiting.get())),
+            }
+        }
+
+        state.open.insert(unique, submitted.clone());
+        let first = state.upward.len();
+        state.collect(&self.kernel, 0);
+        let reply = self.kernel.replies.borrow().get(&unique).cloned();
+        if let Some(reply) = reply.filter(|_| !submitted.changes.is_empty()) {
+            state.acknowledge(&self.kernel, &submitted, &reply, first);
+        }
+        Some(format!("{} {text}", if state.open.contains_key(&unique) { "takes" } else { "answers" }))
+    }
+
+    /// Admits a frame that home has sent at time `sent_at`.
+    pub fn receive(&self, frame: Frame, sent_at: usize) -> String {
+        let state = &mut *self.state.borrow_mut();
+        let text = describe_frame(&frame);
+        state.sent_at.insert((frame.kind as u8, frame.id), sent_at);
+        match state.client.admit(frame, false).expect("room in the queue") {
+            Some(frame) => state.deliver(&self.kernel, frame),
+            None => return format!("queues {text}"),
+        }
+        format!("handles {text}")
+    }
+
+    /// Applies invalidations and handles the frames that have waited for them, until neither is left.
+    pub async fn invalidate(self: Rc<Self>) {
+        loop {
+            let batch = self.state.borrow_mut().client.poll_invalidations();
+            for invalidation in batch.iter().flatten() {
+                self.state.borrow_mut().log.push(format!("begins {invalidation:x?}").chars().take(70).collect());
+                match *invalidation {
+                    Invalidation::Revalidate { inode, attributes } => {
+                        let entry = EntryReply {
+                            inode,
+                            attributes,
+                            ..EntryReply::default()
+                        };
+                        let answer = || self.state.borrow_mut().client.repeat_lookup(&RequestHeader::default(), &entry);
+                        self.kernel.refresh(|| answer().map(|_| entry)).await;
+                    }
+                    _ => self.kernel.invalidate(invalidation).await,
+                }
+            }
+            preempt().await;
+
+            let state = &mut *self.state.borrow_mut();
+            batch.inspect(|_| state.client.handle_invalidated());
+            while let Some(frame) = state.client.poll_frame() {
+                state.log.push(format!("handles queued {}", describe_frame(&frame)));
+                state.deliver(&self.kernel, frame);
+            }
+            if !state.client.is_invalidating() {
+                return state.guests.iter_mut().for_each(|guest| guest.is_stopped = false);
+            }
+        }
+    }
+
+    /// Runs one of the tasks that other threads would.
+    pub fn work(&self, choice: usize) -> Option<String> {
+        let state = &mut *self.state.borrow_mut();
+        let task = state.tasks.remove(choice.checked_rem(state.tasks.len())?)?;
+        let text = match task {
+            Event::Retry(bytes) => {
+                let unique = header_of(&bytes).expect("a request").unique;
+                let submitted = Submitted { bytes, ..state.open.remove(&unique).expect("an open request") };
+                self.kernel.queue.borrow_mut().push_back(Queued::Request(submitted));
+                "retries a request"
+            }
+            Event::Load(mut load) => {
+                let wants_data = load.wants_data();
+                for chunk in &mut load.chunks {
+                    match state.disk.get(&chunk.hash).cloned() {
+                        Some(data) if wants_data => chunk.found = Found::Data(data),
+                        Some(_) => chunk.found = Found::Stored,
+                        None => {}
+                    }
+                }
+                state.client.handle_loaded(&load);
+                "loads chunks"
+            }
+            Event::Digest(mut digest) => {
+                digest.run();
+                state.client.handle_digested(digest);
+                "hashes chunks"
+            }
+            other => panic!("{other:?} is no task"),
+        };
+        state.collect(&self.kernel, 0);
+        Some(text.to_owned())
+    }
+
+    /// Gives the client an input that needs no other preparation.
+    pub fn step(&self, input: impl FnOnce(&mut Client)) {
+        let state = &mut *self.state.borrow_mut();
+        input(&mut state.client);
+        state.collect(&self.kernel, 0);
+    }
+
+    pub fn disconnect(&self) {
+        let mut state = self.state.borrow_mut();
+        state.is_connected = false;
+        // Home releases the locks, and the guests have no effect any more.
+        (0..GUESTS).for_each(|guest| state.end_lock(guest, self.kernel.event.get()));
+        drop(state);
+        self.step(Client::handle_disconnect);
+    }
+}
+
+impl State {
+    fn end_lock(&mut self, guest: usize, event: usize) {
+        let lock = self.guests[guest].lock.take();
+        self.locks.extend(lock.map(|(file, since)| (file, since, event)));
+    }
+
+    fn deliver(&mut self, kernel: &Kernel, frame: Frame) {
+        let sent_at = self.sent_at.remove(&(frame.kind as u8, frame.id)).unwrap_or(0);
+        match frame.kind {
+            Kind::FileReply => {
+                let reply = HomeReply::parse(frame.id & !FILE_ID, frame.payload).expect("a valid reply");
+                self.client.handle_reply(reply).expect("a valid reply");
+            }
+            Kind::Invalidate => self.client.handle_changes(invalidation::decode(&frame.payload).expect("changes")),
+            Kind::Prefetch => self.client.handle_prefetch(frame.id, &frame.payload).expect("valid replies"),
+            _ => {
+                let guest = &mut self.guests[frame.id as usize];
+                (guest.has_message, guest.learned) = (true, sent_at);
+            }
+        }
+        self.collect(kernel, if frame.kind == Kind::FileReply { sent_at } else { 0 });
+    }
+
+    /// Carries out the client's events. The guests that get a reply learn of the time `sent_at`.
+    fn collect(&mut self, kernel: &Kernel, sent_at: usize) {
+        let events = self.client.poll_events();
+        for request in self.client.poll_transmit() {
+            match self.is_connected {
+                true => self.upward.push(Upward::File(request, None)),
+                false => self.client.handle_unsent(header_of(&request).expect("a request").unique),
+            }
+        }
+
+        for event in events.into_iter().chain(self.client.poll_events()) {
+            match event {
+                Event::Reply { bytes, treatment } => {
+                    let unique = ReplyHeader::read_from_prefix(&bytes).expect("a reply").0.unique;
+                    let request = self.open.remove(&unique).expect("one reply for each request");
+                    if let Some(thread) = request.thread {
+                        let guest = &mut self.guests[thread.guest];
+                        guest.learned = guest.learned.max(sent_at);
+                        guest.is_stopped |= matches!(treatment, Treatment::Stop(_));
+                        kernel.replies.borrow_mut().insert(unique, bytes);
+                    }
+                }
+                Event::Save(chunks) => self.disk.extend(chunks),
+                Event::SaveWritten(chunks) => self.disk.extend(chunks.into_iter().map(|it| (hash(&it), it.into()))),
+                Event::Deadline => {}
+                task => self.tasks.push_back(task),
+            }
+        }
+    }
+
+    /// Records a change that the node has answered at once. Its request must be among those from index `first` on.
+    fn acknowledge(&mut self, kernel: &Kernel, submitted: &Submitted, reply: &[u8], first: usize) {
+        let (header, body) = ReplyHeader::read_from_prefix(reply).expect("a reply");
+        if header.error != 0 {
+            return;
+        }
+        let new = EntryReply::read_from_prefix(body).map_or(0, |(entry, _)| entry.inode);
+        let name = |file| if file == NEW_FILE { new } else { file };
+        let named = |(file, change): (Number, Change)| match change {
+            Change::Entry(entry, child) => (file, Change::Entry(entry, child.map(name))),
+            change => (name(file), change),
+        };
+
+        let index = self.acknowledged.len();
+        let opcode = |request: &[u8]| header_of(request).map(|header| header.opcode);
+        let sent = self.upward[first..].iter_mut().find_map(|frame| match frame {
+            Upward::File(request, index) if opcode(request) == opcode(&submitted.bytes) => Some(index),
+            _ => None,
+        });
+        match sent {
+            Some(sent) => *sent = Some(index),
+            None => drop(kernel.violation.replace(Some("a change is acknowledged and not sent".to_owned()))),
+        }
+
+        submitted.thread.iter().for_each(|thread| self.guests[thread.guest].acknowledged.push(index));
+        self.acknowledged.push(Acknowledged {
+            changes: submitted.changes.iter().cloned().map(named).collect(),
+            answered: kernel.event.get(),
+            returned: usize::MAX,
+            executed: None,
+        });
+    }
+}
+
+fn describe_frame(frame: &Frame) -> String {
+    match frame.kind {
+        Kind::Invalidate => {
+            let changes = invalidation::decode(&frame.payload).expect("changes").changes;
+            format!("changes {changes:x?}")
+        }
+        kind => format!("{kind:?} {:x}", frame.id & !FILE_ID),
+    }
+}

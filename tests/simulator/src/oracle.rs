@@ -1,0 +1,277 @@
+//! Decides whether a native process could have seen what a guest has seen.
+//!
+//! Time is the number of changes that have been made at home. The oracle records the state of every file at every
+//! time. When a frame from home has let a guest continue, its node *knows* the time at which that was sent, and no
+//! guest there may see anything older. An observation is correct if it matches some later state, with the changes on
+//! top that the node had acknowledged and home had not yet executed.
+//!
+//! Each name, page and attribute is an observation of its own, since no system call reads several atomically.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{Dir, FileType, Mode, OFlags};
+
+use crate::{PAGE_BYTES, tags};
+
+/// A file, by inode number. Before a deferred creation is executed, the node has only a placeholder for that.
+pub type Number = u64;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct State {
+    mode: u32,
+    links: u32,
+    /// `None` stands for the time at which home will execute a write.
+    mtime: Option<u64>,
+    pages: Vec<u32>,
+    entries: BTreeMap<String, Number>,
+    target: Vec<u8>,
+}
+
+/// What a guest has seen of a file.
+#[derive(Debug, Clone)]
+pub enum Fact {
+    Entry(String, Option<Number>),
+    IsListed(&'static str, bool),
+    Mode(u32),
+    IsExecutable(bool),
+    Links(u32),
+    Mtime(u64),
+    /// The bounds of the size, in pages.
+    Size(usize, usize),
+    /// A page beyond the end counts as a hole.
+    Page(usize, u32),
+    Target(Vec<u8>),
+}
+
+/// What a request does to a file.
+#[derive(Debug, Clone)]
+pub enum Change {
+    Entry(String, Option<Number>),
+    Mode(u32),
+    Mtime(u64),
+    Unlink,
+    Empty,
+    /// Without a start, the pages are appended.
+    Write { start: Option<usize>, count: usize, tag: u32 },
+}
+
+/// A request that a node has answered without waiting for home.
+#[derive(Debug)]
+pub struct Acknowledged {
+    pub changes: Vec<(Number, Change)>,
+    /// The events at which the node has answered, and at which the guest has continued.
+    pub answered: usize,
+    pub returned: usize,
+    /// The time that home's execution has led to. `None` if the request has failed or was lost.
+    pub executed: Option<usize>,
+}
+
+#[derive(Debug)]
+pub struct Observation {
+    pub file: Number,
+    pub fact: Fact,
+    pub known: usize,
+    /// The events at which the system call has begun, and has seen this.
+    pub begun: usize,
+    pub seen: usize,
+}
+
+impl Fact {
+    fn holds(&self, state: &State, resolve: impl Fn(Number) -> Number) -> bool {
+        match *self {
+            Self::Entry(ref name, file) => state.entries.get(name).copied() == file.map(resolve),
+            Self::IsListed(name, is) => state.entries.contains_key(name) == is,
+            Self::Mode(mode) => state.mode == mode,
+            Self::IsExecutable(is) => (state.mode & execute_bits() != 0) == is,
+            Self::Links(links) => state.links == links,
+            Self::Mtime(mtime) => state.mtime == Some(mtime),
+            Self::Size(min, max) => (min..=max).contains(&state.pages.len()),
+            Self::Page(index, tag) => state.pages.get(index).copied().unwrap_or(0) == tag,
+            Self::Target(ref target) => state.target == *target,
+        }
+    }
+}
+
+fn execute_bits() -> u32 {
+    if rustix::process::geteuid().is_root() { 0o111 } else { 0o100 }
+}
+
+impl Change {
+    fn apply(&self, state: &mut State, resolve: impl Fn(Number) -> Number) {
+        match *self {
+            Self::Entry(ref name, Some(file)) => drop(state.entries.insert(name.clone(), resolve(file))),
+            Self::Entry(ref name, None) => drop(state.entries.remove(name)),
+            Self::Mode(mode) => state.mode = state.mode & libc::S_IFMT | mode,
+            Self::Mtime(mtime) => state.mtime = Some(mtime),
+            Self::Unlink => state.links = state.links.saturating_sub(1),
+            Self::Empty => state.pages.clear(),
+            Self::Write { start, count, tag } => {
+                let start = start.unwrap_or(state.pages.len());
+                state.pages.resize(state.pages.len().max(start + count), 0);
+                state.pages[start..start + count].fill(tag);
+                state.mtime = None;
+            }
+        }
+    }
+}
+
+/// The states of home's files over time.
+pub struct History {
+    pub now: usize,
+    pub root: Number,
+    /// Each file is held, so that its number is not reused and it can be read after its removal.
+    files: BTreeMap<Number, (OwnedFd, Vec<(usize, State)>)>,
+}
+
+impl History {
+    pub fn new(root: &Path) -> Self {
+        let root = rustix::fs::open(root, OFlags::PATH, Mode::empty()).expect("the tree");
+        let number = rustix::fs::fstat(&root).expect("the tree").st_ino;
+        let mut history = Self {
+            now: 0,
+            root: number,
+            files: BTreeMap::from([(number, (root, Vec::new()))]),
+        };
+        history.record(true);
+        history
+    }
+
+    /// Advances the time. Unless data `is_written`, a file of the same size is not read again.
+    pub fn record(&mut self, is_written: bool) {
+        self.now += 1;
+        let mut numbers: Vec<Number> = self.files.keys().copied().collect();
+        while let Some(number) = numbers.pop() {
+            let (file, states) = &self.files[&number];
+            let state = read(file, states.last().map(|(_, state)| state), is_written);
+            let new = state.entries.iter().filter(|(_, child)| !self.files.contains_key(child));
+            let flags = OFlags::PATH | OFlags::NOFOLLOW;
+            let open = |name: &String| rustix::fs::openat(file, name, flags, Mode::empty()).expect("an entry");
+            for (child, file) in new.map(|(name, child)| (*child, open(name))).collect::<Vec<_>>() {
+                self.files.insert(child, (file, Vec::new()));
+                numbers.push(child);
+            }
+
+            let states = &mut self.files.get_mut(&number).expect("a known file").1;
+            if states.last().is_none_or(|(_, last)| *last != state) {
+                states.push((self.now, state));
+            }
+        }
+    }
+
+    fn at(&self, file: Number, time: usize) -> Option<&State> {
+        let mut states = self.files.get(&file)?.1.iter().rev();
+        states.find(|(since, _)| *since <= time).map(|(_, state)| state)
+    }
+
+    /// Checks one node's observations. `numbers` resolves its placeholders. Returns the event and a description of the
+    /// first violation.
+    pub fn check(
+        &self,
+        observations: &[Observation],
+        acknowledged: &[Acknowledged],
+        numbers: &HashMap<Number, Number>,
+    ) -> Result<(), (usize, String)> {
+        let resolve = |number| numbers.get(&number).copied().unwrap_or(number);
+        // The user is told of this failure, and the job has no effect after it.
+        let failed = acknowledged.iter().find(|request| request.executed.is_none());
+        let end = failed.map_or(usize::MAX, |request| request.answered);
+
+        for request in acknowledged.iter().filter(|request| request.answered < end) {
+            self.check_executed(request, resolve).map_err(|text| (request.answered, text))?;
+        }
+        for observation in observations.iter().filter(|observation| observation.seen < end) {
+            if !(observation.known..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
+                let Observation { file, fact, known, .. } = observation;
+                let states = self.files.get(&resolve(*file)).map(|(_, states)| states);
+                let text = format!("saw {fact:?} of file {file} after time {known}; its states by time: {states:?}");
+                return Err((observation.seen, text));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_executed(&self, request: &Acknowledged, resolve: impl Fn(Number) -> Number + Copy) -> Result<(), String> {
+        for (file, change) in &request.changes {
+            let after = request.executed.and_then(|time| self.at(resolve(*file), time));
+            let mut again = after.cloned().unwrap_or_default();
+            match *change {
+                // These depend on the previous state.
+                Change::Unlink | Change::Entry(_, Some(_)) => continue,
+                Change::Write { start: None, count, .. } => again.pages.truncate(again.pages.len().saturating_sub(count)),
+                _ => {}
+            }
+            change.apply(&mut again, resolve);
+            again.mtime = again.mtime.or(after.and_then(|after| after.mtime));
+            if after != Some(&again) {
+                return Err(format!("acknowledged {change:?} of file {file}, which home has left as {after:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn explains(
+        &self,
+        time: usize,
+        observation: &Observation,
+        acknowledged: &[Acknowledged],
+        resolve: impl Fn(Number) -> Number + Copy,
+    ) -> bool {
+        let file = resolve(observation.file);
+        let mut state = self.at(file, time).cloned();
+        let is_pending = |request: &&Acknowledged| request.executed.is_none_or(|executed| executed > time);
+        let holds = |state: &Option<State>| state.as_ref().is_some_and(|state| observation.fact.holds(state, resolve));
+
+        let pending = acknowledged.iter().take_while(|request| request.answered <= observation.seen).filter(is_pending);
+        let mut is_explained = holds(&state);
+        for request in pending {
+            let mut changes = request.changes.iter().filter(|(of, _)| resolve(*of) == file).peekable();
+            if changes.peek().is_none() {
+                continue;
+            }
+            changes.for_each(|(_, change)| change.apply(state.get_or_insert_default(), resolve));
+            // A call that runs at the same time may or may not have taken effect.
+            is_explained = holds(&state) || is_explained && request.returned > observation.begun;
+        }
+        is_explained
+    }
+}
+
+/// Reads a file's state without changing its atime.
+fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
+    let status = rustix::fs::fstat(file).expect("a held file");
+    let mut state = State {
+        mode: status.st_mode,
+        links: status.st_nlink as u32,
+        mtime: Some(status.st_mtime as u64),
+        ..State::default()
+    };
+    let open = || {
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        rustix::fs::open(path, OFlags::RDONLY | OFlags::NOATIME, Mode::empty()).expect("a readable file")
+    };
+
+    match (FileType::from_raw_mode(status.st_mode), last) {
+        (FileType::Directory, _) => {
+            let entries = Dir::new(open()).expect("a directory").map_while(Result::ok);
+            let entries = entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.ino()));
+            state.entries = entries.filter(|(name, _)| !name.starts_with('.')).collect();
+        }
+        (FileType::Symlink, Some(last)) => state.target.clone_from(&last.target),
+        (FileType::Symlink, None) => {
+            state.target = rustix::fs::readlinkat(file, "", Vec::new()).expect("a link").into_bytes();
+        }
+        (_, Some(last)) if !is_written && last.pages.len() * PAGE_BYTES == status.st_size as usize => {
+            state.pages.clone_from(&last.pages);
+        }
+        _ => {
+            let mut data = Vec::with_capacity(status.st_size as usize);
+            File::from(open()).read_to_end(&mut data).expect("a readable file");
+            state.pages = tags(&data);
+        }
+    }
+    state
+}

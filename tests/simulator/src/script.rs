@@ -1,0 +1,210 @@
+//! Chooses what the processes of a run do.
+
+use std::fmt;
+
+use afield_link::deferred::Scope;
+use afield_link::shortcuts::{Shortcut, Shortcuts};
+use fastrand::Rng;
+use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
+
+pub const NODES: usize = 2;
+pub const GUESTS: usize = 3;
+
+/// The directories, of which `n` and `d/n` do not exist at first.
+const DIRECTORIES: [&str; 5] = ["", "d/", "d/e/", "n/", "d/n/"];
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// A system call. Those without a path use the process's one open file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Call {
+    Stat(String),
+    Access(String),
+    List(String),
+    ReadLink(String),
+    Open(String, i32),
+    Close,
+    Fstat,
+    /// The first page, and the number of pages.
+    Read(usize, usize),
+    /// The same, and the number with which they are filled.
+    Write(usize, usize, u32),
+    Truncate(usize),
+    Sync,
+    Lock,
+    Unlock,
+    /// Without a path, these two change the open file.
+    Chmod(Option<String>, u32),
+    SetTime(Option<String>, u32),
+    Mkdir(String),
+    Rmdir(String),
+    Unlink(String),
+    Rename(String, String),
+    Link(String, String),
+    Symlink(String, u32),
+    /// A round trip through the deputy, in which the guest may learn of anything that has happened at home.
+    Message,
+}
+
+/// Everything about a run that is decided before it starts.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// The scripts of each node's guests in turn, and last that of the process at home.
+    pub scripts: Vec<Vec<Call>>,
+    pub scopes: [Scope; NODES],
+    pub has_content_cache: [bool; NODES],
+    pub disabled: Shortcuts,
+    /// The seed of the order of events.
+    pub schedule: u64,
+}
+
+struct Author {
+    random: Rng,
+    /// The paths on which the run concentrates, so that its processes meet.
+    directories: Vec<&'static str>,
+    names: usize,
+    /// The kinds of [`episode`](Self::episode) that the run uses, some several times.
+    kinds: Vec<u32>,
+    tag: u32,
+}
+
+impl Plan {
+    pub fn new(seed: u64) -> Self {
+        let mut random = Rng::with_seed(seed);
+        let mut author = Author {
+            directories: (0..random.usize(1..=3)).filter_map(|_| random.choice(DIRECTORIES)).collect(),
+            names: random.usize(1..=NAMES.len()),
+            kinds: (0..random.usize(4..16)).map(|_| random.u32(..EPISODES)).collect(),
+            tag: 100,
+            random: random.fork(),
+        };
+        let mut script = |_| {
+            let episodes = *random.choice(&[0, 4, 12, 12]).unwrap_or(&0);
+            (0..episodes).flat_map(|_| author.episode()).collect()
+        };
+        let scripts = (0..=NODES * GUESTS).map(&mut script).collect();
+
+        let share_off = *random.choice(&[0, 0, 1, 4]).unwrap_or(&0);
+        let scopes = [Scope::Nothing, Scope::Files, Scope::Files, Scope::OwnNames, Scope::OwnNames];
+        Self {
+            scripts,
+            scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
+            has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
+            disabled: Shortcut::ALL.iter().copied().filter(|_| random.u8(..10) < share_off).collect(),
+            schedule: random.u64(..),
+        }
+    }
+
+    /// Returns a copy without some calls of one script.
+    pub fn shortened(&self, random: &mut Rng) -> Self {
+        let mut plan = self.clone();
+        let mut scripts: Vec<_> = plan.scripts.iter_mut().filter(|script| !script.is_empty()).collect();
+        if !scripts.is_empty() {
+            let script = scripts.swap_remove(random.usize(..scripts.len()));
+            let count = (script.len() >> random.u32(..5)).max(1);
+            let start = random.usize(..=script.len() - count);
+            script.drain(start..start + count);
+        }
+        if random.bool() {
+            plan.schedule = random.u64(..);
+        }
+        plan
+    }
+}
+
+const EPISODES: u32 = 20;
+
+impl Author {
+    fn directory(&mut self) -> &'static str {
+        self.directories[self.random.usize(..self.directories.len())]
+    }
+
+    fn path(&mut self) -> String {
+        format!("{}{}", self.directory(), NAMES[self.random.usize(..self.names)])
+    }
+
+    fn tag(&mut self) -> u32 {
+        self.tag += 1;
+        self.tag
+    }
+
+    fn range(&mut self) -> (usize, usize) {
+        match self.random.u8(..8) {
+            0 => (self.random.usize(..36), self.random.usize(1..20)),
+            1..4 => (0, self.random.usize(1..4)),
+            _ => (self.random.usize(..4), self.random.usize(1..3)),
+        }
+    }
+
+    fn read(&mut self) -> Call {
+        let (start, count) = self.range();
+        Call::Read(start, count + self.random.usize(..4))
+    }
+
+    fn write(&mut self) -> Call {
+        let (start, count) = self.range();
+        Call::Write(start, count, self.tag())
+    }
+
+    fn mode(&mut self) -> u32 {
+        0o600 | self.random.u32(..0o200)
+    }
+
+    /// Returns a few calls as real programs combine them.
+    fn episode(&mut self) -> Vec<Call> {
+        use Call::*;
+        let (path, other) = (self.path(), self.path());
+        let directory = self.directory().trim_end_matches('/').to_owned();
+        let new = if self.random.bool() { "n" } else { "d/n" };
+        let open = |flags| Open(path.clone(), flags);
+
+        let mut calls = match self.kinds[self.random.usize(..self.kinds.len())] {
+            0 => vec![Stat(path), Access(other)],
+            1 => vec![List(directory), Stat(path)],
+            2 | 3 => vec![open(O_RDONLY), self.read(), Fstat, Close],
+            4 => vec![open(O_RDONLY), Read(0, 1), Read(1, 1), Read(2, 1), Read(3, 1), Read(4, 1), Read(5, 1)],
+            5 => vec![self.read(), Message, self.read(), Fstat],
+            6 | 7 => vec![open(O_WRONLY | O_CREAT | O_TRUNC), self.write(), Close, open(O_RDONLY), self.read()],
+            8 => vec![open(O_RDWR), self.write(), self.read(), self.write(), Fstat],
+            9 => vec![open(O_WRONLY | O_CREAT | O_APPEND), self.write(), Close],
+            10 => vec![open(O_RDWR), Truncate(self.random.usize(..12)), self.read(), Sync],
+            11 => vec![open(O_RDWR | O_CREAT | O_EXCL), self.write(), Close, Rename(path, other)],
+            12 => vec![Unlink(path), Stat(other)],
+            13 => vec![Chmod(Some(path.clone()), self.mode()), Access(path), SetTime(Some(other), self.tag())],
+            14 => {
+                let (mode, time) = (Chmod(None, self.mode()), SetTime(None, self.tag()));
+                vec![open(O_RDWR | O_CREAT | O_TRUNC), self.write(), mode, time, Close, Stat(path)]
+            }
+            15 => vec![Mkdir(new.into()), List(new.into()), Mkdir(directory)],
+            16 => vec![Link(path, other.clone()), Stat(other), Rmdir(new.into())],
+            17 => vec![Unlink(path.clone()), Symlink(path.clone(), self.tag()), ReadLink(path), ReadLink(other)],
+            18 => {
+                let flags = if self.random.bool() { O_RDONLY } else { O_RDWR | O_CREAT };
+                vec![open(flags), Lock, self.read(), self.write(), Unlock]
+            }
+            _ => {
+                let create = open(O_WRONLY | O_CREAT | O_TRUNC);
+                vec![Unlink(path.clone()), Unlink(other.clone()), create, self.write(), Close, Rename(path, other)]
+            }
+        };
+        if self.random.u8(..3) == 0 {
+            calls.push(Message);
+        }
+        calls
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let off = Shortcut::ALL.iter().filter(|shortcut| self.disabled.contains(**shortcut));
+        let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
+        writeln!(f, "  scopes {:?}, content caches {:?}, off {off:?}", self.scopes, self.has_content_cache)?;
+
+        for (index, script) in self.scripts.iter().enumerate().filter(|(_, script)| !script.is_empty()) {
+            match index / GUESTS {
+                NODES => writeln!(f, "  home: {script:?}")?,
+                node => writeln!(f, "  node {node} guest {}: {script:?}", index % GUESTS)?,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,288 @@
+//! Chooses the order of a run's events, and checks the result.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_export::coherence::Coherence;
+use afield_files::Client;
+use fastrand::Rng;
+use tempfile::TempDir;
+
+use crate::home::{Process, Session};
+use crate::kernel::Thread;
+use crate::node::Node;
+use crate::oracle::History;
+use crate::script::{Call, GUESTS, NODES, Plan};
+use crate::tasks::Task;
+use crate::{Coverage, guest};
+
+/// Number of choices that find nothing to do, after which every action is tried in turn.
+const MISSES_MAX: usize = 200;
+
+/// Number of seconds after which the node has released everything that it does not use.
+const IDLE_SECONDS: usize = 40;
+
+#[derive(Debug)]
+pub struct Failure {
+    pub violation: String,
+    /// The events that have led to it.
+    pub history: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Guest(usize),
+    Serve,
+    Deliver,
+    Invalidate,
+    Work,
+    Receive,
+    Execute,
+    Reply,
+    CallAtHome,
+    // A run is complete without the following ones.
+    Flush,
+    Evict,
+    Tick,
+    Kill,
+    Cut,
+}
+
+struct Machine {
+    node: Rc<Node>,
+    threads: Vec<(Rc<Thread>, Task)>,
+    notifier: Task,
+    session: Session,
+}
+
+pub struct World<'a> {
+    random: Rng,
+    /// The actions of each node, each repeated as often as it is likely. A rare action is a long delay.
+    actions: Vec<(usize, Action)>,
+    machines: Vec<Machine>,
+    process: &'a mut Process,
+    /// The remaining calls of the process at home, last first.
+    script: Vec<Call>,
+    history: History,
+    now: Instant,
+    events: usize,
+    log: Vec<(usize, String)>,
+    _coherence: Arc<Coherence>,
+    _tree: TempDir,
+}
+
+fn required_actions() -> impl Iterator<Item = Action> {
+    use Action::*;
+    (0..GUESTS).map(Guest).chain([Serve, Deliver, Invalidate, Work, Receive, Execute, Reply, CallAtHome])
+}
+
+impl<'a> World<'a> {
+    pub fn new(plan: &Plan, tree: TempDir, process: &'a mut Process) -> Self {
+        let (history, now) = (History::new(tree.path()), Instant::now());
+        let coherence = Coherence::without_thread().expect("fanotify or inotify");
+        let machine = |index: usize| {
+            let has_cache = plan.has_content_cache[index];
+            let node = Rc::new(Node::new(history.root, plan.scopes[index], has_cache, plan.disabled, now));
+            let thread = |guest: usize| {
+                let thread = Rc::new(Thread { guest, ..Thread::default() });
+                let script = plan.scripts[index * GUESTS + guest].clone();
+                (Rc::clone(&thread), Task::new(guest::run(Rc::clone(&node), thread, script)))
+            };
+            Machine {
+                threads: (0..GUESTS).map(thread).collect(),
+                notifier: Task::DONE,
+                session: Session::new(tree.path(), &coherence, has_cache, plan.disabled),
+                node,
+            }
+        };
+        let machines = (0..NODES).map(machine).collect();
+        process.enter(tree.path());
+
+        let mut world = Self {
+            random: Rng::with_seed(plan.schedule),
+            actions: Vec::new(),
+            machines,
+            process,
+            script: plan.scripts[NODES * GUESTS].iter().rev().cloned().collect(),
+            history,
+            now,
+            events: 0,
+            log: Vec::new(),
+            _coherence: coherence,
+            _tree: tree,
+        };
+        world.choose_speeds();
+        world
+    }
+
+    fn choose_speeds(&mut self) {
+        self.actions.clear();
+        for node in 0..NODES {
+            for action in required_actions().chain([Action::Flush, Action::Evict, Action::Tick, Action::Kill, Action::Cut]) {
+                let weights = match action {
+                    Action::CallAtHome | Action::Flush | Action::Evict => [0, 1, 2, 4],
+                    Action::Tick | Action::Kill | Action::Cut => [0, 0, 0, 1],
+                    _ => [1, 8, 40, 40],
+                };
+                self.actions.extend(std::iter::repeat_n((node, action), weights[self.random.usize(..4)]));
+            }
+        }
+    }
+
+    pub fn run(mut self, coverage: &mut Coverage) -> Result<(), Failure> {
+        let result = self.play().and_then(|()| self.check());
+        coverage.runs += 1;
+        for machine in &self.machines {
+            let state = machine.node.state.borrow();
+            coverage.observations += state.observations.len();
+            coverage.hits.iter_mut().zip(state.client.hits()).for_each(|(sum, hits)| *sum += hits);
+        }
+
+        result.map_err(|(event, violation)| {
+            let lines = self.log.into_iter().take_while(|(of, _)| *of <= event.saturating_add(1));
+            Failure {
+                violation: format!("at event {event}: {violation}"),
+                history: lines.map(|(_, line)| line).collect(),
+            }
+        })
+    }
+
+    /// Runs the scripts to their ends.
+    fn play(&mut self) -> Result<(), (usize, String)> {
+        let mut misses = 0;
+        while misses < MISSES_MAX || self.sweep() {
+            let (node, action) = self.actions[self.random.usize(..self.actions.len())];
+            let is_optional = !required_actions().any(|required| required == action);
+            misses = if self.act(node, action) && !is_optional { 0 } else { misses + 1 };
+            if self.random.u32(..1000) == 0 {
+                self.choose_speeds();
+            }
+
+            for (index, machine) in self.machines.iter().enumerate() {
+                if let Some(violation) = machine.node.kernel.violation.take() {
+                    return Err((self.events, format!("node {index}: {violation}")));
+                }
+            }
+        }
+
+        match self.machines.iter().flat_map(|machine| &machine.threads).all(|(_, task)| task.is_done()) {
+            true => Ok(()),
+            false => Err((self.events, "guests wait for ever".to_owned())),
+        }
+    }
+
+    /// Takes the first action that is possible. Returns false if there is none.
+    fn sweep(&mut self) -> bool {
+        (0..NODES).any(|node| required_actions().any(|action| self.act(node, action)))
+    }
+
+    /// Returns whether anything has happened.
+    fn act(&mut self, index: usize, action: Action) -> bool {
+        self.now += Duration::from_micros(20);
+        let (machine, choice) = (&mut self.machines[index], self.random.usize(..));
+        let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
+        node.kernel.event.set(self.events + 1);
+        node.state.borrow_mut().client.set_time(self.now);
+        let is_connected = node.state.borrow().is_connected;
+
+        let silent = |has_happened: bool| has_happened.then(String::new);
+        let at_home = |text: Option<String>| text.map(|text| format!("home {text}"));
+        let text = match action {
+            Action::Guest(guest) => silent(machine.threads[guest].1.step()),
+            Action::Serve => node.serve(),
+            Action::Invalidate => silent(machine.notifier.step()),
+            Action::Work => node.work(choice),
+            Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
+            Action::CallAtHome => self.script.pop().map(|call| {
+                if self.process.execute(&call) {
+                    history.record(matches!(call, Call::Write(..)));
+                }
+                format!("process at home calls {call:?}")
+            }),
+            Action::Tick => {
+                self.now += Duration::from_secs(1);
+                node.step(Client::handle_timeout);
+                node.step(Client::handle_tick);
+                Some("a second passes".to_owned())
+            }
+            Action::Kill if choice % 16 == 0 => {
+                let guest = self.random.usize(..GUESTS);
+                machine.threads[guest].0.is_killed.set(true);
+                Some(format!("guest {guest} is killed"))
+            }
+
+            _ if !is_connected => None,
+            Action::Deliver => session.transmit(choice % 2 == 0).map(|(frame, sent_at)| node.receive(frame, sent_at)),
+            Action::Receive => at_home(session.receive(history)),
+            Action::Execute => at_home(session.start(choice, history)),
+            Action::Reply => at_home(session.finish(choice, history.now)),
+            Action::Flush => silent(session.flush(None, history.now)),
+            Action::Cut if choice % 64 == 0 => Some(session.failure.insert("the link is lost".to_owned()).clone()),
+            Action::Kill | Action::Cut => None,
+        };
+        let Some(text) = text else {
+            return false;
+        };
+
+        if is_connected && session.failure.is_some() {
+            machine.threads.iter().for_each(|(thread, _)| thread.is_killed.set(true));
+            node.disconnect();
+        }
+        let state = &mut *node.state.borrow_mut();
+        session.upward.extend(state.upward.drain(..));
+        if machine.notifier.is_done() && state.client.is_invalidating() {
+            machine.notifier = Task::new(Rc::clone(node).invalidate());
+        }
+
+        self.events += 1;
+        for line in std::iter::once(text).chain(state.log.drain(..)).filter(|line| !line.is_empty()) {
+            let line = format!("{:5} time {:3} node {index}: {line}", self.events, history.now);
+            self.log.push((self.events, line));
+        }
+        true
+    }
+
+    fn check(&mut self) -> Result<(), (usize, String)> {
+        let mut locks = Vec::new();
+        for (index, Machine { node, session, .. }) in self.machines.iter().enumerate() {
+            let (state, on_node) = (&mut *node.state.borrow_mut(), |text| format!("node {index}: {text}"));
+            for &(request, time) in &session.confirmed {
+                state.acknowledged[request].executed = Some(time);
+            }
+            let lost = state.acknowledged.iter().find(|request| request.executed.is_none());
+            if let (Some(lost), None) = (lost, &session.failure) {
+                return Err((lost.answered, on_node(format!("{:?} is neither at home nor reported", lost.changes))));
+            }
+
+            let checked = self.history.check(&state.observations, &state.acknowledged, &session.numbers);
+            checked.map_err(|(event, text)| (event, on_node(text)))?;
+            let number = |file| session.numbers.get(&file).copied().unwrap_or(file);
+            locks.extend(state.locks.iter().map(|&(file, start, end)| (number(file), start, end)));
+        }
+
+        locks.sort_unstable();
+        if let Some(pair) = locks.windows(2).find(|pair| pair[0].0 == pair[1].0 && pair[1].1 < pair[0].2) {
+            return Err((pair[1].1, format!("two guests hold the lock of file {}", pair[0].0)));
+        }
+        (0..NODES).try_for_each(|index| self.check_leaks(index))
+    }
+
+    /// Checks that home holds nothing for a node whose kernel has forgotten everything.
+    fn check_leaks(&mut self, index: usize) -> Result<(), (usize, String)> {
+        for _ in 0..IDLE_SECONDS {
+            while self.act(index, Action::Evict) || self.sweep() {}
+            self.act(index, Action::Tick);
+        }
+        while self.sweep() {}
+
+        // The root stays, and may be open.
+        let session = &self.machines[index].session;
+        match session.files.counts() {
+            (inodes @ 2.., handles, _) | (inodes, handles @ 2.., _) if session.failure.is_none() => {
+                Err((self.events, format!("node {index}: home still has {inodes} inodes and {handles} handles")))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Runs the simulator.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `AFIELD_FILES_SEED` | the first seed; with no duration, the only one |
+//! | `AFIELD_FILES_SECONDS` | how long to go on with further seeds, from a random one by default |
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use afield_link::shortcuts::Shortcut;
+use afield_simulator::simulate;
+
+/// Number of seeds that run by default, in about a minute.
+const SEEDS: u64 = 1000;
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().expect(name))
+}
+
+#[test]
+fn guests_see_what_native_processes_could() {
+    let start = Instant::now();
+    let seeds: Box<dyn Iterator<Item = u64>> = match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
+        (None, None) => Box::new(0..SEEDS),
+        (Some(seed), None) => Box::new(seed..=seed),
+        (seed, Some(seconds)) => {
+            let first = seed.unwrap_or_else(|| fastrand::u64(..1 << 48));
+            Box::new((first..).take_while(move |_| start.elapsed() < Duration::from_secs(seconds)))
+        }
+    };
+
+    let process = Path::new(env!("CARGO_BIN_EXE_process-at-home"));
+    let coverage = simulate(process, seeds).unwrap_or_else(|report| panic!("{report}"));
+    let hits: Vec<_> = Shortcut::ALL.iter().map(|shortcut| shortcut.name()).zip(&coverage.hits).collect();
+    println!("{} runs, {} observations; hits: {hits:?}", coverage.runs, coverage.observations);
+}
