@@ -81,7 +81,8 @@ END
         run --hide secret python3 -c 'import os; print(len([os.unlink(entry) for entry in os.scandir("d")]))'; ls d"#
         => "600\n";
 
-    real_programs_with_combined_layers [long]:
+    #[ignore = "long run"]
+    real_programs_with_combined_layers:
         &format!("{PROGRAMS} same --allow . --read-only src --hide secret --private-tmp --audit log --no-network")
         => "same\n";
 

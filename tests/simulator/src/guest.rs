@@ -39,7 +39,11 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
     if let (Call::Unlock | Call::Close, Some(_)) = (call, &open) {
         node.unlock(thread);
     }
-    let result = execute(node, thread, open, call).await;
+    let result = match execute(node, thread, open, call).await {
+        // Linux would look the path up again, as a later call of the script may.
+        Err(Errno::ESTALE) if call.has_path() => Err(Errno::EAGAIN),
+        result => result,
+    };
     if let (Call::Lock, Some(file), Ok(())) = (call, &open, result) {
         node.lock(thread, file.inode.number);
     }

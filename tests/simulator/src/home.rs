@@ -38,6 +38,7 @@ struct Executed {
     request: Vec<u8>,
     reply: Option<Vec<u8>>,
     validity: Option<Validity>,
+    time: usize,
 }
 
 /// Serves one node as the agent does. Requests that need no order wait for a thread, and again for the link.
@@ -47,7 +48,7 @@ pub struct Session {
     pub upward: VecDeque<Upward>,
     unstarted: Vec<Vec<u8>>,
     executed: Vec<Executed>,
-    /// The frames for the node, each with the time at which it was sent.
+    /// The frames for the node, each with the latest time that it can tell of.
     downward: VecDeque<(Frame, usize)>,
     /// The inode numbers of the files whose creation was deferred.
     pub numbers: HashMap<Number, Number>,
@@ -115,7 +116,7 @@ impl Session {
         }
         text += &self.failure.as_ref().map_or(String::new(), |failure| format!(": {failure}"));
 
-        self.reply(&executed, history.now);
+        self.reply(&executed);
         let mut batches = Vec::new();
         let Ok(()) = self.prefetcher.prefetch_spent_directory(&executed.request, collect(&mut batches));
         self.send_batches(batches, history.now);
@@ -140,7 +141,7 @@ impl Session {
         let Ok(()) = self.prefetcher.before_reply((None, None), request, reply, collect(&mut batches));
 
         self.send_batches(batches, now);
-        self.reply(&executed, now);
+        self.reply(&executed);
         Some(format!("replies to {}", describe(request)))
     }
 
@@ -166,17 +167,18 @@ impl Session {
             request,
             reply: has_reply.then_some(reply),
             validity,
+            time: history.now,
         }
     }
 
-    fn reply(&mut self, executed: &Executed, now: usize) {
+    fn reply(&mut self, executed: &Executed) {
         let Some(reply) = executed.reply.clone() else {
             return;
         };
         let id = header_of(&executed.request).expect("a request").unique | FILE_ID;
         let (files, validity) = (Arc::clone(&self.files), executed.validity);
         let hot = validity.and_then(|validity| validity.hot_inode());
-        self.send((Kind::FileReply, id, reply), hot, |payload| files.cache.trailer(validity, payload), now);
+        self.send((Kind::FileReply, id, reply), hot, |payload| files.cache.trailer(validity, payload), executed.time);
     }
 
     fn send_batches(&mut self, batches: Vec<PrefetchBatch>, now: usize) {

@@ -34,7 +34,7 @@ use self::world::{Failure, World};
 pub const PAGE_BYTES: usize = 4096;
 
 /// Maximum time spent on shortening a failed run.
-const SHRINK_TIME_MAX: Duration = Duration::from_secs(15);
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Number of events that are printed for a failure.
 const HISTORY_LINES_MAX: usize = 150;

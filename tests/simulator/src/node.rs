@@ -116,6 +116,7 @@ impl Node {
     pub async fn leave(&self, thread: &Thread, result: Result<()>) {
         self.kernel.changing.borrow_mut().retain(|(guest, _)| *guest != thread.guest);
         until(|| (!self.state.borrow().guests[thread.guest].is_stopped).then_some(())).await;
+        self.kernel.targets.borrow_mut().remove(&thread.guest);
         self.conclude(thread, result);
         preempt().await;
     }
@@ -229,13 +230,8 @@ impl Node {
                 self.state.borrow_mut().log.push(format!("begins {invalidation:x?}").chars().take(70).collect());
                 match *invalidation {
                     Invalidation::Revalidate { inode, attributes } => {
-                        let entry = EntryReply {
-                            inode,
-                            attributes,
-                            ..EntryReply::default()
-                        };
-                        let answer = || self.state.borrow_mut().client.repeat_lookup(&RequestHeader::default(), &entry);
-                        self.kernel.refresh(|| answer().map(|_| entry)).await;
+                        let header = RequestHeader::default();
+                        self.kernel.refresh(|| self.state.borrow_mut().client.revalidate(&header, inode, attributes)).await;
                     }
                     _ => self.kernel.invalidate(invalidation).await,
                 }

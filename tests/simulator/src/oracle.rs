@@ -1,7 +1,7 @@
 //! Decides whether a native process could have seen what a guest has seen.
 //!
 //! Time is the number of changes that have been made at home. The oracle records the state of every file at every
-//! time. When a frame from home has let a guest continue, its node *knows* the time at which that was sent, and no
+//! time. When a frame from home has let a guest continue, its node *knows* the time at which that was produced, and no
 //! guest there may see anything older. An observation is correct if it matches some later state, with the changes on
 //! top that the node had acknowledged and home had not yet executed.
 //!
@@ -186,8 +186,10 @@ impl History {
         for observation in observations.iter().filter(|observation| observation.seen < end) {
             if !(observation.known..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
                 let Observation { file, fact, known, .. } = observation;
-                let states = self.files.get(&resolve(*file)).map(|(_, states)| states);
-                let text = format!("saw {fact:?} of file {file} after time {known}; its states by time: {states:?}");
+                let mut text = format!("saw {fact:?} of file {file} after time {known}, whose states were");
+                for (time, state) in self.files.get(&resolve(*file)).iter().flat_map(|(_, states)| states) {
+                    text += &format!("\n  time {time}: {state:?}");
+                }
                 return Err((observation.seen, text));
             }
         }

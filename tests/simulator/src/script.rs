@@ -45,6 +45,14 @@ pub enum Call {
     Message,
 }
 
+impl Call {
+    pub fn has_path(&self) -> bool {
+        use Call::*;
+        let is_on_file = matches!(self, Close | Fstat | Read(..) | Write(..) | Truncate(_) | Sync | Lock | Unlock);
+        !is_on_file && !matches!(self, Chmod(None, _) | SetTime(None, _) | Message)
+    }
+}
+
 /// Everything about a run that is decided before it starts.
 #[derive(Debug, Clone)]
 pub struct Plan {

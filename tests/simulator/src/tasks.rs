@@ -18,7 +18,10 @@ impl Task {
     pub const DONE: Self = Self(None);
 
     pub fn new(body: impl Future<Output = ()> + 'static) -> Self {
-        Self(Some(Box::pin(body)))
+        Self(Some(Box::pin(async {
+            HAS_PROGRESSED.set(true);
+            body.await;
+        })))
     }
 
     pub fn is_done(&self) -> bool {

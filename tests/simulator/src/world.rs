@@ -140,7 +140,11 @@ impl<'a> World<'a> {
         }
 
         result.map_err(|(event, violation)| {
-            let lines = self.log.into_iter().take_while(|(of, _)| *of <= event.saturating_add(1));
+            // Other nodes matter only through what they do at home.
+            let others = (0..NODES).map(|index| format!("node {index}:"));
+            let others: Vec<_> = others.filter(|node| violation.starts_with("node") && !violation.starts_with(node)).collect();
+            let matters = |line: &str| line.contains("executes") || line.contains("at home") || !others.iter().any(|node| line.contains(node));
+            let lines = self.log.into_iter().filter(|(of, line)| *of <= event + 1 && matters(line));
             Failure {
                 violation: format!("at event {event}: {violation}"),
                 history: lines.map(|(_, line)| line).collect(),
@@ -195,9 +199,10 @@ impl<'a> World<'a> {
             Action::Work => node.work(choice),
             Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
             Action::CallAtHome => self.script.pop().map(|call| {
-                if self.process.execute(&call) {
-                    history.record(matches!(call, Call::Write(..)));
+                if !self.process.execute(&call) {
+                    return String::new();
                 }
+                history.record(matches!(call, Call::Write(..)));
                 format!("process at home calls {call:?}")
             }),
             Action::Tick => {
@@ -236,7 +241,7 @@ impl<'a> World<'a> {
         }
 
         self.events += 1;
-        for line in std::iter::once(text).chain(state.log.drain(..)).filter(|line| !line.is_empty()) {
+        for line in std::iter::once(text).chain(state.log.drain(..)).filter(|line| !line.is_empty() && !line.contains("BatchForget")) {
             let line = format!("{:5} time {:3} node {index}: {line}", self.events, history.now);
             self.log.push((self.events, line));
         }

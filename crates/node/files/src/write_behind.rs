@@ -260,6 +260,11 @@ impl WriteBehind {
         self.deferred
     }
 
+    /// Returns whether home has confirmed all writes through the open files of `inode`.
+    pub fn is_confirmed(&self, inode: u64) -> bool {
+        self.inodes.get(&inode).is_none_or(|inode| inode.last <= self.confirmed)
+    }
+
     /// Returns whether any open file allows shared writable mappings.
     pub fn has_mappable(&self) -> bool {
         self.mappable > 0

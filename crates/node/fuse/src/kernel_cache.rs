@@ -314,7 +314,10 @@ impl KernelCache {
     }
 
     /// Records a rename by a guest. The kernel's cached entry stays valid under the new name.
-    pub fn moved(&mut self, (from, old): (u64, &[u8]), (to, new): (u64, &[u8]), exchanged: bool) {
+    ///
+    /// Returns invalidations for the entries that had no record. They are needed if an invalidation is under way,
+    /// because that looks for such an entry under its old name.
+    pub fn moved(&mut self, (from, old): (u64, &[u8]), (to, new): (u64, &[u8]), exchanged: bool) -> Vec<Invalidation> {
         let moved = self.cached_entry(from, old);
         let replaced = self.cached_entry(to, new);
         self.removed(from, old);
@@ -322,8 +325,13 @@ impl KernelCache {
             self.anchor(to, new);
         }
 
-        for (directory, name, inode) in [(to, new, moved), (from, old, replaced.filter(|_| exchanged))] {
-            let Some(inode) = inode else { continue };
+        let mut unrecorded = Vec::new();
+        for (directory, name, inode) in [(to, new, moved)].into_iter().chain(exchanged.then_some((from, old, replaced))) {
+            let Some(inode) = inode else {
+                self.removed(directory, name);
+                unrecorded.push(self.notice(directory, name.into()));
+                continue;
+            };
             // This may exceed `NAMES_MAX`, because the kernel already has the entry.
             self.insert_entry(directory, name, inode);
             if let Some(known) = self.inodes.get_mut(&inode)
@@ -333,6 +341,7 @@ impl KernelCache {
                 known.parents.push(directory);
             }
         }
+        unrecorded
     }
 
     /// Records that an inode has been opened, so that the kernel may cache the given kind of contents.

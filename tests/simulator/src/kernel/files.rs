@@ -150,15 +150,20 @@ impl Kernel {
 
     pub async fn read(&self, thread: &Rc<Thread>, file: &File, start: usize, count: usize) -> Result<()> {
         file.require(libc::O_WRONLY)?;
+        let begun = self.event.get();
         let data = match file.is_direct() {
             true => self.send_read(thread, file, start, count).await?,
             false => self.read_cached(thread, file, start, count).await?,
         };
 
         let (inode, end) = (&file.inode, start + data.len());
-        let min = if data.is_empty() { 0 } else { end };
+        // A documented difference: the kernel has ignored a short read, and shows zeros beyond the end.
+        let zeros = data.iter().rev().take_while(|tag| **tag == 0 && inode.missed_end.get()).count();
+        let min = if data.len() == zeros { 0 } else { end - zeros };
         self.see(thread, inode, Fact::Size(min, usize::MAX));
-        if data.len() < count {
+        // A documented difference: the kernel has dropped the size in a reply, because the file has changed elsewhere.
+        let may_end_early = !file.is_direct() && inode.has_appends.get() && self.dropped_size.get() > begun;
+        if data.len() < count && !may_end_early {
             self.see(thread, inode, Fact::Size(0, end));
         }
         (start..).zip(data).for_each(|(index, tag)| self.see(thread, inode, Fact::Page(index, tag)));
@@ -199,9 +204,13 @@ impl Kernel {
         let version = self.version.get();
         let mut data = self.send_read(thread, file, start, count).await?;
         // `fuse_read_update_size`.
-        if data.len() < count && version >= inode.version.get() && start + data.len() < inode.size() {
-            self.bump(inode);
-            inode.set_size(start + data.len());
+        if data.len() < count && start + data.len() < inode.size() {
+            if version < inode.version.get() {
+                inode.missed_end.set(true);
+            } else {
+                self.bump(inode);
+                inode.set_size(start + data.len());
+            }
         }
         data.resize(count, 0);
         inode.pages.borrow_mut().extend((start..).zip(data));
@@ -214,6 +223,7 @@ impl Kernel {
         let _lock = inode.lock.exclusive().await;
         self.begin_change(thread, &[inode]);
         let is_append = file.flags & libc::O_APPEND != 0;
+        inode.has_appends.set(inode.has_appends.get() || is_append);
         let start = if is_append { inode.size() } else { start };
 
         // Linux unlocks whole pages before it sends them, so a concurrent read can bring the old data back if they are

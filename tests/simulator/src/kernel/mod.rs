@@ -43,6 +43,10 @@ pub struct Inode {
     is_size_valid: Cell<bool>,
     /// `attr_version`: a reply to an older request does not change the attributes.
     version: Cell<u64>,
+    /// Whether a guest has appended to the file.
+    has_appends: Cell<bool>,
+    /// Whether a short read has been ignored since the size was last set.
+    missed_end: Cell<bool>,
     pages: RefCell<BTreeMap<usize, u32>>,
     listing: RefCell<Option<Vec<String>>>,
 }
@@ -92,6 +96,8 @@ pub struct Kernel {
     inodes: RefCell<BTreeMap<u64, Rc<Inode>>>,
     dentries: RefCell<BTreeMap<(u64, String), Rc<Dentry>>>,
     version: Cell<u64>,
+    /// The last event at which attributes were ignored for their version.
+    dropped_size: Cell<usize>,
     unique: Cell<u64>,
     pub queue: RefCell<VecDeque<Queued>>,
     pub replies: RefCell<HashMap<u64, Vec<u8>>>,
@@ -100,6 +106,9 @@ pub struct Kernel {
     /// The calls that are changing each file. The node gets no invalidation for those, so the file's old state may be
     /// seen until they return.
     pub changing: RefCell<Vec<(usize, Number)>>,
+    /// The targets of the renames that have not returned, by guest. The kernel gives them the file that it had cached
+    /// under the old name, which is the wrong one if that name has just been replaced at home.
+    pub targets: RefCell<HashMap<usize, (u64, String)>>,
     /// A violation that needs no history.
     pub violation: RefCell<Option<String>>,
 }
@@ -124,6 +133,8 @@ impl Inode {
             is_valid: Cell::new(false),
             is_size_valid: Cell::new(false),
             version: Cell::new(0),
+            has_appends: Cell::new(false),
+            missed_end: Cell::new(false),
             pages: RefCell::default(),
             listing: RefCell::default(),
         })
@@ -166,11 +177,13 @@ impl Kernel {
             inodes: RefCell::default(),
             dentries: RefCell::default(),
             version: Cell::new(1),
+            dropped_size: Cell::new(0),
             unique: Cell::new(0),
             queue: RefCell::default(),
             replies: RefCell::default(),
             event: Cell::new(0),
             changing: RefCell::default(),
+            targets: RefCell::default(),
             violation: RefCell::default(),
         }
     }
@@ -234,7 +247,7 @@ impl Kernel {
     /// `fuse_change_attributes`. `version` is the connection's when the request was made, or 0.
     async fn change_attributes(&self, inode: &Inode, attributes: Attributes, valid: u64, version: u64) {
         if version != 0 && inode.version.get() > version {
-            return;
+            return self.dropped_size.set(self.event.get());
         }
 
         self.bump(inode);
@@ -243,6 +256,7 @@ impl Kernel {
         inode.is_size_valid.set(valid > 0);
         if inode.kind() == libc::S_IFREG && old.size != attributes.size {
             inode.drop_pages().await;
+            inode.missed_end.set(false);
         }
     }
 

@@ -78,7 +78,8 @@ impl Kernel {
         };
 
         // An exclusive creation reports only its own result.
-        if found.is_some() || intent != Intent::Exclusive {
+        let is_target = self.targets.borrow().values().any(|(of, target)| (*of, &**target) == (directory.id, name));
+        if (found.is_some() || intent != Intent::Exclusive) && !is_target {
             self.see(thread, directory, Fact::Entry(name.to_owned(), found.as_ref().map(|inode| inode.number)));
         }
         Ok(found)
@@ -241,6 +242,7 @@ impl Kernel {
 
         moved.is_valid.set(false);
         replaced.inspect(|replaced| self.unlinked(replaced));
+        self.targets.borrow_mut().insert(thread.guest, (target.id, new.to_owned()));
         self.set_dentry(&target, new, Some(moved), is_valid);
         self.directory_changed(&source);
         self.directory_changed(&target);

@@ -1,9 +1,9 @@
 //! The kernel's side of invalidations, called in the same order as by `afield_fuse::notifier`.
 
-use afield_abi::fuse::EntryReply;
+use afield_abi::fuse::ReplyHeader;
 use afield_fuse::kernel_cache::Invalidation;
 
-use super::Kernel;
+use super::{Kernel, record};
 use crate::tasks::preempt;
 
 impl Kernel {
@@ -56,12 +56,12 @@ impl Kernel {
     }
 
     /// The revalidation helper's lookup, which `answer` replies to.
-    pub async fn refresh(&self, answer: impl FnOnce() -> Option<EntryReply>) {
+    pub async fn refresh(&self, answer: impl FnOnce() -> Option<Vec<u8>>) {
         let version = self.version.get();
         preempt().await;
-        if let Some(entry) = answer() {
+        if let Some(reply) = answer() {
             preempt().await;
-            self.get_inode(&entry, version).await;
+            self.get_inode(&record(&reply[size_of::<ReplyHeader>()..]), version).await;
         }
     }
 }

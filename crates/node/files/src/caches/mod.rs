@@ -271,7 +271,16 @@ impl Caches {
             self.learn(inode, &mut entry.attributes, lasts, times);
             note_entry(&mut self.kernel_cache, directory, Some(name), entry, passing);
             self.kernel_cache.add_connection(inode, connection);
+            self.expire_if_stale(entry, times.0);
         });
+    }
+
+    /// Keeps the kernel from caching attributes that a guest has changed since they were requested at logical time
+    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile.
+    pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
+        if !self.is_fresh(entry.inode, changes) {
+            (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
+        }
     }
 
     pub fn learn_link(&mut self, inode: u64, target: &[u8]) {

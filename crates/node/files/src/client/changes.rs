@@ -1,6 +1,6 @@
 //! Applies the changes that home reports.
 
-use afield_abi::fuse::ATTRIBUTES_ATIME_STABLE;
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, RequestHeader};
 use afield_fuse::kernel_cache::Invalidation;
 use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
 
@@ -10,7 +10,10 @@ impl Client {
     /// Handles an [`Invalidate`](afield_link::frame::Kind::Invalidate) frame.
     pub fn handle_changes(&mut self, news: Invalidations<'_>) {
         let mut current = news.fresh_attributes;
-        for FreshAttributes { attributes, .. } in &mut current {
+        for FreshAttributes { inode, attributes } in &mut current {
+            if self.own_sizes.get(*inode).is_some() && self.has_executed_all(*inode) {
+                self.own_sizes.forget(*inode);
+            }
             attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
             self.owners
                 .iter_mut()
@@ -37,6 +40,25 @@ impl Client {
             invalidations.extend(after);
         }
         self.gate.invalidate(invalidations);
+    }
+
+    /// Returns whether the current frame reflects all that guests have done to `inode`.
+    fn has_executed_all(&self, inode: u64) -> bool {
+        !self.gate.is_behind()
+            && self.write_behind.is_confirmed(inode)
+            && self.table.in_flight().all(|request| request.inode != inode)
+    }
+
+    /// Builds the reply to the `lookup` that applies an [`Invalidation::Revalidate`]. Returns `None` if the kernel has
+    /// forgotten the inode.
+    pub fn revalidate(&mut self, lookup: &RequestHeader, inode: u64, mut attributes: Attributes) -> Option<Vec<u8>> {
+        attributes.size = attributes.size.max(self.own_sizes.get(inode).unwrap_or(0));
+        let entry = EntryReply {
+            inode,
+            attributes,
+            ..EntryReply::default()
+        };
+        self.repeat_lookup(lookup, &entry)
     }
 
     /// Makes the kernel drop its pages of the given files before the next frame is handled.

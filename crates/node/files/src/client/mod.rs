@@ -40,6 +40,7 @@ use crate::contents::Contents;
 use crate::early_locks::EarlyLocks;
 use crate::gate::Gate;
 use crate::locks::Locks;
+use crate::own_sizes::OwnSizes;
 use crate::page_snapshots::PageSnapshots;
 use crate::read_ahead::ReadAhead;
 use crate::request::error_reply;
@@ -81,6 +82,7 @@ pub struct Client {
     /// Set if the node has a content cache.
     contents: Option<Contents>,
     write_behind: WriteBehind,
+    own_sizes: OwnSizes,
     read_ahead: ReadAhead,
     early_locks: EarlyLocks,
     pub locks: Locks,
@@ -113,6 +115,7 @@ impl Client {
             caches: Caches::default(),
             contents: has_content_cache.then(Contents::default),
             write_behind: WriteBehind::default(),
+            own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
             early_locks: EarlyLocks::default(),
             locks: Locks::default(),

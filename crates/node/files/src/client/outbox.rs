@@ -175,6 +175,7 @@ impl Client {
     pub fn handle_forget(&mut self, inode: u64, lookups: u64) -> u64 {
         let (is_gone, lookups) = self.caches.kernel_cache.forget(inode, lookups);
         if is_gone {
+            self.own_sizes.forget(inode);
             let handles = self.caches.forget(inode);
             self.close(handles);
         }

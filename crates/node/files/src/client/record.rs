@@ -79,6 +79,7 @@ impl Client {
             &mut self.caches,
             &mut self.mount_entries,
             &mut reply.bytes[size_of::<ReplyHeader>()..],
+            &mut invalidations,
         );
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
@@ -104,7 +105,7 @@ struct Success<'a> {
 
 impl Success<'_> {
     /// Updates the caches from the reply's `body`, and adjusts the cache timeouts in it.
-    fn record(&self, caches: &mut Caches, mount_entries: &mut MountEntries, body: &mut [u8]) {
+    fn record(&self, caches: &mut Caches, mount_entries: &mut MountEntries, body: &mut [u8], invalidations: &mut Vec<Invalidation>) {
         let (sent, fresh, passing) = (self.sent, self.fresh, self.passing);
         let directory = sent.inode;
         let names_hold = |of: u64| {
@@ -126,9 +127,8 @@ impl Success<'_> {
                 new,
                 exchanged,
             } => {
-                caches
-                    .kernel_cache
-                    .moved((directory, old), (*to, new), *exchanged);
+                let unrecorded = caches.kernel_cache.moved((directory, old), (*to, new), *exchanged);
+                invalidations.extend(unrecorded.into_iter().filter(|_| passing));
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());
                 }
@@ -248,6 +248,9 @@ impl Success<'_> {
                 // The kernel caches the entry briefly, so a change to home's mounts must expire it.
                 let _is_recorded = caches.kernel_cache.cache_entry(directory, name, entry.inode);
             }
+        }
+        if sent.opcode == Opcode::Lookup {
+            caches.expire_if_stale(entry, sent.sent_at);
         }
         if sent.is_building {
             cache_briefly(entry);

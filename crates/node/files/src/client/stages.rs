@@ -194,6 +194,7 @@ impl Client {
     /// Updates the records of open, locked and written files.
     fn note(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (request, inode) = (&exchange.request, exchange.inode());
+        self.own_sizes.note(request);
         if let Some(contents) = &mut self.contents {
             if request.opcode == Opcode::Write && exchange.context.is_retained {
                 contents.discard_written(inode);

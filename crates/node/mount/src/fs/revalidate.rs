@@ -4,7 +4,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use afield_abi::fuse::{Attributes, EntryReply, Opcode};
+use afield_abi::fuse::{Attributes, Opcode};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 
@@ -67,12 +67,7 @@ impl Files {
             .and_then(|name| name.strip_prefix(REVALIDATE_PREFIX)?.parse().ok());
         let at = lock(&self.revalidation.current).filter(|(at, _)| Some(*at) == inode);
         let (inode, attributes) = at.ok_or(Errno::ENOENT)?;
-        let entry = EntryReply {
-            inode,
-            attributes,
-            ..EntryReply::default()
-        };
-        let reply = self.home.client().repeat_lookup(&request.header, &entry);
+        let reply = self.home.client().revalidate(&request.header, inode, attributes);
         reply.map(Outcome::Reply).ok_or(Errno::ENOENT)
     }
 }

@@ -27,9 +27,13 @@
 //! * Touching a package prefetches its small files.
 //! * Walking a tree prefetches the listings of the next directories.
 //!
+//! One detector, [`scans`], decides for lookups, queries, opens and walks how much to send.
+//!
 //! Home sends prefetched replies before it answers the triggering request, so the node has them when the
 //! guest continues.
 
+mod lookups;
+mod order;
 mod packages;
 mod program;
 mod replay;
@@ -186,13 +190,14 @@ pub struct Prefetcher {
     made: Mutex<HashMap<u64, Instant>>,
     /// Those of them that were listed because they seemed to have served their purpose.
     spent: Mutex<HashMap<u64, Instant>>,
-    sibling_queries: Mutex<siblings::QueryHistory>,
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
     packages: Mutex<packages::Packages>,
     sequential: Mutex<sequential::SequentialState>,
-    walk: Mutex<walk::Walk>,
-    /// The large directories whose files the node is looking up.
+    /// The directory at which the current walk has started.
+    walk_top: AtomicU64,
+    /// Locked before `scans`.
+    held_names: Mutex<lookups::HeldNames>,
     scans: Mutex<scans::Scans>,
     /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,
@@ -231,11 +236,11 @@ impl Prefetcher {
             listed: Mutex::default(),
             made: Mutex::default(),
             spent: Mutex::default(),
-            sibling_queries: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
             sequential: Mutex::default(),
-            walk: Mutex::default(),
+            walk_top: AtomicU64::default(),
+            held_names: Mutex::default(),
             scans: Mutex::default(),
             opened: Mutex::default(),
         }
@@ -247,6 +252,11 @@ impl Prefetcher {
 
     fn uses(&self, shortcut: Shortcut) -> bool {
         !self.budget.disabled.contains(shortcut)
+    }
+
+    /// Returns how many requests of a scan have reached home.
+    fn misses(&self, directory: u64, visit: scans::Visit) -> usize {
+        lock(&self.scans).get(&(directory, visit), Instant::now()).map_or(0, |scan| scan.misses)
     }
 
     /// Passes the replies to a guest's likely next requests to `send`. Call before sending the `reply` to its current
@@ -270,7 +280,7 @@ impl Prefetcher {
 
         self.record_request(asking, request, reply, &mut send)?;
         self.prefetch_siblings(request, &mut send)?;
-        self.prefetch_scan(request, reply, &mut send)?;
+        self.prefetch_lookups(request, reply, &mut send)?;
         self.prefetch_sequential(asking, request, reply, &mut send)?;
         self.prefetch_listings(asking, request, reply, send)
     }

@@ -23,6 +23,7 @@ use afield_link::shortcuts::Shortcut;
 use rustix::fs::Statx;
 
 use super::round::{Reading, Round};
+use super::scans::Visit;
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX, lock};
 use crate::files::READING;
 use crate::files::inodes::Inode;
@@ -64,8 +65,6 @@ pub(super) struct Packages {
 
 #[derive(Debug, Default)]
 struct Usage {
-    /// Number of opens of the directory's own files that have reached home.
-    opens: usize,
     /// The subdirectories that guests have used, as far as they matter for [`SHARE`].
     packages: Vec<u64>,
 }
@@ -94,9 +93,6 @@ impl Packages {
         }
 
         self.extensions.insert(extension(name).into());
-        if let Some(directory) = ancestors.first() {
-            self.directories.entry(*directory).or_default().opens += 1;
-        }
         self.used(ancestors);
     }
 
@@ -120,10 +116,10 @@ impl Packages {
         above.any(|usage| usage.packages.len() >= PACKAGES_MIN)
     }
 
-    /// Returns how many files and subdirectories of `directory` guests have used.
-    fn counts(&self, directory: Option<&u64>) -> (usize, usize) {
+    /// Returns how many subdirectories of `directory` guests have used.
+    fn count(&self, directory: Option<&u64>) -> usize {
         let usage = directory.and_then(|directory| self.directories.get(directory));
-        usage.map_or((0, 0), |usage| (usage.opens, usage.packages.len()))
+        usage.map_or(0, |usage| usage.packages.len())
     }
 
     /// Returns true the first time that it is called for `inode`.
@@ -294,13 +290,11 @@ impl Prefetcher {
             // The opens in a package do not reach home.
             packages.used(&ancestors);
         }
-        let ((files, _), (_, neighbors)) = (
-            packages.counts(ancestors.first()),
-            packages.counts(ancestors.get(1)),
-        );
+        let neighbors = packages.count(ancestors.get(1));
         let is_new = file_name.is_some() || !packages.sent.contains(&directory.id);
         drop(packages);
 
+        let files = self.misses(directory.id, Visit::Read);
         let is_dense = |directory: u64, used: usize| {
             let entries_max = (used * SHARE).min(EXAMINED_MAX);
             inodes.children(directory, entries_max + 1).len() <= entries_max

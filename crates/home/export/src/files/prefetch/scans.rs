@@ -1,269 +1,234 @@
-//! Prefetches lookups in directories that are too large to be listed with their attributes at once.
+//! Detects *scans*: series of requests that do the same to the entries of a directory.
 //!
-//! Up to 4,096 entries, the listing follows when the lookups have cost as much as it does.
-//!
-//! `make`, `git status` and `du` may look up every file of a larger one. If a node does so in a recognized order,
-//! home sends the next names, in a window that doubles. Otherwise the window grows by one name with each miss, so
-//! that a program that needs only a few files costs little.
+//! A request that reaches home is a *miss*. Its predictor says how it relates to the previous one, and learns how many
+//! of the following entries to send. That *window* doubles while misses come right after what has been sent, and halves
+//! with each other one. All directories share it, since a program usually treats them alike.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
-use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
-use afield_link::shortcuts::Shortcut;
-use zerocopy::FromBytes;
+use super::order::Order;
+use super::siblings::Query;
+use super::{RECENT_MAX, REPEAT_INTERVAL};
 
-use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
-use super::{ENTRIES_PER_MISS, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, REPEAT_INTERVAL, lock};
-use crate::files::decode::Request;
+/// What a scan does to each entry.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Visit {
+    LookUp,
+    Query(Query),
+    Read,
+    /// It opens the subdirectories, at any depth.
+    Enter,
+}
 
-/// Number of lookups in a directory after which home reads its names.
-const MISSES_MIN: usize = 4;
+/// A directory, and what is done to its entries.
+pub(super) type Key = (u64, Visit);
 
-/// Number of lookups in a directory after which home prefetches even if they follow no order.
-const UNORDERED_MISSES_MIN: usize = 16;
+/// How a miss relates to the entry that was last requested or sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// It follows closely in this order.
+    Next(Order),
+    /// It neither confirms nor contradicts a scan, like the first miss in a directory.
+    Near,
+    Away,
+}
 
-/// Maximum number of lookups prefetched at once.
-const WINDOW_MAX: usize = 1024;
+/// The thresholds for one kind of [`Visit`].
+struct Rule {
+    /// The index of its [`Trend`].
+    trend: usize,
+    /// Number of misses in a directory from which anything is sent.
+    misses_min: usize,
+    window_min: usize,
+    window_max: usize,
+    /// The window from which a [`Step::Near`] continues the scan.
+    confident_window: usize,
+    /// Number of misses from which a [`Step::Away`] gets one entry for each of them.
+    unordered_misses_min: usize,
+}
 
-/// Maximum number of names that a scan may skip and still count as ordered.
-const GAP_MAX: usize = 8;
+const NEVER: usize = usize::MAX;
 
-/// Maximum size of a directory's listing, which allows about 200,000 names.
-const LISTING_BYTES_MAX: usize = 8 << 20;
+impl Visit {
+    #[rustfmt::skip]
+    fn rule(&self) -> Rule {
+        let (trend, misses_min, window_min, window_max, confident_window, unordered_misses_min) = match self {
+            Self::LookUp =>             (0, 4,   16, 1024, NEVER, 16),
+            // Only programs that examine every file query ACLs.
+            Self::Query(Query::Acls) => (1, 1, 4096, 4096, NEVER, NEVER),
+            Self::Query(_) =>           (1, 2, 4096, 4096, NEVER, NEVER),
+            Self::Read =>               (2, 1,    8,  256,    32, NEVER),
+            // Python opens a few neighbouring directories to import packages.
+            Self::Enter =>              (3, 3,    4,  256,     0, NEVER),
+        };
+        Rule { trend, misses_min, window_min, window_max, confident_window, unordered_misses_min }
+    }
+}
 
-/// Maximum number of directories whose lookups are counted, and of those whose names are held.
-const COUNTED_MAX: usize = 1024;
-const SCANS_MAX: usize = 8;
+/// The progress in one directory.
+#[derive(Debug)]
+pub(super) struct Scan {
+    /// The ID of the entry that was last requested or sent.
+    pub(super) last: u64,
+    pub(super) misses: usize,
+    /// The entries that are not to be sent again.
+    pub(super) sent: HashSet<u64>,
+    time: Instant,
+    /// The value of [`Trend::misses`] at that time.
+    serial: usize,
+}
 
-/// The directories in which a node has recently looked up existing names.
+/// What the scans of one kind have in common.
+#[derive(Debug, Default)]
+pub(super) struct Trend {
+    pub(super) window: usize,
+    pub(super) order: Order,
+    /// A decaying maximum of the misses between two in one directory, which estimates how many others are being scanned
+    /// in turn.
+    pub(super) interleaved: usize,
+    misses: usize,
+}
+
+/// A node's scans.
 #[derive(Debug, Default)]
 pub(super) struct Scans {
-    /// The number of such lookups by directory, and the time of the last.
-    misses: HashMap<u64, (usize, Instant)>,
-    /// The scans by directory, least recently used first.
-    active: Vec<(u64, Scan)>,
-}
-
-impl Scans {
-    /// Counts a lookup, and returns how many the directory has had without a long pause.
-    fn count(&mut self, directory: u64) -> usize {
-        let is_recent = |(_, last): &(usize, Instant)| last.elapsed() < REPEAT_INTERVAL;
-        if self.misses.len() >= COUNTED_MAX {
-            self.misses
-                .retain(|inode, _| self.active.iter().any(|(active, _)| active == inode));
-        }
-
-        let before = self.misses.get(&directory).filter(|known| is_recent(known));
-        let count = 1 + before.map_or(0, |(count, _)| *count);
-        self.misses.insert(directory, (count, Instant::now()));
-        let is_live = |inode: &u64| {
-            self.misses
-                .get(inode)
-                .is_some_and(|known| known.0 >= MISSES_MIN && is_recent(known))
-        };
-        self.active.retain(|(inode, _)| is_live(inode));
-        count
-    }
-
-    fn take(&mut self, directory: u64) -> Option<Scan> {
-        let position = self.active.iter().position(|(inode, _)| *inode == directory)?;
-        Some(self.active.remove(position).1)
-    }
-
-    fn put(&mut self, directory: u64, scan: Scan) {
-        if self.active.len() == SCANS_MAX {
-            let (evicted, _) = self.active.remove(0);
-            self.misses.remove(&evicted);
-        }
-        self.active.push((directory, scan));
-    }
-}
-
-/// The names of one directory, and how far a node has come in them.
-#[derive(Debug)]
-struct Scan {
-    /// The names in the order of the listing.
-    names: Vec<Box<[u8]>>,
-    /// Whether the node has been sent each name.
-    is_sent: Vec<bool>,
-    /// The indexes of the names as listed, sorted bytewise, and sorted as numbers are.
-    orders: [Vec<usize>; 3],
-    /// In each order, the position after the last name that the node has looked up or been sent.
-    expected: [Option<usize>; 3],
-    window: usize,
+    active: HashMap<Key, Scan>,
+    trends: [Trend; 4],
 }
 
 impl Scan {
-    fn new(names: Vec<Box<[u8]>>) -> Self {
-        let listed: Vec<usize> = (0..names.len()).collect();
-        let mut sorted = listed.clone();
-        sorted.sort_unstable_by_key(|index| &names[*index]);
-        let mut numbered = sorted.clone();
-        numbered.sort_by_key(|index| names[*index].len());
-
-        Self {
-            is_sent: vec![false; names.len()],
-            names,
-            orders: [listed, sorted, numbered],
-            expected: [None; 3],
-            window: 0,
-        }
-    }
-
-    /// Returns the position of `name` in each order.
-    fn positions(&self, name: &[u8]) -> Option<[usize; 3]> {
-        let [_, sorted, numbered] = &self.orders;
-        let by_name = sorted
-            .binary_search_by_key(&name, |index| &self.names[*index])
-            .ok()?;
-        let key = |index: &usize| (self.names[*index].len(), &*self.names[*index]);
-        let by_number = numbered.binary_search_by_key(&(name.len(), name), key).ok()?;
-        Some([sorted[by_name], by_name, by_number])
-    }
-
-    /// Returns the names to send after the node's lookup of `name`, which is its `misses`th in the directory.
-    fn next_names(&mut self, name: &[u8], misses: usize) -> Vec<Box<[u8]>> {
-        let Some(positions) = self.positions(name) else {
-            return Vec::new();
-        };
-        self.is_sent[positions[0]] = true;
-
-        let follows = |order: &usize| {
-            self.expected[*order].is_some_and(|next| (next..next + GAP_MAX).contains(&positions[*order]))
-        };
-        let followed = (0..positions.len()).find(follows);
-        self.expected = positions.map(|position| Some(position + 1));
-        self.window = match followed {
-            Some(_) => (2 * self.window).max(2 * GAP_MAX),
-            None if misses >= UNORDERED_MISSES_MIN => misses,
-            None => 0,
-        }
-        .min(WINDOW_MAX);
-
-        let order = followed.unwrap_or(1);
-        let mut next = Vec::new();
-        for (position, &index) in self.orders[order].iter().enumerate().skip(positions[order] + 1) {
-            if next.len() == self.window {
-                break;
-            }
-            self.expected[order] = Some(position + 1);
-            if !std::mem::replace(&mut self.is_sent[index], true) {
-                next.push(self.names[index].clone());
-            }
-        }
-        next
+    fn is_recent(&self, now: Instant) -> bool {
+        now.duration_since(self.time) < REPEAT_INTERVAL
     }
 }
 
-impl Prefetcher {
-    /// If `request` is one of many successful lookups in a directory, prefetches further ones and passes them to
-    /// `send`. Call before replying.
-    ///
-    /// # Errors
-    ///
-    /// Propagates errors from `send`.
-    pub fn prefetch_scan<E>(
-        &self,
-        request: &[u8],
-        reply: &[u8],
-        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let Some((directory, name)) = self.found_name(request, reply).filter(|_| !self.is_off()) else {
-            return Ok(());
-        };
-        let (misses, scan) = {
-            let mut scans = lock(&self.scans);
-            (scans.count(directory), scans.take(directory))
-        };
-        let Some(mut round) = (misses >= MISSES_MIN)
-            .then(|| Round::new(self, Shortcut::Lookups))
-            .flatten()
-        else {
-            return Ok(());
-        };
-
-        // Each attempt reads the directory, so they get rarer. They continue after a success, because a listing omits
-        // the attributes of files that have just changed.
-        let entries_max = (misses * ENTRIES_PER_MISS).min(WALK_ENTRIES_MAX);
-        let is_due = scan.is_none() && misses.is_power_of_two();
-        if is_due && round.list_within(directory, ATTRIBUTES_MAX + 1..=entries_max) {
-            return round.finish(send);
-        }
-
-        // A directory is read once per scan. Another thread may have the scan at the moment.
-        let read = || {
-            let names = round.names(directory, LISTING_BYTES_MAX)?;
-            (names.len() > WALK_ENTRIES_MAX).then(|| Scan::new(names))
-        };
-        let Some(mut scan) = scan.or_else(|| (misses == MISSES_MIN).then(read)?) else {
-            return Ok(());
-        };
-        let names = scan.next_names(name, misses);
-        lock(&self.scans).put(directory, scan);
-
-        for name in names.iter().filter(|name| !self.files.tree.is_mount_point(name)) {
-            round.look_up(directory, name);
-            if round.answers.payload.len() >= PAYLOAD_BYTES {
-                send(round.take_batch())?;
-            }
-        }
-        round.finish(send)
+impl Scans {
+    /// Returns a scan, unless it has had a long pause.
+    pub(super) fn get(&mut self, key: &Key, now: Instant) -> Option<&mut Scan> {
+        self.active.get_mut(key).filter(|scan| scan.is_recent(now))
     }
 
-    /// Returns the directory and name of a lookup that has found a cacheable file, new to the node.
-    fn found_name<'a>(&self, request: &'a [u8], reply: &[u8]) -> Option<(u64, &'a [u8])> {
-        let mut request = Request::new(request).ok()?;
-        if request.header.opcode != Opcode::Lookup as u32 {
-            return None;
+    pub(super) fn trend(&self, visit: &Visit) -> &Trend {
+        &self.trends[visit.rule().trend]
+    }
+
+    /// Returns how many entries to send from a directory that has had no miss.
+    pub(super) fn inherited_window(&self, visit: &Visit) -> usize {
+        let (rule, window) = (visit.rule(), self.trend(visit).window);
+        if window >= rule.confident_window { window.max(rule.window_min) } else { 0 }
+    }
+
+    /// Records a miss on `entry`, and returns how many of the following entries to send.
+    pub(super) fn miss(&mut self, key: &Key, entry: u64, step: Step, now: Instant) -> usize {
+        let (rule, inherited) = (key.1.rule(), self.inherited_window(&key.1));
+        let serial = self.get(key, now).map(|scan| scan.serial);
+        let trend = &mut self.trends[rule.trend];
+        if let Some(serial) = serial {
+            trend.interleaved = (trend.misses - serial).max(trend.interleaved * 15 / 16);
+        }
+        trend.misses += 1;
+
+        let Some(scan) = self.advance(key, entry, now) else {
+            return 0;
+        };
+        scan.misses += 1;
+        let (misses, trend) = (scan.misses, &mut self.trends[rule.trend]);
+        match step {
+            _ if misses < rule.misses_min => 0,
+            Step::Next(order) => {
+                (trend.order, trend.window) = (order, (2 * trend.window).clamp(rule.window_min, rule.window_max));
+                trend.window
+            }
+            Step::Near => {
+                trend.window = trend.window.max(inherited);
+                inherited
+            }
+            Step::Away => {
+                trend.window /= 2;
+                if misses >= rule.unordered_misses_min { misses.min(rule.window_max) } else { 0 }
+            }
+        }
+    }
+
+    /// Records that the node has got as far as `entry`. Returns `None` if there are too many scans.
+    pub(super) fn advance(&mut self, key: &Key, entry: u64, now: Instant) -> Option<&mut Scan> {
+        if self.get(key, now).is_none() {
+            self.active.remove(key);
+            if self.active.len() >= RECENT_MAX {
+                self.active.retain(|_, scan| scan.is_recent(now));
+            }
+            if self.active.len() >= RECENT_MAX {
+                return None;
+            }
         }
 
-        let (entry, _) = EntryReply::read_from_prefix(reply.get(size_of::<ReplyHeader>()..)?).ok()?;
-        let is_new = entry.inode != 0
-            && entry.attributes_valid != 0
-            && !self.files.tree.was_already_known(entry.inode);
-        is_new.then_some((request.header.inode, request.component().ok()?.to_bytes()))
+        let serial = self.trend(&key.1).misses;
+        let scan = self.active.entry(key.clone()).or_insert_with(|| Scan {
+            last: entry,
+            misses: 0,
+            sent: HashSet::new(),
+            time: now,
+            serial,
+        });
+        (scan.last, scan.time, scan.serial) = (entry, now, serial);
+        Some(scan)
+    }
+
+    /// Ends a scan, and closes the window of its kind.
+    pub(super) fn end(&mut self, key: &Key) {
+        self.active.remove(key);
+        self.trends[key.1.rule().trend].window = 0;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
+    use super::Step::{Away, Near};
     use super::*;
 
-    const COUNT: usize = 5000;
+    const NEXT: Step = Step::Next(Order::Listed);
 
-    fn name(number: usize) -> Box<[u8]> {
-        format!("{number}.c").into_bytes().into()
-    }
-
-    /// Looks up the numbered names, and returns the numbers of misses and of prefetched names.
-    fn look_up(numbers: impl Iterator<Item = usize>) -> (usize, usize) {
-        let mut scan = Scan::new((0..COUNT).map(|index| name(index * 1237 % COUNT)).collect());
-        let (mut misses, mut sent) = (0, HashSet::new());
-        for name in numbers.map(name) {
-            if !sent.contains(&name) {
-                misses += 1;
-                sent.extend(scan.next_names(&name, misses));
-            }
-        }
-        (misses, sent.len())
+    fn windows<const N: usize>(scans: &mut Scans, key: Key, steps: [Step; N]) -> [usize; N] {
+        steps.map(|step| scans.miss(&key, 1, step, Instant::now()))
     }
 
     #[test]
-    fn scans_need_few_round_trips_in_any_order() {
-        let mut sorted: Vec<usize> = (0..COUNT).collect();
-        sorted.sort_by_key(|number| name(*number));
+    fn the_window_grows_while_it_is_used() {
+        let scans = &mut Scans::default();
+        let steps = [Near, NEXT, NEXT, NEXT, NEXT, NEXT, NEXT, NEXT];
+        assert_eq!(windows(scans, (1, Visit::Read), steps), [0, 8, 16, 32, 64, 128, 256, 256]);
 
-        assert!(look_up((0..COUNT).map(|index| index * 1237 % COUNT)).0 < 20);
-        assert!(look_up(sorted.into_iter()).0 < 20);
-        assert!(look_up(0..COUNT).0 < 20);
-        assert!(look_up((0..COUNT).map(|index| index * 3571 % COUNT)).0 < COUNT / 20);
+        // A new directory inherits it, until random access has shrunk it.
+        assert_eq!(windows(scans, (2, Visit::Read), [Near, Away, Near]), [256, 0, 128]);
+        assert_eq!(windows(scans, (2, Visit::Read), [Away, Away, Away, Near]), [0; 4]);
+        assert_eq!(windows(scans, (3, Visit::Read), [NEXT]), [32]);
     }
 
     #[test]
-    fn a_few_scattered_lookups_prefetch_nothing() {
-        assert_eq!(look_up((1..12).map(|index| index * 3571 % COUNT)), (11, 0));
+    fn a_walk_begins_with_the_third_directory() {
+        let (scans, key) = (&mut Scans::default(), (1, Visit::Enter));
+        assert_eq!(windows(scans, key.clone(), [Near, Near, NEXT, NEXT, Near, NEXT]), [0, 0, 4, 8, 8, 16]);
+        scans.end(&key);
+        assert_eq!(windows(scans, key, [Near, NEXT, Near, NEXT]), [0, 0, 4, 8]);
+    }
+
+    #[test]
+    fn a_scan_ends_after_a_pause() {
+        let (mut scans, key, now) = (Scans::default(), (1, Visit::Query(Query::Link)), Instant::now());
+        let later = now + REPEAT_INTERVAL;
+        assert_eq!([now, now, later, later].map(|time| scans.miss(&key, 1, NEXT, time)), [0, 4096, 0, 4096]);
+    }
+
+    #[test]
+    fn directories_that_are_scanned_in_turn_are_counted() {
+        let (now, mut scans) = (Instant::now(), Scans::default());
+        let mut open = |directory| {
+            scans.miss(&(directory, Visit::Read), 1, Away, now);
+            scans.trend(&Visit::Read).interleaved
+        };
+        assert!((0..200).all(|directory| open(directory) == 0));
+        assert_eq!([0, 1, 1000, 1000].map(&mut open), [199, 199, 199, 186]);
+        assert_eq!([1000; 60].map(&mut open).last(), Some(&0));
     }
 }

@@ -1,17 +1,13 @@
 //! Prefetches files for programs that read a directory's files in order. Home opens the next files in advance
-//! and sends their contents to the node. Both `readdir` order and name order, as in a shell glob, are
-//! recognized.
+//! and sends their contents to the node.
 //!
-//! The *window* is the number of files to prefetch. It doubles when the node requests a file just past the
-//! prefetched ones, and halves on an out-of-order request. With a large window, opening a directory already
-//! prefetches its first files. If a program is walking a tree, prefetching continues into the next directory.
+//! Once the [window](super::scans) is large, opening a directory already prefetches its first files. If a program is
+//! walking a tree, prefetching continues into the next directory.
 //!
 //! The node reports which prefetched files a program opened ([`Prefetcher::record_prefetch_hits`]). Home
 //! sends those files immediately when the program next starts on a new node.
 
-use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
-use std::ffi::CString;
 use std::time::Instant;
 
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
@@ -21,17 +17,14 @@ use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
 
+use super::order::{Entries, Order};
 use super::round::{Reading, Round};
+use super::scans::{Step, Visit};
 use super::traces::{Operation, Program, TraceEntry};
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, RECENT_MAX, REPEAT_INTERVAL, TRACES, is_due, lock};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due, lock};
 use crate::files::READING;
 use crate::files::decode::Request;
 use crate::files::inodes::stat_descriptor;
-
-/// Initial number of files prefetched when a guest opens a directory's files in order. The number doubles
-/// with each further such open, up to `FILES_MAX`.
-const FILES_MIN: usize = 8;
-const FILES_MAX: usize = 256;
 
 /// Maximum sum of the windows of directories that are read in turn. Beyond the capacity of the node's cache, each
 /// window would evict the others before they are used.
@@ -39,17 +32,6 @@ const INTERLEAVED_FILES_MAX: usize = 4096;
 
 /// Each prefetched file may hold two descriptors, so those windows also get only this fraction of home's cache of them.
 const DESCRIPTOR_SHARE: usize = 8;
-
-/// Maximum distance, in directory entries, between two opened files that still counts as sequential access.
-/// Gaps are allowed because a program may skip files, such as all but `*.c`.
-const GAP_MAX: usize = 16;
-
-/// The read-ahead window size, in files, at which home starts prefetching a directory's first files as soon
-/// as a guest opens the directory.
-///
-/// The window is the number of files that home prefetches ahead of a guest. It grows while the guest reads
-/// files in order.
-const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
@@ -65,34 +47,13 @@ const CHILDREN_MAX: usize = 4096;
 /// forgotten.
 const UNUSED_MAX: usize = 8192;
 
-/// The order in which a program traverses a directory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Order {
-    /// The program opens a directory's files in the order in which `readdir` lists them.
-    #[default]
-    Listed,
-    /// The program opens a directory's files in name order, as in a shell glob.
-    Named,
-}
-
-/// State for detecting that a node's guests are opening a directory's files in sequence.
+/// What guests have been reading, and what has been sent for it.
 #[derive(Debug, Default)]
 pub(super) struct SequentialState {
-    /// Number of files to prefetch ahead of a guest that opens a directory's files in order.
-    window: usize,
-    order: Order,
     /// The pid of the last guest to open a directory, and whether that guest reads files. The second value is
     /// a guess: opening a file sets it, and unlinking a file clears it. Home uses the guess to avoid
     /// prefetching file data for programs such as `find` and `rm`.
     walker: (Pid, bool),
-    /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and to the time and
-    /// the value of `misses` when that happened.
-    directories: HashMap<u64, (u64, Instant, usize)>,
-    /// Number of opens that have reached home.
-    misses: usize,
-    /// A decaying maximum of the misses between two in one directory, which estimates how many others are being read
-    /// in turn.
-    interleaved: usize,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
     /// Prefetched files that no guest is known to have opened.
@@ -114,59 +75,6 @@ struct PrefetchedFile {
 }
 
 impl SequentialState {
-    /// Returns the inode ID of the file last opened or prefetched in `directory`. If the newly opened `file`
-    /// closely follows that one, a guest is probably reading the files in order.
-    ///
-    /// Returns `None` if the directory was not used recently, or if prefetching deliberately skipped `file`.
-    fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
-        let (last, since, _) = *self.directories.get(&directory)?;
-        let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
-        (is_recent && !self.skipped.contains(&file)).then_some(last)
-    }
-
-    /// Returns true if the node has recently opened a file in `directory`, or has been sent one by prefetch.
-    fn is_read(&self, directory: u64, now: Instant) -> bool {
-        let last = self.directories.get(&directory);
-        last.is_some_and(|(_, since, _)| now.duration_since(*since) < REPEAT_INTERVAL)
-    }
-
-    /// Records that a guest has opened `file`, and returns how many of the next files in `directory` to
-    /// prefetch. The number grows while the guest opens files in sequence.
-    ///
-    /// `follows` says which sequence this open continues: `readdir` order or name order. `None` means
-    /// neither.
-    fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
-        if self.directories.len() >= RECENT_MAX {
-            self.directories
-                .retain(|_, (_, since, _)| now.duration_since(*since) < REPEAT_INTERVAL);
-        }
-        if self.directories.len() >= RECENT_MAX || self.skipped.remove(&file) {
-            return 0;
-        }
-
-        let is_first = self.last(directory, file, now).is_none();
-        if let Some((.., misses)) = self.directories.get(&directory).filter(|_| !is_first) {
-            self.interleaved = (self.misses - misses).max(self.interleaved * 15 / 16);
-        }
-        self.misses += 1;
-        self.sent(directory, file, now);
-        match follows {
-            Some(order) => {
-                self.order = order;
-                self.window = (2 * self.window).clamp(FILES_MIN, FILES_MAX);
-                self.window
-            }
-            None if is_first => match self.is_confident() {
-                true => self.window,
-                false => 0,
-            },
-            None => {
-                self.window /= 2;
-                0
-            }
-        }
-    }
-
     /// Updates the prediction of whether a guest that walks directories will also read their files. Opening a
     /// file sets the prediction to true; unlinking a file sets it to false. Only the last guest to open a
     /// directory is tracked.
@@ -178,10 +86,6 @@ impl SequentialState {
         }
     }
 
-    fn is_confident(&self) -> bool {
-        self.window >= CONFIDENT_WINDOW
-    }
-
     /// Records that the file with ID `inode` was left out of a prefetch. If a guest later opens that
     /// file, this does not count as a misprediction.
     fn skip(&mut self, inode: u64) {
@@ -189,12 +93,6 @@ impl SequentialState {
             self.skipped.clear();
         }
         self.skipped.insert(inode);
-    }
-
-    /// Records `last` as the file in `directory` that the node most recently opened or received by prefetch.
-    fn sent(&mut self, directory: u64, last: u64, now: Instant) {
-        self.directories.insert(directory, (last, now, self.misses));
-        self.latest = Some((directory, last));
     }
 }
 
@@ -238,21 +136,7 @@ impl Prefetcher {
                     .and_then(|inode| inode.parent());
                 match directory.filter(|_| flags & others == libc::O_RDONLY as u32) {
                     Some(directory) => {
-                        let now = Instant::now();
-                        let (last, latest, order) = {
-                            let reading = lock(&self.sequential);
-                            (reading.last(directory, inode, now), reading.latest, reading.order)
-                        };
-                        let order = match (last, latest) {
-                            (Some(last), _) => {
-                                follows(&self.children(directory, libc::S_IFREG), (last, inode), order)
-                            }
-                            (None, Some(latest)) => {
-                                self.continues_walk(latest, (directory, inode)).then_some(order)
-                            }
-                            (None, None) => None,
-                        };
-                        let count = self.window_after(directory, inode, now, order);
+                        let count = self.window_after(directory, inode);
                         self.send_following(program, directory, (inode, count), &mut send)?;
                         self.prefetch_package(program, inode, &mut send)
                     }
@@ -261,14 +145,8 @@ impl Prefetcher {
             }
             Some(Opcode::OpenDirectory) => {
                 self.prefetch_walk(inode, &mut send)?;
-                let count = {
-                    let reading = lock(&self.sequential);
-                    if reading.is_confident() && reading.walker.1 {
-                        reading.window
-                    } else {
-                        0
-                    }
-                };
+                let reads_files = lock(&self.sequential).walker.1;
+                let count = if reads_files { lock(&self.scans).inherited_window(&Visit::Read) } else { 0 };
                 self.send_following(program, inode, (0, count), send)
             }
             _ => Ok(()),
@@ -276,11 +154,26 @@ impl Prefetcher {
     }
 
     /// Records the open of `file`, and returns how many of the next files in `directory` to prefetch.
-    fn window_after(&self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
+    fn window_after(&self, directory: u64, file: u64) -> usize {
+        let latest = {
+            let mut reading = lock(&self.sequential);
+            if reading.skipped.remove(&file) {
+                return 0;
+            }
+            reading.latest.replace((directory, file))
+        };
+        let (key, now, usual) = ((directory, Visit::Read), Instant::now(), self.reading_order());
+        let last = lock(&self.scans).get(&key, now).map(|scan| scan.last);
+        let step = match (last, latest) {
+            (Some(last), _) => self.children(directory, libc::S_IFREG).step((last, file), usual),
+            (None, Some(latest)) if self.continues_walk(latest, (directory, file)) => Step::Next(usual),
+            (None, _) => Step::Near,
+        };
+
         let total = INTERLEAVED_FILES_MAX.min(self.files.tree.inodes.budget.limit() / DESCRIPTOR_SHARE);
-        let mut reading = lock(&self.sequential);
-        let window = reading.opened(directory, file, now, follows);
-        window.min(total.checked_div(reading.interleaved).unwrap_or(window))
+        let mut scans = lock(&self.scans);
+        let window = scans.miss(&key, file, step, now);
+        window.min(total.checked_div(scans.trend(&key.1).interleaved).unwrap_or(window))
     }
 
     /// Prefetches up to `count` files that follow inode `after` in `directory`. If the directory has too few,
@@ -334,11 +227,10 @@ impl Prefetcher {
         (after, count): (u64, usize),
         send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<usize, E> {
-        let files = self.ordered_children(directory, libc::S_IFREG);
-        let at = files.iter().position(|(inode, _)| *inode == after);
+        let files = self.children(directory, libc::S_IFREG);
         let (mut last, mut looked) = (None, 0);
 
-        for (inode, _) in files.into_iter().skip(at.map_or(0, |at| at + 1)).take(count) {
+        for (inode, _) in files.after(Some(after), self.reading_order()).take(count) {
             if round.bytes >= BYTES_MAX {
                 break;
             }
@@ -350,7 +242,8 @@ impl Prefetcher {
         }
 
         if let Some(last) = last {
-            lock(&self.sequential).sent(directory, last, Instant::now());
+            lock(&self.sequential).latest = Some((directory, last));
+            lock(&self.scans).advance(&(directory, Visit::Read), last, Instant::now());
         }
         Ok(looked)
     }
@@ -399,8 +292,8 @@ impl Prefetcher {
         let files = |directory| self.ordered_children(directory, libc::S_IFREG);
         before != directory
             && self.is_walked()
-            && files(directory).first().is_some_and(|(inode, _)| *inode == file)
-            && files(before).last().is_some_and(|(inode, _)| *inode == last)
+            && files(directory).first() == Some(&file)
+            && files(before).last() == Some(&last)
     }
 
     /// Returns the next sibling of `directory`, so that prefetching can continue there. Returns `None` unless
@@ -409,31 +302,28 @@ impl Prefetcher {
     fn next_directory(&self, directory: u64) -> Option<u64> {
         let parent = self.files.tree.inodes.get(directory).ok()?.parent()?;
         let all = self.ordered_children(parent, libc::S_IFDIR);
-        let at = all.iter().position(|(inode, _)| *inode == directory)?;
-        let (before, _) = all.get(at.checked_sub(1)?)?;
-        let was_read = lock(&self.sequential).is_read(*before, Instant::now());
-        all.get(at + 1).filter(|_| was_read).map(|(inode, _)| *inode)
+        let at = all.iter().position(|inode| *inode == directory)?;
+        let before = (*all.get(at.checked_sub(1)?)?, Visit::Read);
+        lock(&self.scans).get(&before, Instant::now())?;
+        all.get(at + 1).copied()
     }
 
-    /// Returns a directory's entries of file type `kind`, in the order that guests will probably read them.
-    /// That is `readdir` order or name order, whichever guests last followed. Only entries already in the
-    /// inode table are included.
-    pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
-        let mut all = self.children(directory, kind);
-        let order = lock(&self.sequential).order;
-        all.sort_unstable_by(|one, other| order.compare(one, other));
-        all
+    /// Returns the order that guests have last followed in reading files.
+    pub(super) fn reading_order(&self) -> Order {
+        lock(&self.scans).trend(&Visit::Read).order
     }
 
-    /// Returns the inode IDs and names of a directory's entries of file type `kind`. Only entries already in
-    /// the inode table are included.
-    fn children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
+    /// Returns the inode IDs of the [`children`](Self::children) in that order.
+    pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<u64> {
+        let children = self.children(directory, kind);
+        children.after(None, self.reading_order()).map(|(inode, _)| inode).collect()
+    }
+
+    /// Returns a directory's entries of file type `kind`, as far as they are in the inode table.
+    fn children(&self, directory: u64, kind: u32) -> Entries {
         let mut within = self.files.tree.inodes.children(directory, CHILDREN_MAX);
         within.retain(|inode| inode.identity.kind == kind);
-        within
-            .iter()
-            .filter_map(|inode| Some((inode.id, inode.name()?)))
-            .collect()
+        Entries::new(within.iter().filter_map(|inode| Some((inode.id, inode.name()?.into_bytes().into()))))
     }
 
     /// Records that guests have opened the prefetched files with inode IDs `inodes`. The node reports these
@@ -456,31 +346,6 @@ impl Prefetcher {
             (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));
         }
     }
-}
-
-impl Order {
-    fn compare(self, one: &(u64, CString), other: &(u64, CString)) -> Ordering {
-        match self {
-            Self::Listed => one.0.cmp(&other.0),
-            Self::Named => one.1.cmp(&other.1),
-        }
-    }
-}
-
-/// Finds a sort order in which `file` comes shortly after `last`. The candidates are `readdir` order and name
-/// order; `used` is tried first.
-fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> Option<Order> {
-    let find = |wanted| files.iter().find(|(inode, _)| *inode == wanted);
-    let (last, file) = (find(last)?, find(file)?);
-    let other = match used {
-        Order::Listed => Order::Named,
-        Order::Named => Order::Listed,
-    };
-    [used, other].into_iter().find(|order| {
-        let is_on_the_way =
-            |one: &&(u64, CString)| order.compare(last, one).is_lt() && order.compare(one, file).is_le();
-        (1..=GAP_MAX).contains(&files.iter().filter(is_on_the_way).count())
-    })
 }
 
 impl Round<'_> {
@@ -510,71 +375,5 @@ impl Round<'_> {
         let path = self.prefetcher.path_of(inode);
         self.suspend(handle, inode);
         Some((path?, end))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefetch_continues_while_it_is_used() {
-        let now = Instant::now();
-        let mut reading = SequentialState::default();
-        let mut next = 1;
-        let mut prefetched = Vec::new();
-        for turn in 0..7 {
-            let follows = (turn > 0).then_some(Order::Listed);
-            let count = reading.opened(1, next, now, follows);
-            reading.sent(1, next + count as u64, now);
-            next += count as u64 + 1;
-            prefetched.push(count);
-        }
-        assert_eq!(prefetched, [0, 8, 16, 32, 64, 128, 256]);
-        // A new directory inherits the window.
-        assert_eq!(reading.opened(2, 5000, now, None), 256);
-        // Random access shrinks the window until prefetch stops.
-        let back: Vec<_> = (0..6).map(|_| reading.opened(1, 3, now, None)).collect();
-        assert_eq!((back, reading.window), (vec![0; 6], 4));
-        assert_eq!(reading.opened(3, 9000, now, None), 0);
-        assert_eq!(reading.opened(3, 9001, now + REPEAT_INTERVAL, None), 0);
-        // In a tree, the first file of a directory follows the last one of another.
-        assert_eq!(reading.opened(5, 9200, now, Some(Order::Listed)), 8);
-    }
-
-    #[test]
-    fn directories_that_are_read_in_turn_are_counted() {
-        let (now, mut reading) = (Instant::now(), SequentialState::default());
-        let mut open = |directory| {
-            reading.opened(directory, 1, now, None);
-            reading.interleaved
-        };
-        assert!((0..200).all(|directory| open(directory) == 0));
-        assert_eq!([0, 1, 1000, 1000].map(&mut open), [199, 199, 199, 186]);
-        assert_eq!([1000; 60].map(&mut open).last(), Some(&0));
-    }
-
-    #[test]
-    fn files_follow_as_they_are_listed_or_by_name() {
-        // Listed as 0, 1, 2 and so on.
-        let files: Vec<_> = (0..100)
-            .map(|inode| (inode, CString::new(format!("f{inode}")).unwrap()))
-            .collect();
-        let order = |last, file, used| follows(&files, (last, file), used);
-        assert_eq!(order(3, 4, Order::Listed), Some(Order::Listed));
-        assert_eq!(
-            order(3, 4, Order::Named),
-            Some(Order::Named),
-            "f3, f30 to f39, f4"
-        );
-        assert_eq!(order(1, 10, Order::Listed), Some(Order::Listed));
-        assert_eq!(order(19, 2, Order::Listed), Some(Order::Named));
-        assert_eq!(
-            order(2, 19, Order::Listed),
-            None,
-            "too far, and before it by name"
-        );
-        assert_eq!(order(5, 5, Order::Named), None);
-        assert_eq!(order(500, 5, Order::Named), None, "it is gone");
     }
 }

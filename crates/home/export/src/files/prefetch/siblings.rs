@@ -7,7 +7,6 @@
 //! Some programs ask for the birth time of every file that they use, or check that it is readable. Once such a
 //! *habit* shows, home answers it for the files that it has sent last and for all that it sends later.
 
-use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -24,13 +23,14 @@ use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::order::Order;
 use super::round::Round;
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, RECENT_MAX, REPEAT_INTERVAL, lock};
+use super::scans::{Scans, Step, Visit};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, lock};
 use crate::files::decode::Request;
 use crate::files::inodes::Inode;
 
-/// Maximum number of files in one directory for which metadata, such as symlink targets or ACLs, is
-/// prefetched at once.
+/// Maximum number of files for which a new habit is answered at once.
 const FILES_MAX: usize = 4096;
 
 /// Maximum bytes of replies prefetched at once for a file's siblings. The last reply may exceed it.
@@ -71,58 +71,15 @@ pub(super) enum Query {
 /// The queries that may become habits.
 pub(super) const HABITS: [Query; 2] = [Query::Status, Query::Readable];
 
-/// History of the node's recent metadata queries, by directory inode ID and type of query.
-pub(super) type QueryHistory = HashMap<(u64, Query), Series>;
-
-/// Prefetch state for one type of metadata query, such as `readlink`, on the files of one directory.
-#[derive(Debug, Default)]
-pub(super) struct Series {
-    since: Option<Instant>,
-    /// Inode IDs of the files whose metadata has already been prefetched. The set covers one directory and
-    /// one type of query, such as `readlink`.
-    sent: HashSet<u64>,
-    /// Number of metadata queries to let pass before prefetching for this directory's files again. Home
-    /// raises the number to back off when a prefetch finds too few new files.
-    skips_left: u32,
-    backoff: u32,
-}
-
-impl Series {
-    /// Decides whether a query for one file's metadata triggers prefetching for its directory's other files.
-    /// `inode` is the inode ID of the queried file.
-    ///
-    /// Each call counts one query, and prefetching normally starts at the second query in a directory. Set
-    /// `alone` if one query is enough.
-    fn is_due(&mut self, now: Instant, inode: u64, alone: bool) -> bool {
-        if self
-            .since
-            .is_none_or(|since| now.duration_since(since) >= REPEAT_INTERVAL)
-        {
-            *self = Self {
-                since: Some(now),
-                skips_left: u32::from(!alone),
-                ..Self::default()
-            };
-        }
-        if self.sent.contains(&inode) {
-            return false;
-        }
-        let is_due = self.skips_left == 0;
-        self.skips_left = self.skips_left.saturating_sub(1);
-        is_due
-    }
-
-    /// Sets how many metadata queries must pass before home prefetches this directory's metadata again.
-    ///
-    /// `count` is the number of new files that the latest prefetch covered. If `count` is below
-    /// `USEFUL_SCAN_MIN`, the delay grows exponentially. Otherwise the delay is reset to zero.
-    fn answered(&mut self, count: usize) {
-        self.backoff = match count >= USEFUL_SCAN_MIN {
-            true => 0,
-            false => self.backoff.saturating_mul(2).max(1),
-        };
-        self.skips_left = self.backoff;
-    }
+/// Records a query of `inode`, and returns for how many of its siblings to answer it. Each attempt goes through the
+/// directory's inodes, so they get rarer until one is useful.
+fn window_after(scans: &mut Scans, key: &(u64, Visit), inode: u64, now: Instant) -> usize {
+    let misses = match scans.get(key, now) {
+        Some(scan) if scan.sent.contains(&inode) => return 0,
+        scan => 1 + scan.map_or(0, |scan| scan.misses),
+    };
+    let step = if misses.is_power_of_two() { Step::Next(Order::Listed) } else { Step::Near };
+    scans.miss(key, inode, step, now)
 }
 
 impl Prefetcher {
@@ -210,37 +167,23 @@ impl Prefetcher {
             return Ok(());
         };
 
-        let mut all = lock(&self.sibling_queries);
-        if all.len() >= RECENT_MAX {
-            all.retain(|_, series| {
-                series
-                    .since
-                    .is_some_and(|since| since.elapsed() < REPEAT_INTERVAL)
-            });
-        }
-        if all.len() >= RECENT_MAX {
-            return Ok(());
-        }
-
-        let series = all.entry((directory, each.clone())).or_default();
-        // Only programs that examine every file query ACLs, so one query is enough.
-        if !series.is_due(Instant::now(), inode, each == Query::Acls) {
-            return Ok(());
-        }
-
-        let Some(mut round) = Round::new(self, Shortcut::Siblings) else {
+        let (key, now) = ((directory, Visit::Query(each.clone())), Instant::now());
+        let count = window_after(&mut lock(&self.scans), &key, inode, now);
+        let Some(mut round) = (count > 0).then(|| Round::new(self, Shortcut::Siblings)).flatten() else {
             return Ok(());
         };
+
         // Use the inode table: opening the directory would be visible to watchers.
         let mut new = self.files.tree.inodes.children(directory, usize::MAX);
-        new.retain(|other| !series.sent.contains(&other.id));
         // IDs follow the order of the listing. The files from the queried one on are needed first.
         new.sort_unstable_by_key(|other| other.id.wrapping_sub(inode));
-        new.truncate(FILES_MAX);
+        if let Some(scan) = lock(&self.scans).get(&key, now) {
+            new = new.into_iter().filter(|other| scan.sent.insert(other.id)).take(count).collect();
+            if new.len() >= USEFUL_SCAN_MIN {
+                scan.misses = 1;
+            }
+        }
         new.reverse();
-        series.sent.extend(new.iter().map(|other| other.id));
-        series.answered(new.len());
-        drop(all);
 
         while round.bytes < BYTES_MAX
             && let Some(inode) = new.pop()
@@ -251,12 +194,10 @@ impl Prefetcher {
             }
         }
 
-        if !new.is_empty()
-            && let Some(series) = lock(&self.sibling_queries).get_mut(&(directory, each))
-        {
+        if let Some(scan) = lock(&self.scans).get(&key, now) {
             // Leave the rest for a later round.
             for inode in new {
-                series.sent.remove(&inode.id);
+                scan.sent.remove(&inode.id);
             }
         }
         round.finish(send)
@@ -360,28 +301,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefetch_batches_siblings_and_backs_off_for_single_files() {
-        let now = Instant::now();
-        let mut series = Series::default();
-        // A single query does not trigger a prefetch.
-        assert!(!series.is_due(now, 1, false));
-        assert!(series.is_due(now, 2, false));
-        series.sent.extend(1..=100);
-        series.answered(100);
-        assert!(!series.is_due(now, 50, false));
-        // The node has discovered more files.
-        assert!(series.is_due(now, 101, false));
-        series.sent.insert(101);
-        series.answered(1);
-        let due = (102..200).filter(|inode| {
-            let is_due = series.is_due(now, *inode, false);
-            if is_due {
-                series.answered(1);
-            }
-            is_due
-        });
-        assert_eq!(due.count(), 6);
-        assert!(!series.is_due(now + REPEAT_INTERVAL, 50, false));
-        assert!(series.sent.is_empty() && series.is_due(now + REPEAT_INTERVAL, 50, true));
+    fn attempts_get_rarer() {
+        let (mut scans, key, now) = (Scans::default(), (1, Visit::Query(Query::Link)), Instant::now());
+        let due: Vec<u64> = (1..100).filter(|inode| window_after(&mut scans, &key, *inode, now) > 0).collect();
+        assert_eq!(due, [2, 4, 8, 16, 32, 64]);
     }
 }
