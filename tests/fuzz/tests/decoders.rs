@@ -297,6 +297,7 @@ fn forwarded_calls() {
         buffers: 2.into(),
         arguments: [1.into(); 6],
         result: 0.into(),
+        context: Default::default(),
     };
     let mut call = header.as_bytes().to_vec();
     for (argument, output) in [(1, false), (3, true)] {

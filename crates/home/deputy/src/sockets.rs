@@ -18,7 +18,7 @@ use afield_home_sys::thread::lock;
 use afield_link::message::{
     self, BufferSizes, FileLocation, Incoming, Object, Outgoing, PassedDescriptor, ReceiveRequest,
 };
-use afield_link::wire::{NODE_HANDLE, WireError, reply_flags};
+use afield_link::wire::{NODE_HANDLE, Variant, WireError, reply_flags};
 use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{FileType, MemfdFlags, Mode, OFlags};
@@ -288,7 +288,7 @@ impl SendState {
     fn advance(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
         // Cannot fail: `begin_send` already decoded this frame.
         let (messages, _) = message::decode_outgoing(operation.data()).unwrap_or_default();
-        let many = operation.size == 1;
+        let many = operation.variant == Variant::ManyMessages;
         while let Some(message) = messages.get(self.counts.len()) {
             match self.send_one(operation, flag, message, additional) {
                 Ok(count) => {
@@ -331,7 +331,7 @@ impl SendState {
             operation.save_error(errno);
         }
 
-        let result = match (operation.size == 1, self.counts.first()) {
+        let result = match (operation.variant == Variant::ManyMessages, self.counts.first()) {
             (_, None) => {
                 let raised =
                     errno == Errno::EPIPE && signals::take_pending(signals::only(libc::SIGPIPE)).is_some();

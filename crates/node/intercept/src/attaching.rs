@@ -9,6 +9,7 @@ use std::sync::Arc;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
+use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid, kcmp};
 use afield_trace::{Order, Task, Waiter};
 
@@ -61,7 +62,7 @@ pub(super) fn trace_at_home(
 ) -> Result<Verdict, Errno> {
     let pid = call.pid;
     let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;
-    let mut arguments = call.arguments;
+    let mut context = CallContext::None;
     if is_to_be_traced {
         let maker = supervisor
             .mount
@@ -69,29 +70,25 @@ pub(super) fn trace_at_home(
             .lock()
             .process(pid)
             .and_then(|process| process.forking_thread);
-        // `PTRACE_TRACEME` ignores this argument. Use it to pass the parent thread that created the
-        // caller, which home's kernel does not know.
-        arguments[1] = maker.and_then(read_inner).unwrap_or(Pid::NONE).into();
+        context = maker
+            .and_then(read_inner)
+            .filter(|thread| *thread != Pid::NONE)
+            .map_or(context, CallContext::ForkedBy);
     }
     if !is_to_be_traced && uses_parents_memory(supervisor, call.caller()) {
         forwarder.report(pid, call.number, Errno::EPERM);
         return Err(Errno::EPERM);
     }
-    migrate_home_before_exec(supervisor, call, arguments)
+    migrate_home_before_exec(supervisor, &call.with_context(context))
 }
 
 /// Like [`forward::migrate_home_for`], but also works for a `vfork` child that is about to call `execve`.
 pub(super) fn migrate_home_before_exec(
     supervisor: &Arc<SupervisorState>,
     call: &InterceptedCall,
-    arguments: [u64; 6],
 ) -> Result<Verdict, Errno> {
     if !uses_parents_memory(supervisor, call.caller()) {
-        return forward::migrate_home_for(
-            supervisor,
-            &call.replaced_by(call.number, arguments),
-            ReplyAction::Answer,
-        );
+        return forward::migrate_home_for(supervisor, call, ReplyAction::Answer);
     }
     // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
     supervisor.mount.guests.lock().set_moves_for_exec(call.pid, true);
@@ -102,7 +99,7 @@ pub(super) fn migrate_home_before_exec(
         complete_call(supervisor, call, &reply);
     };
     let then = ReplyAction::Continue(Box::new(then));
-    forward::migrate_home_for(supervisor, &call.replaced_by(call.number, arguments), then)
+    forward::migrate_home_for(supervisor, call, then)
 }
 
 /// Returns whether a guest shares its parent's address space, as after `vfork`.

@@ -39,6 +39,7 @@ pub(super) fn homecoming_header(call: &InterceptedCall) -> CallHeader {
         buffers: 0.into(),
         arguments: call.arguments.map(Into::into),
         result: 0.into(),
+        context: call.context.into(),
     }
 }
 
@@ -274,6 +275,7 @@ impl Forwarder {
             buffers: buffers.into(),
             arguments: sent.map(Into::into),
             result: result.into(),
+            context: call.context.into(),
         };
         payload[..size_of::<CallHeader>()].copy_from_slice(header.as_bytes());
 

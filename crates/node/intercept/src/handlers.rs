@@ -9,6 +9,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::Answer;
+use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
 use afield_trace::Order;
 
@@ -108,7 +109,9 @@ fn by_handler(
             return Ok(None);
         }
         Handler::ProcessGroup => {
-            call.arguments[2] = u64::from(signals::has_executed(supervisor, Pid::new(arguments[0] as u32)));
+            if signals::has_executed(supervisor, Pid::new(arguments[0] as u32)) {
+                call.context = CallContext::TargetHasExecuted;
+            }
             return Ok(None);
         }
         Handler::CachedQuery => return queries::answer_from_cache(supervisor, call),

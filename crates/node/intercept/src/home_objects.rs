@@ -133,7 +133,7 @@ pub(crate) fn execute_descriptor(
         .thread_mut(call.tid)
         .is_some_and(|thread| std::mem::take(&mut thread.executes_at_home));
     if is_repeated {
-        return attaching::migrate_home_before_exec(supervisor, call, call.arguments);
+        return attaching::migrate_home_before_exec(supervisor, call);
     }
 
     let number = match call.number {
@@ -148,7 +148,7 @@ pub(crate) fn execute_descriptor(
     {
         return Ok(EXECUTE);
     }
-    attaching::migrate_home_before_exec(supervisor, call, call.arguments)
+    attaching::migrate_home_before_exec(supervisor, call)
 }
 
 /// Handles `mmap` of a file or with `MAP_LOCKED`.

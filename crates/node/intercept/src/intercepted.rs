@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
+use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
 use afield_mount::facts::CacheEffect;
 use tracing::warn;
@@ -48,6 +49,8 @@ pub(crate) struct InterceptedCall<'a> {
     pub number: u32,
     /// The arguments to forward to home. Handlers may modify them.
     pub arguments: [u64; 6],
+    /// What a handler tells home besides the arguments.
+    pub context: CallContext,
 }
 
 impl InterceptedCall<'_> {
@@ -63,6 +66,10 @@ impl InterceptedCall<'_> {
             arguments,
             ..*self
         }
+    }
+
+    pub fn with_context(&self, context: CallContext) -> Self {
+        Self { context, ..*self }
     }
 
     pub fn answer(&self, answer: Answer) {

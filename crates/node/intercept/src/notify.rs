@@ -20,6 +20,7 @@ use afield_abi::syscalls::{
 };
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
+use afield_link::wire::CallContext;
 use afield_linux::Errno;
 use afield_linux::arch::AUDIT_ARCH;
 use afield_mount::fs::mapped;
@@ -103,6 +104,7 @@ impl SyscallSupervisor {
             is_spread: self.is_spread,
             number: notification.number as u32,
             arguments: notification.arguments,
+            context: CallContext::None,
         };
         match decide(&self.supervisor, &mut self.forwarder, call) {
             Ok(Verdict::Answer(verdict)) => answer(verdict),

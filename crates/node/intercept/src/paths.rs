@@ -10,7 +10,7 @@ use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{self, HIDDEN_PROC};
 use afield_mount::fs::path_walk::GuestPath;
@@ -146,7 +146,7 @@ fn forward_attribute(
     let InterceptedCall {
         tid,
         number,
-        mut arguments,
+        arguments,
         ..
     } = *call;
     let follows = matches!(number, nr::GETXATTR | nr::SETXATTR | nr::REMOVEXATTR);
@@ -158,13 +158,15 @@ fn forward_attribute(
         return Ok(EXECUTE);
     };
 
-    if matches!(number, nr::GETXATTR | nr::LGETXATTR) {
-        arguments[4] = acl_query_inode(supervisor, tid, &named, arguments[1])?;
-    }
-    forwarder.forward_named(&call.replaced_by(number, arguments), &[path], ReplyAction::Answer)
+    let inode = match number {
+        nr::GETXATTR | nr::LGETXATTR => acl_query_inode(supervisor, tid, &named, arguments[1])?,
+        _ => None,
+    };
+    let context = inode.map_or(CallContext::None, CallContext::AclOf);
+    forwarder.forward_named(&call.with_context(context), &[path], ReplyAction::Answer)
 }
 
-/// Returns the FUSE inode id to send home with a POSIX ACL `getxattr` on `path`. Returns zero for other
+/// Returns the FUSE inode id to send home with a POSIX ACL `getxattr` on `path`. Returns `None` for other
 /// attributes, or if the id is not cached.
 ///
 /// The id lets home also report which other files in the directory have no ACL. This saves round trips
@@ -178,15 +180,15 @@ fn acl_query_inode(
     tid: Pid,
     path: &Option<Vec<u8>>,
     name: u64,
-) -> Result<u64, Errno> {
+) -> Result<Option<u64>, Errno> {
     let coherent = &supervisor.mount.files.coherent;
     let name = memory::read_string(tid, name, 255).unwrap_or_default();
     let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
     let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
-        return Ok(0);
+        return Ok(None);
     };
     let Some(directory) = way.directory(&supervisor.mount, tid) else {
-        return Ok(0);
+        return Ok(None);
     };
     let node = match way.split().1 {
         b"." => Some(directory),
@@ -194,7 +196,7 @@ fn acl_query_inode(
     };
     match node.and_then(|node| coherent.absent_xattr_errno(node, &name)) {
         Some(errno) => Err(errno),
-        None => Ok(node.unwrap_or(0)),
+        None => Ok(node),
     }
 }
 

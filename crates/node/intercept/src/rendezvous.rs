@@ -13,6 +13,7 @@ use afield_abi::rendezvous::{self, Mapped};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::inodes::fuse_inode;
+use afield_link::wire::CallContext;
 use afield_linux::Errno;
 
 use crate::calls::complete_call;
@@ -29,11 +30,10 @@ pub(super) fn map_at_home(
     supervisor: &Arc<SupervisorState>,
     call: &InterceptedCall,
 ) -> Option<Result<Verdict, Errno>> {
-    let mut arguments = call.arguments;
-    arguments[0] = shared_object(supervisor, call)? as u64;
+    let context = CallContext::Maps(shared_object(supervisor, call)?);
     Some(forward::migrate_home_for(
         supervisor,
-        &call.replaced_by(call.number, arguments),
+        &call.with_context(context),
         ReplyAction::Execute,
     ))
 }
@@ -47,8 +47,12 @@ pub(super) fn pass_memory_at_home(
     send: Continuation,
 ) -> Result<Verdict, Errno> {
     // Home treats this like the mapping that the receiver is about to create.
-    let arguments = [Mapped::File as u64, 0, 0, libc::MAP_SHARED as u64, 0, 0];
-    let header = homecoming_header(&call.replaced_by(nr::MMAP, arguments));
+    let arguments = [0, 0, 0, libc::MAP_SHARED as u64, 0, 0];
+    let header = homecoming_header(
+        &call
+            .replaced_by(nr::MMAP, arguments)
+            .with_context(CallContext::Maps(Mapped::File)),
+    );
     // The send itself has not blocked, so a signal must not make it fail with `EINTR`.
     let restart = std::mem::replace(&mut pending.restart, Restart::Always);
     pending.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {

@@ -8,7 +8,7 @@ use afield_linux::Errno;
 pub const EXECUTE_AT_HOME: Errno = Errno::EREMOTE;
 
 /// The kind of object that a guest is about to map with `MAP_SHARED`. The node reports such an `mmap` call to
-/// home, and sends this value in place of the address argument.
+/// home, together with this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.

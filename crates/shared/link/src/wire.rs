@@ -4,6 +4,7 @@
 //! messages are serde types in postcard format. All input from the peer is validated during decoding: lengths
 //! against the frame, counts against the limits defined here.
 
+use afield_abi::rendezvous::Mapped;
 pub use afield_abi::usage::{RUSAGE_BYTES, Usage};
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid};
@@ -386,6 +387,67 @@ pub struct CallHeader {
     /// The handle that the node has reserved for the system call's new descriptor. It has [`NODE_HANDLE`]
     /// set. The value is 0 if the call does not return a descriptor.
     pub result: U64,
+    /// What the node knows about the call besides its arguments.
+    pub context: WireContext,
+}
+
+/// A fact about a forwarded call that only the node knows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum CallContext {
+    /// The arguments say everything.
+    #[default]
+    None,
+    /// A `getxattr` reads an ACL of the file with this ID in home's file server. Home then also reports which of its
+    /// siblings have none.
+    AclOf(u64),
+    /// The target of a `setpgid` has called `execve`, which home's kernel has not seen.
+    TargetHasExecuted,
+    /// The caller of `PTRACE_TRACEME` was forked by this thread of its parent.
+    ForkedBy(Pid),
+    /// The guest is about to share an object of this kind, through `mmap` or by passing a descriptor.
+    Maps(Mapped),
+}
+
+/// A [`CallContext`] in a frame.
+#[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct WireContext {
+    kind: U32,
+    value: U64,
+}
+
+impl WireContext {
+    /// Decodes the context. Fails if it is unknown.
+    pub fn get(self) -> Result<CallContext, WireError> {
+        Ok(match (self.kind.get(), self.value.get()) {
+            (0, 0) => CallContext::None,
+            (1, inode) => CallContext::AclOf(inode),
+            (2, 0) => CallContext::TargetHasExecuted,
+            (3, thread @ 1..=0xffff_ffff) => CallContext::ForkedBy(Pid::new(thread as u32)),
+            (4, 0) => CallContext::Maps(Mapped::IpcObject),
+            (5, 0) => CallContext::Maps(Mapped::File),
+            (6, 0) => CallContext::Maps(Mapped::ChangingFile),
+            _ => return Err(WireError::Malformed("call")),
+        })
+    }
+}
+
+impl From<CallContext> for WireContext {
+    fn from(context: CallContext) -> Self {
+        let (kind, value): (u32, u64) = match context {
+            CallContext::None => (0, 0),
+            CallContext::AclOf(inode) => (1, inode),
+            CallContext::TargetHasExecuted => (2, 0),
+            CallContext::ForkedBy(thread) => (3, thread.into()),
+            CallContext::Maps(Mapped::IpcObject) => (4, 0),
+            CallContext::Maps(Mapped::File) => (5, 0),
+            CallContext::Maps(Mapped::ChangingFile) => (6, 0),
+        };
+        Self {
+            kind: kind.into(),
+            value: value.into(),
+        }
+    }
 }
 
 /// The bit that marks a file handle as allocated by the node. The node allocates handles for descriptors that
@@ -425,16 +487,10 @@ pub enum HandleOp {
     /// file position. Reply: the byte count and the bytes read.
     Read = 1,
     /// Write the attached data to the deputy's open file, at `offset` or, if that is -1, at the current file
-    /// position. Reply: the number of bytes written.
-    ///
-    /// The `size` field is used as a flag: 1 marks writeback from a memory mapping, which must not extend the
-    /// file.
+    /// position. Reply: the number of bytes written. See also [`Variant::WriteBack`].
     Write = 2,
     /// Poll the deputy's open file for the events in `argument`, without blocking. Reply: the events that are
-    /// ready.
-    ///
-    /// Setting `size` to 1 requests a wakeup. If no event is ready now, home then sends one
-    /// [`ready`](crate::control::Node::ready) notification later. See also [`reply_flags::READY`].
+    /// ready. See also [`Variant::NotifyOnce`] and [`reply_flags::READY`].
     Poll = 3,
     /// Call `ioctl` with command `argument` on the deputy's open file.
     ///
@@ -457,7 +513,7 @@ pub enum HandleOp {
     SetFlags = 8,
     /// Call `fcntl(F_GETFL)` on the deputy's open file. Home replies with the file's status flags.
     GetFlags = 9,
-    /// Flush the deputy's open file, with `fsync` if `argument` is 0 or `fdatasync` if it is 1. Reply: 0.
+    /// Flush the deputy's open file, with `fsync`. Reply: 0. See also [`Variant::DataOnly`].
     Sync = 10,
     /// Change the attributes of the deputy's open file. The request's data is a `fuse_setattr_in` with the
     /// new values. Reply: 0.
@@ -467,20 +523,20 @@ pub enum HandleOp {
     Allocate = 12,
     /// Make the deputy open a FIFO, a device, or a file that will be passed to another process. `handle` is
     /// the inode ID in home's file server, `argument` holds the open flags, and `offset` is the initial
-    /// position unless negative.
+    /// position unless negative. See also [`Variant::LockedFile`].
     ///
     /// Reply: the handle of the new open file, and one byte that is 1 for a terminal or 2 for a regular file.
     Open = 13,
     /// Read the `/proc/PID/fd` symlink of the deputy's open file. Reply: the link target's length, and the
     /// target.
     Name = 14,
-    /// Test or set a lock on the deputy's open file. The request's data describes the lock as a `fuse_lk_in`.
-    /// `argument` is 0 to test the lock, 1 to set it without blocking, or 2 to block until it is set.
+    /// Set a lock on the deputy's open file without blocking. The request's data describes the lock as a
+    /// `fuse_lk_in`. See also [`Variant::TestLock`] and [`Variant::AwaitLock`].
     ///
     /// Reply: 0 and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
     Lock = 15,
-    /// Call `sendmsg` on the deputy's socket, or `sendmmsg` if `size` is 1, with flags `argument`. The
-    /// request's data holds each message as an `Outgoing`.
+    /// Call `sendmsg` on the deputy's socket with flags `argument`. The request's data holds each message as an
+    /// `Outgoing`. See also [`Variant::ManyMessages`].
     ///
     /// Reply: for `sendmsg`, the number of bytes sent; for `sendmmsg`, the number of messages sent and a
     /// 4-byte length for each.
@@ -594,6 +650,52 @@ impl HandleOp {
     }
 }
 
+/// A modification of one [`HandleOp`]. Ordering and access checks depend only on the operation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Variant {
+    /// The operation as [`HandleOp`] describes it.
+    #[default]
+    Plain = 0,
+    /// A `Write` of a shared mapping's pages. It must not extend the file.
+    WriteBack = 1,
+    /// A `Poll` that, if no event is ready now, is followed by one [`ready`](crate::control::Node::ready)
+    /// notification.
+    NotifyOnce = 2,
+    /// A `Poll` that is followed by a notification for every later event, as `EPOLLET` needs.
+    NotifyEdges = 3,
+    /// A `Sync` with `fdatasync`.
+    DataOnly = 4,
+    /// A `Lock` that only looks for a conflicting lock.
+    TestLock = 5,
+    /// A `Lock` that blocks until the lock is set.
+    AwaitLock = 6,
+    /// A `Send` with `sendmmsg`.
+    ManyMessages = 7,
+    /// An `Open` that hands over an open file of home's file server, together with its locks. The request's data
+    /// is that file's 8-byte handle.
+    LockedFile = 8,
+}
+
+impl Variant {
+    const ALL: [(Self, HandleOp); 8] = [
+        (Self::WriteBack, HandleOp::Write),
+        (Self::NotifyOnce, HandleOp::Poll),
+        (Self::NotifyEdges, HandleOp::Poll),
+        (Self::DataOnly, HandleOp::Sync),
+        (Self::TestLock, HandleOp::Lock),
+        (Self::AwaitLock, HandleOp::Lock),
+        (Self::ManyMessages, HandleOp::Send),
+        (Self::LockedFile, HandleOp::Open),
+    ];
+}
+
+impl From<HandleOp> for (HandleOp, Variant) {
+    fn from(op: HandleOp) -> Self {
+        (op, Variant::Plain)
+    }
+}
+
 /// Header of an operation on an open file that a deputy holds (frame kind `Handle`), followed by its data.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -613,6 +715,26 @@ pub struct HandleHeader {
     /// The status flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the [`tty_signals`] bits,
     /// which say whether the guest blocks or ignores `SIGTTIN` and `SIGTTOU`.
     pub flags: U32,
+    /// The [`Variant`] of `op`.
+    pub variant: U32,
+}
+
+impl HandleHeader {
+    /// Returns the variant of the operation. Fails if it is unknown, or belongs to another operation.
+    pub fn variant(&self) -> Result<Variant, WireError> {
+        if self.variant.get() == Variant::Plain as u32 {
+            return Ok(Variant::Plain);
+        }
+
+        let is_it = |&(variant, op): &(Variant, HandleOp)| {
+            (variant as u32, op as u32) == (self.variant.get(), self.op.get())
+        };
+        let (variant, _) = Variant::ALL
+            .into_iter()
+            .find(is_it)
+            .ok_or(WireError::Malformed("operation"))?;
+        Ok(variant)
+    }
 }
 
 /// Flags that say whether a guest blocks or ignores `SIGTTIN` and `SIGTTOU`.
@@ -790,5 +912,49 @@ mod tests {
         assert_eq!(decode::<Usage>(&bytes).unwrap(), Usage::default());
         bytes.push(0);
         assert!(decode::<Usage>(&bytes).is_err());
+    }
+
+    #[test]
+    fn a_variant_is_valid_only_with_its_operation() {
+        let decode = |op: HandleOp, variant: u32| {
+            let header = HandleHeader {
+                op: (op as u32).into(),
+                variant: variant.into(),
+                ..HandleHeader::default()
+            };
+            header.variant().ok()
+        };
+
+        for (variant, op) in Variant::ALL {
+            assert_eq!(decode(op, variant as u32), Some(variant));
+            assert_eq!(decode(op, Variant::Plain as u32), Some(Variant::Plain));
+            assert_eq!(decode(HandleOp::Read, variant as u32), None);
+        }
+        assert_eq!(decode(HandleOp::Write, u32::MAX), None);
+    }
+
+    #[test]
+    fn contexts_survive_the_link_and_unknown_ones_are_rejected() {
+        let maps = [Mapped::IpcObject, Mapped::File, Mapped::ChangingFile].map(CallContext::Maps);
+        let others = [
+            CallContext::None,
+            CallContext::AclOf(u64::MAX),
+            CallContext::TargetHasExecuted,
+            CallContext::ForkedBy(Pid::new(7)),
+        ];
+        for context in maps.into_iter().chain(others) {
+            assert_eq!(WireContext::from(context).get().ok(), Some(context));
+        }
+
+        for (kind, value) in [(0, 1), (3, 0), (3, 1 << 32), (7, 0)] {
+            assert!(
+                WireContext {
+                    kind: U32::new(kind),
+                    value: U64::new(value)
+                }
+                .get()
+                .is_err()
+            );
+        }
     }
 }

@@ -215,6 +215,7 @@ impl TestNode {
             buffers: count.into(),
             arguments: arguments.map(Into::into),
             result: handle.into(),
+            context: Default::default(),
         };
         result_of(&self.exchange(Kind::Call, &[header.as_bytes(), &body], Some(Kind::CallReply))?)
             .map(|_| handle)

@@ -12,7 +12,7 @@ use afield_export::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
 use afield_home_sys::thread::lock;
-use afield_link::wire::{CallHeader, presentable};
+use afield_link::wire::{CallContext, CallHeader, presentable};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
 
@@ -61,14 +61,15 @@ pub(crate) enum PtracePeer {
 }
 
 impl PtracePeer {
-    fn of(deputy: &DeputyEntry, header: &CallHeader) -> Option<Self> {
+    fn of(deputy: &DeputyEntry, header: &CallHeader, context: CallContext) -> Option<Self> {
         let [request, target] = [0, 1].map(|index: usize| header.arguments[index].get() as u32);
         match (header.number.get(), request) {
             (nr::PTRACE, libc::PTRACE_TRACEME) => {
-                let thread = Some(target).filter(|thread| *thread != 0);
-                deputy
-                    .parent
-                    .map(|parent| Self::Tracer(parent, thread.map(Pid::new)))
+                let thread = match context {
+                    CallContext::ForkedBy(thread) => Some(thread),
+                    _ => None,
+                };
+                deputy.parent.map(|parent| Self::Tracer(parent, thread))
             }
             (nr::PTRACE, _) => Some(Self::Traced(Pid::new(target))),
             _ => None,
@@ -116,7 +117,7 @@ pub(crate) fn call_home(
     session: &Arc<Session>,
     deputy: &Arc<DeputyEntry>,
     id: u64,
-    header: &CallHeader,
+    (header, context): (&CallHeader, CallContext),
     errno: Errno,
 ) -> Result<(), SessionError> {
     let number = header.number.get();
@@ -146,7 +147,7 @@ pub(crate) fn call_home(
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
     session.emit(Event::NeedsHome(HomeCall {
         guest: Arc::clone(deputy),
-        peer: PtracePeer::of(deputy, header),
+        peer: PtracePeer::of(deputy, header, context),
         id,
         number,
         errno,
@@ -264,13 +265,14 @@ pub(super) fn share_at_home(
     deputy: &Arc<DeputyEntry>,
     id: u64,
     header: &CallHeader,
+    context: CallContext,
 ) -> Result<(), SessionError> {
     let (pid, number) = (deputy.pid, header.number.get());
     let name = match number {
         nr::MMAP => "shared memory",
         _ => syscalls::row(number).map_or("", |row| row.name),
     };
-    let maps = |kind: Mapped| number == nr::MMAP && header.arguments[0].get() == kind as u64;
+    let maps = |kind: Mapped| context == CallContext::Maps(kind);
     let request = SharingCall {
         session: session.number,
         id,

@@ -11,13 +11,14 @@ use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::shared_reader::Next;
-use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, Usage};
+use afield_link::wire::{self, CallContext, CallHeader, HandleHeader, HandleOp, Usage, Variant};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{ToDeputy, ToSupervisor};
 use afield_proto::trips::Operation;
 use afield_streams::backlog::Disposition;
 use afield_streams::table::{Cancelled, Exit};
 use tracing::debug;
+use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::confinement::reporting;
@@ -210,18 +211,18 @@ impl Session {
 
     fn pass_call(self: &Arc<Self>, frame: &Frame) -> Result<(), SessionError> {
         let (header, _) = wire::split::<CallHeader>(&frame.payload, "call")?;
-        let number = header.number.get();
+        let (number, context) = (header.number.get(), header.context.get()?);
         // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
         let Some(deputy) = self.deputy(header.pid.get()) else {
             self.node.kill(header.pid.get())?;
             return self.fail_call(frame.id, Errno::EINTR);
         };
         if home_calls::is_sharing(header) {
-            return home_calls::share_at_home(self, &deputy, frame.id, header);
+            return home_calls::share_at_home(self, &deputy, frame.id, header, context);
         }
 
         if let Some(errno) = home_calls::refusal(header) {
-            return home_calls::call_home(self, &deputy, frame.id, header, errno);
+            return home_calls::call_home(self, &deputy, frame.id, (header, context), errno);
         }
 
         let operation = Operation::call(number);
@@ -249,15 +250,13 @@ impl Session {
             }
         }
 
-        if let nr::GETXATTR | nr::LGETXATTR = number
-            && let node @ 1.. = header.arguments[4].get()
-        {
-            prefetch::sibling_acls(self, node)?;
+        if let CallContext::AclOf(inode) = context {
+            prefetch::sibling_acls(self, inode)?;
         }
         if number == nr::INOTIFY_ADD_WATCH {
             self.files.cache.watch(header.arguments[2].get() as u32);
         }
-        if number == nr::SETPGID
+        if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
             && let Some(errno) = self.refuse_group(&deputy, header)
         {
             return self.fail_call(frame.id, errno);
@@ -282,13 +281,12 @@ impl Session {
         }
     }
 
-    /// Returns an errno if a guest's `setpgid` targets a child that has called `execve`. Such a call must
-    /// fail, but home's kernel never saw the `execve`. The node therefore flags this case in an extra, third
-    /// argument.
+    /// Returns the errno of a `setpgid` whose target has called `execve`, if that target is the caller's child. Home's
+    /// kernel would allow the call, because it never saw the `execve`.
     fn refuse_group(&self, deputy: &DeputyEntry, header: &CallHeader) -> Option<Errno> {
         let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
         let child = self.deputy(Pid::new(u32::try_from(target).ok()?))?;
-        if child.parent != Some(deputy.pid) || header.arguments[2].get() == 0 {
+        if child.parent != Some(deputy.pid) {
             return None;
         }
         let session = afield_home_sys::process::session;
@@ -304,7 +302,8 @@ impl Session {
         let op = HandleOp::from_wire(header.op.get());
         let handle = header.handle.get();
         let (pid, target) = (header.pid.get(), Target::Handle(handle));
-        let is_writeback = op == Some(HandleOp::Write) && header.size.get() == 1;
+        let variant = header.variant()?;
+        let is_writeback = variant == Variant::WriteBack;
         match op {
             Some(HandleOp::Close) => lost_writes::closed(self, pid, target),
             Some(op @ (HandleOp::Write | HandleOp::Sync)) if !is_writeback => {
@@ -403,14 +402,12 @@ impl Session {
         if op == Some(HandleOp::Open) {
             // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file
             // if that holds a lock.
-            let (node, open) = (header.handle.get(), <[u8; 8]>::try_from(data));
-            let is_open = open.is_ok();
-            let file = match open {
-                Ok(open) => self
-                    .files
-                    .open_files
-                    .transfer_locked_file(u64::from_le_bytes(open), node),
-                Err(_) => admission::open(self, &deputy, node, header.argument.get() as u32)?,
+            let (inode, is_open) = (header.handle.get(), variant == Variant::LockedFile);
+            let file = if is_open {
+                let (open, _) = wire::split::<U64>(data, "locked file")?;
+                self.files.open_files.transfer_locked_file(open.get(), inode)
+            } else {
+                admission::open(self, &deputy, inode, header.argument.get() as u32)?
             };
             let handle = self.new_handles(1);
             let file = file.and_then(|file| {

@@ -394,6 +394,7 @@ impl Node {
             buffers: 0.into(),
             arguments: [0.into(); 6],
             result: 0.into(),
+            context: Default::default(),
         };
         self.writer
             .write_frame(Kind::Call, id, &[header.as_bytes()])
@@ -409,6 +410,7 @@ impl Node {
             argument: 0.into(),
             size: 0.into(),
             flags: 0.into(),
+            variant: 0.into(),
         };
         self.writer
             .write_frame(Kind::Handle, id, &[header.as_bytes(), data])

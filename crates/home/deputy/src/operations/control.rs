@@ -3,6 +3,7 @@
 use afield_abi::fuse::{LOCK_FLOCK, LockRequest, SetAttributesRequest, set_flag};
 use afield_export::files::locks;
 use afield_home_sys::object::{self, Operand};
+use afield_link::wire::Variant;
 use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
 use rustix::event::{PollFlags, Timespec};
@@ -45,7 +46,10 @@ impl Deputy {
 
     pub(super) fn poll(&self, operation: &Operation) {
         let events = PollFlags::from_bits_truncate(operation.argument as u16);
-        let (notify, edge) = (operation.size > 0, operation.size == 2);
+        let (notify, edge) = (
+            operation.variant != Variant::Plain,
+            operation.variant == Variant::NotifyEdges,
+        );
         match self.readiness.init_epoll() {
             Ok(Some(epoll)) => self.send_message_with_fd(0, &FromDeputy::EpollCreated, Some(epoll)),
             Ok(None) => {}
@@ -65,7 +69,10 @@ pub(super) fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Out
     let Ok((request, _)) = LockRequest::read_from_prefix(operation.data()) else {
         return Outcome::error(Errno::EINVAL);
     };
-    let (test, wait) = (operation.argument == 0, operation.argument == 2);
+    let (test, wait) = (
+        operation.variant == Variant::TestLock,
+        operation.variant == Variant::AwaitLock,
+    );
 
     if request.flags & LOCK_FLOCK != 0 {
         let result = worker.wait(|flag| object::flock(flag, operation.file(), request.lock.kind, wait));

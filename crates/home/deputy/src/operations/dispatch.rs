@@ -8,7 +8,7 @@ use afield_home_sys::signals::{self, Set};
 use afield_home_sys::thread::lock;
 use afield_home_sys::{message, object, proc};
 use afield_link::frame::PAYLOAD_BYTES_MAX;
-use afield_link::wire::{self, HandleHeader, HandleOp, WireError};
+use afield_link::wire::{self, HandleHeader, HandleOp, Variant, WireError};
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
@@ -64,6 +64,7 @@ impl Deputy {
         let mut operation = Operation {
             id,
             op,
+            variant: header.variant()?,
             delivered: 0,
             number,
             handle,
@@ -94,7 +95,7 @@ impl Deputy {
             }
             HandleOp::Ioctl => self.in_worker(operation, Deputy::control),
             HandleOp::Sync => self.in_worker(operation, |_, worker, operation| {
-                let data_only = operation.argument == 1;
+                let data_only = operation.variant == Variant::DataOnly;
                 Outcome::plain(
                     operation.transfer(worker, |flag| object::sync(flag, operation.file(), data_only)),
                 )

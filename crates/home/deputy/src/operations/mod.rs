@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::signals::{self, Set};
-use afield_link::wire::{self, HandleHeader, HandleOp, reply_flags};
+use afield_link::wire::{self, HandleHeader, HandleOp, Variant, reply_flags};
 use afield_linux::Errno;
 
 use crate::Deputy;
@@ -27,6 +27,7 @@ use crate::workers::{Work, Worker};
 pub(crate) struct Operation {
     id: u64,
     pub(crate) op: HandleOp,
+    pub(crate) variant: Variant,
     number: u64,
     pub(crate) handle: Handle,
     /// Number of bytes to skip at the start of this write. The program has been restarted after a node

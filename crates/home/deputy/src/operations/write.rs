@@ -6,6 +6,7 @@ use afield_home_sys::interrupt::Flag;
 use afield_home_sys::stream::ready_for;
 use afield_home_sys::{object, proc, signals};
 use afield_link::wire;
+use afield_link::wire::Variant;
 use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
 use rustix::event::PollFlags;
@@ -18,7 +19,7 @@ use crate::workers::Worker;
 
 impl Deputy {
     pub(super) fn begin_write(self: &Arc<Self>, operation: Operation) {
-        if operation.size == 1 {
+        if operation.variant == Variant::WriteBack {
             // Write inline, so that the data is in the file before any later message takes effect.
             let outcome = write_back_mapped(&operation);
             if let Err(errno) = outcome.result {

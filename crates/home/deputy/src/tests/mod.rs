@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use afield_home_sys::{interrupt, process, signals as kernel_signals};
 use afield_link::frame::{Frame, Kind};
-use afield_link::wire::{self, Buffer, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply};
+use afield_link::wire::{self, Buffer, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, Variant};
 use afield_linux::Pid;
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{FromDeputy, ToDeputy};
@@ -155,6 +155,7 @@ impl FakeAgent {
             buffers: (buffers.len() as u32).into(),
             arguments: arguments.map(Into::into),
             result: 0.into(),
+            context: Default::default(),
         };
         let mut payload = header.as_bytes().to_vec();
         for buffer in buffers {
@@ -168,12 +169,13 @@ impl FakeAgent {
     /// Asks the deputy to perform `op` on its open file `handle`. Returns the request's ID.
     fn operate(
         &mut self,
-        op: HandleOp,
+        op: impl Into<(HandleOp, Variant)>,
         handle: u64,
         (offset, argument, size): (i64, u64, u32),
         flags: i32,
         data: &[u8],
     ) -> u64 {
+        let (op, variant) = op.into();
         let header = HandleHeader {
             pid: self.pid.into(),
             op: (op as u32).into(),
@@ -182,6 +184,7 @@ impl FakeAgent {
             argument: argument.into(),
             size: size.into(),
             flags: (flags as u32).into(),
+            variant: (variant as u32).into(),
         };
         let mut payload = header.as_bytes().to_vec();
         payload.extend_from_slice(data);

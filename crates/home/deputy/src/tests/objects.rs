@@ -54,7 +54,7 @@ fn the_offset_of_a_file_is_shared() {
     let id = deputy.operate(HandleOp::Allocate, 1, (0, 0, 0), 0, &length);
     assert_eq!(deputy.operation_answer(id).0, 0);
     assert_eq!(ours.metadata().unwrap().len(), 64);
-    let id = deputy.operate(HandleOp::Sync, 1, (0, 1, 0), 0, &[]);
+    let id = deputy.operate((HandleOp::Sync, Variant::DataOnly), 1, (0, 0, 0), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, 0);
 }
 
@@ -188,14 +188,14 @@ fn readiness_is_reported_once() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
     let mut deputy = FakeAgent::start(&[&reader]);
     let readable = libc::POLLIN as u64;
-    let id = deputy.operate(HandleOp::Poll, 1, (0, readable, 1), 0, &[]);
+    let id = deputy.operate((HandleOp::Poll, Variant::NotifyOnce), 1, (0, readable, 0), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, 0);
     rustix::io::write(&writer, b"x").unwrap();
     assert!(matches!(
         deputy.message(),
         (_, FromDeputy::Ready { handle: 1, .. })
     ));
-    let id = deputy.operate(HandleOp::Poll, 1, (0, readable, 1), 0, &[]);
+    let id = deputy.operate((HandleOp::Poll, Variant::NotifyOnce), 1, (0, readable, 0), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, i64::from(libc::POLLIN));
     let id = deputy.operate(HandleOp::GetFlags, 1, (0, 0, 0), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, i64::from(libc::O_RDONLY));

@@ -13,7 +13,7 @@ use afield_link::frame::Kind;
 use afield_link::message::{
     self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, PassedDescriptor,
 };
-use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
+use afield_link::wire::{self, Buffer, CallContext, CallHeader, HandleOp, Variant};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::{RESERVED_BITS, handles};
@@ -447,13 +447,18 @@ fn send_from(
         }));
     }
     call.object = Some(handle);
+    let variant = if many {
+        Variant::ManyMessages
+    } else {
+        Variant::Plain
+    };
     supervisor.begin(call, true, |id| {
         handles::send_operation_with(
             &supervisor.mount,
             id,
             pid,
-            (HandleOp::Send, handle),
-            (0, u64::from(flags), usize::from(many)),
+            ((HandleOp::Send, variant), handle),
+            (0, u64::from(flags), 0),
             (&request, 0),
         )
     })
@@ -548,6 +553,7 @@ fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> C
         buffers: 0.into(),
         arguments: [one, two, three, four, five, 0].map(Into::into),
         result: 0.into(),
+        context: CallContext::None.into(),
     }
 }
 

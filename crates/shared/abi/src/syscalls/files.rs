@@ -165,14 +165,13 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SETXATTRAT, Event(Notify))
         .handler(Handler::AttributeAt)
         .note(XATTR_NOTE),
-    // The node adds a fifth argument that identifies the file whose ACL is read.
     call(nr::GETXATTR, Event(Notify))
         .handler(Handler::Attribute)
-        .shaped([String, String, Out(ATTRIBUTE), Value, Value])
+        .shaped([String, String, Out(ATTRIBUTE), Value])
         .note(XATTR_NOTE),
     call(nr::LGETXATTR, Event(Notify))
         .handler(Handler::Attribute)
-        .shaped([String, String, Out(ATTRIBUTE), Value, Value])
+        .shaped([String, String, Out(ATTRIBUTE), Value])
         .note(XATTR_NOTE),
     call(nr::FGETXATTR, Event(Notify))
         .handler(Handler::Attribute)

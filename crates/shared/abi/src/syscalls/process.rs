@@ -104,11 +104,10 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::CachedQuery)
         .shaped([Value]),
     call(nr::SETSID, Home),
-    // The session adds a third argument to `setpgid` below: whether the target has called `execve`.
     call(nr::VHANGUP, Home).note("the terminal is home's"),
     call(nr::SETPGID, Home)
         .handler(Handler::ProcessGroup)
-        .shaped([Value, Value, Value]),
+        .shaped([Value, Value]),
     call(nr::PIDFD_OPEN, Home)
         .handler(Handler::ProcessDescriptor)
         .shaped([Value, Value])

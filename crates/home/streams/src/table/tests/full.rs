@@ -29,6 +29,7 @@ fn call(streams: &Streams, id: u64, number: u32, argument: i32) -> Disposition {
         buffers: 0.into(),
         arguments: [HANDLE, argument as u64, 0, 0, 0, 0].map(Into::into),
         result: 0.into(),
+        context: Default::default(),
     };
     streams.pass_call(&header, id, header.as_bytes())
 }

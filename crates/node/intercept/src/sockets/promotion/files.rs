@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use afield_guests::descriptors::{Descriptor, look_up};
-use afield_link::wire::HandleOp;
+use afield_link::wire::{HandleOp, Variant};
 use afield_linux::{Errno, Pid};
 use afield_trace::{Order, Task, Watch};
 
@@ -168,8 +168,10 @@ impl Promotion {
             self.made_file(supervisor, call, thing, (handle, flags, offset));
         };
         let how = u64::from(flags & REOPEN_FLAGS);
-        let locked = locked.as_ref().map_or(&[][..], |locked| locked);
-        let what = (HandleOp::Open, node, (offset, how, 0));
+        let (variant, locked) = locked
+            .as_ref()
+            .map_or((Variant::Plain, &[][..]), |locked| (Variant::LockedFile, locked));
+        let what = ((HandleOp::Open, variant), node, (offset, how, 0));
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 

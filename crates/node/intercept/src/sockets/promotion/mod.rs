@@ -53,7 +53,7 @@ use std::time::{Duration, Instant};
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
 use afield_guests::descriptors::look_up;
 use afield_link::promotion::{self, Kind, ObjectSpec};
-use afield_link::wire::{self, HandleOp};
+use afield_link::wire::{self, HandleOp, Variant};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles;
@@ -258,7 +258,7 @@ type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusa
 fn ask(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
-    (op, handle, what): (HandleOp, u64, (i64, u64, usize)),
+    (op, handle, what): (impl Into<(HandleOp, Variant)>, u64, (i64, u64, usize)),
     (data, flags): (&[u8], u32),
     then: OnAnswer,
 ) {
