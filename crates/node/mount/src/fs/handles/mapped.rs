@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest, RequestHeader, WriteReply, WriteRequest};
 use afield_link::frame::FILE_ID;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{HandleOp, Variant};
 use afield_linux::proc::{self, Maps};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
@@ -228,7 +228,7 @@ pub(super) fn write_back(
         shared.files.expect(unique, pending);
         let operation = Operation {
             offset: (request.offset + part.start as u64) as i64,
-            size: 1,
+            variant: Variant::WriteBack,
             data: &data[part],
             ..Operation::new(HandleOp::Write, handle)
         };

@@ -3,7 +3,7 @@
 
 use afield_guests::descriptors::current_call;
 use afield_link::frame::{FILE_ID, Kind};
-use afield_link::wire::{HandleHeader, HandleOp};
+use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_linux::arch::nr;
 use afield_linux::{Errno, Pid};
 use tracing::debug;
@@ -36,6 +36,7 @@ pub(super) fn is_continuation(tid: Pid, offset: u64) -> bool {
 
 pub(super) struct Operation<'a> {
     pub(super) op: HandleOp,
+    pub(super) variant: Variant,
     pub(super) handle: u64,
     pub(super) offset: i64,
     pub(super) argument: u64,
@@ -48,6 +49,7 @@ impl Operation<'_> {
     pub(super) fn new(op: HandleOp, handle: u64) -> Self {
         Self {
             op,
+            variant: Variant::Plain,
             handle,
             offset: -1,
             argument: 0,
@@ -66,6 +68,7 @@ impl Operation<'_> {
             argument: self.argument.into(),
             size: (self.size as u32).into(),
             flags: self.flags.into(),
+            variant: (self.variant as u32).into(),
         };
 
         let send = || {
@@ -106,16 +109,18 @@ pub fn send_operation_with(
     shared: &Shared,
     id: u64,
     pid: Pid,
-    (op, handle): (HandleOp, u64),
+    (op, handle): (impl Into<(HandleOp, Variant)>, u64),
     (offset, argument, size): (i64, u64, usize),
     (data, flags): (&[u8], u32),
 ) -> Result<(), Errno> {
+    let (op, variant) = op.into();
     if op == HandleOp::Open {
         // The deputy will read the file at home. If the data cannot be stored there, home fails the open.
         let spilled = shared.files.home.retained.spill(shared, handle);
         spilled?;
     }
     Operation {
+        variant,
         offset,
         argument,
         size,

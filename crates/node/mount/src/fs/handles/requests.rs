@@ -11,7 +11,7 @@ use afield_abi::fuse::{
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{HandleOp, Variant};
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
@@ -341,9 +341,10 @@ impl Call<'_> {
 
         let operation = Operation {
             argument: u64::from(request.events),
-            size: match (known.edge, notify) {
-                (true, _) => 2,
-                (false, notify) => usize::from(notify),
+            variant: match (known.edge, notify) {
+                (true, _) => Variant::NotifyEdges,
+                (false, true) => Variant::NotifyOnce,
+                (false, false) => Variant::Plain,
             },
             ..Operation::new(HandleOp::Poll, request.handle)
         };
@@ -410,10 +411,10 @@ impl Call<'_> {
         mark_description_lock(self.tid, &mut marked);
 
         let operation = Operation {
-            argument: match opcode {
-                Opcode::GetLock => 0,
-                Opcode::SetLock => 1,
-                _ => 2,
+            variant: match opcode {
+                Opcode::GetLock => Variant::TestLock,
+                Opcode::SetLock => Variant::Plain,
+                _ => Variant::AwaitLock,
             },
             size: size_of::<FileLock>(),
             data: &marked[size_of::<RequestHeader>()..],
@@ -427,7 +428,10 @@ impl Call<'_> {
 
     fn sync(&self, request: SyncRequest) -> Result<Outcome, Errno> {
         let operation = Operation {
-            argument: u64::from(request.flags & SYNC_DATA_ONLY),
+            variant: match request.flags & SYNC_DATA_ONLY {
+                0 => Variant::Plain,
+                _ => Variant::DataOnly,
+            },
             ..Operation::new(HandleOp::Sync, request.handle)
         };
         self.forward(OperationKind::Plain, operation)
