@@ -1,56 +1,56 @@
 //! Execution of the system calls that the node forwards to the deputy.
 
 use std::ffi::CStr;
-use std::net::SocketAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{SET_FILE_FLAGS, nr};
 use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
-use afield_home_sys::thread::lock;
-use afield_home_sys::{object, process, stream};
-use afield_link::wire::{self, CallHeader, NODE_HANDLE, WireError};
+use afield_home_sys::{object, process};
+use afield_link::wire::{self, CallHeader, WireError};
 use afield_linux::Errno;
 use afield_linux::arch::RESTART_ALWAYS;
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{Mode, OFlags};
 
+use crate::channel::Channel;
+use crate::open_files::OpenFiles;
 use crate::operations::is_nonblocking;
-use crate::workers::Worker;
-use crate::{Deputy, move_to_high_fd};
+use crate::workers::{Worker, Workers};
+use crate::{Deputy, connections, move_to_high_fd, waits};
 
 const EINTR: i64 = Errno::EINTR.negated();
 
 impl Deputy {
     /// Executes a forwarded system call, inline or on a worker thread. Every decoded call gets a reply.
-    pub(crate) fn begin_call(self: &Arc<Self>, id: u64, payload: &[u8]) -> Result<(), WireError> {
+    pub(crate) fn begin_call(&self, id: u64, payload: &[u8]) -> Result<(), WireError> {
         let (header, rest) = wire::split::<CallHeader>(payload, "call")?;
         let buffers = wire::decode_buffers(header.buffers.get(), rest)?;
         let number = header.number.get();
         let arguments = header.arguments.map(|argument| argument.get());
 
-        let object = |handle| lock(&self.handles).get(handle).map(|handle| handle.file);
+        let object = |handle| self.open_files.get(handle).map(|handle| handle.file);
         let call = match Prepared::new(number, arguments, &buffers, object) {
-            Ok(call) if call.opens() && !self.is_valid_new_handle(header.result.get()) => {
-                self.fail_call(id, Errno::EINVAL);
+            Ok(call) if call.opens() && !self.open_files.is_valid_new_handle(header.result.get()) => {
+                self.channel.fail_call(id, Errno::EINVAL);
                 return Ok(());
             }
-            Ok(call) if call.opens() && self.is_out_of_descriptors() => {
-                self.fail_call(id, Errno::EMFILE);
+            Ok(call) if call.opens() && self.channel.is_out_of_descriptors() => {
+                self.channel.fail_call(id, Errno::EMFILE);
                 return Ok(());
             }
             Ok(call) => call,
             Err(error) => {
-                self.log(error.to_string());
-                self.fail_call(id, error.errno());
+                self.channel.log(error.to_string());
+                self.channel.fail_call(id, error.errno());
                 return Ok(());
             }
         };
 
         match number {
-            nr::SETRLIMIT if call.register(0) == libc::RLIMIT_NPROC.into() => self.reserve_worker(),
-            nr::PRLIMIT64 if call.register(1) == libc::RLIMIT_NPROC.into() => self.reserve_worker(),
+            nr::SETRLIMIT if call.register(0) == libc::RLIMIT_NPROC.into() => self.workers.reserve_worker(),
+            nr::PRLIMIT64 if call.register(1) == libc::RLIMIT_NPROC.into() => self.workers.reserve_worker(),
             _ => {}
         }
 
@@ -59,127 +59,35 @@ impl Deputy {
             _ => header.result.get(),
         };
         match number {
-            nr::WAIT4 | nr::WAITID => self.begin_wait(id, call),
+            nr::WAIT4 | nr::WAITID => {
+                waits::begin_wait(&self.channel, &self.children, &self.workers, id, call)
+            }
             _ if call.blocks() && !call.file().is_some_and(is_nonblocking) => {
-                self.call_in_worker(id, call, object);
+                call_in_worker(&self.channel, &self.open_files, &self.workers, id, call, object);
             }
             _ => {
                 let mut call = call;
                 let result = self.execute_inline(&mut call);
-                let result = self.adopt_result(&mut call, result, object);
-                self.answer_call(id, result, &call);
+                let result = adopt_result(&self.channel, &self.open_files, &mut call, result, object);
+                self.channel.answer_call(id, result, &call);
             }
         }
         Ok(())
     }
 
-    /// Returns whether `handle` is a valid id for a newly opened file. The node chooses the id, which must be
-    /// unused and in the node's range.
-    pub(crate) fn is_valid_new_handle(&self, handle: u64) -> bool {
-        handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
-    }
-
-    /// Finishes a guest's forwarded system call, and returns the result to send to the node. If the call
-    /// created a descriptor, stores the descriptor under the id `handle` and returns 0.
-    ///
-    /// If the call made or accepted a connection, tells the agent that it may read ahead on that socket.
-    fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
-        match call.take_descriptor() {
-            Some(file) => {
-                self.report_connection(handle, file.as_fd(), true);
-                lock(&self.handles).insert_guest_created(handle, file);
-                0
-            }
-            None if call.number() == nr::CONNECT && [0, Errno::EINPROGRESS.negated()].contains(&result) => {
-                let object = lock(&self.handles).get(handle);
-                if let Some(object) = object {
-                    self.report_connection(handle, object.file.as_fd(), object.guest_created);
-                }
-                result
-            }
-            None => result,
-        }
-    }
-
     /// Tells the agent which of the job's inherited files allow read-ahead or buffered writes. The candidates
     /// are TCP connections, pipes and writable files.
     pub fn report_inherited(&self) {
-        let all = lock(&self.handles).all();
+        let all = self.open_files.lock().all();
         for (handle, object) in all {
             if crate::rerun::effects::needs_deputy(object.file.as_fd()) {
                 continue;
             }
             if object.is_streamable() {
-                self.send_message(0, &FromDeputy::Inherited { handle });
+                self.channel.send_message(0, &FromDeputy::Inherited { handle });
             } else {
-                self.report_connection(handle, object.file.as_fd(), false);
+                connections::report_connection(&self.channel, handle, object.file.as_fd(), false);
             }
-        }
-    }
-
-    /// Tells the agent that it may read ahead on the connected socket `file`. This applies to TCP sockets,
-    /// and to UNIX stream sockets that the guest created (`own`). Other sockets are ignored. Call before the
-    /// guest learns that the socket is connected.
-    pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
-        use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
-        if sockopt::socket_type(file) != Ok(SocketType::STREAM) {
-            return;
-        }
-
-        if sockopt::socket_domain(file) == Ok(AddressFamily::UNIX) {
-            if own && rustix::net::getpeername(file).is_ok() {
-                let receives = stream::channel_id(file).filter(|_| !stream::identifies_senders(file));
-                self.send_message(
-                    0,
-                    &FromDeputy::Connected {
-                        handle,
-                        local: None,
-                        own,
-                        receives,
-                    },
-                );
-            }
-            return;
-        }
-
-        if sockopt::socket_protocol(file) != Ok(Some(ipproto::TCP)) {
-            return;
-        }
-
-        let local = rustix::net::getsockname(file).ok();
-        if let Some(local) = local.and_then(|local| SocketAddr::try_from(local).ok())
-            && local.port() != 0
-        {
-            let (local, receives) = (Some(local), None);
-            self.send_message(
-                0,
-                &FromDeputy::Connected {
-                    handle,
-                    local,
-                    own,
-                    receives,
-                },
-            );
-        }
-    }
-
-    /// Tells the agent that the guest has opened `file`, if it is a FIFO.
-    pub(crate) fn report_fifo(&self, handle: u64, file: BorrowedFd<'_>) {
-        if rustix::fs::fstat(file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFIFO)
-            && let Ok(flags) = rustix::fs::fcntl_getfl(file)
-            && !flags.contains(OFlags::PATH)
-        {
-            let own = flags & OFlags::RWMODE != OFlags::RDONLY;
-            let receives = stream::channel_id(file).filter(|_| !flags.contains(OFlags::WRONLY));
-            self.send_message(
-                0,
-                &FromDeputy::Connected {
-                    handle,
-                    local: None,
-                    own,
-                    receives,
-                },
-            );
         }
     }
 
@@ -192,7 +100,7 @@ impl Deputy {
                     // A pure query, which the node answers.
                     None => 0,
                     Some(action) => {
-                        let mut dispositions = lock(&self.dispositions);
+                        let mut dispositions = self.signals.dispositions();
                         dispositions
                             .set(signal, action)
                             .map_or_else(Errno::negated, |()| 0)
@@ -258,11 +166,49 @@ impl Deputy {
             },
         }
     }
+}
 
-    /// Executes a guest's forwarded system call on a worker thread, which also sends the reply. Used for
-    /// calls that may block but need no other special handling.
-    fn call_in_worker(self: &Arc<Self>, id: u64, mut call: Prepared, handle: u64) {
-        let work = move |worker: &mut Worker<'_>| {
+/// Finishes a guest's forwarded system call, and returns the result to send to the node. If the call
+/// created a descriptor, stores the descriptor under the id `handle` and returns 0.
+///
+/// If the call made or accepted a connection, tells the agent that it may read ahead on that socket.
+fn adopt_result(
+    channel: &Channel,
+    open_files: &OpenFiles,
+    call: &mut Prepared,
+    result: i64,
+    handle: u64,
+) -> i64 {
+    match call.take_descriptor() {
+        Some(file) => {
+            connections::report_connection(channel, handle, file.as_fd(), true);
+            open_files.lock().insert_guest_created(handle, file);
+            0
+        }
+        None if call.number() == nr::CONNECT && [0, Errno::EINPROGRESS.negated()].contains(&result) => {
+            let object = open_files.get(handle);
+            if let Some(object) = object {
+                connections::report_connection(channel, handle, object.file.as_fd(), object.guest_created);
+            }
+            result
+        }
+        None => result,
+    }
+}
+
+/// Executes a guest's forwarded system call on a worker thread, which also sends the reply. Used for
+/// calls that may block but need no other special handling.
+fn call_in_worker(
+    channel: &Arc<Channel>,
+    open_files: &Arc<OpenFiles>,
+    workers: &Arc<Workers>,
+    id: u64,
+    mut call: Prepared,
+    handle: u64,
+) {
+    let work = {
+        let (channel, open_files) = (Arc::clone(channel), Arc::clone(open_files));
+        move |worker: &mut Worker<'_>| {
             let result = loop {
                 let result = worker.wait(|flag| call.execute(flag));
                 if result != EINTR || worker.cancelled() {
@@ -271,15 +217,15 @@ impl Deputy {
             };
             // From `connect`, `EINTR` would mean that the connection is in progress.
             if call.number() == nr::CONNECT && !worker.has_begun() {
-                return worker.deputy.answer_call(id, RESTART_ALWAYS, &call);
+                return channel.answer_call(id, RESTART_ALWAYS, &call);
             }
 
-            let result = worker.deputy.adopt_result(&mut call, result, handle);
-            worker.deputy.answer_call(id, result, &call);
-        };
-        if let Err(errno) = self.submit(id, Box::new(work)) {
-            self.fail_call(id, errno);
+            let result = adopt_result(&channel, &open_files, &mut call, result, handle);
+            channel.answer_call(id, result, &call);
         }
+    };
+    if let Err(errno) = workers.submit(id, Box::new(work)) {
+        channel.fail_call(id, errno);
     }
 }
 

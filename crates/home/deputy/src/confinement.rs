@@ -4,7 +4,6 @@
 //! uses those descriptors instead of the paths, never widens a descriptor's access mode, and runs under
 //! Landlock.
 
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -25,8 +24,10 @@ use afield_view::View;
 use rustix::fs::{self, FileType, OFlags};
 use zerocopy::FromBytes;
 
+use crate::channel::Channel;
+use crate::open_files::OpenFiles;
 use crate::operations::Operation;
-use crate::{Deputy, move_to_high_fd};
+use crate::resolved::ResolvedPath;
 
 /// Maximum number of socket addresses that a deputy remembers for `getsockname`.
 const ADDRESSES_MAX: usize = 1024;
@@ -49,30 +50,6 @@ struct State {
     /// really bound these sockets through paths in `/proc`, but `getsockname` must report the guest's
     /// address.
     addresses: Vec<(u64, Vec<u8>)>,
-}
-
-/// A path argument of a guest's system call, resolved to an `O_PATH` descriptor. If the call creates a file,
-/// this holds the parent directory's descriptor and the new name.
-type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
-
-/// `O_PATH` descriptors for the path arguments of the guest's unanswered system calls, by request id. The
-/// agent opened the descriptors after checking the job's access rules.
-#[derive(Debug, Default)]
-pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
-
-impl ResolvedPaths {
-    pub(crate) fn add(&self, id: u64, file: OwnedFd, name: Option<Vec<u8>>) {
-        lock(&self.0)
-            .entry(id)
-            .or_default()
-            .push((move_to_high_fd(file), name));
-    }
-
-    pub(crate) fn release(&self, id: u64) {
-        if is_confined() {
-            lock(&self.0).remove(&id);
-        }
-    }
 }
 
 /// Returns whether this deputy has ever served a guest with isolation settings, such as file access limits.
@@ -101,91 +78,90 @@ pub(crate) fn remember(view: View) {
     IS_CONFINED.store(true, Ordering::Relaxed);
 }
 
-impl Deputy {
-    /// Permanently applies the job's access rules in `view` to this deputy, using Landlock if available.
-    pub(crate) fn confine(&self, view: View) {
-        let mut state = lock(&STATE);
-        let state = state.get_or_insert_default();
-        IS_CONFINED.store(true, Ordering::Relaxed);
-        if state.enforced != view && view.confines() {
-            state.enforced = view.clone();
-            let files: Vec<_> = lock(&self.handles).regular_files().cloned().collect();
-            let open: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-            let result = afield_confine::kernel::restrict_self(&view, &open, &self.dump_directory);
-            state.has_landlock = result
-                .inspect_err(|error| self.log(format!("Landlock: {error}")))
-                .unwrap_or(false);
+/// Permanently applies the job's access rules in `view` to this deputy, using Landlock if available.
+pub(crate) fn confine(channel: &Channel, open_files: &OpenFiles, dump_directory: &Path, view: View) {
+    let mut state = lock(&STATE);
+    let state = state.get_or_insert_default();
+    IS_CONFINED.store(true, Ordering::Relaxed);
+    if state.enforced != view && view.confines() {
+        state.enforced = view.clone();
+        let files: Vec<_> = open_files.lock().regular_files().cloned().collect();
+        let open: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+        let result = afield_confine::kernel::restrict_self(&view, &open, dump_directory);
+        state.has_landlock = result
+            .inspect_err(|error| channel.log(format!("Landlock: {error}")))
+            .unwrap_or(false);
+    }
+    state.view = view;
+}
+
+/// Replaces the path arguments in a guest's forwarded call with `/proc/self/fd` links. The agent has
+/// already checked each path and sent the deputy a descriptor for it. If a descriptor is missing, fails
+/// the call and returns `false`.
+pub(crate) fn substitute_paths(channel: &Channel, open_files: &OpenFiles, frame: &mut Frame) -> bool {
+    let result = match (&mut *lock(&STATE), frame.kind) {
+        (Some(state), Kind::Call | Kind::Handle) => channel.resolved.with(frame.id, |paths| {
+            let mut paths = paths.iter();
+            targets::rewrite(frame.kind, &frame.payload, &mut |target| {
+                substitute(open_files, state, target, paths.next().ok_or(Errno::EACCES)?)
+            })
+        }),
+        (None, Kind::Call) => targets::rewrite_anchor(&frame.payload, |anchor| {
+            link_to(channel, open_files, anchor, frame.id).ok_or(Errno::ENOENT)
+        }),
+        _ => return true,
+    };
+
+    match result {
+        Ok(None) => return true,
+        Ok(Some(payload)) => {
+            frame.payload = payload;
+            return true;
         }
-        state.view = view;
+        Err(errno) if frame.kind == Kind::Call => channel.fail_call(frame.id, errno),
+        Err(errno) => channel.answer_operation(frame.id, Err(errno), &[]),
     }
+    false
+}
 
-    /// Replaces the path arguments in a guest's forwarded call with `/proc/self/fd` links. The agent has
-    /// already checked each path and sent the deputy a descriptor for it. If a descriptor is missing, fails
-    /// the call and returns `false`.
-    pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
-        let result = match (&mut *lock(&STATE), frame.kind) {
-            (Some(state), Kind::Call | Kind::Handle) => {
-                let resolved = lock(&self.resolved.0);
-                let mut resolved = resolved.get(&frame.id).into_iter().flatten();
-                targets::rewrite(frame.kind, &frame.payload, &mut |target| {
-                    self.substitute(state, target, resolved.next().ok_or(Errno::EACCES)?)
-                })
-            }
-            (None, Kind::Call) => targets::rewrite_anchor(&frame.payload, |anchor| {
-                self.link_to(anchor, frame.id).ok_or(Errno::ENOENT)
-            }),
-            _ => return true,
-        };
+/// Returns the deputy's own path to the open file at which the path of call `id` starts.
+fn link_to(channel: &Channel, open_files: &OpenFiles, anchor: Anchor, id: u64) -> Option<Vec<u8>> {
+    let number = match anchor {
+        Anchor::Handle(handle) => open_files.get(handle)?.file.as_raw_fd(),
+        Anchor::Inode(_) => channel
+            .resolved
+            .with(id, |paths| Some(paths.first()?.0.as_raw_fd()))?,
+    };
+    Some(format!("/proc/self/fd/{number}").into_bytes())
+}
 
-        match result {
-            Ok(None) => return true,
-            Ok(Some(payload)) => {
-                frame.payload = payload;
-                return true;
-            }
-            Err(errno) if frame.kind == Kind::Call => self.fail_call(frame.id, errno),
-            Err(errno) => self.answer_operation(frame.id, Err(errno), &[]),
+fn substitute(
+    open_files: &OpenFiles,
+    state: &mut State,
+    target: Target<'_>,
+    (file, name): &ResolvedPath,
+) -> Result<Vec<u8>, Errno> {
+    let link = format!("/proc/self/fd/{}", file.as_raw_fd()).into_bytes();
+    let Some(name) = name else {
+        return Ok(link);
+    };
+
+    if let Purpose::Bind(handle) = target.purpose {
+        // Peers see the path that is bound, so keep it where possible. Changing a link in it after this check can
+        // at most create a socket file elsewhere, and Landlock keeps that within a node's grant.
+        if (state.has_landlock || !state.view.is_restricted()) && leads_to(target.path, file, name) {
+            return Ok(target.path.to_vec());
         }
-        false
+        let socket = open_files
+            .get(handle)
+            .and_then(|handle| inode(handle.file.as_fd()))
+            .ok_or(Errno::EBADF)?;
+        state
+            .addresses
+            .insert(0, (socket, [&UNIX_FAMILY, target.path, b"\0"].concat()));
+        state.addresses.truncate(ADDRESSES_MAX);
     }
-
-    /// Returns the deputy's own path to the open file at which the path of call `id` starts.
-    fn link_to(&self, anchor: Anchor, id: u64) -> Option<Vec<u8>> {
-        let number = match anchor {
-            Anchor::Handle(handle) => lock(&self.handles).get(handle)?.file.as_raw_fd(),
-            Anchor::Inode(_) => lock(&self.resolved.0).get(&id)?.first()?.0.as_raw_fd(),
-        };
-        Some(format!("/proc/self/fd/{number}").into_bytes())
-    }
-
-    fn substitute(
-        &self,
-        state: &mut State,
-        target: Target<'_>,
-        (file, name): &ResolvedPath,
-    ) -> Result<Vec<u8>, Errno> {
-        let link = format!("/proc/self/fd/{}", file.as_raw_fd()).into_bytes();
-        let Some(name) = name else {
-            return Ok(link);
-        };
-
-        if let Purpose::Bind(handle) = target.purpose {
-            // Peers see the path that is bound, so keep it where possible. Changing a link in it after this check can
-            // at most create a socket file elsewhere, and Landlock keeps that within a node's grant.
-            if (state.has_landlock || !state.view.is_restricted()) && leads_to(target.path, file, name) {
-                return Ok(target.path.to_vec());
-            }
-            let socket = lock(&self.handles)
-                .get(handle)
-                .and_then(|handle| inode(handle.file.as_fd()))
-                .ok_or(Errno::EBADF)?;
-            state
-                .addresses
-                .insert(0, (socket, [&UNIX_FAMILY, target.path, b"\0"].concat()));
-            state.addresses.truncate(ADDRESSES_MAX);
-        }
-        Ok([&link[..], b"/", name].concat())
-    }
+    Ok([&link[..], b"/", name].concat())
 }
 
 fn inode(file: BorrowedFd<'_>) -> Option<u64> {

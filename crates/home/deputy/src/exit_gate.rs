@@ -9,7 +9,7 @@ use afield_linux::Pid;
 use afield_proto::messages::FromDeputy;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::Deputy;
+use crate::channel::Channel;
 
 /// Maximum time to wait for the agent to attach.
 const ATTACH_TIMEOUT: Timespec = Timespec {
@@ -51,12 +51,10 @@ pub fn offer<F: AsFd>(agent: Pid, send: impl FnOnce(Pid) -> io::Result<F> + Send
     })
 }
 
-impl Deputy {
-    pub(crate) fn offer_exit_gate(&self, agent: Pid) -> io::Result<()> {
-        offer(agent, |tid| {
-            let (reader, writer) = io::pipe()?;
-            self.send_message_with_fd(0, &FromDeputy::ExitGate { tid }, Some(&OwnedFd::from(writer)));
-            Ok(reader)
-        })
-    }
+pub(crate) fn offer_exit_gate(channel: &Channel, agent: Pid) -> io::Result<()> {
+    offer(agent, |tid| {
+        let (reader, writer) = io::pipe()?;
+        channel.send_message_with_fd(0, &FromDeputy::ExitGate { tid }, Some(&OwnedFd::from(writer)));
+        Ok(reader)
+    })
 }

@@ -9,7 +9,7 @@ use afield_linux::{Pid, proc};
 use afield_proto::messages::Lost;
 use rustix::net::Shutdown;
 
-use crate::Deputy;
+use crate::{Deputy, semaphores};
 
 /// Maximum time to wait for the lost guest's interrupted calls to return.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ impl Loss {
             lost,
             consequence,
         };
-        if !loss.deputy.workers.cancel_all(CANCEL_TIMEOUT) || loss.deputy.root.is_none() {
+        if !loss.deputy.workers.cancel_all(CANCEL_TIMEOUT) || loss.deputy.user.root().is_none() {
             loss.fail();
         }
         loss
@@ -55,11 +55,13 @@ impl Loss {
     /// Restores the terminal and exits the deputy with status 125. The deputy of a job's first process also
     /// prints why its guest was lost.
     pub fn fail(self) -> ! {
-        self.deputy.abandon_locks();
-        self.deputy.report_fatal(&(self.lost.why + &self.consequence));
+        semaphores::abandon_locks(&self.deputy.open_files, &self.deputy.user);
+        self.deputy
+            .user
+            .report_fatal(&(self.lost.why + &self.consequence));
 
         // If the whole program may run again, its first deputy reports the outcome.
-        let may_run_again = self.deputy.root.is_none()
+        let may_run_again = self.deputy.user.root().is_none()
             && crate::rerun::journal().is_some_and(|journal| journal.obstacle().is_none())
             && FIRST_PROCESS.get().is_some_and(|&first| proc::may_run(first));
         match may_run_again {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use afield_export::files::rights;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
-use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, signals};
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
@@ -18,9 +17,10 @@ use afield_proto::runtime::RuntimeDir;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::mirror::Mirror;
+use crate::operations::open;
 use crate::rerun::{self, effects};
 use crate::restore::Restore;
-use crate::{Deputy, Loss, terminal};
+use crate::{Deputy, Loss, confinement, exit_gate, forks, semaphores, spares, terminal, waits};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl MainLoop {
                         ChannelError::Closed => LossCause::AgentDied.with("the agent died"),
                         error => LossCause::Node.with(error.to_string()),
                     };
-                    let name = deputy.root.as_ref().map_or("job", |root| &root.name);
+                    let name = deputy.user.root().map_or("job", |root| &root.name);
                     let consequence = format!("; {name} ({}) cannot continue", deputy.pid);
                     return Loss::new(deputy, lost, consequence);
                 }
@@ -104,8 +104,11 @@ impl MainLoop {
     }
 
     fn offer_exit_gate(&self, deputy: &Deputy) {
-        if let Some(Err(error)) = self.agent.map(|agent| deputy.offer_exit_gate(agent)) {
-            deputy.log(format!("no exit gate: {error}"));
+        if let Some(Err(error)) = self
+            .agent
+            .map(|agent| exit_gate::offer_exit_gate(&deputy.channel, agent))
+        {
+            deputy.channel.log(format!("no exit gate: {error}"));
         }
     }
 
@@ -134,13 +137,17 @@ impl MainLoop {
         }
 
         // If there is no epoll instance yet, use the channel as a placeholder. It is polled anyway.
-        let watched = deputy.readiness.as_fd().unwrap_or(deputy.channel.as_fd());
+        let watched = deputy
+            .open_files
+            .readiness
+            .as_fd()
+            .unwrap_or(deputy.channel.as_fd());
         let mut polls = [
             PollFd::from_borrowed_fd(deputy.channel.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(deputy.signals.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(watched, PollFlags::IN),
         ];
-        let linger = deputy.stderr_linger_remaining();
+        let linger = deputy.user.stderr_linger_remaining();
         let time = linger.and_then(|time| Timespec::try_from(time).ok());
         match poll(&mut polls, time.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -149,8 +156,7 @@ impl MainLoop {
 
         let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
         if signal || ready {
-            let _sending = lock(&deputy.send_lock);
-            deputy.forward_events()?;
+            deputy.channel.lock().forward_events()?;
         }
         if channel && self.incoming.receive(deputy.channel.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);
@@ -159,16 +165,18 @@ impl MainLoop {
     }
 
     fn handle(&mut self, deputy: &Arc<Deputy>, mut frame: Frame) -> Result<Next, ChannelError> {
-        if !deputy.substitute_paths(&mut frame) {
+        if !confinement::substitute_paths(&deputy.channel, &deputy.open_files, &mut frame) {
             return Ok(Next::Same);
         }
         self.mirror.shrink(deputy);
         match frame.kind {
             Kind::Call => deputy.begin_call(frame.id, &frame.payload)?,
             Kind::Handle => deputy.begin_operation(frame.id, frame.payload)?,
-            Kind::Cancel => deputy.cancel(frame.id),
+            Kind::Cancel => deputy.workers.cancel(frame.id),
             Kind::Control => return self.control(deputy, frame.id, wire::decode(&frame.payload)?),
-            _ => deputy.log(format!("frame of kind {:?} to a deputy", frame.kind)),
+            _ => deputy
+                .channel
+                .log(format!("frame of kind {:?} to a deputy", frame.kind)),
         }
         Ok(Next::Same)
     }
@@ -179,38 +187,52 @@ impl MainLoop {
                 return Ok(deputy.fork(self, id, exit_signal, sibling));
             }
             ToDeputy::Prepare => return Ok(deputy.prepare(self, id)),
-            ToDeputy::Activate { pid } => deputy.activate(pid),
-            ToDeputy::EndSpare { pid } => deputy.end_spare(pid),
-            ToDeputy::EndSpares => deputy.end_spares(),
+            ToDeputy::Activate { pid } => spares::activate(
+                &deputy.channel,
+                &deputy.open_files,
+                &deputy.signals,
+                &deputy.children,
+                pid,
+            ),
+            ToDeputy::EndSpare { pid } => spares::end_spare(&deputy.channel, &deputy.children, pid),
+            ToDeputy::EndSpares => spares::end_spares(&deputy.channel, &deputy.children),
             ToDeputy::SiblingForked { pid } => deputy.children.register(pid),
-            ToDeputy::Unfork { pid } => deputy.unfork(pid),
+            ToDeputy::Unfork { pid } => forks::unfork(&deputy.channel, &deputy.children, pid),
             ToDeputy::Exec {
                 name,
                 arguments,
                 capabilities,
             } => {
-                lock(&deputy.dispositions).reset();
-                deputy.close_semaphores();
+                deputy.signals.dispositions().reset();
+                semaphores::close_semaphores(&deputy.open_files);
                 if let Some(Err(errno)) = capabilities.map(rights::set_capabilities) {
-                    deputy.log(format!("capabilities of a new program: {errno}"));
+                    deputy
+                        .channel
+                        .log(format!("capabilities of a new program: {errno}"));
                 }
                 self.set_title(deputy, &name, &arguments);
             }
             ToDeputy::Ignores { signal, ignored } => {
-                if let Err(error) = lock(&deputy.dispositions).set_ignored(signal as i32, ignored, 0) {
-                    deputy.log(format!("disposition of signal {signal}: {error}"));
+                if let Err(error) = deputy
+                    .signals
+                    .dispositions()
+                    .set_ignored(signal as i32, ignored, 0)
+                {
+                    deputy
+                        .channel
+                        .log(format!("disposition of signal {signal}: {error}"));
                 }
             }
             ToDeputy::Name(name) => set_comm(&name),
             ToDeputy::Title(arguments) => self.set_cmdline(deputy, &arguments),
             ToDeputy::ParentThreadExited => {
                 if let Err(error) = signals::raise_parent_death_signal() {
-                    deputy.log(format!("parent-death signal: {error}"));
+                    deputy.channel.log(format!("parent-death signal: {error}"));
                 }
             }
             ToDeputy::Exit { status } => {
-                deputy.end_spares();
-                deputy.fail_if_diverged(status);
+                spares::end_spares(&deputy.channel, &deputy.children);
+                deputy.user.fail_if_diverged(status);
                 deputy.die(status)
             }
             ToDeputy::Stop { signal, agent } => {
@@ -219,7 +241,7 @@ impl MainLoop {
             }
             ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
             ToDeputy::ChildIsHome { pid } => deputy.children.mark_migrated_home(pid),
-            ToDeputy::Reap { pid } => deputy.reap(pid),
+            ToDeputy::Reap { pid } => waits::reap(&deputy.channel, &deputy.children, pid),
             ToDeputy::Open {
                 handle,
                 flags,
@@ -227,17 +249,32 @@ impl MainLoop {
                 is_open,
             } => {
                 let file = self.incoming.try_take_descriptor()?;
-                match file.filter(|_| is_open || !deputy.is_out_of_descriptors()) {
-                    Some(file) => deputy.open(id, handle, ((!is_open).then_some(flags), offset), file),
-                    None => deputy.answer_operation(id, Err(Errno::EMFILE), &[]),
+                match file.filter(|_| is_open || !deputy.channel.is_out_of_descriptors()) {
+                    Some(file) => open::open(
+                        &deputy.channel,
+                        &deputy.open_files,
+                        &deputy.signals,
+                        &deputy.workers,
+                        &deputy.locks,
+                        (id, handle, file),
+                        ((!is_open).then_some(flags), offset),
+                    ),
+                    None => deputy.channel.answer_operation(id, Err(Errno::EMFILE), &[]),
                 }
             }
-            ToDeputy::Confine(view) => deputy.confine(*view),
-            ToDeputy::Resolved { name } => deputy.resolved.add(id, self.incoming.take_descriptor()?, name),
+            ToDeputy::Confine(view) => {
+                confinement::confine(&deputy.channel, &deputy.open_files, &deputy.dump_directory, *view)
+            }
+            ToDeputy::Resolved { name } => {
+                deputy
+                    .channel
+                    .resolved
+                    .add(id, self.incoming.take_descriptor()?, name)
+            }
             ToDeputy::Directory => {
                 let directory = self.incoming.take_descriptor()?;
                 if let Err(errno) = rustix::process::fchdir(&directory) {
-                    deputy.log(format!("working directory: {errno}"));
+                    deputy.channel.log(format!("working directory: {errno}"));
                 }
             }
             ToDeputy::Lock(request) => {
@@ -246,15 +283,22 @@ impl MainLoop {
                     false => None,
                 };
                 effects::irreversible("it has used record locks");
-                deputy.record_lock(id, request, file);
+                deputy.locks.apply(
+                    &deputy.channel,
+                    &deputy.open_files,
+                    &deputy.workers,
+                    id,
+                    request,
+                    file,
+                );
             }
             ToDeputy::Share { handle } => {
-                let file = lock(&deputy.handles).get(handle).map(|handle| handle.file);
+                let file = deputy.open_files.get(handle).map(|handle| handle.file);
                 let answer = FromDeputy::Shared(file.as_ref().map(|_| ()).ok_or(Errno::EBADF));
-                deputy.send_message_with_fd(id, &answer, file.as_deref());
+                deputy.channel.send_message_with_fd(id, &answer, file.as_deref());
             }
             ToDeputy::ReadAhead { handle } => {
-                let object = lock(&deputy.handles).get(handle);
+                let object = deputy.open_files.get(handle);
                 // The agent reports events after this sample, and `build_and_send` flushes the pending ones. In
                 // the opposite order an edge could be lost between the two.
                 let course = object.as_ref().map(|object| snapshot_of(object.file.as_fd()));
@@ -264,26 +308,28 @@ impl MainLoop {
                         FromDeputy::ReadAhead(ConnectionSnapshot::default())
                     }
                     Some(object) => {
-                        deputy.readiness.delegate(handle, object.file.as_fd());
+                        deputy.open_files.readiness.delegate(handle, object.file.as_fd());
                         FromDeputy::ReadAhead(course.unwrap_or_default())
                     }
                     None => FromDeputy::Shared(Err(Errno::EBADF)),
                 };
-                deputy.build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
+                deputy
+                    .channel
+                    .build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
             }
             ToDeputy::CancelReadAhead { handle } => {
-                let object = lock(&deputy.handles).get(handle);
+                let object = deputy.open_files.get(handle);
                 if let Some(object) = object.filter(|object| !object.is_writable_non_socket()) {
-                    deputy.readiness.take_back(handle, object.file.as_fd());
+                    deputy.open_files.readiness.take_back(handle, object.file.as_fd());
                 }
             }
             ToDeputy::Take { handle } => {
                 let file = self.incoming.take_descriptor()?;
                 if afield_abi::semaphore::is_handle(handle) {
-                    deputy.map_semaphore(handle, file.as_fd());
+                    semaphores::map_semaphore(&deputy.channel, handle, file.as_fd());
                 }
 
-                let mut handles = lock(&deputy.handles);
+                let mut handles = deputy.open_files.lock();
                 // The deputy may already have the handle, either by inheritance or because it was the sender.
                 if handles.get(handle).is_none() {
                     handles.insert(handle, file);
@@ -292,16 +338,16 @@ impl MainLoop {
                 }
             }
             ToDeputy::Unlock { node } => {
-                lock(&deputy.locks).remove(node);
-                deputy.send_message(id, &FromDeputy::Unlocked);
+                deputy.locks.remove(node);
+                deputy.channel.send_message(id, &FromDeputy::Unlocked);
             }
             ToDeputy::LocksMoved(nodes) => {
-                let unknown = lock(&deputy.locks).renumber(&nodes);
+                let unknown = deputy.locks.renumber(&nodes);
                 for file in unknown {
-                    lock(&deputy.handles).pin(file);
+                    deputy.open_files.lock().pin(file);
                 }
             }
-            ToDeputy::Barrier => deputy.send_message(id, &FromDeputy::Done),
+            ToDeputy::Barrier => deputy.channel.send_message(id, &FromDeputy::Done),
             ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
             ToDeputy::PathFd(found) => {
                 let way = match found {
@@ -313,7 +359,7 @@ impl MainLoop {
             ToDeputy::RestoreFile => self.restore.files.push(self.incoming.take_descriptor()?),
             ToDeputy::PrepareRestore(_) if rerun::is_replaying() => {
                 let why = "it is repeating the input or output of a lost run".to_owned();
-                deputy.send_message(0, &FromDeputy::Prepared(Err(why)));
+                deputy.channel.send_message(0, &FromDeputy::Prepared(Err(why)));
             }
             ToDeputy::PrepareRestore(restore_spec) => {
                 deputy.retained.release();
@@ -321,16 +367,18 @@ impl MainLoop {
                     Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
                     Err(why) => (Err(why), None),
                 };
-                deputy.send_message_with_fd(0, &FromDeputy::Prepared(answer), channel.as_ref());
+                deputy
+                    .channel
+                    .send_message_with_fd(0, &FromDeputy::Prepared(answer), channel.as_ref());
             }
             ToDeputy::AbortRestore => std::mem::take(&mut self.restore).end_trial(),
             ToDeputy::CommitRestore => {
                 std::mem::take(&mut self.restore).exec();
                 process::exit(EXIT_OWN_FAILURE.into());
             }
-            ToDeputy::Outage(text) => deputy.print_outage(&text),
+            ToDeputy::Outage(text) => deputy.user.print_outage(&text),
             ToDeputy::CloseRetained => deputy.retained.release(),
-            ToDeputy::Notice(text) => deputy.print_to_user(&text),
+            ToDeputy::Notice(text) => deputy.user.print_to_user(&text),
             ToDeputy::TerminalNotice(text) => terminal::print(&text),
             ToDeputy::SessionEnded(lost) => {
                 std::mem::take(&mut self.restore).end_trial();
@@ -346,7 +394,9 @@ impl MainLoop {
             | ToDeputy::StartAtHome { .. }
             | ToDeputy::StartSupervised { .. }
             | ToDeputy::Spawned(_) => {
-                deputy.log("a job start message was sent to a deputy".to_owned());
+                deputy
+                    .channel
+                    .log("a job start message was sent to a deputy".to_owned());
             }
         }
         Ok(Next::Same)
@@ -368,9 +418,7 @@ impl MainLoop {
     fn set_cmdline(&mut self, deputy: &Deputy, arguments: &[u8]) {
         if let Some(title) = &mut self.title {
             // No other thread may change the program break in the meantime.
-            deputy.await_starting();
-            let _alone = deputy.quiesce_lock.write();
-            let _queue = deputy.workers.hold();
+            let _alone = deputy.workers.quiesce();
             title.show(arguments);
         }
     }
@@ -411,9 +459,9 @@ impl Deputy {
     fn stop(&self, signal: u32) {
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal) {
-            let ignored = lock(&self.dispositions).ignores(signal);
+            let ignored = self.signals.dispositions().ignores(signal);
             process::stop(signal, ignored);
         }
-        self.send_message(0, &FromDeputy::Continued);
+        self.channel.send_message(0, &FromDeputy::Continued);
     }
 }

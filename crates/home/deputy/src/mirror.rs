@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, process};
 use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget};
 use afield_proto::messages::FromDeputy;
@@ -100,14 +99,16 @@ impl Mirror {
         {
             if let Some(&held @ DescriptorTarget::File(node)) = self.guest.get(&number) {
                 self.requested = Some((number, held));
-                deputy.send_message(0, &FromDeputy::RequestPathFd { node });
+                deputy
+                    .channel
+                    .send_message(0, &FromDeputy::RequestPathFd { node });
             }
         }
     }
 
     /// Closes the informational descriptors once the guest's own files approach the limit.
     pub fn shrink(&mut self, deputy: &Deputy) {
-        let used = lock(&deputy.handles).count() + self.placeholders.len();
+        let used = deputy.open_files.lock().count() + self.placeholders.len();
         if !self.placeholders.is_empty()
             && used > RESERVED_DESCRIPTORS
             && used as u64 > process::limit(libc::RLIMIT_NOFILE).0 / 4 * 3
@@ -123,7 +124,7 @@ impl Mirror {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let shown = self.placeholders.len();
         let most = (DESCRIPTORS_REPORTED_MAX as usize).min(limit / 8);
-        shown < most && lock(&deputy.handles).count() + shown + RESERVED_DESCRIPTORS < limit
+        shown < most && deputy.open_files.lock().count() + shown + RESERVED_DESCRIPTORS < limit
     }
 
     /// Renumbers the deputy's descriptors to match the guest's. Tools such as `lsof` then show each file
@@ -146,7 +147,7 @@ impl Mirror {
     }
 
     fn move_object(&mut self, deputy: &Deputy, handle: u64, wanted: &[u32], steps_aside: bool) {
-        let Some(object) = lock(&deputy.handles).get(handle) else {
+        let Some(object) = deputy.open_files.get(handle) else {
             return;
         };
 
@@ -155,7 +156,10 @@ impl Mirror {
         // with epoll would report unread input as a new edge.
         let stays = object.kind == FileKind::Regular
             || deputy.signals.is_async_fd(object.file.as_fd())
-            || deputy.readiness.has_input_edge(handle, object.file.as_fd());
+            || deputy
+                .open_files
+                .readiness
+                .has_input_edge(handle, object.file.as_fd());
         if stays || wanted.contains(&own) {
             return;
         }
@@ -171,12 +175,15 @@ impl Mirror {
         if let Some(place) = place {
             // Operations in progress keep using the old descriptor.
             let former = {
-                let mut handles = lock(&deputy.handles);
+                let mut handles = deputy.open_files.lock();
                 handles.replace(handle, place)
             };
-            let now = lock(&deputy.handles).get(handle);
+            let now = deputy.open_files.get(handle);
             if let (Some(former), Some(now)) = (former, now) {
-                deputy.readiness.moved(handle, former.as_fd(), now.file.as_fd());
+                deputy
+                    .open_files
+                    .readiness
+                    .moved(handle, former.as_fd(), now.file.as_fd());
             }
         }
     }
@@ -184,7 +191,7 @@ impl Mirror {
     /// Makes the guest's duplicate descriptor `number` visible to tools such as `lsof`. The deputy holds the
     /// file only once, under the id `handle`, so it opens an extra `O_PATH` descriptor at `number`.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
-        let Some(object) = lock(&deputy.handles).get(handle) else {
+        let Some(object) = deputy.open_files.get(handle) else {
             return;
         };
         let own = object.file.as_raw_fd();

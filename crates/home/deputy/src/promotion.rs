@@ -9,79 +9,81 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use afield_descriptors::recreate::{self, CreatedEnds, set_flags};
 use afield_home_sys::proc;
-use afield_home_sys::thread::lock;
 use afield_link::promotion::{EpollEntry, Kind, ObjectSpec};
 use afield_link::wire::{self, HandleHeader, WireError};
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom};
 use rustix::io::Errno;
 
-use crate::Deputy;
 use crate::handles::FileKind;
+use crate::open_files::OpenFiles;
 use crate::operations::Operation;
 
-impl Deputy {
-    /// Recreates at home the guest's pipe, socket pair or similar kernel object that `payload` describes, and
-    /// adds its descriptors to the handle table.
-    pub(crate) fn create_object(
-        &self,
-        payload: &[u8],
-    ) -> Result<Result<i64, afield_linux::Errno>, WireError> {
-        let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
-        let (making, contents) = wire::split::<ObjectSpec>(data, "making")?;
-        let ends = making.ends.map(|end| end.get());
-        let sound = ends.iter().all(|&end| end == 0 || self.is_valid_new_handle(end)) && ends[0] != ends[1];
-        let made = match sound {
-            true => match recreate::make(making, contents)? {
-                Some(made) => made,
-                None => self.create_epoll(making, &wire::decode::<Vec<_>>(contents)?),
-            },
-            false => Err(Errno::INVAL),
-        };
-        let made = match made {
-            Ok(made) => made,
-            Err(errno) => return Ok(Err(afield_linux::Errno::from(errno))),
-        };
+/// Recreates at home the guest's pipe, socket pair or similar kernel object that `payload` describes, and
+/// adds its descriptors to the handle table.
+pub(crate) fn create_object(
+    open_files: &OpenFiles,
+    payload: &[u8],
+) -> Result<Result<i64, afield_linux::Errno>, WireError> {
+    let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
+    let (making, contents) = wire::split::<ObjectSpec>(data, "making")?;
+    let ends = making.ends.map(|end| end.get());
+    let sound = ends
+        .iter()
+        .all(|&end| end == 0 || open_files.is_valid_new_handle(end))
+        && ends[0] != ends[1];
+    let made = match sound {
+        true => match recreate::make(making, contents)? {
+            Some(made) => made,
+            None => create_epoll(open_files, making, &wire::decode::<Vec<_>>(contents)?),
+        },
+        false => Err(Errno::INVAL),
+    };
+    let made = match made {
+        Ok(made) => made,
+        Err(errno) => return Ok(Err(afield_linux::Errno::from(errno))),
+    };
 
-        let mut handles = lock(&self.handles);
-        for (end, file) in ends.into_iter().zip(made) {
-            match file {
-                Some(file) if making.kind.get() == Kind::Memory as u32 => {
-                    handles.insert_guest_created(end, file)
-                }
-                Some(file) => handles.insert(end, file),
-                None => {}
-            }
+    let mut handles = open_files.lock();
+    for (end, file) in ends.into_iter().zip(made) {
+        match file {
+            Some(file) if making.kind.get() == Kind::Memory as u32 => handles.insert_guest_created(end, file),
+            Some(file) => handles.insert(end, file),
+            None => {}
         }
-        Ok(Ok(0))
     }
+    Ok(Ok(0))
+}
 
-    /// Recreates a guest's epoll instance at home. `watched` lists the deputy's open files to add to it, with
-    /// their events and user data.
-    fn create_epoll(&self, making: &ObjectSpec, watched: &[EpollEntry]) -> Result<CreatedEnds, Errno> {
-        let instance = epoll::create(CreateFlags::CLOEXEC)?;
-        for watched in watched {
-            let object = lock(&self.handles).get(watched.handle).ok_or(Errno::BADF)?;
-            let events = EventFlags::from_bits_retain(watched.events);
-            epoll::add(&instance, &*object.file, EventData::new_u64(watched.data), events)?;
-        }
-        set_flags(&instance, making.flags[0].get())?;
-        Ok([Some(instance), None])
+/// Recreates a guest's epoll instance at home. `watched` lists the deputy's open files to add to it, with
+/// their events and user data.
+fn create_epoll(
+    open_files: &OpenFiles,
+    making: &ObjectSpec,
+    watched: &[EpollEntry],
+) -> Result<CreatedEnds, Errno> {
+    let instance = epoll::create(CreateFlags::CLOEXEC)?;
+    for watched in watched {
+        let object = open_files.get(watched.handle).ok_or(Errno::BADF)?;
+        let events = EventFlags::from_bits_retain(watched.events);
+        epoll::add(&instance, &*object.file, EventData::new_u64(watched.data), events)?;
     }
+    set_flags(&instance, making.flags[0].get())?;
+    Ok([Some(instance), None])
+}
 
-    /// Applies the mode and seals of the guest's memfd to its copy at home. This is the last step in moving
-    /// the memfd from the node.
-    pub(crate) fn seal(&self, operation: &Operation, flags: u32) -> Result<i64, afield_linux::Errno> {
-        if !operation.is_guest_created(FileKind::Regular) {
-            return Err(afield_linux::Errno::EINVAL);
-        }
-        let seals = SealFlags::from_bits_retain(operation.argument as u32);
-        let mode = Mode::from_raw_mode((operation.argument >> 32) as u32 & 0o7777);
-        let file = sealed(operation, seals, mode, OFlags::from_bits_retain(flags));
-        let file = file?;
-        lock(&self.handles).replace(operation.number(), file);
-        Ok(0)
+/// Applies the mode and seals of the guest's memfd to its copy at home. This is the last step in moving
+/// the memfd from the node.
+pub(crate) fn seal(operation: &Operation, flags: u32) -> Result<i64, afield_linux::Errno> {
+    if !operation.is_guest_created(FileKind::Regular) {
+        return Err(afield_linux::Errno::EINVAL);
     }
+    let seals = SealFlags::from_bits_retain(operation.argument as u32);
+    let mode = Mode::from_raw_mode((operation.argument >> 32) as u32 & 0o7777);
+    let file = sealed(operation, seals, mode, OFlags::from_bits_retain(flags));
+    let file = file?;
+    operation.open_files.lock().replace(operation.number(), file);
+    Ok(0)
 }
 
 fn sealed(operation: &Operation, seals: SealFlags, mode: Mode, flags: OFlags) -> Result<OwnedFd, Errno> {

@@ -20,7 +20,6 @@ use afield_descriptors::open_files;
 use afield_descriptors::recreate::{self, RecreatedObjects};
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals;
-use afield_home_sys::thread::lock;
 use afield_image::Credentials;
 use afield_link::wire::{Descriptor, Inherited, plain_error};
 use afield_linux::Pid;
@@ -73,8 +72,7 @@ impl Restore {
         let childs = childs.map_err(|errno| failed(errno.into()))?;
         let parent = Pid::current();
         let forked = {
-            deputy.await_starting();
-            let alone = (deputy.quiesce_lock.write(), deputy.workers.hold());
+            let alone = deputy.workers.quiesce();
             let forked = process::fork_raw(0, false);
             if let Ok(Forked::Child) = forked {
                 // These lock guards belong to the parent.
@@ -178,8 +176,8 @@ impl PreparedExec {
         let first = first_mapped(&restore_spec.descriptors);
         let base = first as usize + restore_spec.mapped.len();
         let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
-        let mut pinned: Vec<_> = lock(&deputy.handles).regular_files().cloned().collect();
-        pinned.extend(lock(&deputy.locks).open().map(|(_, file)| Arc::clone(file)));
+        let mut pinned: Vec<_> = deputy.open_files.lock().regular_files().cloned().collect();
+        pinned.extend(deputy.locks.open().into_iter().map(|(_, file)| file));
         pinned.retain(|file| {
             rustix::fs::fstat(file).is_ok_and(|status| restore_spec.locked.contains(&status.st_ino))
         });
@@ -238,7 +236,7 @@ impl PreparedExec {
                     .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
                     .and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base)),
                 Inherited::Handle { handle, .. } => {
-                    let object = lock(&deputy.handles).get(*handle);
+                    let object = deputy.open_files.get(*handle);
                     let object = object.ok_or_else(|| failed(Errno::BADF))?;
                     rustix::io::fcntl_dupfd_cloexec(&*object.file, base)
                 }
@@ -333,7 +331,7 @@ impl PreparedExec {
                 known.map(|(_, file)| Arc::clone(file))
             }
             Inherited::Handle { handle, .. } => {
-                let object = lock(&deputy.handles).get(*handle);
+                let object = deputy.open_files.get(*handle);
                 object
                     .map(|object| object.file)
                     .filter(|file| identity(file).is_some())
@@ -345,12 +343,13 @@ impl PreparedExec {
                 let wanted = way.and_then(identity)?;
                 let access = flags & libc::O_ACCMODE as u32;
                 let fits = |has: u32| has == access || !is_open && has == libc::O_RDWR as u32;
-                let locks = lock(&deputy.locks);
+                let locks = deputy.locks.open();
                 // A mapped file may be held through a handle that is among the program's open descriptors.
                 let objects = self.locked.iter().filter(|_| !is_open);
                 let objects = objects.map(|(_, file)| (access_of(file), file));
                 let mut known = locks
-                    .open()
+                    .iter()
+                    .map(|(access, file)| (*access, file))
                     .chain(objects)
                     .filter(|(_, file)| identity(file) == Some(wanted));
                 let known = known

@@ -6,7 +6,6 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_proto::checkpoint::{RESUME_SUBCOMMAND, resume_file};
 use afield_proto::messages::LossCause;
 use afield_proto::runtime::RuntimeDir;
@@ -30,15 +29,11 @@ impl Loss {
             return;
         }
 
-        deputy.release_terminal();
+        deputy.user.release_terminal();
         let mut stderr = -1;
-        for (handle, open) in lock(&deputy.handles).all() {
+        for (handle, open) in deputy.open_files.lock().all() {
             process::clear_cloexec(&open.file);
-            if deputy
-                .root
-                .as_ref()
-                .is_some_and(|root| root.stderr == Some(handle))
-            {
+            if deputy.user.root().is_some_and(|root| root.stderr == Some(handle)) {
                 stderr = open.file.as_raw_fd();
             }
         }

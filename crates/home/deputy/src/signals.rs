@@ -14,7 +14,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 use afield_abi::siginfo;
 use afield_home_sys::signals::{self, Disposition, INFO_BYTES, Set, only};
@@ -31,12 +31,13 @@ const BATCH: usize = 8;
 /// `si_code` of kernel-generated signals.
 const SI_KERNEL: i32 = 0x80;
 
-/// The deputy's `signalfd` and related state.
+/// The deputy's `signalfd`, and the guest's dispositions.
 #[derive(Debug)]
-pub struct SignalDescriptor {
+pub struct Signals {
     descriptor: OwnedFd,
+    dispositions: Mutex<Dispositions>,
     /// Two counts: the threads with `SIGTTIN` unblocked, and those with `SIGTTOU` unblocked. A thread
-    /// unblocks these signals while it accesses a terminal; see [`SignalDescriptor::with_job_control`].
+    /// unblocks these signals while it accesses a terminal; see [`Signals::with_job_control`].
     job_control: Mutex<[u32; 2]>,
     /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
     guest_fds: Mutex<HashMap<RawFd, i32>>,
@@ -59,14 +60,19 @@ const DESCRIPTOR: usize = 24;
 /// The signals sent to a process that accesses its terminal from the background.
 const BACKGROUND: Set = 1 << (libc::SIGTTIN - 1) | 1 << (libc::SIGTTOU - 1);
 
-impl SignalDescriptor {
+impl Signals {
     /// Creates a `signalfd` for the calling process.
-    pub fn new() -> io::Result<Self> {
+    pub fn new(dispositions: Dispositions) -> io::Result<Self> {
         Ok(Self {
+            dispositions: Mutex::new(dispositions),
             descriptor: move_to_high_fd(signals::descriptor(signals::ALL)?),
             job_control: Mutex::new([0; 2]),
             guest_fds: Mutex::default(),
         })
+    }
+
+    pub fn dispositions(&self) -> MutexGuard<'_, Dispositions> {
+        lock(&self.dispositions)
     }
 
     /// Returns the `signalfd`, for polling.

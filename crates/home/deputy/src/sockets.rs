@@ -14,7 +14,6 @@ use afield_home_sys::message::{
     OutgoingMessage, ReceiveBuffers, attach_filter, has_timeout, receive, send, take_descriptors,
 };
 use afield_home_sys::signals;
-use afield_home_sys::thread::lock;
 use afield_link::message::{
     self, BufferSizes, FileLocation, Incoming, Object, Outgoing, PassedDescriptor, ReceiveRequest,
 };
@@ -23,9 +22,11 @@ use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{FileType, MemfdFlags, Mode, OFlags};
 
-use crate::Deputy;
+use crate::channel::Channel;
+use crate::connections;
+use crate::open_files::OpenFiles;
 use crate::operations::{Operation, Outcome, is_nonblocking};
-use crate::workers::Worker;
+use crate::workers::{Worker, Workers};
 
 const DONTWAIT: u32 = libc::MSG_DONTWAIT as u32;
 const WAITALL: u32 = libc::MSG_WAITALL as u32;
@@ -56,196 +57,221 @@ struct ReceiveState {
     files: Vec<OwnedFd>,
 }
 
-impl Deputy {
-    pub(crate) fn begin_send(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
-        let (_, objects) = message::decode_outgoing(operation.data())?;
-        let files: Result<Vec<_>, Errno> = objects.iter().map(|object| self.resolve_passed(object)).collect();
-        let files = match files {
-            Ok(files) => files,
-            Err(errno) => {
-                self.reply_with_readiness(&operation, Outcome::error(errno));
-                return Ok(());
-            }
-        };
-        let mut sending = SendState {
-            files,
-            counts: Vec::new(),
-            done: 0,
-        };
-
-        let waits = operation.argument as u32 & DONTWAIT == 0 && !is_nonblocking(operation.file());
-        match sending.advance(&operation, &Flag::default(), DONTWAIT) {
-            Step::WouldBlock if waits => {}
-            Step::WouldBlock => {
-                let outcome = sending.outcome(&operation, Errno::EAGAIN);
-                self.reply_with_readiness(&operation, outcome);
-                return Ok(());
-            }
-            Step::Done(outcome) => {
-                self.reply_with_readiness(&operation, outcome);
-                return Ok(());
-            }
-        }
-
-        self.in_worker(operation, move |_, worker, operation| {
-            let waited = wait(worker, |flag| match sending.advance(operation, flag, 0) {
-                Step::Done(outcome) => outcome,
-                // Possible only if the socket has a timeout.
-                Step::WouldBlock => sending.outcome(operation, Errno::EAGAIN),
-            });
-            interrupted(waited, operation, libc::SO_SNDTIMEO)
-        });
-        Ok(())
-    }
-
-    /// Returns home's descriptor for a file that the guest passes with `SCM_RIGHTS`, opening it by path if
-    /// necessary.
-    fn resolve_passed(&self, object: &PassedDescriptor) -> Result<Arc<OwnedFd>, Errno> {
-        match object {
-            PassedDescriptor::Handle(handle) => {
-                let handle = lock(&self.handles).get(*handle).ok_or(Errno::EBADF)?;
-                Ok(handle.file)
-            }
-            PassedDescriptor::File { path, flags, offset } => {
-                let kept = libc::O_ACCMODE
-                    | libc::O_APPEND
-                    | libc::O_NONBLOCK
-                    | libc::O_DIRECTORY
-                    | libc::O_PATH
-                    | libc::O_NOFOLLOW;
-                let flags = OFlags::from_bits_retain(*flags & kept as u32) | OFlags::CLOEXEC | OFlags::NOCTTY;
-                // `O_NONBLOCK` avoids waiting for a FIFO's peer: the guest has already opened the file.
-                let opened = rustix::fs::open(path.as_slice(), flags | OFlags::NONBLOCK, Mode::empty())?;
-                if !flags.contains(OFlags::PATH) {
-                    rustix::fs::fcntl_setfl(&opened, flags & (OFlags::APPEND | OFlags::NONBLOCK))?;
-                    crate::handles::set_offset(&opened, *offset)?;
-                }
-                Ok(Arc::new(opened))
-            }
-            PassedDescriptor::InFlight(promise) => {
-                let name = message::placeholder_name(*promise);
-                rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)
-                    .map(Arc::new)
-                    .map_err(Errno::from)
-            }
-        }
-    }
-
-    pub(crate) fn begin_receive(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
-        let wanted = message::decode_receive_request(operation.data())?;
-        if wanted.buffers.is_empty()
-            || !wanted.handles.iter().all(|handle| handle & NODE_HANDLE != 0)
-            || wanted
-                .handles
-                .iter()
-                .any(|&handle| lock(&self.handles).get(handle).is_some())
-        {
-            self.reply_with_readiness(&operation, Outcome::error(Errno::EINVAL));
+pub(crate) fn begin_send(workers: &Arc<Workers>, operation: Operation) -> Result<(), WireError> {
+    let (_, objects) = message::decode_outgoing(operation.data())?;
+    let files: Result<Vec<_>, Errno> = objects
+        .iter()
+        .map(|object| resolve_passed(&operation.open_files, object))
+        .collect();
+    let files = match files {
+        Ok(files) => files,
+        Err(errno) => {
+            operation.finish(Outcome::error(errno));
             return Ok(());
         }
+    };
+    let mut sending = SendState {
+        files,
+        counts: Vec::new(),
+        done: 0,
+    };
 
-        let mut receiving = ReceiveState::default();
-        let flags = operation.argument as u32;
-        let waits = flags & DONTWAIT == 0 && !is_nonblocking(operation.file());
-        // Skip the non-blocking attempt for `MSG_WAITALL`: a partial read could not be undone.
-        let trial = if waits && flags & WAITALL != 0 {
-            Step::WouldBlock
-        } else {
-            receiving.advance(&operation, &wanted, &Flag::default(), DONTWAIT)
-        };
-        match trial {
-            Step::WouldBlock if waits => {}
-            Step::WouldBlock => {
-                let outcome = self.deliver(&wanted, receiving, Errno::EAGAIN);
-                self.reply_with_readiness(&operation, outcome);
-                return Ok(());
-            }
-            Step::Done(errno) => {
-                let outcome = self.deliver(&wanted, receiving, Errno::from_raw(errno));
-                self.reply_with_readiness(&operation, outcome);
-                return Ok(());
-            }
+    let waits = operation.argument as u32 & DONTWAIT == 0 && !is_nonblocking(operation.file());
+    match sending.advance(&operation, &Flag::default(), DONTWAIT) {
+        Step::WouldBlock if waits => {}
+        Step::WouldBlock => {
+            let outcome = sending.outcome(&operation, Errno::EAGAIN);
+            operation.finish(outcome);
+            return Ok(());
         }
+        Step::Done(outcome) => {
+            operation.finish(outcome);
+            return Ok(());
+        }
+    }
 
-        self.in_worker(operation, move |deputy, worker, operation| {
-            let errno = wait(worker, |flag| {
-                match receiving.advance(operation, &wanted, flag, 0) {
-                    Step::Done(errno) => errno,
-                    Step::WouldBlock => libc::EAGAIN,
-                }
-            });
-            let outcome = deputy.deliver(&wanted, std::mem::take(&mut receiving), Errno::from_raw(errno));
-            interrupted(outcome, operation, libc::SO_RCVTIMEO)
+    operation.in_worker(workers, move |worker, operation| {
+        let waited = wait(worker, |flag| match sending.advance(operation, flag, 0) {
+            Step::Done(outcome) => outcome,
+            // Possible only if the socket has a timeout.
+            Step::WouldBlock => sending.outcome(operation, Errno::EAGAIN),
         });
-        Ok(())
-    }
+        interrupted(waited, operation, libc::SO_SNDTIMEO)
+    });
+    Ok(())
+}
 
-    /// Builds the result of a guest's receive call from the messages read from the socket, and keeps any
-    /// descriptors passed with them. If no message was read, the result is `errno`.
-    fn deliver(&self, wanted: &ReceiveRequest, receiving: ReceiveState, errno: Errno) -> Outcome {
-        let ReceiveState {
-            messages: boxes,
-            objects,
-            files,
-        } = receiving;
-        let Some((_, first)) = boxes.first() else {
-            return Outcome::error(errno);
-        };
-
-        for (object, file) in objects
-            .iter()
-            .zip(files)
-            .filter(|(object, _)| !object.is_placeholder)
-        {
-            self.report_unusable(file.as_fd());
-            self.report_connection(object.handle, file.as_fd(), false);
-            lock(&self.handles).insert(object.handle, file);
+/// Returns home's descriptor for a file that the guest passes with `SCM_RIGHTS`, opening it by path if
+/// necessary.
+fn resolve_passed(open_files: &OpenFiles, object: &PassedDescriptor) -> Result<Arc<OwnedFd>, Errno> {
+    match object {
+        PassedDescriptor::Handle(handle) => {
+            let handle = open_files.get(*handle).ok_or(Errno::EBADF)?;
+            Ok(handle.file)
         }
-
-        let result = if wanted.is_recvmmsg { boxes.len() } else { *first };
-        let incoming: Vec<_> = boxes
-            .iter()
-            .map(|(letter, count)| Incoming {
-                name_length: letter.name_length,
-                name: letter.name.as_deref().unwrap_or_default(),
-                control: &letter.control,
-                data: &letter.data[..letter.data.len().min(*count)],
-                flags: letter.flags,
-                count: *count as u32,
-            })
-            .collect();
-
-        Outcome {
-            result: Ok(result as i64),
-            data: message::encode_incoming(&incoming, &objects),
-            notes: 0,
+        PassedDescriptor::File { path, flags, offset } => {
+            let kept = libc::O_ACCMODE
+                | libc::O_APPEND
+                | libc::O_NONBLOCK
+                | libc::O_DIRECTORY
+                | libc::O_PATH
+                | libc::O_NOFOLLOW;
+            let flags = OFlags::from_bits_retain(*flags & kept as u32) | OFlags::CLOEXEC | OFlags::NOCTTY;
+            // `O_NONBLOCK` avoids waiting for a FIFO's peer: the guest has already opened the file.
+            let opened = rustix::fs::open(path.as_slice(), flags | OFlags::NONBLOCK, Mode::empty())?;
+            if !flags.contains(OFlags::PATH) {
+                rustix::fs::fcntl_setfl(&opened, flags & (OFlags::APPEND | OFlags::NONBLOCK))?;
+                crate::handles::set_offset(&opened, *offset)?;
+            }
+            Ok(Arc::new(opened))
+        }
+        PassedDescriptor::InFlight(promise) => {
+            let name = message::placeholder_name(*promise);
+            rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)
+                .map(Arc::new)
+                .map_err(Errno::from)
         }
     }
+}
 
-    /// Tells the user if a received descriptor works only in home's kernel. The guest can still pass it on.
-    fn report_unusable(&self, file: BorrowedFd<'_>) {
-        let kind = match &link_of(file)[..] {
-            b"anon_inode:[eventpoll]" => "an epoll instance",
-            b"anon_inode:[io_uring]" => "an io_uring instance",
-            b"anon_inode:[signalfd]" => "a signalfd",
-            _ => return,
-        };
-        let text = format!(
-            "a process has received {kind} from home, which cannot be used on a node; run the program at home"
+pub(crate) fn begin_receive(workers: &Arc<Workers>, operation: Operation) -> Result<(), WireError> {
+    let wanted = message::decode_receive_request(operation.data())?;
+    if wanted.buffers.is_empty()
+        || !wanted.handles.iter().all(|handle| handle & NODE_HANDLE != 0)
+        || wanted
+            .handles
+            .iter()
+            .any(|&handle| operation.open_files.get(handle).is_some())
+    {
+        operation.finish(Outcome::error(Errno::EINVAL));
+        return Ok(());
+    }
+
+    let mut receiving = ReceiveState::default();
+    let flags = operation.argument as u32;
+    let waits = flags & DONTWAIT == 0 && !is_nonblocking(operation.file());
+    // Skip the non-blocking attempt for `MSG_WAITALL`: a partial read could not be undone.
+    let trial = if waits && flags & WAITALL != 0 {
+        Step::WouldBlock
+    } else {
+        receiving.advance(&operation, &wanted, &Flag::default(), DONTWAIT)
+    };
+    match trial {
+        Step::WouldBlock if waits => {}
+        Step::WouldBlock => {
+            let outcome = deliver(
+                &operation.channel,
+                &operation.open_files,
+                &wanted,
+                receiving,
+                Errno::EAGAIN,
+            );
+            operation.finish(outcome);
+            return Ok(());
+        }
+        Step::Done(errno) => {
+            let outcome = deliver(
+                &operation.channel,
+                &operation.open_files,
+                &wanted,
+                receiving,
+                Errno::from_raw(errno),
+            );
+            operation.finish(outcome);
+            return Ok(());
+        }
+    }
+
+    operation.in_worker(workers, move |worker, operation| {
+        let errno = wait(worker, |flag| {
+            match receiving.advance(operation, &wanted, flag, 0) {
+                Step::Done(errno) => errno,
+                Step::WouldBlock => libc::EAGAIN,
+            }
+        });
+        let outcome = deliver(
+            &operation.channel,
+            &operation.open_files,
+            &wanted,
+            std::mem::take(&mut receiving),
+            Errno::from_raw(errno),
         );
-        // A daemon's standard error is often `/dev/null`.
-        self.log(text.clone());
-        self.send_message(0, &FromDeputy::Notice(text));
+        interrupted(outcome, operation, libc::SO_RCVTIMEO)
+    });
+    Ok(())
+}
+
+/// Builds the result of a guest's receive call from the messages read from the socket, and keeps any
+/// descriptors passed with them. If no message was read, the result is `errno`.
+fn deliver(
+    channel: &Channel,
+    open_files: &OpenFiles,
+    wanted: &ReceiveRequest,
+    receiving: ReceiveState,
+    errno: Errno,
+) -> Outcome {
+    let ReceiveState {
+        messages: boxes,
+        objects,
+        files,
+    } = receiving;
+    let Some((_, first)) = boxes.first() else {
+        return Outcome::error(errno);
+    };
+
+    for (object, file) in objects
+        .iter()
+        .zip(files)
+        .filter(|(object, _)| !object.is_placeholder)
+    {
+        report_unusable(channel, file.as_fd());
+        connections::report_connection(channel, object.handle, file.as_fd(), false);
+        open_files.lock().insert(object.handle, file);
     }
 
-    pub(crate) fn filter(&self, operation: &Operation) {
-        let (level, name) = ((operation.argument >> 32) as i32, operation.argument as i32);
-        let result = match sockets::option_value(level, name, true) {
-            sockets::OptionValue::Filter => attach_filter(operation.file(), level, name, operation.data()),
-            _ => Err(Errno::ENOPROTOOPT),
-        };
-        self.reply_with_readiness(operation, Outcome::plain(result));
+    let result = if wanted.is_recvmmsg { boxes.len() } else { *first };
+    let incoming: Vec<_> = boxes
+        .iter()
+        .map(|(letter, count)| Incoming {
+            name_length: letter.name_length,
+            name: letter.name.as_deref().unwrap_or_default(),
+            control: &letter.control,
+            data: &letter.data[..letter.data.len().min(*count)],
+            flags: letter.flags,
+            count: *count as u32,
+        })
+        .collect();
+
+    Outcome {
+        result: Ok(result as i64),
+        data: message::encode_incoming(&incoming, &objects),
+        notes: 0,
     }
+}
+
+/// Tells the user if a received descriptor works only in home's kernel. The guest can still pass it on.
+fn report_unusable(channel: &Channel, file: BorrowedFd<'_>) {
+    let kind = match &link_of(file)[..] {
+        b"anon_inode:[eventpoll]" => "an epoll instance",
+        b"anon_inode:[io_uring]" => "an io_uring instance",
+        b"anon_inode:[signalfd]" => "a signalfd",
+        _ => return,
+    };
+    let text = format!(
+        "a process has received {kind} from home, which cannot be used on a node; run the program at home"
+    );
+    // A daemon's standard error is often `/dev/null`.
+    channel.log(text.clone());
+    channel.send_message(0, &FromDeputy::Notice(text));
+}
+
+pub(crate) fn filter(operation: &Operation) {
+    let (level, name) = ((operation.argument >> 32) as i32, operation.argument as i32);
+    let result = match sockets::option_value(level, name, true) {
+        sockets::OptionValue::Filter => attach_filter(operation.file(), level, name, operation.data()),
+        _ => Err(Errno::ENOPROTOOPT),
+    };
+    operation.finish(Outcome::plain(result));
 }
 
 /// Runs a guest's blocking socket call, retrying on `EINTR` unless the call has been cancelled.

@@ -17,14 +17,12 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_export::files::rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Forked};
 use afield_home_sys::signals::{self, INFO_BYTES};
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
@@ -35,10 +33,12 @@ use rustix::fs::OFlags;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
+use crate::channel::{Channel, Sending};
+use crate::children::Children;
 use crate::main_loop::{MainLoop, Next, set_comm};
-use crate::signals::Dispositions;
-use crate::waits::parse_sigchld;
-use crate::{Deputy, DeputyConfig, Handles, handles, move_to_high_fd};
+use crate::open_files::OpenFiles;
+use crate::signals::{Dispositions, Signals};
+use crate::{Deputy, Handles, handles, move_to_high_fd};
 
 /// Timeout for sending a pre-forked deputy the state that it inherits from its parent. If the pre-forked
 /// deputy has been stopped, the send could otherwise block forever.
@@ -52,11 +52,6 @@ const EXIT_UNUSED: i32 = 0;
 
 /// The command line shown by an idle pre-forked deputy.
 const TITLE: &[u8] = b"afield: ready for a fork\0";
-
-/// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
-/// spare exit.
-#[derive(Debug, Default)]
-pub(crate) struct Spares(Mutex<HashMap<Pid, OwnedFd>>);
 
 /// The state that a pre-forked deputy inherits from its parent deputy. The parent sends this message when its
 /// guest forks. Descriptors follow it: one for each entry of `objects`, then one for the working directory.
@@ -275,20 +270,14 @@ fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
 impl Deputy {
     /// Pre-forks a deputy for a future child of the guest. Reports the new deputy's pid to the agent.
     pub(crate) fn prepare(&self, lead: &mut MainLoop, id: u64) -> Next {
-        self.await_starting();
-        let sending = lock(&self.send_lock);
+        self.workers.await_starting();
+        let sending = self.channel.lock();
         let tell = |result, descriptor: Option<&OwnedFd>| {
-            let descriptor = descriptor.map(AsFd::as_fd);
-            self.check_sent(channel::send_control(
-                self.channel.as_fd(),
-                id,
-                &FromDeputy::Spare(result),
-                descriptor,
-            ));
+            sending.send_control(id, &FromDeputy::Spare(result), descriptor.map(AsFd::as_fd));
         };
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {
-                lock(&self.spares.0).insert(pid, socket);
+                self.children.spares.insert(pid, socket);
                 tell(Ok(pid), Some(&channel));
                 Next::Same
             }
@@ -323,136 +312,99 @@ impl Deputy {
         lead.set_cmdline_unlocked(&inheritance.arguments);
         set_comm(&inheritance.name);
         lead.incoming = spare.incoming;
-        let parts = DeputyConfig {
-            channel: spare.channel,
-            handles,
-            ignored: 0,
-            root: None,
-            terminal: self.terminal.clone(),
-            dump_directory: Arc::clone(&self.dump_directory),
-        };
+        let parts = self.config_for_child(spare.channel, handles);
         let Ok(child) = Self::build(parts, inheritance.dispositions, self.raw_forked) else {
             process::exit(EXIT_OWN_FAILURE.into());
         };
-        child.readiness.inherit(inheritance.delegated);
-        *lock(&child.spares.0) = spare.spares;
+        child.open_files.readiness.inherit(inheritance.delegated);
+        for (pid, socket) in spare.spares {
+            child.children.spares.insert(pid, socket);
+        }
 
         // Drop `SIGCHLD`: the only children so far were spares.
-        let is_for_guest = |info: &&[u8; INFO_BYTES]| info[..4] != libc::SIGCHLD.to_le_bytes();
-        if spare.early.iter().any(|info| is_for_guest(&info)) {
-            let _sending = lock(&child.send_lock);
-            let _ = child.with_events_in_flight(|| {
-                spare
-                    .early
-                    .iter()
-                    .filter(is_for_guest)
-                    .try_for_each(|info| child.forward(info))
-            });
+        let mut early = spare.early;
+        early.retain(|info| info[..4] != libc::SIGCHLD.to_le_bytes());
+        if !early.is_empty() {
+            child.channel.lock().forward_early(&early);
         }
         Next::Child(child, Box::new(lead))
     }
+}
 
-    /// Assigns the pre-forked deputy `pid` to the guest's new child, sending it the state that a child
-    /// inherits.
-    pub(crate) fn activate(&self, pid: Pid) {
-        let _sending = lock(&self.send_lock);
-        self.check_sent(self.forward_signals());
-        let spare = lock(&self.spares.0).remove(&pid);
-        // The spare may have been killed.
-        if let Some(socket) = spare {
-            self.children.register(pid);
-            process::sync_child_attributes(pid);
-            // If sending fails, the spare exits, which also kills its guest.
-            let _ = self.send_inheritance(&socket);
-        }
-
-        self.check_sent(self.forward_signals());
-        self.check_sent(channel::send_control(
-            self.channel.as_fd(),
-            0,
-            &FromDeputy::Activated { pid },
-            None,
-        ));
+/// Assigns the pre-forked deputy `pid` to the guest's new child, sending it the state that a child
+/// inherits.
+pub(crate) fn activate(
+    channel: &Channel,
+    open_files: &OpenFiles,
+    signals: &Signals,
+    children: &Children,
+    pid: Pid,
+) {
+    let sending = channel.lock();
+    sending.forward_signals();
+    let spare = children.spares.remove(pid);
+    // The spare may have been killed.
+    if let Some(socket) = spare {
+        children.register(pid);
+        process::sync_child_attributes(pid);
+        // If sending fails, the spare exits, which also kills its guest.
+        let _ = send_inheritance(open_files, signals, &socket);
     }
 
-    fn send_inheritance(&self, socket: &OwnedFd) -> Result<(), ChannelError> {
-        let handles = lock(&self.handles);
-        let objects = handles.inventory();
-        let files: Vec<_> = objects
-            .iter()
-            .filter_map(|(handle, ..)| handles.get(*handle))
-            .collect();
-        drop(handles);
+    sending.forward_signals();
+    sending.send_control(0, &FromDeputy::Activated { pid }, None);
+}
 
-        let text = |entry| proc::bytes(entry).unwrap_or_default();
-        let name = text("self/comm");
-        let inheritance = Inheritance {
-            objects,
-            delegated: self.readiness.delegated(),
-            umask: proc::umask().unwrap_or(0o077),
-            dispositions: *lock(&self.dispositions),
-            capabilities: process::capabilities(),
-            name: name.strip_suffix(b"\n").unwrap_or(&name).to_owned(),
-            arguments: text("self/cmdline"),
-        };
-        channel::send_control(socket.as_fd(), 0, &inheritance, None)?;
+fn send_inheritance(open_files: &OpenFiles, signals: &Signals, socket: &OwnedFd) -> Result<(), ChannelError> {
+    let handles = open_files.lock();
+    let objects = handles.inventory();
+    let files: Vec<_> = objects
+        .iter()
+        .filter_map(|(handle, ..)| handles.get(*handle))
+        .collect();
+    drop(handles);
 
-        let flags = OFlags::PATH | OFlags::DIRECTORY;
-        let directory: OwnedFd = proc::open("self/cwd", flags)?.into();
-        let files = files.iter().map(|object| &*object.file).chain([&directory]);
-        for file in files {
-            channel::send(socket.as_fd(), Kind::Control, 0, &[&[]], Some(file.as_fd()))?;
-        }
-        Ok(())
+    let text = |entry| proc::bytes(entry).unwrap_or_default();
+    let name = text("self/comm");
+    let inheritance = Inheritance {
+        objects,
+        delegated: open_files.readiness.delegated(),
+        umask: proc::umask().unwrap_or(0o077),
+        dispositions: *signals.dispositions(),
+        capabilities: process::capabilities(),
+        name: name.strip_suffix(b"\n").unwrap_or(&name).to_owned(),
+        arguments: text("self/cmdline"),
+    };
+    channel::send_control(socket.as_fd(), 0, &inheritance, None)?;
+
+    let flags = OFlags::PATH | OFlags::DIRECTORY;
+    let directory: OwnedFd = proc::open("self/cwd", flags)?.into();
+    let files = files.iter().map(|object| &*object.file).chain([&directory]);
+    for file in files {
+        channel::send(socket.as_fd(), Kind::Control, 0, &[&[]], Some(file.as_fd()))?;
     }
+    Ok(())
+}
 
-    /// Returns whether a signal reports the exit of an unused pre-forked deputy, which must be hidden from
-    /// the guest. If so, reaps that deputy.
-    pub(crate) fn consume_spare_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
-        parse_sigchld(info).is_some_and(|(pid, _)| self.reap_spare(pid))
+/// Terminates all unused pre-forked deputies without the guest noticing.
+pub(crate) fn end_spares(channel: &Channel, children: &Children) {
+    if children.spares.exist() {
+        end_silently(&channel.lock(), children, |_| true);
     }
+}
 
-    /// Reaps the exited child `pid` if it is an unused pre-forked deputy, and returns whether it was.
-    pub(crate) fn reap_spare(&self, pid: Pid) -> bool {
-        let is_one = lock(&self.spares.0).remove(&pid).is_some();
-        if is_one {
-            process::kill_and_reap(pid);
-        }
-        is_one
-    }
+/// Terminates child `pid` if it is an unused pre-forked deputy.
+pub(crate) fn end_spare(channel: &Channel, children: &Children, pid: Pid) {
+    end_silently(&channel.lock(), children, |spare| spare == pid);
+}
 
-    /// Returns whether any deputies have been pre-forked for the guest's future children and are still
-    /// unused.
-    pub(crate) fn has_spares(&self) -> bool {
-        !lock(&self.spares.0).is_empty()
-    }
-
-    /// Terminates all unused pre-forked deputies without the guest noticing.
-    pub(crate) fn end_spares(&self) {
-        if self.has_spares() {
-            let _sending = lock(&self.send_lock);
-            self.end_spares_locked();
-        }
-    }
-
-    /// Terminates all unused pre-forked deputies. The caller must hold `send_lock`.
-    pub(crate) fn end_spares_locked(&self) {
-        self.end_silently(|spares| spares.drain().collect());
-    }
-
-    /// Terminates child `pid` if it is an unused pre-forked deputy.
-    pub(crate) fn end_spare(&self, pid: Pid) {
-        let _sending = lock(&self.send_lock);
-        self.end_silently(|spares| spares.remove_entry(&pid).into_iter().collect());
-    }
-
-    fn end_silently(&self, take: impl FnOnce(&mut HashMap<Pid, OwnedFd>) -> Vec<(Pid, OwnedFd)>) {
-        // Some spares may have exited because the agent closed their channels. Their signals are recognizable
-        // only while they are still in the table.
-        self.check_sent(self.forward_signals());
-        let spares = take(&mut lock(&self.spares.0));
-        let pids: Vec<Pid> = spares.iter().map(|(pid, _)| *pid).collect();
-        end(spares);
-        self.suppress_exit_signals(&pids);
-    }
+/// Terminates the selected spares without the guest noticing.
+pub(crate) fn end_silently(sending: &Sending<'_>, children: &Children, is_selected: impl Fn(Pid) -> bool) {
+    // Some spares may have exited because the agent closed their channels. Their signals are recognizable
+    // only while they are still in the table.
+    sending.forward_signals();
+    let spares = children.spares.remove_if(is_selected);
+    let pids: Vec<Pid> = spares.iter().map(|(pid, _)| *pid).collect();
+    end(spares);
+    sending.suppress_exit_signals(&pids);
 }

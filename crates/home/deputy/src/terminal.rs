@@ -8,19 +8,14 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::object;
 use afield_home_sys::signals::only;
-use afield_linux::{Pid, pidfd};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags};
 
-use crate::Deputy;
-
-/// Maximum time that a deputy waits for its child deputies to exit after their job has failed.
-const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::signals::Signals;
 
 /// Size of the kernel's `struct termios2`.
 const MODES_BYTES: usize = 44;
@@ -96,57 +91,22 @@ impl Terminal {
         }
         self
     }
-}
 
-impl Deputy {
     /// Restores the modes of the job's terminal if the deputy is in the foreground process group. Otherwise
     /// does nothing, because another job now owns the terminal.
-    fn restore_terminal(&self) {
-        let Some((saved, terminal)) = self.terminal.as_ref().zip(open_controlling()) else {
+    pub(crate) fn restore(&self, signals: &Signals) {
+        let Some(terminal) = open_controlling() else {
             return;
         };
         let in_foreground = rustix::termios::tcgetpgrp(&terminal)
             .is_ok_and(|group| Some(group) == afield_home_sys::process::group(Pid::NONE));
-        if device_of(&terminal) != Some(saved.device) || !in_foreground {
+        if device_of(&terminal) != Some(self.device) || !in_foreground {
             return;
         }
-        let mut modes = saved.modes;
+        let mut modes = self.modes;
         // If another group has just taken the foreground, `SIGTTOU` aborts the change.
-        self.signals.with_job_control(only(libc::SIGTTOU), || {
+        signals.with_job_control(only(libc::SIGTTOU), || {
             control(&terminal, libc::TCSETS2, &mut modes);
         });
-    }
-
-    /// Waits briefly for child deputies to exit, skipping stopped ones. They should exit first: once this
-    /// deputy exits, its parent (such as a shell) assumes that the job no longer uses the terminal.
-    fn await_children(&self) {
-        let deadline = Instant::now() + CHILDREN_TIMEOUT;
-        for child in self.children.pids() {
-            let stopped = afield_home_sys::proc::Stat::of(child).is_ok_and(|stat| stat.is_in("T"));
-            let process = pidfd::open(child).ok();
-            let (Some(process), false) = (process, stopped) else {
-                continue;
-            };
-            let left = deadline.saturating_duration_since(Instant::now());
-            let left = Timespec {
-                tv_sec: left.as_secs() as i64,
-                tv_nsec: i64::from(left.subsec_nanos()),
-            };
-            let _ = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left));
-        }
-    }
-
-    /// Prepares to exit after a fatal error: restores the terminal and, in the job's first process, prints
-    /// the reason.
-    pub(crate) fn report_fatal(&self, why: &str) {
-        self.release_terminal();
-        self.print_to_user(why);
-    }
-
-    /// After a job's guests are lost, waits briefly for child deputies to exit, then restores the terminal
-    /// modes saved at the job's start.
-    pub(crate) fn release_terminal(&self) {
-        self.await_children();
-        self.restore_terminal();
     }
 }

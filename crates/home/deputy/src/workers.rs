@@ -2,15 +2,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLockReadGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
-
-use crate::Deputy;
 
 /// Stack size of a worker thread. Its deepest call chain is sending a reply.
 const STACK_BYTES: usize = 64 << 10;
@@ -38,6 +36,8 @@ pub struct Workers {
     arrived: Condvar,
     /// Number of spawned threads that have not yet entered the worker loop.
     starting: AtomicU32,
+    /// Each worker holds this for reading, except while it is blocked in a system call.
+    quiesce_lock: RwLock<()>,
 }
 
 #[derive(Default)]
@@ -57,8 +57,7 @@ impl std::fmt::Debug for Workers {
 
 /// The context passed to a task running on a worker thread.
 pub struct Worker<'a> {
-    /// The deputy that owns the worker.
-    pub deputy: &'a Deputy,
+    quiesce_lock: &'a RwLock<()>,
     /// The task's cancellation flag.
     flag: Arc<Flag>,
     gate: Option<RwLockReadGuard<'a, ()>>,
@@ -70,12 +69,7 @@ impl Worker<'_> {
     pub fn wait<T>(&mut self, call: impl FnOnce(&Flag) -> T) -> T {
         self.gate = None;
         let result = call(&self.flag);
-        self.gate = Some(
-            self.deputy
-                .quiesce_lock
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        self.gate = Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner));
         result
     }
 
@@ -90,17 +84,127 @@ impl Worker<'_> {
     }
 }
 
-/// A guard that locks the task queue, so that worker threads can neither start tasks nor remove finished
-/// ones.
-pub struct Hold<'a>(
-    #[expect(dead_code, reason = "held only to keep the queue locked")] MutexGuard<'a, Queue>,
-);
+/// While this exists, no worker thread runs the deputy's code or holds one of its locks.
+pub struct Quiesced<'a> {
+    _workers: RwLockWriteGuard<'a, ()>,
+    _queue: MutexGuard<'a, Queue>,
+}
 
 impl Workers {
-    /// Locks the task queue of the deputy's worker threads. Until the returned guard is dropped, they can
-    /// neither start tasks nor remove finished ones.
-    pub fn hold(&self) -> Hold<'_> {
-        Hold(lock(&self.queue))
+    /// Queues `work` for a worker thread. Fails with `EAGAIN` if no worker can be provided.
+    pub(crate) fn submit(self: &Arc<Self>, id: u64, work: Work) -> Result<(), Errno> {
+        let mut queue = lock(&self.queue);
+        if queue.tasks.len() >= TASKS_MAX {
+            return Err(Errno::EAGAIN);
+        }
+        if !self.ensure_idle_worker(&mut queue) {
+            return Err(Errno::EAGAIN);
+        }
+
+        let flag = Arc::new(Flag::default());
+        queue.tasks.push(Task {
+            id,
+            flag: Arc::clone(&flag),
+            tid: Pid::NONE,
+        });
+        queue.waiting.push_back((flag, work));
+        debug_assert!(
+            queue.waiting.len() <= queue.idle,
+            "a task would wait for a blocked worker"
+        );
+        drop(queue);
+        self.arrived.notify_one();
+        Ok(())
+    }
+
+    /// Ensures that an idle worker exists, before a lower `RLIMIT_NPROC` can prevent creating threads.
+    pub(crate) fn reserve_worker(self: &Arc<Self>) {
+        self.ensure_idle_worker(&mut lock(&self.queue));
+    }
+
+    /// Ensures that an idle worker exists, spawning one if needed. Returns `false` on failure.
+    fn ensure_idle_worker(self: &Arc<Self>, queue: &mut Queue) -> bool {
+        if queue.idle > queue.waiting.len() {
+            return true;
+        }
+        self.starting.fetch_add(1, Ordering::SeqCst);
+        let workers = Arc::clone(self);
+        let started = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn(move || workers.work());
+        if started.is_err() {
+            self.starting.fetch_sub(1, Ordering::SeqCst);
+            return false;
+        }
+        queue.idle += 1;
+        true
+    }
+
+    /// Interrupts the guest's call `id`, which is queued for or blocked on a worker thread. An unknown id is
+    /// ignored, since that call has already been answered.
+    pub(crate) fn cancel(&self, id: u64) {
+        let queue = lock(&self.queue);
+        if let Some(task) = queue.tasks.iter().find(|task| task.id == id) {
+            // The lock keeps `tid` valid: a worker removes its task from the list before starting another.
+            task.flag.interrupt(task.tid);
+        }
+    }
+
+    /// Waits until no worker thread is still starting. A new thread briefly holds a lock in the standard
+    /// library; a fork at that moment would leave it locked in the child, which could then never start a
+    /// thread.
+    pub(crate) fn await_starting(&self) {
+        while self.starting.load(Ordering::SeqCst) > 0 {
+            std::thread::yield_now();
+        }
+    }
+
+    /// The main loop of a worker thread.
+    fn work(&self) {
+        let tid = process::thread_id();
+        let mut queue = lock(&self.queue);
+        self.starting.fetch_sub(1, Ordering::SeqCst);
+
+        loop {
+            let Some((flag, work)) = queue.waiting.pop_front() else {
+                queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            };
+
+            queue.idle -= 1;
+            for task in &mut queue.tasks {
+                if Arc::ptr_eq(&task.flag, &flag) {
+                    task.tid = tid;
+                }
+            }
+
+            drop(queue);
+            {
+                let mut worker = Worker {
+                    quiesce_lock: &self.quiesce_lock,
+                    flag: Arc::clone(&flag),
+                    gate: Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner)),
+                };
+                work(&mut worker);
+            }
+
+            queue = lock(&self.queue);
+            queue.tasks.retain(|task| !Arc::ptr_eq(&task.flag, &flag));
+            queue.idle += 1;
+            debug_assert!(
+                queue.waiting.len() <= queue.tasks.len(),
+                "a queued task cannot be cancelled"
+            );
+        }
+    }
+
+    /// Pauses the worker threads. Calls that are blocked in the kernel stay blocked.
+    pub fn quiesce(&self) -> Quiesced<'_> {
+        self.await_starting();
+        Quiesced {
+            _workers: self.quiesce_lock.write().unwrap_or_else(PoisonError::into_inner),
+            _queue: lock(&self.queue),
+        }
     }
 
     /// Interrupts all of the guest's calls that are queued or running on worker threads. Returns whether they
@@ -117,110 +221,5 @@ impl Workers {
             std::thread::sleep(Duration::from_millis(1));
         }
         true
-    }
-}
-
-impl Deputy {
-    /// Queues `work` for a worker thread. Fails with `EAGAIN` if no worker can be provided.
-    pub(crate) fn submit(self: &Arc<Self>, id: u64, work: Work) -> Result<(), Errno> {
-        let mut queue = lock(&self.workers.queue);
-        if queue.tasks.len() >= TASKS_MAX {
-            return Err(Errno::EAGAIN);
-        }
-        if !self.ensure_idle_worker(&mut queue) {
-            return Err(Errno::EAGAIN);
-        }
-
-        let flag = Arc::new(Flag::default());
-        queue.tasks.push(Task {
-            id,
-            flag: Arc::clone(&flag),
-            tid: Pid::NONE,
-        });
-        queue.waiting.push_back((flag, work));
-        drop(queue);
-        self.workers.arrived.notify_one();
-        Ok(())
-    }
-
-    /// Ensures that an idle worker exists, before a lower `RLIMIT_NPROC` can prevent creating threads.
-    pub(crate) fn reserve_worker(self: &Arc<Self>) {
-        self.ensure_idle_worker(&mut lock(&self.workers.queue));
-    }
-
-    /// Ensures that an idle worker exists, spawning one if needed. Returns `false` on failure.
-    fn ensure_idle_worker(self: &Arc<Self>, queue: &mut Queue) -> bool {
-        if queue.idle > queue.waiting.len() {
-            return true;
-        }
-        self.workers.starting.fetch_add(1, Ordering::SeqCst);
-        let deputy = Arc::clone(self);
-        let started = std::thread::Builder::new()
-            .stack_size(STACK_BYTES)
-            .spawn(move || deputy.work());
-        if started.is_err() {
-            self.workers.starting.fetch_sub(1, Ordering::SeqCst);
-            return false;
-        }
-        queue.idle += 1;
-        true
-    }
-
-    /// Interrupts the guest's call `id`, which is queued for or blocked on a worker thread. An unknown id is
-    /// ignored, since that call has already been answered.
-    pub(crate) fn cancel(&self, id: u64) {
-        let queue = lock(&self.workers.queue);
-        if let Some(task) = queue.tasks.iter().find(|task| task.id == id) {
-            // The lock keeps `tid` valid: a worker removes its task from the list before starting another.
-            task.flag.interrupt(task.tid);
-        }
-    }
-
-    /// Waits until no worker thread is still starting. A new thread briefly holds a lock in the standard
-    /// library; a fork at that moment would leave it locked in the child, which could then never start a
-    /// thread.
-    pub(crate) fn await_starting(&self) {
-        while self.workers.starting.load(Ordering::SeqCst) > 0 {
-            std::thread::yield_now();
-        }
-    }
-
-    /// The main loop of a worker thread.
-    fn work(&self) {
-        let tid = process::thread_id();
-        let mut queue = lock(&self.workers.queue);
-        self.workers.starting.fetch_sub(1, Ordering::SeqCst);
-
-        loop {
-            let Some((flag, work)) = queue.waiting.pop_front() else {
-                queue = self
-                    .workers
-                    .arrived
-                    .wait(queue)
-                    .unwrap_or_else(PoisonError::into_inner);
-                continue;
-            };
-
-            queue.idle -= 1;
-            for task in &mut queue.tasks {
-                if Arc::ptr_eq(&task.flag, &flag) {
-                    task.tid = tid;
-                }
-            }
-
-            drop(queue);
-            {
-                let mut worker = Worker {
-                    deputy: self,
-                    flag: Arc::clone(&flag),
-                    gate: Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner)),
-                };
-                work(&mut worker);
-            }
-
-            queue = lock(&self.workers.queue);
-            queue.tasks.retain(|task| !Arc::ptr_eq(&task.flag, &flag));
-            queue.idle += 1;
-        }
     }
 }

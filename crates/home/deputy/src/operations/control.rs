@@ -11,56 +11,63 @@ use rustix::fs::{Gid, Mode, Timestamps, UTIME_NOW, UTIME_OMIT, Uid};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Operation, Outcome};
-use crate::Deputy;
 use crate::workers::Worker;
 
-impl Deputy {
-    pub(super) fn control(&self, worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
-        let command = operation.argument as u32;
-        let mut memory = operation.data().to_vec();
-        match object::operand(command) {
-            None => self.log(format!("ioctl {command:#x} is not one that home executes")),
-            Some(Operand::Memory(bytes)) if memory.len() < bytes => memory.resize(bytes, 0),
-            Some(_) => {}
-        }
-
-        let result = self.with_terminal(operation, || {
-            worker.wait(|flag| {
-                object::control(
-                    flag,
-                    operation.file(),
-                    command,
-                    operation.offset as u64,
-                    &mut memory,
-                )
-            })
-        });
-
-        memory.resize(operation.size, 0);
-        Outcome {
-            result,
-            data: memory,
-            notes: 0,
-        }
+pub(super) fn control(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
+    let command = operation.argument as u32;
+    let mut memory = operation.data().to_vec();
+    match object::operand(command) {
+        None => operation
+            .channel
+            .log(format!("ioctl {command:#x} is not one that home executes")),
+        Some(Operand::Memory(bytes)) if memory.len() < bytes => memory.resize(bytes, 0),
+        Some(_) => {}
     }
 
-    pub(super) fn poll(&self, operation: &Operation) {
-        let events = PollFlags::from_bits_truncate(operation.argument as u16);
-        let (notify, edge) = (
-            operation.variant != Variant::Plain,
-            operation.variant == Variant::NotifyEdges,
-        );
-        match self.readiness.init_epoll() {
-            Ok(Some(epoll)) => self.send_message_with_fd(0, &FromDeputy::EpollCreated, Some(epoll)),
-            Ok(None) => {}
-            Err(error) => self.log(format!("cannot watch descriptors: {error}")),
-        }
-        let (found, known) = self
+    let result = operation.with_terminal(|| {
+        worker.wait(|flag| {
+            object::control(
+                flag,
+                operation.file(),
+                command,
+                operation.offset as u64,
+                &mut memory,
+            )
+        })
+    });
+
+    memory.resize(operation.size, 0);
+    Outcome {
+        result,
+        data: memory,
+        notes: 0,
+    }
+}
+
+pub(super) fn poll(operation: &Operation) {
+    let events = PollFlags::from_bits_truncate(operation.argument as u16);
+    let (notify, edge) = (
+        operation.variant != Variant::Plain,
+        operation.variant == Variant::NotifyEdges,
+    );
+    match operation.open_files.readiness.init_epoll() {
+        Ok(Some(epoll)) => operation
+            .channel
+            .send_message_with_fd(0, &FromDeputy::EpollCreated, Some(epoll)),
+        Ok(None) => {}
+        Err(error) => operation
+            .channel
+            .log(format!("cannot watch descriptors: {error}")),
+    }
+    let (found, known) =
+        operation
+            .open_files
             .readiness
             .poll(operation.number, operation.file(), events, notify, edge);
-        let found = found & (events | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL);
-        self.answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
-    }
+    let found = found & (events | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL);
+    operation
+        .channel
+        .answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
 }
 
 /// Tests, acquires or releases a file lock for the guest. The deputy makes the call because a POSIX record

@@ -1,21 +1,21 @@
 //! Decodes a guest's request on an open file and starts the operation.
 
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use afield_export::files::file_system_of;
 use afield_home_sys::signals::{self, Set};
-use afield_home_sys::thread::lock;
 use afield_home_sys::{message, object, proc};
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::wire::{self, HandleHeader, HandleOp, Variant, WireError};
 use afield_linux::Errno;
+use afield_proto::messages::FromDeputy;
 use zerocopy::IntoBytes;
 
 use super::control::{lock_object, set_attributes};
-use super::{Operation, Outcome};
-use crate::Deputy;
+use super::{Operation, Outcome, control, read, write};
 use crate::rerun::effects;
+use crate::{Deputy, promotion, semaphores, sockets};
 
 /// Maximum size of one read: the data must fit in a frame together with the reply header.
 const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
@@ -23,32 +23,30 @@ const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 impl Deputy {
     /// Starts a guest's operation, such as a read or write, on a file that the deputy holds open. The
     /// operation may finish on a worker thread. The node gets a reply to every operation except `Close`.
-    pub(crate) fn begin_operation(self: &Arc<Self>, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
+    pub(crate) fn begin_operation(&self, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
         let (header, _) = wire::split::<HandleHeader>(&payload, "operation")?;
         let header = *header;
         let number = header.handle.get();
         let Some(op) = HandleOp::from_wire(header.op.get()) else {
-            self.answer_operation(id, Err(Errno::EINVAL), &[]);
+            self.channel.answer_operation(id, Err(Errno::EINVAL), &[]);
             return Ok(());
         };
 
         if op == HandleOp::Close {
-            let closed = lock(&self.handles).remove(number);
-            if let Some(handle) = closed {
-                self.readiness.forget(number, handle.file.as_fd());
+            if let Some(handle) = self.open_files.close(number) {
                 self.retained.retain(number, &handle.file);
-                self.keep_if_stderr(number, handle.file);
+                self.user.keep_if_stderr(number, handle.file);
             }
             return Ok(());
         }
         if op == HandleOp::Make {
-            let made = self.create_object(&payload)?;
-            self.answer_operation(id, made, &[]);
+            let made = promotion::create_object(&self.open_files, &payload)?;
+            self.channel.answer_operation(id, made, &[]);
             return Ok(());
         }
 
-        let Some(handle) = lock(&self.handles).get(number) else {
-            self.answer_operation(id, Err(Errno::EBADF), &[]);
+        let Some(handle) = self.open_files.get(number) else {
+            self.channel.answer_operation(id, Err(Errno::EBADF), &[]);
             return Ok(());
         };
 
@@ -57,7 +55,7 @@ impl Deputy {
             HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
         );
         if moves && let Some(errno) = handle.take_error() {
-            self.answer_operation(id, Err(errno), &[]);
+            self.channel.answer_operation(id, Err(errno), &[]);
             return Ok(());
         }
 
@@ -74,33 +72,36 @@ impl Deputy {
             nonblocking: header.flags.get() & libc::O_NONBLOCK as u32 != 0,
             tty_signals: deliverable_tty_signals(header.flags.get()),
             payload,
+            channel: Arc::clone(&self.channel),
+            open_files: Arc::clone(&self.open_files),
+            signals: Arc::clone(&self.signals),
         };
         if let Some(replayed) = effects::before(&mut operation) {
-            self.answer_replayed(id, &operation, &replayed);
+            self.answer_replayed(&operation, &replayed);
             return Ok(());
         }
 
         match op {
             _ if !crate::confinement::is_within_mode(op, &operation) => {
-                self.answer_operation(id, Err(Errno::EACCES), &[])
+                operation.answer(Err(Errno::EACCES), &[])
             }
-            HandleOp::Read => self.begin_read(operation),
-            HandleOp::Write => self.begin_write(operation),
-            HandleOp::Poll => self.poll(&operation),
+            HandleOp::Read => read::begin_read(&self.workers, operation),
+            HandleOp::Write => write::begin_write(&self.workers, operation),
+            HandleOp::Poll => control::poll(&operation),
             HandleOp::Ioctl if operation.argument == libc::SIOCGIFCONF => {
                 match object::interfaces(operation.file(), operation.size) {
-                    Ok((length, list)) => self.answer_operation(id, Ok(length), &list),
-                    Err(errno) => self.answer_operation(id, Err(errno), &[]),
+                    Ok((length, list)) => operation.answer(Ok(length), &list),
+                    Err(errno) => operation.answer(Err(errno), &[]),
                 }
             }
-            HandleOp::Ioctl => self.in_worker(operation, Deputy::control),
-            HandleOp::Sync => self.in_worker(operation, |_, worker, operation| {
+            HandleOp::Ioctl => operation.in_worker(&self.workers, control::control),
+            HandleOp::Sync => operation.in_worker(&self.workers, |worker, operation| {
                 let data_only = operation.variant == Variant::DataOnly;
                 Outcome::plain(
                     operation.transfer(worker, |flag| object::sync(flag, operation.file(), data_only)),
                 )
             }),
-            HandleOp::Allocate => self.in_worker(operation, |_, worker, operation| {
+            HandleOp::Allocate => operation.in_worker(&self.workers, |worker, operation| {
                 let length = operation.data().first_chunk::<8>();
                 let result = length.ok_or(Errno::EINVAL).and_then(|length| {
                     let length = i64::from_le_bytes(*length);
@@ -121,21 +122,19 @@ impl Deputy {
             }),
             HandleOp::Seek => {
                 let result = object::seek(operation.file(), operation.offset, operation.argument);
-                self.answer_operation(id, result, &[]);
+                operation.answer(result, &[]);
             }
             HandleOp::Stat => match object::status(operation.file()) {
-                Ok(status) => self.answer_operation(id, Ok(0), &status),
-                Err(errno) => self.answer_operation(id, Err(errno), &[]),
+                Ok(status) => operation.answer(Ok(0), &status),
+                Err(errno) => operation.answer(Err(errno), &[]),
             },
             HandleOp::FileSystem => match file_system_of(operation.file()) {
-                Ok(figures) => self.answer_operation(id, Ok(0), figures.as_bytes()),
-                Err(errno) => self.answer_operation(id, Err(Errno::from(errno)), &[]),
+                Ok(figures) => operation.answer(Ok(0), figures.as_bytes()),
+                Err(errno) => operation.answer(Err(Errno::from(errno)), &[]),
             },
-            HandleOp::Access => self.answer_operation(
-                id,
-                object::access(operation.file(), operation.argument as u32),
-                &[],
-            ),
+            HandleOp::Access => {
+                operation.answer(object::access(operation.file(), operation.argument as u32), &[])
+            }
             HandleOp::ListAttributes => {
                 let mut list = vec![0u8; operation.size];
                 let length = match operation.size {
@@ -143,10 +142,8 @@ impl Deputy {
                     _ => rustix::fs::flistxattr(operation.file(), &mut list[..]),
                 };
                 match length {
-                    Ok(length) => {
-                        self.answer_operation(id, Ok(length as i64), &list[..length.min(list.len())])
-                    }
-                    Err(errno) => self.answer_operation(id, Err(Errno::from(errno)), &[]),
+                    Ok(length) => operation.answer(Ok(length as i64), &list[..length.min(list.len())]),
+                    Err(errno) => operation.answer(Err(Errno::from(errno)), &[]),
                 }
             }
             HandleOp::SetFlags => {
@@ -155,54 +152,52 @@ impl Deputy {
                     self.signals
                         .register_async_fd(operation.file(), operation.offset as i32);
                 }
-                self.answer_operation(id, result, &[]);
+                operation.answer(result, &[]);
             }
-            HandleOp::GetFlags => self.answer_operation(id, object::flags(operation.file()), &[]),
+            HandleOp::GetFlags => operation.answer(object::flags(operation.file()), &[]),
             HandleOp::SetAttributes => {
                 let outcome = match set_attributes(&operation) {
                     Ok(()) => Outcome::plain(Ok(0)),
                     Err(errno) => Outcome::write_error(operation.file(), Errno::from(errno)),
                 };
-                self.reply_with_readiness(&operation, outcome);
+                operation.finish(outcome);
             }
             HandleOp::Name => match proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())) {
                 Ok(name) => {
-                    self.answer_operation(id, Ok(name.len() as i64), &name);
+                    operation.answer(Ok(name.len() as i64), &name);
                 }
                 Err(error) => {
-                    self.answer_operation(id, Err(Errno::from(&error)), &[]);
+                    operation.answer(Err(Errno::from(&error)), &[]);
                 }
             },
-            HandleOp::Lock => {
-                self.in_worker(operation, |_, worker, operation| lock_object(worker, operation))
-            }
-            HandleOp::Send => self.begin_send(operation)?,
-            HandleOp::Receive => self.begin_receive(operation)?,
+            HandleOp::Lock => operation.in_worker(&self.workers, lock_object),
+            HandleOp::Send => sockets::begin_send(&self.workers, operation)?,
+            HandleOp::Receive => sockets::begin_receive(&self.workers, operation)?,
             HandleOp::Interpret | HandleOp::FutexWait | HandleOp::FutexWake => {
-                self.begin_semaphore_operation(id, operation)
+                semaphores::begin_semaphore_operation(&self.workers, operation)
             }
-            HandleOp::Filter => self.filter(&operation),
+            HandleOp::Filter => sockets::filter(&operation),
             HandleOp::PeerProcess => {
-                let result = if self.is_valid_new_handle(operation.argument) {
+                let result = if self.open_files.is_valid_new_handle(operation.argument) {
                     object::peer_process(operation.file()).map(|process| {
-                        lock(&self.handles).insert(operation.argument, process);
+                        self.open_files.lock().insert(operation.argument, process);
                         0
                     })
                 } else {
                     Err(Errno::EINVAL)
                 };
-                self.answer_operation(id, result, &[]);
+                operation.answer(result, &[]);
             }
             HandleOp::Reopen => {
-                let result = if self.is_valid_new_handle(operation.argument) {
+                let result = if self.open_files.is_valid_new_handle(operation.argument) {
                     object::open_again(operation.file(), operation.offset as u32).map(|file| {
-                        lock(&self.handles).insert(operation.argument, file);
+                        self.open_files.lock().insert(operation.argument, file);
                         0
                     })
                 } else {
                     Err(Errno::EINVAL)
                 };
-                self.answer_operation(id, result, &[]);
+                operation.answer(result, &[]);
             }
             HandleOp::Control => {
                 let mut memory = [0; 8];
@@ -215,11 +210,11 @@ impl Deputy {
                     operation.offset,
                     &mut memory,
                 );
-                self.answer_operation(id, result, &memory[..operation.size.min(8)]);
+                operation.answer(result, &memory[..operation.size.min(8)]);
             }
             HandleOp::Seal => {
-                let result = self.seal(&operation, header.flags.get());
-                self.answer_operation(id, result, &[]);
+                let result = promotion::seal(&operation, header.flags.get());
+                operation.answer(result, &[]);
             }
             // These are either translated into separate messages by the agent or already handled.
             HandleOp::Open
@@ -227,9 +222,31 @@ impl Deputy {
             | HandleOp::Close
             | HandleOp::Consume
             | HandleOp::Append
-            | HandleOp::Make => self.answer_operation(id, Err(Errno::EINVAL), &[]),
+            | HandleOp::Make => operation.answer(Err(Errno::EINVAL), &[]),
         }
         Ok(())
+    }
+
+    /// Answers a restarted program's read or write with the `outcome` recorded in its earlier run.
+    ///
+    /// The agent must not read ahead from a pipe while recorded input remains to be replayed. After the last
+    /// recorded input, this function lets the agent read ahead again, unless child processes may share the
+    /// pipe.
+    fn answer_replayed(&self, operation: &Operation, outcome: &Outcome) {
+        if operation.op == HandleOp::Read
+            && self.user.root().is_some()
+            && self.children.pids().is_empty()
+            && !effects::needs_deputy(operation.file())
+            && operation.handle.is_streamable()
+        {
+            self.channel.send_message(
+                0,
+                &FromDeputy::Inherited {
+                    handle: operation.number(),
+                },
+            );
+        }
+        operation.answer(outcome.result, &outcome.data);
     }
 }
 

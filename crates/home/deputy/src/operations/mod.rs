@@ -5,7 +5,7 @@
 
 mod control;
 mod dispatch;
-mod open;
+pub(crate) mod open;
 mod read;
 mod write;
 
@@ -17,11 +17,13 @@ use afield_home_sys::signals::{self, Set};
 use afield_link::wire::{self, HandleHeader, HandleOp, Variant, reply_flags};
 use afield_linux::Errno;
 
-use crate::Deputy;
+use crate::channel::Channel;
 use crate::handles::{FileKind, Handle, is_socket};
+use crate::open_files::OpenFiles;
 use crate::readiness::ReadinessSample;
 use crate::rerun::effects;
-use crate::workers::{Work, Worker};
+use crate::signals::Signals;
+use crate::workers::{Worker, Workers};
 
 /// A guest's decoded request to read, write or control a file that its deputy holds open.
 pub(crate) struct Operation {
@@ -43,6 +45,10 @@ pub(crate) struct Operation {
     tty_signals: Set,
     /// The node's request as received: a `HandleHeader`, followed by any data, such as the bytes to write.
     payload: Vec<u8>,
+    /// The channel that gets the reply.
+    pub(crate) channel: Arc<Channel>,
+    pub(crate) open_files: Arc<OpenFiles>,
+    signals: Arc<Signals>,
 }
 
 /// The result of a guest's read, write or other operation on a file that its deputy holds open.
@@ -140,63 +146,67 @@ impl Operation {
             _ => call(flag),
         })
     }
-}
 
-impl Deputy {
-    /// Performs a guest's descriptor operation by calling `execute` on a worker thread, and sends the result
-    /// to the node. Calls `execute` again after a spurious `EINTR`.
+    /// Calls `execute` on a worker thread, and sends its outcome to the node. Calls it again after a spurious `EINTR`.
     pub(crate) fn in_worker(
-        self: &Arc<Self>,
-        operation: Operation,
-        mut execute: impl FnMut(&Deputy, &mut Worker<'_>, &Operation) -> Outcome + Send + 'static,
+        self,
+        workers: &Arc<Workers>,
+        mut execute: impl FnMut(&mut Worker<'_>, &Self) -> Outcome + Send + 'static,
     ) {
-        let id = operation.id;
-        self.submit_or_fail(
-            id,
-            Box::new(move |worker| {
-                let deputy = worker.deputy;
-                let outcome = loop {
-                    let catches = signals::caught_count();
-                    let outcome = execute(deputy, worker, &operation);
-                    if outcome.result != Err(Errno::EINTR) || worker.cancelled() {
-                        break outcome;
-                    }
-                    if signals::caught_count() != catches {
-                        break Outcome::error(Errno::from_raw(wire::RESTART));
-                    }
-                };
-                deputy.reply_with_readiness(&operation, outcome);
-            }),
-        );
+        self.submit(workers, move |worker, operation| {
+            loop {
+                let catches = signals::caught_count();
+                let outcome = execute(worker, operation);
+                if outcome.result != Err(Errno::EINTR) || worker.cancelled() {
+                    break outcome;
+                }
+                if signals::caught_count() != catches {
+                    break Outcome::error(Errno::from_raw(wire::RESTART));
+                }
+            }
+        });
     }
 
-    /// Sends the node the result of a guest's descriptor operation, together with the poll events that are
-    /// now ready on the descriptor.
-    pub(crate) fn reply_with_readiness(&self, operation: &Operation, outcome: Outcome) {
-        effects::after(operation, &outcome);
+    /// Calls `execute` once on a worker thread, and sends its outcome to the node.
+    fn submit(
+        self,
+        workers: &Arc<Workers>,
+        execute: impl FnOnce(&mut Worker<'_>, &Self) -> Outcome + Send + 'static,
+    ) {
+        let (id, channel) = (self.id, Arc::clone(&self.channel));
+        let work = move |worker: &mut Worker<'_>| self.finish(execute(worker, &self));
+        if let Err(errno) = workers.submit(id, Box::new(work)) {
+            channel.answer_operation(id, Err(errno), &[]);
+        }
+    }
+
+    /// Records the outcome for a rerun, and sends it to the node with the poll events that are now ready.
+    pub(crate) fn finish(&self, outcome: Outcome) {
+        effects::after(self, &outcome);
         let known = self
+            .open_files
             .readiness
-            .sample_for_reply(operation.number, operation.file());
+            .sample_for_reply(self.number, self.file());
         let known = ReadinessSample {
             notes: known.notes | outcome.notes,
             ..known
         };
-        self.answer_operation_with(operation.id, outcome.result, &outcome.data, known);
+        self.channel
+            .answer_operation_with(self.id, outcome.result, &outcome.data, known);
     }
 
-    fn submit_or_fail(self: &Arc<Self>, id: u64, work: Work) {
-        if let Err(errno) = self.submit(id, work) {
-            self.answer_operation(id, Err(errno), &[]);
-        }
+    /// Replies to an operation that changes neither the file's contents nor its readiness.
+    pub(crate) fn answer(&self, result: Result<i64, Errno>, data: &[u8]) {
+        self.channel.answer_operation(self.id, result, data);
     }
 
     /// Runs `access`, which performs a guest's I/O or `ioctl` on an open file. If the file is a terminal, the
     /// job-control signals `SIGTTIN` and `SIGTTOU` apply as they would to the guest.
-    fn with_terminal<T>(&self, operation: &Operation, access: impl FnOnce() -> T) -> T {
-        if operation.handle.kind != FileKind::Terminal {
+    fn with_terminal<T>(&self, access: impl FnOnce() -> T) -> T {
+        if self.handle.kind != FileKind::Terminal {
             return access();
         }
-        self.signals.with_job_control(operation.tty_signals, access)
+        self.signals.with_job_control(self.tty_signals, access)
     }
 }
 

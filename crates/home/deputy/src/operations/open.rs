@@ -3,30 +3,40 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_home_sys::{object, proc};
 use afield_linux::Errno;
 
-use crate::Deputy;
+use crate::channel::Channel;
+use crate::connections;
 use crate::handles::FileKind;
-use crate::workers::Worker;
+use crate::locks::RecordLocks;
+use crate::open_files::OpenFiles;
+use crate::signals::Signals;
+use crate::workers::{Worker, Workers};
 
-impl Deputy {
-    /// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
-    /// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
-    /// since opening a file such as a FIFO may block.
-    pub(crate) fn open(
-        self: &Arc<Self>,
-        id: u64,
-        handle: u64,
-        (flags, offset): (Option<u32>, i64),
-        file: OwnedFd,
-    ) {
-        let work = move |worker: &mut Worker<'_>| {
-            let deputy = worker.deputy;
+/// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
+/// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
+/// since opening a file such as a FIFO may block.
+pub(crate) fn open(
+    channel: &Arc<Channel>,
+    open_files: &Arc<OpenFiles>,
+    signals: &Arc<Signals>,
+    workers: &Arc<Workers>,
+    locks: &Arc<RecordLocks>,
+    (id, handle, file): (u64, u64, OwnedFd),
+    (flags, offset): (Option<u32>, i64),
+) {
+    let work = {
+        let (channel, open_files, locks, signals) = (
+            Arc::clone(channel),
+            Arc::clone(open_files),
+            Arc::clone(locks),
+            Arc::clone(signals),
+        );
+        move |worker: &mut Worker<'_>| {
             // A descriptor of a locked file cannot be renumbered later, when the guest comes home and needs its number.
-            let may_be_locked = offset >= 0 && lock(&deputy.locks).open().next().is_some();
-            let occupied = may_be_locked.then(|| crate::high_fds::occupy_low_numbers(deputy.signals.as_fd()));
+            let may_be_locked = offset >= 0 && !locks.open().is_empty();
+            let occupied = may_be_locked.then(|| crate::high_fds::occupy_low_numbers(signals.as_fd()));
             let opened = match flags {
                 Some(flags) => reopen_path_fd(worker, file, flags),
                 None => Ok(file),
@@ -37,8 +47,8 @@ impl Deputy {
                 opened.and_then(|opened| crate::handles::set_offset(&opened, offset).map(|()| opened));
             let mut kind = 0;
             let result = result.map(|opened| {
-                deputy.report_fifo(handle, opened.as_fd());
-                let mut handles = lock(&deputy.handles);
+                connections::report_fifo(&channel, handle, opened.as_fd());
+                let mut handles = open_files.lock();
                 handles.insert(handle, opened);
                 kind = match handles.get(handle).map(|opened| opened.kind) {
                     Some(FileKind::Terminal) => 1,
@@ -47,9 +57,11 @@ impl Deputy {
                 };
                 handle as i64
             });
-            deputy.answer_operation(id, result, &[kind]);
-        };
-        self.submit_or_fail(id, Box::new(work));
+            channel.answer_operation(id, result, &[kind]);
+        }
+    };
+    if let Err(errno) = workers.submit(id, Box::new(work)) {
+        channel.answer_operation(id, Err(errno), &[]);
     }
 }
 

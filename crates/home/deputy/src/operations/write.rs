@@ -13,117 +13,108 @@ use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 
 use super::{Operation, Outcome};
-use crate::Deputy;
 use crate::handles::FileKind;
-use crate::workers::Worker;
+use crate::workers::{Worker, Workers};
 
-impl Deputy {
-    pub(super) fn begin_write(self: &Arc<Self>, operation: Operation) {
-        if operation.variant == Variant::WriteBack {
-            // Write inline, so that the data is in the file before any later message takes effect.
-            let outcome = write_back_mapped(&operation);
-            if let Err(errno) = outcome.result {
-                let (path, error) = (proc::shown_path(operation.file()), std::io::Error::from(errno));
-                self.send_message(
-                    0,
-                    &FromDeputy::StoresLost(format!("cannot write {path:?}: {error}")),
-                );
-            }
-            return self.reply_with_readiness(&operation, outcome);
+pub(super) fn begin_write(workers: &Arc<Workers>, operation: Operation) {
+    if operation.variant == Variant::WriteBack {
+        // Write inline, so that the data is in the file before any later message takes effect.
+        let outcome = write_back_mapped(&operation);
+        if let Err(errno) = outcome.result {
+            let (path, error) = (proc::shown_path(operation.file()), std::io::Error::from(errno));
+            operation.channel.send_message(
+                0,
+                &FromDeputy::StoresLost(format!("cannot write {path:?}: {error}")),
+            );
         }
-        let delivered = operation.delivered;
+        return operation.finish(outcome);
+    }
+    let delivered = operation.delivered;
 
-        if operation.handle.kind == FileKind::Terminal || delivered > 0 {
-            return self.write_in_worker(operation, delivered);
+    if operation.handle.kind == FileKind::Terminal || delivered > 0 {
+        return write_in_worker(workers, operation, delivered);
+    }
+
+    let data = operation.data();
+    let length = data.len();
+    let mut done = 0;
+    match object::write_now(operation.file(), data, operation.position()) {
+        Ok(count)
+            if count == length || operation.nonblocking && operation.handle.kind != FileKind::Regular =>
+        {
+            return operation.finish(Outcome::plain(Ok(count as i64)));
         }
-
-        let data = operation.data();
-        let length = data.len();
-        let mut done = 0;
-        match object::write_now(operation.file(), data, operation.position()) {
-            Ok(count)
-                if count == length || operation.nonblocking && operation.handle.kind != FileKind::Regular =>
+        Ok(count) => done = count,
+        // A FIFO that polls as full may still have room in its last page.
+        Err(Errno::EOPNOTSUPP)
+            if rustix::fs::fcntl_getfl(operation.file())
+                .is_ok_and(|flags| flags.contains(OFlags::NONBLOCK)) => {}
+        Err(Errno::EAGAIN | Errno::EOPNOTSUPP) => {
+            if operation.nonblocking
+                && operation.handle.kind != FileKind::Regular
+                && ready_for(operation.file(), PollFlags::OUT).is_empty()
             {
-                return self.reply_with_readiness(&operation, Outcome::plain(Ok(count as i64)));
-            }
-            Ok(count) => done = count,
-            // A FIFO that polls as full may still have room in its last page.
-            Err(Errno::EOPNOTSUPP)
-                if rustix::fs::fcntl_getfl(operation.file())
-                    .is_ok_and(|flags| flags.contains(OFlags::NONBLOCK)) => {}
-            Err(Errno::EAGAIN | Errno::EOPNOTSUPP) => {
-                if operation.nonblocking
-                    && operation.handle.kind != FileKind::Regular
-                    && ready_for(operation.file(), PollFlags::OUT).is_empty()
-                {
-                    return self.reply_with_readiness(&operation, Outcome::error(Errno::EAGAIN));
-                }
-            }
-            Err(errno) => {
-                return self.reply_with_readiness(&operation, Outcome::write_error(operation.file(), errno));
+                return operation.finish(Outcome::error(Errno::EAGAIN));
             }
         }
-
-        self.write_in_worker(operation, done);
+        Err(errno) => {
+            return operation.finish(Outcome::write_error(operation.file(), errno));
+        }
     }
 
-    fn write_in_worker(self: &Arc<Self>, operation: Operation, done: usize) {
-        let id = operation.id;
-        self.submit_or_fail(
-            id,
-            Box::new(move |worker| {
-                let deputy = worker.deputy;
-                let outcome = deputy.write_all(worker, &operation, done);
-                deputy.reply_with_readiness(&operation, outcome);
-            }),
-        );
-    }
+    write_in_worker(workers, operation, done);
+}
 
-    /// Writes all data like a blocking `write`, stopping early only on an error or interruption.
-    fn write_all(&self, worker: &mut Worker<'_>, operation: &Operation, mut done: usize) -> Outcome {
-        let data = operation.data();
-        loop {
-            let catches = signals::caught_count();
-            let position = operation.position().map(|offset| offset + done as i64);
-            let result = self.with_terminal(operation, || {
-                operation.transfer(worker, |flag| {
-                    let write = |flag: &Flag| object::write(flag, operation.file(), &data[done..], position);
-                    match write(flag) {
-                        // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
-                        Err(Errno::EINTR)
-                            if operation.handle.kind != FileKind::Terminal
-                                && data.len() <= libc::PIPE_BUF
-                                && !ready_for(operation.file(), PollFlags::OUT).is_empty() =>
-                        {
-                            write(&Flag::default())
-                        }
-                        result => result,
-                    }
-                })
-            });
+fn write_in_worker(workers: &Arc<Workers>, operation: Operation, done: usize) {
+    operation.submit(workers, move |worker, operation| {
+        write_all(worker, operation, done)
+    });
+}
 
-            match result {
-                Ok(count) => {
-                    done += count;
-                    // A short write means the file is full or at a limit, which the guest's next write will
-                    // report.
-                    let whole = done == data.len() || count == 0;
-                    if whole || operation.nonblocking || worker.cancelled() {
-                        return Outcome::plain(Ok(done as i64));
+/// Writes all data like a blocking `write`, stopping early only on an error or interruption.
+fn write_all(worker: &mut Worker<'_>, operation: &Operation, mut done: usize) -> Outcome {
+    let data = operation.data();
+    loop {
+        let catches = signals::caught_count();
+        let position = operation.position().map(|offset| offset + done as i64);
+        let result = operation.with_terminal(|| {
+            operation.transfer(worker, |flag| {
+                let write = |flag: &Flag| object::write(flag, operation.file(), &data[done..], position);
+                match write(flag) {
+                    // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
+                    Err(Errno::EINTR)
+                        if operation.handle.kind != FileKind::Terminal
+                            && data.len() <= libc::PIPE_BUF
+                            && !ready_for(operation.file(), PollFlags::OUT).is_empty() =>
+                    {
+                        write(&Flag::default())
                     }
+                    result => result,
                 }
-                Err(Errno::EINTR) if !worker.cancelled() && signals::caught_count() == catches => {}
-                Err(errno) if done > 0 => {
-                    operation.save_error(errno);
-                    // Discard the signal. The next write raises it again.
-                    let _ = Outcome::write_error(operation.file(), errno);
+            })
+        });
+
+        match result {
+            Ok(count) => {
+                done += count;
+                // A short write means the file is full or at a limit, which the guest's next write will
+                // report.
+                let whole = done == data.len() || count == 0;
+                if whole || operation.nonblocking || worker.cancelled() {
                     return Outcome::plain(Ok(done as i64));
                 }
-                Err(Errno::EINTR) if !worker.cancelled() => {
-                    return Outcome::error(Errno::from_raw(wire::RESTART));
-                }
-                Err(errno) => return Outcome::write_error(operation.file(), errno),
             }
+            Err(Errno::EINTR) if !worker.cancelled() && signals::caught_count() == catches => {}
+            Err(errno) if done > 0 => {
+                operation.save_error(errno);
+                // Discard the signal. The next write raises it again.
+                let _ = Outcome::write_error(operation.file(), errno);
+                return Outcome::plain(Ok(done as i64));
+            }
+            Err(Errno::EINTR) if !worker.cancelled() => {
+                return Outcome::error(Errno::from_raw(wire::RESTART));
+            }
+            Err(errno) => return Outcome::write_error(operation.file(), errno),
         }
     }
 }

@@ -6,12 +6,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use afield_home_sys::proc;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
-use afield_proto::messages::FromDeputy;
 use afield_rerun::streams::file_id;
 use afield_rerun::{Journal, Severity, calls};
 
 use super::{JOB_SERVER, journal};
-use crate::Deputy;
 use crate::handles::FileKind;
 use crate::operations::{Operation, Outcome};
 
@@ -127,45 +125,5 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
             rule_out(journal, "modified", operation)
         }
         _ => {}
-    }
-}
-
-impl Deputy {
-    /// Answers a restarted program's read or write with the `outcome` recorded in its earlier run.
-    ///
-    /// The agent must not read ahead from a pipe while recorded input remains to be replayed. After the last
-    /// recorded input, this function lets the agent read ahead again, unless child processes may share the
-    /// pipe.
-    pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
-        if operation.op == HandleOp::Read
-            && self.root.is_some()
-            && self.children.pids().is_empty()
-            && !needs_deputy(operation.file())
-            && operation.handle.is_streamable()
-        {
-            self.send_message(
-                0,
-                &FromDeputy::Inherited {
-                    handle: operation.number(),
-                },
-            );
-        }
-        self.answer_operation(id, outcome.result, &outcome.data);
-    }
-
-    /// Exits with status 125 if a restarted program did not reproduce its earlier output. The earlier output
-    /// has already been delivered. `status` is the program's wait status; a program killed by a signal is not
-    /// checked.
-    pub(crate) fn fail_if_diverged(&self, status: i32) {
-        if let Some(root) = &self.root
-            && libc::WIFEXITED(status)
-            && journal().is_some_and(Journal::has_diverged)
-        {
-            let (name, pid) = (&root.name, self.pid);
-            self.report_fatal(&format!(
-                "{name} ({pid}) ran again after its node was lost, but its output differs from what it had already written"
-            ));
-            crate::loss::exit_lost();
-        }
     }
 }

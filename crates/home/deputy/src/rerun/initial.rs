@@ -157,7 +157,7 @@ impl InitialState {
                 ..
             } => {
                 let handle = self.handle_first + handle;
-                let held = lock(&deputy.handles).get(handle).map(|held| held.file);
+                let held = deputy.open_files.get(handle).map(|held| held.file);
                 let file = match held.or_else(|| lock(&deputy.retained.files).get(&handle).cloned()) {
                     Some(file) => file,
                     None => open(b"/dev/null", flags & libc::O_ACCMODE as u32)?,

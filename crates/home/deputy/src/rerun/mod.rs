@@ -27,7 +27,7 @@ use afield_rerun::streams::{Role, file_id};
 use afield_rerun::{Journal, Severity, outputs};
 use rustix::fs::FileType;
 
-use crate::{Loss, move_to_high_fd};
+use crate::{Loss, move_to_high_fd, spares};
 pub use agent_starter::keep_agent_running;
 use initial::InitialState;
 
@@ -133,12 +133,12 @@ impl Loss {
 
         let Self { deputy, mut lost, .. } = self;
         let name = deputy
-            .root
-            .as_ref()
+            .user
+            .root()
             .map(|root| root.name.clone())
             .unwrap_or_default();
 
-        deputy.end_spares();
+        spares::end_spares(&deputy.channel, &deputy.children);
         journal.check_transfers();
         if journal.obstacle().is_none() {
             for child in deputy.children.pids() {
@@ -147,7 +147,7 @@ impl Loss {
             }
         }
 
-        deputy.release_terminal();
+        deputy.user.release_terminal();
         if let Err(error) = initial.restore(deputy) {
             journal.rule_out(
                 Severity::Final,

@@ -15,73 +15,72 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use zerocopy::{FromBytes, IntoBytes};
 
 use self::arch::Interpreter;
-use crate::Deputy;
+use crate::channel::Channel;
 use crate::handles::FileKind;
+use crate::open_files::OpenFiles;
 use crate::operations::{Operation, Outcome};
+use crate::user::User;
+use crate::workers::Workers;
 
 /// The mapped semaphores, by handle. Child deputies inherit the table with the mappings. Only the thread that
 /// forks takes the lock.
 static MAPPED: Mutex<BTreeMap<u64, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
-impl Deputy {
-    /// Maps a semaphore. If that fails, the guest comes home when it uses the semaphore.
-    pub(crate) fn map_semaphore(&self, handle: u64, file: BorrowedFd<'_>) {
-        match Semaphore::map(file) {
-            Ok(semaphore) => drop(lock(&MAPPED).insert(handle, Arc::new(semaphore))),
-            Err(errno) => self.log(format!("mapping a semaphore: {errno}")),
+/// Maps a semaphore. If that fails, the guest comes home when it uses the semaphore.
+pub(crate) fn map_semaphore(channel: &Channel, handle: u64, file: BorrowedFd<'_>) {
+    match Semaphore::map(file) {
+        Ok(semaphore) => drop(lock(&MAPPED).insert(handle, Arc::new(semaphore))),
+        Err(errno) => channel.log(format!("mapping a semaphore: {errno}")),
+    }
+}
+
+/// Closes all semaphores, as the guest's `execve` has done.
+pub(crate) fn close_semaphores(open_files: &OpenFiles) {
+    for handle in std::mem::take(&mut *lock(&MAPPED)).into_keys() {
+        open_files.lock().remove(handle);
+    }
+}
+
+/// Tells the job's supervisor that the lost guest will never use its semaphores, pipes and sockets again. This
+/// goes through the job's seccomp filter, because the agent may be gone.
+pub(crate) fn abandon_locks(open_files: &OpenFiles, user: &User) {
+    let handles = open_files.lock().all();
+    for (handle, open) in handles {
+        let is_semaphore = lock(&MAPPED).contains_key(&handle);
+        if !is_semaphore && open.kind != FileKind::Stream {
+            continue;
+        }
+
+        // The filter sees the call before the kernel rejects the type of file.
+        if let Err(errno) = Semaphore::map_visibly(open.file.as_fd())
+            && is_semaphore
+        {
+            user.print_to_user(&format!(
+                "other processes may wait for a lock of the lost process: {errno}"
+            ));
         }
     }
+}
 
-    /// Closes all semaphores, as the guest's `execve` has done.
-    pub(crate) fn close_semaphores(&self) {
-        for handle in std::mem::take(&mut *lock(&MAPPED)).into_keys() {
-            lock(&self.handles).remove(handle);
+pub(crate) fn begin_semaphore_operation(workers: &Arc<Workers>, operation: Operation) {
+    let Some(semaphore) = lock(&MAPPED).get(&operation.number()).cloned() else {
+        return operation.answer(Err(Errno::EBADF), &[]);
+    };
+    let word = operation.size as u64;
+    let arguments = [operation.argument as u32, (operation.argument >> 32) as u32];
+
+    match operation.op {
+        HandleOp::FutexWake => operation.answer(semaphore.wake(word, arguments), &[]),
+        HandleOp::FutexWait => {
+            let deadline = deadline_after(operation.offset());
+            operation.in_worker(workers, move |worker, _| {
+                Outcome::plain(worker.wait(|flag| semaphore.wait(flag, word, arguments, deadline.as_ref())))
+            });
         }
-    }
-
-    /// Tells the job's supervisor that the lost guest will never use its semaphores, pipes and sockets again. This
-    /// goes through the job's seccomp filter, because the agent may be gone.
-    pub(crate) fn abandon_locks(&self) {
-        let handles = lock(&self.handles).all();
-        for (handle, open) in handles {
-            let is_semaphore = lock(&MAPPED).contains_key(&handle);
-            if !is_semaphore && open.kind != FileKind::Stream {
-                continue;
-            }
-
-            // The filter sees the call before the kernel rejects the type of file.
-            if let Err(errno) = Semaphore::map_visibly(open.file.as_fd())
-                && is_semaphore
-            {
-                self.print_to_user(&format!(
-                    "other processes may wait for a lock of the lost process: {errno}"
-                ));
-            }
-        }
-    }
-
-    pub(crate) fn begin_semaphore_operation(self: &Arc<Self>, id: u64, operation: Operation) {
-        let Some(semaphore) = lock(&MAPPED).get(&operation.number()).cloned() else {
-            return self.answer_operation(id, Err(Errno::EBADF), &[]);
-        };
-        let word = operation.size as u64;
-        let arguments = [operation.argument as u32, (operation.argument >> 32) as u32];
-
-        match operation.op {
-            HandleOp::FutexWake => self.answer_operation(id, semaphore.wake(word, arguments), &[]),
-            HandleOp::FutexWait => {
-                let deadline = deadline_after(operation.offset());
-                self.in_worker(operation, move |_, worker, _| {
-                    Outcome::plain(
-                        worker.wait(|flag| semaphore.wait(flag, word, arguments, deadline.as_ref())),
-                    )
-                });
-            }
-            _ => match interpret(&semaphore, &operation) {
-                Some(registers) => self.answer_operation(id, Ok(0), registers.as_bytes()),
-                None => self.answer_operation(id, Err(Errno::ENOEXEC), &[]),
-            },
-        }
+        _ => match interpret(&semaphore, &operation) {
+            Some(registers) => operation.answer(Ok(0), registers.as_bytes()),
+            None => operation.answer(Err(Errno::ENOEXEC), &[]),
+        },
     }
 }
 

@@ -1,0 +1,250 @@
+//! The records of a deputy's child deputies, and of their guests' resource usage.
+
+use std::collections::{HashMap, HashSet};
+use std::os::fd::OwnedFd;
+use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::process;
+use afield_home_sys::signals::INFO_BYTES;
+use afield_home_sys::thread::lock;
+use afield_link::wire::Usage;
+use afield_linux::{Pid, pidfd};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::workers::Worker;
+
+/// Maximum time to wait for a child's resource usage. If the child's deputy was killed, the usage arrives
+/// once the node has killed the guest, or never if the node is unreachable.
+const USAGE_WAIT: Duration = Duration::from_secs(2);
+
+/// Maximum time that a deputy waits for its child deputies to exit after their job has failed.
+const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Tracks a deputy's child deputies, which serve the children of its guest.
+#[derive(Debug, Default)]
+pub struct Children {
+    table: Mutex<ChildTable>,
+    changed: Condvar,
+    /// The children that have no guest yet.
+    pub spares: Spares,
+}
+
+#[derive(Debug, Default)]
+struct ChildTable {
+    /// Maps the pid of each unreaped child to its guest's resource usage. The usage is `None` until the child
+    /// is about to exit.
+    usages: HashMap<Pid, Option<Usage>>,
+    /// Child deputies to hide from the guest's `wait`, such as those of cancelled forks. Reaped children stay
+    /// in the set, because the deputy checks a pid only after its own `wait` has returned that pid.
+    hidden: HashSet<Pid>,
+    /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
+    /// signal.
+    signalled: HashMap<Pid, (i32, bool)>,
+    /// The total resource usage of all reaped children.
+    reaped: Usage,
+}
+
+impl Children {
+    /// Registers a new child process, clearing any state left by an earlier child with the same pid.
+    pub fn register(&self, pid: Pid) {
+        let mut known = lock(&self.table);
+        known.hidden.remove(&pid);
+        known.signalled.remove(&pid);
+        known.usages.insert(pid, None);
+    }
+
+    /// Returns whether to forward a signal from home's kernel to the guest. A `SIGCHLD` is recorded, and is
+    /// not forwarded if the deputy has already sent a [synthesized copy](Self::should_synthesize). Other
+    /// signals are always forwarded.
+    pub fn record_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = parse_sigchld(info) else {
+            return true;
+        };
+        lock(&self.table).signalled.insert(pid, (code, false)) != Some((code, true))
+    }
+
+    /// Returns whether the deputy must generate the `SIGCHLD` in `info` for its guest. The kernel drops a
+    /// `SIGCHLD` while another is pending, so a child's state change can go unreported. Returning true also
+    /// marks this state change as reported.
+    pub fn should_synthesize(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = parse_sigchld(info) else {
+            return false;
+        };
+        let signalled = &mut lock(&self.table).signalled;
+        let is_reported = signalled.get(&pid).is_some_and(|(reported, _)| *reported == code);
+        if !is_reported {
+            signalled.insert(pid, (code, true));
+        }
+        !is_reported
+    }
+
+    /// Returns the pids of all children not yet reaped.
+    pub fn pids(&self) -> Vec<Pid> {
+        lock(&self.table).usages.keys().copied().collect()
+    }
+
+    /// Records the resource usage of a child that is about to exit.
+    pub fn ended(&self, pid: Pid, usage: Usage) {
+        let mut known = lock(&self.table);
+        if let Some(slot) = known.usages.get_mut(&pid) {
+            *slot = Some(usage);
+        }
+        drop(known);
+        self.changed.notify_all();
+    }
+
+    /// Records that child `pid` has migrated home. A node normally reports a child's resource usage at exit,
+    /// but the deputy must no longer wait for that report.
+    pub fn mark_migrated_home(&self, pid: Pid) {
+        lock(&self.table).usages.remove(&pid);
+        self.changed.notify_all();
+    }
+
+    /// Hides child `pid` from the guest's wait calls. Returns `false` if it is not a child.
+    pub fn hide(&self, pid: Pid) -> bool {
+        let mut known = lock(&self.table);
+        let is_child = known.usages.remove(&pid).is_some();
+        if is_child {
+            known.hidden.insert(pid);
+        }
+        is_child
+    }
+
+    pub(crate) fn is_hidden(&self, pid: Pid) -> bool {
+        lock(&self.table).hidden.contains(&pid)
+    }
+
+    /// Returns whether the deputy has yet to receive the resource usage of child `pid` from the child's node.
+    pub(crate) fn is_usage_pending(&self, pid: Pid) -> bool {
+        matches!(lock(&self.table).usages.get(&pid), Some(None))
+    }
+
+    /// Waits up to `USAGE_WAIT` for a node to report the resource usage of child `pid`.
+    ///
+    /// The main thread receives that report, so this goes through [`Worker::wait`], which lets it proceed.
+    pub(crate) fn await_usage(&self, worker: &mut Worker<'_>, pid: Pid) {
+        let is_pending = |known: &mut ChildTable| matches!(known.usages.get(&pid), Some(None));
+        if self.is_usage_pending(pid) {
+            worker.wait(|_| {
+                drop(
+                    self.changed
+                        .wait_timeout_while(lock(&self.table), USAGE_WAIT, is_pending),
+                )
+            });
+        }
+    }
+
+    /// Stops tracking the reaped child `pid`. Returns its guest's resource usage, if a node has reported it.
+    pub(crate) fn reap(&self, pid: Pid) -> Option<Usage> {
+        let mut known = lock(&self.table);
+        known.signalled.remove(&pid);
+        let usage = known.usages.remove(&pid).flatten()?;
+        known.reaped.add(&usage);
+        Some(usage)
+    }
+
+    /// Stops tracking child `pid`, and adds its resource usage to the total for reaped children. Used when
+    /// the guest has already waited for the child on the node. Returns `false` if `pid` is not a child.
+    pub(crate) fn take(&self, pid: Pid) -> bool {
+        let mut known = lock(&self.table);
+        known.signalled.remove(&pid);
+        let Some(usage) = known.usages.remove(&pid) else {
+            return false;
+        };
+        known.reaped.add(&usage.unwrap_or_default());
+        true
+    }
+
+    /// Waits briefly for child deputies to exit, skipping stopped ones. They should exit first: once this
+    /// deputy exits, its parent (such as a shell) assumes that the job no longer uses the terminal.
+    pub(crate) fn await_exits(&self) {
+        let deadline = Instant::now() + CHILDREN_TIMEOUT;
+        for child in self.pids() {
+            let stopped = afield_home_sys::proc::Stat::of(child).is_ok_and(|stat| stat.is_in("T"));
+            let process = pidfd::open(child).ok();
+            let (Some(process), false) = (process, stopped) else {
+                continue;
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let left = Timespec {
+                tv_sec: left.as_secs() as i64,
+                tv_nsec: i64::from(left.subsec_nanos()),
+            };
+            let _ = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left));
+        }
+    }
+
+    /// Writes the total usage of reaped children into a `struct rusage`.
+    pub fn add_reaped_usage(&self, bytes: &mut [u8]) {
+        put_usage(bytes, &lock(&self.table).reaped);
+    }
+
+    /// Writes the total CPU times of reaped children into a `struct tms`.
+    pub fn put_reaped_times(&self, bytes: &mut [u8]) {
+        let reaped = lock(&self.table).reaped;
+        // Ticks are 1/100 s on x86-64.
+        for (offset, micros) in [(16, reaped.user_us), (24, reaped.system_us)] {
+            if let Some(place) = bytes.get_mut(offset..offset + 8) {
+                place.copy_from_slice(&(micros / 10_000).to_le_bytes());
+            }
+        }
+    }
+}
+
+/// Returns the child's pid and `si_code` if `info` is a kernel-generated `SIGCHLD`.
+pub(crate) fn parse_sigchld(info: &[u8; INFO_BYTES]) -> Option<(Pid, i32)> {
+    let word = |at: usize| {
+        info[at..]
+            .first_chunk()
+            .map_or(0, |word| i32::from_ne_bytes(*word))
+    };
+    (word(0) == libc::SIGCHLD && word(8) > 0).then(|| (Pid::from_raw(word(16)), word(8)))
+}
+
+/// Writes a `struct rusage`.
+pub(crate) fn put_usage(bytes: &mut [u8], usage: &Usage) {
+    if let Some(place) = bytes.first_chunk_mut() {
+        *place = usage.to_rusage();
+    }
+}
+
+/// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
+/// spare exit.
+#[derive(Debug, Default)]
+pub struct Spares(Mutex<HashMap<Pid, OwnedFd>>);
+
+impl Spares {
+    pub(crate) fn insert(&self, pid: Pid, socket: OwnedFd) {
+        lock(&self.0).insert(pid, socket);
+    }
+
+    pub(crate) fn remove(&self, pid: Pid) -> Option<OwnedFd> {
+        lock(&self.0).remove(&pid)
+    }
+
+    pub(crate) fn remove_if(&self, is_selected: impl Fn(Pid) -> bool) -> Vec<(Pid, OwnedFd)> {
+        lock(&self.0).extract_if(|pid, _| is_selected(*pid)).collect()
+    }
+
+    /// Returns whether a signal reports the exit of an unused pre-forked deputy, which must be hidden from
+    /// the guest. If so, reaps that deputy.
+    pub(crate) fn consume_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
+        parse_sigchld(info).is_some_and(|(pid, _)| self.reap(pid))
+    }
+
+    /// Reaps the exited child `pid` if it is an unused pre-forked deputy, and returns whether it was.
+    pub(crate) fn reap(&self, pid: Pid) -> bool {
+        let is_one = self.remove(pid).is_some();
+        if is_one {
+            process::kill_and_reap(pid);
+        }
+        is_one
+    }
+
+    /// Returns whether any deputies have been pre-forked for the guest's future children and are still
+    /// unused.
+    pub(crate) fn exist(&self) -> bool {
+        !lock(&self.0).is_empty()
+    }
+}
