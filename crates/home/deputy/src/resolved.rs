@@ -27,12 +27,10 @@ impl ResolvedPaths {
 
     /// Calls `inspect` with the paths of request `id`, in the order in which they were added.
     pub(crate) fn with<T>(&self, id: u64, inspect: impl FnOnce(&[ResolvedPath]) -> T) -> T {
-        inspect(lock(&self.0).get(&id).map_or(&[], Vec::as_slice))
+        inspect(lock(&self.0).get(&id).map_or(&[][..], Vec::as_slice))
     }
 
     pub(crate) fn release(&self, id: u64) {
-        if crate::is_confined() {
-            lock(&self.0).remove(&id);
-        }
+        lock(&self.0).remove(&id);
     }
 }

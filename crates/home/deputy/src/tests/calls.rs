@@ -196,3 +196,20 @@ fn groups_and_limits_are_the_deputys() {
     assert_eq!(deputy.call_answer(id), (0, limit));
     assert_eq!(deputy.simple(nr::SETSID, [0; 6]), Errno::EPERM.negated());
 }
+
+#[test]
+fn a_resolved_path_is_closed_when_its_call_is_answered() {
+    let mut deputy = FakeAgent::start(&[]);
+    let file = rustix::fs::memfd_create("resolved", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+    let (second_id, message) = (deputy.id_next + 2, ToDeputy::Resolved { name: None });
+    channel::send_control(deputy.channel.as_fd(), second_id, &message, Some(file.as_fd())).unwrap();
+
+    for is_held in [true, false] {
+        deputy.simple(nr::GETPPID, [0; 6]);
+        let links = deputy.descriptors();
+        assert_eq!(
+            links.values().any(|link| link.contains("memfd:resolved")),
+            is_held
+        );
+    }
+}
