@@ -25,5 +25,6 @@ mod sys;
 #[cfg(test)]
 mod testing;
 pub mod users;
+mod written;
 
 pub use journal::{Journal, Policy, Severity};

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use super::log::Record;
 use super::record::{State, Writer};
 use super::{Recorder, Status};
+use crate::written::{Observer, observe};
 
 impl Writer {
     /// Logs the file at `entry`, whose name is about to change, and returns the path.
@@ -87,35 +88,11 @@ impl Recorder {
         });
         Ok(created)
     }
-
-    fn wrap(self: Arc<Self>, handle: Box<dyn Handle>) -> Box<dyn Handle> {
-        Box::new(Written {
-            handle,
-            recorder: self,
-        })
-    }
 }
 
-/// A file that is open for writing. It holds its recorder, because mapped pages are written back on behalf of
-/// no process.
-#[derive(Debug)]
-struct Written {
-    handle: Box<dyn Handle>,
-    recorder: Arc<Recorder>,
-}
-
-impl AsFd for Written {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
-    }
-}
-
-impl Handle for Written {
-    fn changing(&self, extent: Extent) -> Box<dyn Send + '_> {
-        Box::new((
-            self.recorder.changing(self.as_fd(), extent),
-            self.handle.changing(extent),
-        ))
+impl Observer for Recorder {
+    fn before_change<'a>(self: &'a Arc<Self>, file: BorrowedFd<'a>, extent: Extent) -> impl Send + 'a {
+        self.changing(file, extent)
     }
 }
 
@@ -156,7 +133,7 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
 
         let is_cut = flags.contains(OFlags::TRUNC) && next.access(file, rustix::fs::Access::WRITE_OK).is_ok();
         let _change = is_cut.then(|| recorder.changing(file, Extent::From(0)));
-        Ok(recorder.wrap(next.open(file, flags)?))
+        Ok(observe(next.open(file, flags)?, recorder))
     }
 
     fn create(
@@ -170,7 +147,7 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
             return next.create(entry, flags, mode);
         };
         let (file, handle) = recorder.add(next, entry, None, || next.create(entry, flags, mode))?;
-        Ok((file, recorder.wrap(handle)))
+        Ok((file, observe(handle, recorder)))
     }
 
     fn create_unnamed(
@@ -182,7 +159,7 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
     ) -> Result<(File, Box<dyn Handle>)> {
         let (file, mut handle) = next.create_unnamed(directory, flags, mode)?;
         if let Some(recorder) = self.recorder(next) {
-            handle = recorder.wrap(handle);
+            handle = observe(handle, recorder);
         }
         Ok((file, handle))
     }

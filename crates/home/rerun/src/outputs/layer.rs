@@ -1,7 +1,7 @@
 //! Judges the changes that guests make through the file service. A change that fails does not count.
 
 use std::ffi::CStr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
@@ -15,31 +15,15 @@ use rustix::io::Errno;
 use super::tracker::List;
 use super::{Kind, Output, Tracker};
 use crate::files::{Status, is_setting};
+use crate::written::{Observer, observe};
 
-/// A file that is open for writing. It holds its tracker, because mapped pages are written back on behalf of no
-/// process.
-#[derive(Debug)]
-struct Written {
-    handle: Box<dyn Handle>,
-    tracker: Arc<Tracker>,
-}
-
-impl AsFd for Written {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
+impl Observer for Tracker {
+    fn before_change<'a>(self: &'a Arc<Self>, file: BorrowedFd<'a>, _: Extent) -> impl Send + 'a {
+        self.changing(file)
     }
-}
 
-impl Handle for Written {
-    fn changing(&self, extent: Extent) -> Box<dyn Send + '_> {
-        Box::new((self.tracker.changing(self.as_fd()), self.handle.changing(extent)))
-    }
-}
-
-impl Drop for Written {
-    fn drop(&mut self) {
-        self.tracker
-            .update(|list| list.close(Status::of(&self.handle)?.identity));
+    fn before_close(&self, file: BorrowedFd<'_>) {
+        self.update(|list| list.close(Status::of(file)?.identity));
     }
 }
 
@@ -126,7 +110,7 @@ impl<F: Fn(Pid) -> Option<Arc<Tracker>> + Send + Sync> Layer for TrackingLayer<F
         });
 
         drop(changing);
-        Ok(Box::new(Written { handle, tracker }))
+        Ok(observe(handle, tracker))
     }
 
     fn create(
@@ -157,7 +141,7 @@ impl<F: Fn(Pid) -> Option<Arc<Tracker>> + Send + Sync> Layer for TrackingLayer<F
         });
 
         drop(unfinished);
-        Ok((file, Box::new(Written { handle, tracker })))
+        Ok((file, observe(handle, tracker)))
     }
 
     fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
