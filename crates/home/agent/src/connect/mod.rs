@@ -35,7 +35,7 @@ use crate::options::{Loader, Options};
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::table::Sessions;
-use crate::session::{Session, SessionError, fencing, reachability};
+use crate::session::{Session, SessionError, fencing, reachability, requests};
 
 /// A message to the main thread of the agent.
 pub(crate) enum MainRequest {
@@ -256,7 +256,7 @@ impl Connections {
         for _ in 0..self.configuration.current().readers.max(1) {
             let reading = Arc::clone(&session);
             spawn("link", move || {
-                reading.read_link();
+                requests::read_link(&reading);
             })?;
         }
         let opened = self.opened.send(EventLoop::new(&session));

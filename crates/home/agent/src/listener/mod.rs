@@ -35,7 +35,7 @@ use crate::placement::returning::{follow, needs_parent};
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
-use crate::session::{Session, explain, reachability};
+use crate::session::{Session, explain, reachability, start};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
 
@@ -561,7 +561,7 @@ impl Listener {
                     request.spawn.devices.get_or_insert_default();
                 }
 
-                match session.start_job(job, request, directory, channel, incoming) {
+                match start::start_job(&session, job, request, directory, channel, incoming) {
                     Ok(()) => drop(sent.map(|sent| follow(&self.migrator, &session, sent))),
                     Err(error) => session.end(&error),
                 }

@@ -150,7 +150,7 @@ fn find_instruction(
         true => Err(MoveError::Stays),
         false => migrator.move_to_features(pid, missing),
     };
-    moved.or_else(|why| session.notice(pid, &sigill_message(pid, missing, &why)))
+    moved.or_else(|why| session.notices.notice(pid, &sigill_message(pid, missing, &why)))
 }
 
 fn use_semaphore_at_home(session: &Session, migrator: &Arc<Migrator>, pid: Pid) -> Result<(), SessionError> {
@@ -162,7 +162,7 @@ fn use_semaphore_at_home(session: &Session, migrator: &Arc<Migrator>, pid: Pid) 
     let text = format!(
         "process {pid} gets SIGBUS, because it cannot come home to use a semaphore ({why}); name the program in `stay`"
     );
-    session.notice_once(pid, text)
+    session.notices.notice_once(pid, text)
 }
 
 fn compile_natively(
@@ -179,7 +179,7 @@ fn compile_natively(
         let text = format!(
             "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
         );
-        return session.notice(pid, &text);
+        return session.notices.notice(pid, &text);
     }
 
     // The program has not run yet, so it has not adapted to the node's CPU.
@@ -188,7 +188,7 @@ fn compile_natively(
     };
 
     if session.deputy(pid).is_some() {
-        session.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
+        session.notices.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
         session.node.kill(pid)?;
     }
     Ok(())

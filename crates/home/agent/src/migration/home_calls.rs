@@ -56,7 +56,7 @@ pub(crate) fn call_home(
 
     let started = small_thread("home call").spawn(move || bring(&source, &migrator, &call));
     if started.is_err() && session.pending.remove(id).is_some() {
-        return session.fail_call(id, errno);
+        return session.replies.fail_call(id, errno);
     }
     Ok(())
 }
@@ -86,7 +86,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
                 brought.map(drop).map_err(|why| {
                     tracing::info!(%pid, "it cannot trace process {}: {why}", guest.pid);
                     record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
-                    session.end_on_error(session.unsupported(pid, number, errno));
+                    session.end_on_error(session.notices.unsupported(pid, number, errno));
                     FailedCall { call: number, errno }
                 })
             };
@@ -104,7 +104,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
     }
 
     if !guest.stays() {
-        session.explain_stay(guest.pid, name, &why.to_string());
+        session.end_on_error(session.notices.explain_stay(guest.pid, name, &why.to_string()));
     }
     tracing::info!(
         pid = %guest.pid,

@@ -51,7 +51,7 @@ impl<'a> Node<'a> {
     /// directory if its path no longer leads to it.
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, MoveError> {
         let pid = guest.spawn.pid;
-        self.session.announce_mounts()?;
+        self.session.mounts.announce(&self.session.node)?;
 
         let status = Status::of(pid).map_err(MoveError::system("its status"))?;
         for (name, ids) in [("Uid", 0..3), ("Gid", 3..6)] {

@@ -60,7 +60,7 @@ pub(crate) fn evict(
             );
             // A job that makes no progress must say why even if it has no terminal.
             match swap::file_of(&deputy).and(session.deputy(deputy.job)) {
-                Some(_) => drop(session.notice_once(pid, text.clone())),
+                Some(_) => drop(session.notices.notice_once(pid, text.clone())),
                 None => migrator.notify_job(deputy.job, &text),
             }
             session.journal.record(events::Kind::Place, pid, text);

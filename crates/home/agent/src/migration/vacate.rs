@@ -249,7 +249,7 @@ impl Migrator {
         if let Some((root, session)) = self.sessions.find_guest(job)
             && root.job_record.supervisor.is_none()
         {
-            session.end_on_error(session.tell(&root, &ToDeputy::Outage(text.to_owned())));
+            session.end_on_error(session.channels.tell(&root, &ToDeputy::Outage(text.to_owned())));
         }
     }
 
@@ -259,7 +259,11 @@ impl Migrator {
         self.notify_stderr(job, text);
         match self.sessions.find_guest(job) {
             Some((root, session)) => {
-                session.end_on_error(session.tell(&root, &ToDeputy::TerminalNotice(text.to_owned())));
+                session.end_on_error(
+                    session
+                        .channels
+                        .tell(&root, &ToDeputy::TerminalNotice(text.to_owned())),
+                );
             }
             // The job has migrated home, so it has no deputy to print the message.
             None => {

@@ -55,7 +55,7 @@ pub(super) fn watch(migrator: &Arc<Migrator>, supervisor: &Supervisor, end: &Rec
                     let text = format!(
                         "process {pid} cannot come home, so it may see stores to {path} late ({why}); name the program in `stay`"
                     );
-                    session.end_on_error(session.notice_once(pid, text));
+                    session.end_on_error(session.notices.notice_once(pid, text));
                 }
             }
         }

@@ -40,7 +40,7 @@ pub(super) fn gather(
             let text = format!(
                 "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
             );
-            session.end_on_error(session.notice_once(pid, text));
+            session.end_on_error(session.notices.notice_once(pid, text));
         }
     }
 
@@ -78,7 +78,7 @@ pub(crate) fn share_at_home(
     if spawn("rendezvous", work).is_err() {
         lock(&supervisor.sharers).arriving.remove(&pid);
         if session.pending.remove(id).is_some() {
-            return session.fail_call(id, Errno::ENOMEM);
+            return session.replies.fail_call(id, Errno::ENOMEM);
         }
     }
     Ok(())

@@ -42,7 +42,7 @@ pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), Ses
         // The lock keeps another thread's request from overtaking the message.
         let mut status = lock(&deputy.status);
         if status.sent.confined_by.replace(session.number) != Some(session.number) {
-            session.tell(
+            session.channels.tell(
                 deputy,
                 &ToDeputy::Confine(Box::new(session.confinement.view().clone())),
             )?;
@@ -95,7 +95,9 @@ pub(super) fn admit<'a>(
     })?;
     if verdict == Ok(Verdict::Forward) {
         for (file, name) in resolved {
-            session.send_message(deputy, frame.id, &ToDeputy::Resolved { name }, Some(file))?;
+            session
+                .channels
+                .send_message(deputy, frame.id, &ToDeputy::Resolved { name }, Some(file))?;
         }
         return Ok(Some(Cow::Owned(payload)));
     }
@@ -103,8 +105,8 @@ pub(super) fn admit<'a>(
     // The request has already been answered if its deputy has just died.
     if session.pending.remove(frame.id).is_some() {
         match (frame.kind, verdict.err().unwrap_or(Errno::SUCCESS)) {
-            (Kind::Call, errno) => session.fail_call(frame.id, errno)?,
-            (_, errno) => session.fail_operation(frame.id, errno)?,
+            (Kind::Call, errno) => session.replies.fail_call(frame.id, errno)?,
+            (_, errno) => session.replies.fail_operation(frame.id, errno)?,
         }
     }
     Ok(None)
@@ -126,13 +128,15 @@ fn send_anchor(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> R
         shared::lend(session, deputy, handle)?;
     }
     if file.is_some() {
-        session.send_message(deputy, frame.id, &ToDeputy::Resolved { name: None }, file)?;
+        session
+            .channels
+            .send_message(deputy, frame.id, &ToDeputy::Resolved { name: None }, file)?;
     }
 
     if let Err(errno) = found
         && session.pending.remove(frame.id).is_some()
     {
-        session.fail_call(frame.id, errno)?;
+        session.replies.fail_call(frame.id, errno)?;
     }
     Ok(found.is_ok())
 }
@@ -179,8 +183,8 @@ fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Resu
     let path = [path.as_os_str().as_encoded_bytes(), &[0]].concat();
     match session.pending.remove(frame.id) {
         None => {}
-        Some(_) if !is_linked => session.fail_call(frame.id, Errno::ENOENT)?,
-        Some(_) if path.len() as u64 > size => session.fail_call(frame.id, Errno::ERANGE)?,
+        Some(_) if !is_linked => session.replies.fail_call(frame.id, Errno::ENOENT)?,
+        Some(_) if path.len() as u64 > size => session.replies.fail_call(frame.id, Errno::ERANGE)?,
         Some(_) => {
             let head = CallReply {
                 result: (path.len() as i64).into(),

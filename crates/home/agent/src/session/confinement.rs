@@ -95,7 +95,7 @@ pub(super) fn reporting<T>(
             .map_or(&job.denials, |supervisor| &supervisor.denials);
         if let Some(text) = shown.message(&session.confinement.guard, &node, denial) {
             tracing::info!(%pid, "{text}");
-            session.tell(&root, &ToDeputy::Notice(text))?;
+            session.channels.tell(&root, &ToDeputy::Notice(text))?;
         }
     }
     Ok(result)

@@ -4,7 +4,8 @@
 //! the events in order, and forwards no deputy's message while it handles one. A handler that has to wait for a
 //! deputy or the node must therefore start a thread.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_home_sys::thread::lock;
@@ -12,8 +13,9 @@ use afield_link::control::CpuNeed;
 use afield_linux::Pid;
 use afield_rpc::Answer;
 
+use super::SessionError;
 use super::home_calls::HomeCall;
-use super::{Session, SessionError};
+use super::poller::Poller;
 use crate::process::supervisor::{SharingCall, Supervisor};
 
 /// Maximum number of events that await handling. Only a hostile node reaches it.
@@ -48,9 +50,23 @@ pub(crate) enum Event {
     },
 }
 
-impl Session {
+/// The events that await handling.
+#[derive(Debug)]
+pub(super) struct Events {
+    queue: Mutex<VecDeque<Event>>,
+    poller: Arc<Poller>,
+}
+
+impl Events {
+    pub(super) fn new(poller: &Arc<Poller>) -> Self {
+        Self {
+            queue: Mutex::default(),
+            poller: Arc::clone(poller),
+        }
+    }
+
     pub(super) fn emit(&self, event: Event) -> Result<(), SessionError> {
-        let mut events = lock(&self.events);
+        let mut events = lock(&self.queue);
         if events.len() >= QUEUED_MAX {
             return Err(SessionError::Violation("too many requests at a time".to_owned()));
         }
@@ -58,5 +74,13 @@ impl Session {
         events.push_back(event);
         self.poller.wake();
         Ok(())
+    }
+
+    pub(super) fn pop(&self) -> Option<Event> {
+        lock(&self.queue).pop_front()
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.queue).clear();
     }
 }

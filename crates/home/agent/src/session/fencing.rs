@@ -25,7 +25,7 @@ use afield_view::View;
 use super::confinement::ends_with_job;
 use super::event_loop::SHUTDOWN_TIMEOUT;
 use super::lost_writes::{self, Target};
-use super::{Session, SessionError, dying};
+use super::{Session, SessionError, descriptors, dying, exits};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::undo;
@@ -157,7 +157,7 @@ pub(crate) fn end_job_of(session: &Session, pid: Pid, why: &str) {
 /// Disconnects all of a job's guests from home, on every node. Then notifies their deputies that the guests
 /// are lost.
 fn end_everywhere(lost: &Session, job: &Arc<Job>, reason: &Lost) {
-    let all = lost.peers();
+    let all = lost.peers.all();
     let others = all
         .iter()
         .map(|session| &**session)
@@ -211,7 +211,7 @@ pub(crate) fn dismiss(
     }
     deputies
         .iter()
-        .try_for_each(|deputy| session.handle_deputy_death(deputy))
+        .try_for_each(|deputy| exits::handle_deputy_death(session, deputy))
 }
 
 /// Asks the node for the pids of its guests, and returns whether the query was sent. The callback `answered`
@@ -262,7 +262,7 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let shared = Arc::clone(journal);
     let release = move |session: &Session, guests: Option<Vec<Pid>>| match guests {
         Some(guests) if guests.contains(&first.pid) => {
-            session.end_on_error(session.tell(&first, &ToDeputy::CloseRetained));
+            session.end_on_error(session.channels.tell(&first, &ToDeputy::CloseRetained));
         }
         _ => shared.note_closed(),
     };
@@ -300,7 +300,7 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
     };
     ask_guests(session, move |session, guests| {
         if guests.is_some() {
-            session.end_on_error(session.exit(exit));
+            session.end_on_error(exits::exit(session, exit));
         }
     });
 }
@@ -353,8 +353,7 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
             Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile
                 if !session.files.is_in_order(request) =>
             {
-                session
-                    .lacks_descriptors(pid, DescriptorUsage::NoFiles)
+                descriptors::lacks_descriptors(session, pid, DescriptorUsage::NoFiles)
                     .then_some(Errno::EMFILE)
             }
             _ => None,

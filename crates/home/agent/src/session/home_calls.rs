@@ -145,7 +145,7 @@ pub(crate) fn call_home(
     session
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    session.emit(Event::NeedsHome(HomeCall {
+    session.events.emit(Event::NeedsHome(HomeCall {
         guest: Arc::clone(deputy),
         peer: PtracePeer::of(deputy, header, context),
         id,
@@ -211,7 +211,7 @@ pub(super) fn name_refusals(session: &Session, guest: &DeputyEntry, status: i32)
     let refusals = lock(refusals).take();
     refusals
         .iter()
-        .try_for_each(|refusal| session.notice_once(guest.pid, refusal.to_string()))
+        .try_for_each(|refusal| session.notices.notice_once(guest.pid, refusal.to_string()))
 }
 
 /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
@@ -241,11 +241,11 @@ pub(crate) fn refuse(
         let text = format!(
             "process {pid} cannot come home to execute a descriptor that is open only there, or a 32-bit or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
         );
-        session.notice_once(pid, text)?;
+        session.notices.notice_once(pid, text)?;
     } else if !LOCKING.contains(&number) {
-        session.unsupported(pid, number, errno)?;
+        session.notices.unsupported(pid, number, errno)?;
     }
-    session.fail_call(id, errno)
+    session.replies.fail_call(id, errno)
 }
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
@@ -282,7 +282,7 @@ pub(super) fn share_at_home(
     };
 
     let Some(supervisor) = &deputy.job_record.supervisor else {
-        return session.fail_call(id, Errno::SUCCESS);
+        return session.replies.fail_call(id, Errno::SUCCESS);
     };
 
     // Neither a preloaded library nor another process's open file says anything about the program's next run.
@@ -311,7 +311,9 @@ pub(super) fn share_at_home(
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
     let first = lock(&supervisor.sharers).arrive(request, |call| waiting_session(session, call).is_some());
     first.map_or(Ok(()), |call| {
-        session.emit(Event::StartsSharing(Arc::clone(supervisor), call))
+        session
+            .events
+            .emit(Event::StartsSharing(Arc::clone(supervisor), call))
     })
 }
 
@@ -329,12 +331,12 @@ pub(crate) fn refuse_sharing(session: &Session, call: &SharingCall, why: &str) -
     let text = format!(
         "process {pid} cannot come home for {name} ({why}), so {outcome}; name the program in `stay`"
     );
-    session.notice_once(pid, text)?;
-    session.fail_call(call.id, errno)
+    session.notices.notice_once(pid, text)?;
+    session.replies.fail_call(call.id, errno)
 }
 
 /// Returns the session in which `call` still waits. The guest may have changed nodes between its calls.
 pub(crate) fn waiting_session(any: &Session, call: &SharingCall) -> Option<Arc<Session>> {
-    let mut sessions = any.peers().into_iter();
+    let mut sessions = any.peers.all().into_iter();
     sessions.find(|session| session.number == call.session && session.pending.contains(call.id))
 }

@@ -161,7 +161,7 @@ pub(crate) fn record(
         end_job(session, pid, &text);
     } else if is_new && !fencing::is_fenced(session, pid) {
         session.journal.record(Kind::Link, pid, text.clone());
-        session.notice_once(pid, text)?;
+        session.notices.notice_once(pid, text)?;
     }
     Ok(())
 }
@@ -218,7 +218,7 @@ pub(crate) fn end_job(session: &Session, pid: Pid, text: &str) {
             .deputy(pid)
             .is_some_and(|deputy| session.deputy(deputy.job).is_none());
         if is_orphan {
-            session.end_on_error(session.notice_once(pid, why.clone()));
+            session.end_on_error(session.notices.notice_once(pid, why.clone()));
         }
         fencing::end_job_of(session, pid, &why);
     }

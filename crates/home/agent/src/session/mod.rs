@@ -4,8 +4,25 @@
 //! thread reads, so deputies get frames in order. A thread that reads a FUSE request ends its turn before
 //! serving the request, so FUSE requests run concurrently. In the other direction, one event loop thread
 //! forwards each deputy's messages to the node in order.
+//!
+//! The state is in parts that depend one way:
+//!
+//! | part | job | depends on |
+//! |---|---|---|
+//! | `DeputyTable`, `PendingRequests`, `Poller`, `Peers` | tables | |
+//! | `Replies` | answers the node in place of a deputy | the link |
+//! | `Mounts` | announces home's mount points | the file service |
+//! | `Events` | queues reports to the layers above | `Poller` |
+//! | `Channels` | sends to deputies | `Poller`, `DeputyTable` |
+//! | `Notices` | shows messages to users | `Channels`, `DeputyTable` |
+//! | `Buffering` | starts read-ahead and write-behind | `Channels`, `PendingRequests`, `Peers` |
+//!
+//! Handlers are functions. `requests` passes the node's frames to `calls`, `operations` and `server`, and
+//! `event_loop` passes the deputies' frames to `from_deputies`.
 
 mod admission;
+mod calls;
+mod channels;
 pub(crate) mod confinement;
 mod deputy_table;
 mod descriptors;
@@ -13,77 +30,79 @@ pub(crate) mod dying;
 pub(crate) mod event_log;
 pub(crate) mod event_loop;
 pub(crate) mod events;
+mod exits;
 pub(crate) mod explain;
 pub(crate) mod fencing;
+pub(crate) mod from_deputies;
 mod group_signals;
 mod guest_tables;
 pub(crate) mod home_calls;
 mod load_cache;
 pub(crate) mod lost_writes;
 mod memory;
+mod mounts;
+mod notices;
+mod operations;
 mod pending;
 mod poller;
 mod prefetch;
 pub(crate) mod reachability;
 mod record_locks;
+mod replies;
 pub(crate) mod requests;
 mod sent_pages;
 mod server;
 pub(crate) mod shared;
 pub(crate) mod spares;
+pub(crate) mod start;
 mod starvation;
 mod streams;
 pub(crate) mod table;
 
-use std::collections::VecDeque;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use afield_dial::nodes::Connection;
 use afield_export::coherence::Coherence;
+use afield_export::files::FileService;
 use afield_export::files::prefetch::{PrefetchBudget, Prefetcher};
-use afield_export::files::{DescriptorUsage, FileService, status_reply};
-use afield_export::mounts::MountSnapshot;
 use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
-use afield_link::frame::Kind;
 use afield_link::shared_reader::SharedReader;
 use afield_link::stream::{LinkError, Writer};
-use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Welcome, plain_error};
-use afield_linux::{Errno, Pid};
-use afield_proto::channel::{ChannelError, Incoming};
-use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
+use afield_link::wire::Welcome;
+use afield_linux::Pid;
+use afield_proto::channel::ChannelError;
 use afield_proto::reports::{Link, Process, State, Transport};
 use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
 use afield_rpc::{BindError, CallError, DispatchError};
 use afield_streams::table::Streams;
 use thiserror::Error;
-use zerocopy::IntoBytes;
 
+use self::channels::Channels;
 use self::confinement::Confinement;
 use self::deputy_table::{DeputyTable, LockedDeputies};
-use self::events::Event;
+use self::events::Events;
 use self::explain::EndedJobs;
 use self::fencing::Recovery;
 use self::guest_tables::GuestTables;
 use self::load_cache::LoadCache;
 pub(crate) use self::load_cache::LoadError;
 use self::memory::ReceivedChunks;
+use self::mounts::Mounts;
+use self::notices::Notices;
 pub use self::pending::Outstanding;
 use self::pending::{ActiveFileRequests, PendingRequests};
 use self::poller::Poller;
 pub use self::poller::Ready;
 use self::reachability::Reachability;
-use self::requests::join_arguments;
-use self::streams::LinkPiggyback;
-use self::table::Sessions;
+use self::replies::Replies;
+use self::streams::{Buffering, LinkPiggyback};
+use self::table::{Peers, Sessions};
 use crate::process::deputies::{DeputyEntry, SendError};
-use crate::process::jailed::jail_of;
-use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
 
 /// An error or event that ends the session with a node.
@@ -129,6 +148,12 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// Returns the protocol error for a node that floods one descriptor with requests. Requests wait in a queue
+    /// until the descriptor's buffered writes finish. Real guests cannot exceed that queue's limit.
+    fn flooded() -> Self {
+        Self::Violation("too many requests about a connection".to_owned())
+    }
+
     /// Returns whether the error only means that sending to the node has failed. Such an error does not close
     /// the connection, because frames that the node sent earlier, such as a guest's exit, must still be read.
     fn is_send_failure(&self) -> bool {
@@ -184,7 +209,7 @@ struct EndReason {
 /// The session with one node, and the state of the jobs that run there.
 ///
 /// There is no lock on the whole struct: each field has its own synchronization, and the methods coordinate
-/// changes to several fields.
+/// the parts when a deputy joins or leaves, and when the session ends.
 #[derive(Debug)]
 pub struct Session {
     /// The node's name as the user first gave it.
@@ -202,18 +227,21 @@ pub struct Session {
     /// RPC client for the node's interface.
     pub node: NodeClient<Remote<Writer>>,
     pub turns: SharedReader,
-    /// The mount table that the node has.
-    mounts: Mutex<MountSnapshot>,
+    pub(crate) mounts: Mounts,
     /// The file server that executes the node's FUSE requests on home's files.
     pub files: Arc<FileService>,
     /// Answers the node's file requests in advance.
     pub prefetcher: Prefetcher,
     /// The access rules for home's files, network and processes that apply to this node and its guests.
     pub(crate) confinement: Confinement,
-    pub(crate) poller: Poller,
-    pub(crate) deputies: DeputyTable,
+    pub(crate) poller: Arc<Poller>,
+    pub(crate) deputies: Arc<DeputyTable>,
+    pub(crate) channels: Channels,
+    pub(crate) notices: Notices,
+    pub(crate) replies: Replies,
+    buffering: Buffering,
     pub(crate) guests: GuestTables,
-    pub(crate) pending: PendingRequests,
+    pub(crate) pending: Arc<PendingRequests>,
     /// The id of this connection to a node, unique within the agent.
     pub(crate) number: u64,
     /// The memory contents received from the node for guests that are migrating away from it.
@@ -231,8 +259,8 @@ pub struct Session {
     /// State for recovering from a node failure. It logs guests' file changes so that they can be undone, and
     /// rejects further changes once home considers a guest lost.
     pub(crate) recovery: Recovery,
-    table: Weak<Sessions>,
-    events: Mutex<VecDeque<Event>>,
+    pub(crate) peers: Peers,
+    events: Events,
     /// Set under the lock of `deputies`, so that a deputy is either dismissed or fails to register.
     end_reason: OnceLock<EndReason>,
     pub(crate) serving: ActiveFileRequests,
@@ -244,6 +272,12 @@ static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
 /// The next handle, the id by which a node refers to a descriptor held at home. Handles are unique across all
 /// nodes, so that they stay valid when a guest migrates.
 static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
+
+/// Allocates `count` consecutive ids by which the node refers to descriptors held at home, and returns
+/// the first.
+pub(crate) fn new_handles(count: u64) -> u64 {
+    HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
+}
 
 impl Session {
     /// Creates home's state for a new connection to a node. The handshake on `connection` must be complete.
@@ -268,7 +302,7 @@ impl Session {
             &[&NODE_INTERFACE],
             &welcome.interfaces,
         )?;
-        let poller = Poller::new()?;
+        let poller = Arc::new(Poller::new()?);
 
         // File contents travel in frames, whose buffers are worth reusing.
         afield_linux::process::keep_freed_memory();
@@ -280,14 +314,19 @@ impl Session {
         let recovery = Recovery::default();
         let chain = recovery.record(afield_layers::chain(&confinement.guard)?);
         let files = Arc::new(FileService::new(Path::new("/"), coherence, chain, options)?);
-        files
-            .tree
-            .update_mounts(reported.separate_devices(welcome.file_systems), reported.names());
+        let mounts = Mounts::new(reported, welcome.file_systems, &files);
 
         let streams = Arc::new(Streams::new()?.buffering_inherited(embedded_pid.is_none()));
         for source in streams.event_fds() {
             poller.add_streams(source)?;
         }
+
+        let (deputies, pending, peers) = (Arc::default(), Arc::default(), Peers::new(table));
+        let channels = Channels::new(&poller, &deputies);
+        let notices = Notices::new(&name, &deputies, &channels);
+        let replies = Replies::new(&writer, &streams);
+        let buffering = Buffering::new(&streams, &writer, &channels, &pending, &peers);
+        let events = Events::new(&poller);
 
         let guests = GuestTables::default();
         writer.set_piggyback(Arc::new(LinkPiggyback {
@@ -310,14 +349,18 @@ impl Session {
             node: NodeClient::new(calls.remote(0)),
             calls,
             turns: SharedReader::new(reader)?,
-            mounts: Mutex::new(reported),
+            mounts,
             prefetcher: Prefetcher::new(&files, budget),
             files,
             confinement,
             poller,
-            deputies: DeputyTable::default(),
+            deputies,
+            channels,
+            notices,
+            replies,
+            buffering,
             guests,
-            pending: PendingRequests::default(),
+            pending,
             number: SESSION_NEXT.fetch_add(1, Ordering::Relaxed),
             memory: ReceivedChunks::default(),
             sent_pages: sent_pages::SentPages::default(),
@@ -327,166 +370,16 @@ impl Session {
             load_cache: LoadCache::default(),
             contact: Reachability::default(),
             recovery,
-            table,
-            events: Mutex::default(),
+            peers,
+            events,
             end_reason: OnceLock::new(),
             serving: ActiveFileRequests::default(),
         })
     }
 
-    /// Starts a job on the node. `channel` leads to the deputy of the job's first process.
-    pub fn start_job(
-        self: &Arc<Self>,
-        job: Arc<Job>,
-        mut request: RunRequest,
-        directory: Option<OwnedFd>,
-        channel: OwnedFd,
-        incoming: Incoming,
-    ) -> Result<(), SessionError> {
-        let pid = job.pid;
-        let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
-        entry.verbose = request.verbose;
-        lock(&entry.status).mobility.stays = request.stay;
-        lock(&entry.status).program.command = join_arguments(&request.spawn.arguments.join(&b' '));
-        event_log::placed(self, &entry, &request);
-
-        let entry = Arc::new(entry);
-        // A program of a spread job can run at home instead.
-        let is_full = self.reclaim_descriptors()
-            >= match entry.job_record.supervisor {
-                Some(_) => DescriptorUsage::High,
-                None => DescriptorUsage::NoFiles,
-            };
-        if let Some(why) = fencing::refusal(self, pid).or_else(|| is_full.then(descriptors::limit_message)) {
-            entry.turn_away(&ToDeputy::Refused(why));
-            return Ok(());
-        }
-
-        // A jail leaves root its capabilities for files, so its guests can share cached lookups.
-        if jail_of(&entry).is_none() && self.files.callers.job_begins(pid) {
-            self.node.rights_differ()?;
-        }
-        request.spawn.pid = pid;
-
-        let handle_first = self.new_handles(DESCRIPTORS_MAX as u64);
-        if request.spawn.descriptors.len() > DESCRIPTORS_MAX {
-            entry.turn_away(&ToDeputy::Refused("too many descriptors".to_owned()));
-            return Ok(());
-        }
-
-        for descriptor in &mut request.spawn.descriptors {
-            if let Inherited::Handle { handle, .. } = &mut descriptor.object {
-                *handle = handle_first + (*handle).min(DESCRIPTORS_MAX as u64 - 1);
-                if descriptor.number == 2 {
-                    let _ = entry.job_record.recovery.stderr.set(*handle);
-                }
-            }
-        }
-
-        if let Some(directory) = directory
-            && let Err(errno) = self
-                .files
-                .names
-                .starts
-                .begin_start(pid, directory, &request.spawn.directory)
-        {
-            let why = format!("working directory: {}", plain_error(errno));
-            entry.turn_away(&ToDeputy::Refused(why));
-            return Ok(());
-        }
-
-        // A spread job has these already. The command that has started the node must not have them.
-        for (name, value) in request
-            .view
-            .cache_variables()
-            .filter(|_| request.supervisor.is_none())
-        {
-            let prefix = format!("{name}=").into_bytes();
-            request.spawn.environment.retain(|old| !old.starts_with(&prefix));
-            request
-                .spawn
-                .environment
-                .push([&prefix, value.as_encoded_bytes()].concat());
-        }
-
-        if request.view.has_own_files() {
-            let spawn = &mut request.spawn;
-            spawn.program = afield_confine::program::find(
-                &self.files,
-                &spawn.program,
-                &spawn.environment,
-                &spawn.directory,
-            );
-        }
-
-        match prefetch::for_spawn(self, &request.spawn) {
-            Ok(program) => lock(&entry.status).program.tracker = program,
-            // The job learns the reason like any other, during or after its registration.
-            Err(error) => self.end(&error),
-        }
-        entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
-        if let Some(why) = self.register(&entry)? {
-            self.files.names.starts.end_start(pid);
-            entry.turn_away(&ToDeputy::SessionEnded(LossCause::Node.with(self.gone(&why))));
-            return Ok(());
-        }
-
-        self.announce_mounts()?;
-        let (session, deputy) = (Arc::downgrade(self), Arc::clone(&entry));
-        request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
-        request.spawn.cpus = afield_image::affinity::restriction(pid);
-        request.spawn.is_spread = entry.job_record.supervisor.is_some();
-        request.spawn.deferral = lost_writes::deferral_scope(self, &entry.job_record, &request);
-        let supervisor = entry.job_record.supervisor.as_ref();
-        request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
-
-        let began = self
-            .node
-            .start_then(request.spawn, request.states, move |result| {
-                if let Some(session) = session.upgrade() {
-                    session.end_on_error(session.started(&deputy, result));
-                }
-            });
-        match began {
-            Err(error @ CallError::TooLarge(_)) => {
-                self.unregister(pid);
-                entry.turn_away(&ToDeputy::Refused(format!("the job is too large: {error}")));
-                Ok(())
-            }
-            other => {
-                other?;
-                // The deputy may have died since it was registered, and that kill may have reached the node
-                // before the guest existed.
-                if !self.deputies.contains(&entry) {
-                    self.node.kill(pid)?;
-                }
-                reachability::notify_if_unreachable(self, &entry)
-            }
-        }
-    }
-
-    /// Sends home's mount points to the node if they have changed.
-    pub(crate) fn announce_mounts(&self) -> Result<(), SessionError> {
-        // The lock keeps updates in order, and keeps the start of a job from overtaking one.
-        let mut mounts = lock(&self.mounts);
-        if mounts.poll_changes() {
-            self.files
-                .tree
-                .update_mounts(mounts.separate_devices(self.welcome.file_systems), mounts.names());
-            self.node.mounts(mounts.points())?;
-        }
-        Ok(())
-    }
-
     /// The node's load, from the cache if the last report is recent.
     pub(crate) fn load(&self) -> Result<Load, LoadError> {
         self.load_cache.get_or_fetch(|| self.node.load())
-    }
-
-    /// Allocates `count` consecutive ids by which the node refers to descriptors held at home, and returns
-    /// the first.
-    pub fn new_handles(&self, count: u64) -> u64 {
-        HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
     }
 
     /// Registers a deputy whose guest runs on this node. If the connection to the node has already ended,
@@ -512,7 +405,7 @@ impl Session {
         if let Some(old) = old {
             // The pid was reused before EOF was seen on its previous owner's channel.
             self.poller.remove(&old);
-            self.handle_deputy_death(&old)?;
+            exits::handle_deputy_death(self, &old)?;
         }
 
         self.poller.add(entry)?;
@@ -655,136 +548,6 @@ impl Session {
         }
     }
 
-    /// Sends a frame to a deputy, queueing whatever its socket cannot accept yet.
-    pub fn deliver(
-        &self,
-        entry: &DeputyEntry,
-        kind: Kind,
-        id: u64,
-        payload: &[u8],
-    ) -> Result<(), SessionError> {
-        if !entry.send(kind, id, payload, None)? {
-            self.await_writable(entry);
-        }
-        Ok(())
-    }
-
-    /// Has the event loop send the frames that are queued for a deputy.
-    pub(crate) fn await_writable(&self, entry: &DeputyEntry) {
-        match self.poller.watch_writable(entry, true) {
-            // The deputy is gone, or is between two event loops.
-            Ok(()) | Err(rustix::io::Errno::NOENT) => {}
-            Err(errno) => tracing::warn!(%entry.pid, "its deputy's frames are delayed: {errno}"),
-        }
-    }
-
-    /// Sends a control message to a deputy.
-    pub fn send_message(
-        &self,
-        entry: &DeputyEntry,
-        id: u64,
-        message: &ToDeputy,
-        descriptor: Option<OwnedFd>,
-    ) -> Result<(), SessionError> {
-        if !entry.send_message(id, message, descriptor)? {
-            self.await_writable(entry);
-        }
-        Ok(())
-    }
-
-    /// Sends a deputy a control message that has neither a reply nor a descriptor.
-    pub fn tell(&self, entry: &DeputyEntry, message: &ToDeputy) -> Result<(), SessionError> {
-        self.send_message(entry, 0, message, None)
-    }
-
-    /// Like [`tell`](Self::tell), for a deputy that may have exited.
-    fn tell_pid(&self, pid: Pid, message: &ToDeputy) -> Result<(), SessionError> {
-        self.deputy(pid)
-            .map_or(Ok(()), |entry| self.tell(&entry, message))
-    }
-
-    /// Makes a deputy enter a job-control stop.
-    fn stop_deputy(&self, entry: &DeputyEntry, signal: u32) -> Result<(), SessionError> {
-        lock(&entry.status).stop.request();
-        let agent = Pid::current();
-        self.tell(entry, &ToDeputy::Stop { signal, agent })
-    }
-
-    /// Cleans up after a dead deputy: kills its guest and fails its outstanding requests.
-    pub fn handle_deputy_death(&self, entry: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-        // The deputy may have died before it could undo a cancelled fork.
-        for child in self.all_deputies() {
-            if child.parent == Some(entry.pid) && child.phase().is_hidden() {
-                self.unregister(child.pid);
-            }
-        }
-
-        self.guests.exiting.parent_is_gone(entry.pid);
-        spares::forget_owner(self, entry.pid)?;
-        if entry.phase().has_dumped() {
-            let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
-        }
-        if entry.phase().is_ending() {
-            entry.open_exit_gate();
-        } else {
-            self.node.kill(entry.pid)?;
-        }
-
-        for (id, what) in self.pending.remove_all_of(entry) {
-            match what {
-                Outstanding::Call(..) | Outstanding::Homeward(_) => self.fail_call(id, Errno::EINTR)?,
-                Outstanding::Handle(..) | Outstanding::Share(..) => self.fail_operation(id, Errno::EINTR)?,
-                Outstanding::Stream(..) => {}
-                Outstanding::Fork { answer, .. } => {
-                    self.streams.forked(id, None);
-                    answer.send(&Err(Errno::ESRCH))?;
-                }
-                Outstanding::File(waiting) => record_locks::finish_waiting(self, id, waiting, Errno::EINTR)?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails a guest's forwarded system call with `errno`, replying to the node in place of the deputy.
-    pub fn fail_call(&self, id: u64, errno: Errno) -> Result<(), SessionError> {
-        let head = CallReply {
-            result: errno.negated().into(),
-        };
-        self.streams.answered(id);
-        Ok(self.writer.write_frame(Kind::CallReply, id, &[head.as_bytes()])?)
-    }
-
-    /// Replies with `errno` to a guest's descriptor operation `id`, without involving the deputy.
-    pub fn fail_operation(&self, id: u64, errno: Errno) -> Result<(), SessionError> {
-        self.answer_operation(id, errno.negated(), 0)
-    }
-
-    /// Replies to a descriptor operation in place of the deputy. `notes` are its reply flags.
-    fn answer_operation(&self, id: u64, result: i64, notes: u32) -> Result<(), SessionError> {
-        let head = HandleReply {
-            result: result.into(),
-            ready: 0.into(),
-            notes: notes.into(),
-            poll_sequence: 0.into(),
-        };
-        self.streams.answered(id);
-        Ok(self
-            .writer
-            .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
-    }
-
-    /// Sends the node a success reply to descriptor operation `id`. Used when the agent has executed the
-    /// operation in place of the deputy.
-    pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
-        self.fail_operation(id, Errno::SUCCESS)
-    }
-
-    /// Answers a FUSE request from the node with `errno` and no data.
-    pub fn answer_file(&self, id: u64, unique: u64, errno: Errno) -> Result<(), SessionError> {
-        let reply = status_reply(unique, errno);
-        Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
-    }
-
     /// Formats the message that tells users that this node is gone, and `why`.
     pub fn gone(&self, why: &str) -> String {
         format!("node {} is gone: {why}", self.name)
@@ -830,31 +593,32 @@ impl Session {
         }
     }
 
-    /// Notifies a deputy that the connection to its node has ended. The deputy's guest is therefore gone, or
-    /// will never start.
-    pub(crate) fn dismiss(&self, entry: &DeputyEntry) {
-        let Some(EndReason { why, stopped }) = self.end_reason.get().cloned() else {
-            return;
-        };
-
-        let started = {
-            let mut status = lock(&entry.status);
-            status.phase.dismiss();
-            status.exit_gate = None;
-            status.phase.has_started()
-        };
-        let text = self.gone(&why);
-        let message = match stopped {
-            // `Refused` keeps the deputy from retrying.
-            true if !started => ToDeputy::Refused(text),
-            true => ToDeputy::SessionEnded(LossCause::AgentStopped.with(text)),
-            false => ToDeputy::SessionEnded(LossCause::Node.with(text)),
-        };
-        self.end_on_error(self.tell(entry, &message));
-    }
-
     /// Returns whether the connection to the node has ended permanently.
     pub fn is_over(&self) -> bool {
         self.end_reason.get().is_some()
+    }
+
+    /// Registers `child`, the deputy of a newly forked guest. Copies the command line, working directory and
+    /// other inherited state from the record of `parent`.
+    pub(crate) fn enter_child(
+        &self,
+        parent: &DeputyEntry,
+        child: &Arc<DeputyEntry>,
+    ) -> Result<(), SessionError> {
+        {
+            let mut status = lock(&child.status);
+            lock(&parent.status).fork(&mut status);
+        }
+        self.files
+            .callers
+            .capability_overrides()
+            .inherit(parent.pid, child.pid);
+        self.guests.facts.forked(parent.pid, child.pid);
+        // If the session has ended, the reason need not be reported.
+        self.register(child).map(drop)
+    }
+
+    pub(super) fn deputy_anywhere(&self, pid: Pid) -> Option<Arc<DeputyEntry>> {
+        self.deputy(pid).or_else(|| Some(self.peers.find_guest(pid)?.0))
     }
 }

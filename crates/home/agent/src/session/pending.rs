@@ -175,7 +175,8 @@ impl ActiveFileRequests {
     }
 
     pub fn finish(&self) {
-        self.0.fetch_sub(1, Ordering::Release);
+        let before = self.0.fetch_sub(1, Ordering::Release);
+        debug_assert!(before > 0, "a file request has finished twice");
     }
 
     /// Waits until home is executing none of the node's FUSE requests, or until `deadline`.

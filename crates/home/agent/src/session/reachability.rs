@@ -139,7 +139,7 @@ pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> 
                 true => ToDeputy::Outage(text),
                 false => ToDeputy::TerminalNotice(text),
             };
-            session.tell(deputy, &message)
+            session.channels.tell(deputy, &message)
         }
         None => Ok(()),
     }
@@ -153,7 +153,7 @@ fn notify_jobs(session: &Session, message: impl Fn(Pid) -> ToDeputy) -> Result<(
         .iter()
         .filter(|deputy| deputy.pid == deputy.job && !fencing::is_recoverable(session, &deputy.job_record))
     {
-        session.tell(deputy, &message(deputy.job))?;
+        session.channels.tell(deputy, &message(deputy.job))?;
     }
     Ok(())
 }
@@ -193,11 +193,11 @@ pub(crate) fn handle_signal_if_unreachable(
 fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
     if signal != libc::SIGTSTP {
         // The guest is killed when the node learns of the deputy's exit.
-        return session.tell(deputy, &ToDeputy::Exit { status: signal });
+        return session.channels.tell(deputy, &ToDeputy::Exit { status: signal });
     }
 
     session.node.hold(deputy.pid)?;
-    session.stop_deputy(deputy, signal as u32)
+    session.channels.stop_deputy(deputy, signal as u32)
 }
 
 /// The signals with which users terminate or stop jobs.

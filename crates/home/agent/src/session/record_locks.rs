@@ -129,7 +129,7 @@ pub(crate) fn finish_file(
                 session.pending.remove(id);
                 return match kind {
                     LockKind::Unlock => Ok(()),
-                    _ => session.answer_file(id, unique, Errno::ENOLCK),
+                    _ => session.replies.answer_file(id, unique, Errno::ENOLCK),
                 };
             };
             let record = LockRecord::from_kernel(&record);
@@ -149,7 +149,9 @@ pub(crate) fn finish_file(
                 reply: without_trailer(std::mem::take(reply)),
             };
             session.pending.insert(id, Outstanding::File(waiting))?;
-            session.send_message(&deputy, id, &ToDeputy::Unlock { node: inode }, None)
+            session
+                .channels
+                .send_message(&deputy, id, &ToDeputy::Unlock { node: inode }, None)
         }
         Outcome::Directory {
             pid,
@@ -170,7 +172,9 @@ pub(crate) fn finish_file(
 
                 // A deputy that is still starting is already in this directory.
                 if deputy.phase().has_started() {
-                    session.send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
+                    session
+                        .channels
+                        .send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
                 }
             }
             reply_file(session, id, reply)
@@ -225,7 +229,7 @@ fn begin_record_lock(
         Ok(flags) => flags.bits() & libc::O_ACCMODE as u32,
         Err(errno) => {
             session.pending.remove(id);
-            return session.answer_file(id, unique, Errno::from(errno));
+            return session.replies.answer_file(id, unique, Errno::from(errno));
         }
     };
     let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
@@ -247,7 +251,7 @@ fn begin_record_lock(
     }
     if replace_beginning(session, id, waiting)? {
         session.guests.unlocks.done(id);
-        return session.answer_file(id, unique, Errno::EINTR);
+        return session.replies.answer_file(id, unique, Errno::EINTR);
     }
 
     let is_new = status.locks.insert(inode, access);
@@ -260,7 +264,9 @@ fn begin_record_lock(
         record,
     };
     let message = ToDeputy::Lock(request);
-    session.send_message(deputy, id, &message, is_new.then_some(descriptor))
+    session
+        .channels
+        .send_message(deputy, id, &message, is_new.then_some(descriptor))
 }
 
 /// Records which deputy or thread now executes the file lock request `id`. `waiting` is the request's new
@@ -287,7 +293,7 @@ fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), Ses
     let thread = Arc::new(WaitingThread::default());
     let unique = wait.unique();
     if replace_beginning(session, id, PendingLock::Thread(Arc::clone(&thread)))? {
-        return session.answer_file(id, unique, Errno::EINTR);
+        return session.replies.answer_file(id, unique, Errno::EINTR);
     }
 
     let work = {
@@ -311,7 +317,7 @@ fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), Ses
         .is_err()
     {
         session.pending.remove(id);
-        return session.answer_file(id, unique, Errno::ENOLCK);
+        return session.replies.answer_file(id, unique, Errno::ENOLCK);
     }
     Ok(())
 }
@@ -335,8 +341,8 @@ pub(crate) fn finish_lock(
             let reply = get_lock_reply(unique, &found.to_kernel());
             Ok(session.writer.write_frame(Kind::FileReply, id, &[&reply])?)
         }
-        Ok(_) => session.answer_file(id, unique, Errno::SUCCESS),
-        Err(errno) => session.answer_file(id, unique, errno),
+        Ok(_) => session.replies.answer_file(id, unique, Errno::SUCCESS),
+        Err(errno) => session.replies.answer_file(id, unique, errno),
     }
 }
 
@@ -358,7 +364,7 @@ pub(crate) fn finish_waiting(
     errno: Errno,
 ) -> Result<(), SessionError> {
     match waiting {
-        PendingLock::Record { unique, .. } => session.answer_file(id, unique, errno),
+        PendingLock::Record { unique, .. } => session.replies.answer_file(id, unique, errno),
         PendingLock::Flush { reply, .. } => reply_file(session, id, &reply),
         PendingLock::Unlock(_) => {
             session.guests.unlocks.done(id);

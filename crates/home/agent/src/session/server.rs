@@ -8,19 +8,19 @@ use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
     NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM,
 };
-use afield_link::wire::{self, SpawnError, Usage};
+use afield_link::wire::{self, Usage};
 use afield_linux::{Errno, Pid};
-use afield_proto::activity::GuestEvent;
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::Operation;
-use afield_rpc::{Answer, CallError};
+use afield_rpc::Answer;
 use afield_streams::table::{Exit, Holder};
 
 use super::events::Event;
 use super::requests::join_arguments;
-use super::{Outstanding, Session, SessionError, event_log, home_calls, lost_writes, spares, starvation};
-use crate::process::deputies::DeputyEntry;
-use crate::process::status::Phase;
+use super::{
+    Outstanding, Session, SessionError, descriptors, event_log, exits, home_calls, lost_writes, spares,
+    starvation,
+};
 
 /// Serves one node's calls to the `Home` RPC interface.
 pub(crate) struct Server<'a> {
@@ -43,10 +43,11 @@ impl Home for Server<'_> {
             return Ok(answer.send(&Err(Errno::ESRCH))?);
         };
 
-        if self
-            .session
-            .lacks_descriptors(pid, afield_export::files::DescriptorUsage::NoProcesses)
-        {
+        if descriptors::lacks_descriptors(
+            self.session,
+            pid,
+            afield_export::files::DescriptorUsage::NoProcesses,
+        ) {
             return Ok(answer.send(&Err(Errno::EAGAIN))?);
         }
 
@@ -61,7 +62,7 @@ impl Home for Server<'_> {
         let id = self.session.pending.insert_unnumbered(what)?;
         self.session.streams.forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
-        self.session.send_message(&deputy, id, &message, None)
+        self.session.channels.send_message(&deputy, id, &message, None)
     }
 
     fn forked(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
@@ -69,7 +70,7 @@ impl Home for Server<'_> {
     }
 
     fn unfork(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        self.session.unfork(parent, pid)
+        exits::unfork(self.session, parent, pid)
     }
 
     fn exec(&self, pid: Pid, program: u64, name: Vec<u8>, arguments: Vec<u8>) -> Result<(), SessionError> {
@@ -94,12 +95,12 @@ impl Home for Server<'_> {
             arguments,
             capabilities: self.session.files.callers.executes(pid, no_root),
         };
-        self.session.tell(&deputy, &executed)
+        self.session.channels.tell(&deputy, &executed)
     }
 
     fn name(&self, pid: Pid, name: Vec<u8>) -> Result<(), SessionError> {
         bounded("name", &name, NAME_BYTES_MAX)?;
-        self.session.tell_pid(pid, &ToDeputy::Name(name))
+        self.session.channels.tell_pid(pid, &ToDeputy::Name(name))
     }
 
     fn ignores(&self, pid: Pid, signal: u32, ignored: bool) -> Result<(), SessionError> {
@@ -109,7 +110,9 @@ impl Home for Server<'_> {
                 "signal {signal} is not a terminal stop signal"
             )));
         }
-        self.session.tell_pid(pid, &ToDeputy::Ignores { signal, ignored })
+        self.session
+            .channels
+            .tell_pid(pid, &ToDeputy::Ignores { signal, ignored })
     }
 
     fn title(&self, pid: Pid, arguments: Vec<u8>) -> Result<(), SessionError> {
@@ -118,7 +121,7 @@ impl Home for Server<'_> {
             return Ok(());
         };
         lock(&deputy.status).program.command = join_arguments(&arguments);
-        self.session.tell(&deputy, &ToDeputy::Title(arguments))
+        self.session.channels.tell(&deputy, &ToDeputy::Title(arguments))
     }
 
     fn exit(&self, pid: Pid, status: i32, usage: Usage) -> Result<(), SessionError> {
@@ -131,11 +134,17 @@ impl Home for Server<'_> {
         };
         self.session.files.tree.layers_for(pid).exited();
         lost_writes::exiting(self.session, pid);
-        self.session.exit(Exit { pid, status, usage })
+        exits::exit(self.session, Exit { pid, status, usage })
     }
 
     fn reap(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        self.session.reap(parent, pid)
+        exits::reap(
+            &self.session.deputies,
+            &self.session.channels,
+            &self.session.guests,
+            parent,
+            pid,
+        )
     }
 
     fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
@@ -157,27 +166,27 @@ impl Home for Server<'_> {
             )));
         }
         match self.session.deputy(pid) {
-            Some(deputy) => self.session.stop_deputy(&deputy, signal),
+            Some(deputy) => self.session.channels.stop_deputy(&deputy, signal),
             None => Ok(self.session.node.release(pid)?),
         }
     }
 
     fn needs_cpu(&self, pid: Pid, need: CpuNeed) -> Result<(), SessionError> {
-        self.session.emit(Event::NeedsCpu(pid, need))
+        self.session.events.emit(Event::NeedsCpu(pid, need))
     }
 
     fn crashes(&self, pid: Pid, core: u64) -> Result<(), SessionError> {
-        self.session.emit(Event::Crashes { pid, core })
+        self.session.events.emit(Event::Crashes { pid, core })
     }
 
     fn unsupported(&self, pid: Pid, call: u32, errno: Errno) -> Result<(), SessionError> {
         home_calls::record_unsupported(self.session, pid, call, errno);
-        self.session.unsupported(pid, call, errno)
+        self.session.notices.unsupported(pid, call, errno)
     }
 
     fn refused(&self, pid: Pid, call: u32, errno: Errno, why: String) -> Result<(), SessionError> {
         home_calls::record_unsupported(self.session, pid, call, errno);
-        self.session.refused(pid, call, errno, &why)
+        self.session.notices.refused(pid, call, errno, &why)
     }
 
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
@@ -185,19 +194,19 @@ impl Home for Server<'_> {
     }
 
     fn deserted(&self, pid: Pid) -> Result<(), SessionError> {
-        self.session.tell_pid(pid, &ToDeputy::ParentThreadExited)
+        self.session.channels.tell_pid(pid, &ToDeputy::ParentThreadExited)
     }
 
     fn notice(&self, pid: Pid, text: String) -> Result<(), SessionError> {
-        self.session.notice(pid, &text)
+        self.session.notices.notice(pid, &text)
     }
 
     fn evict(&self, pid: Pid, bytes: u64, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
-        self.session.emit(Event::Evicts { pid, bytes, answer })
+        self.session.events.emit(Event::Evicts { pid, bytes, answer })
     }
 
     fn vacate(&self, answer: Answer<u32>) -> Result<(), SessionError> {
-        self.session.emit(Event::Drains(answer))
+        self.session.events.emit(Event::Drains(answer))
     }
 
     fn farewell(&self, why: String) -> Result<(), SessionError> {
@@ -235,7 +244,9 @@ impl Home for Server<'_> {
         {
             return Err(SessionError::Violation(format!("descriptors beyond {most}")));
         }
-        self.session.tell_pid(pid, &ToDeputy::Descriptors(changes))
+        self.session
+            .channels
+            .tell_pid(pid, &ToDeputy::Descriptors(changes))
     }
 }
 
@@ -244,48 +255,5 @@ fn bounded(what: &str, bytes: &[u8], max: usize) -> Result<(), SessionError> {
     match bytes.len() {
         length if length > max => Err(SessionError::Violation(format!("{what} of {length} bytes"))),
         _ => Ok(()),
-    }
-}
-
-impl Session {
-    /// Handles the node's reply to a request to start a guest.
-    pub(crate) fn started(
-        &self,
-        deputy: &Arc<DeputyEntry>,
-        result: Result<Result<(), SpawnError>, CallError>,
-    ) -> Result<(), SessionError> {
-        let result = match result {
-            Ok(result) => result,
-            // The session's shutdown reports the reason to the deputy.
-            Err(_) if self.is_over() => return Ok(()),
-            Err(error) => Err(SpawnError {
-                step: error.to_string().into(),
-                errno: Errno::EIO,
-            }),
-        };
-
-        let pid = deputy.pid;
-        if !self.deputy(pid).is_some_and(|other| Arc::ptr_eq(&other, deputy)) {
-            return Ok(());
-        }
-        {
-            let way = self.files.names.starts.end_start(pid);
-            let mut status = lock(&deputy.status);
-            status.directory.pins.extend(way);
-            match result {
-                Ok(()) => status.phase.start(),
-                Err(_) => status.phase = Phase::NotStarted,
-            }
-        }
-
-        let has_started = result.is_ok();
-        if has_started {
-            event_log::notify(deputy, GuestEvent::Started);
-        }
-        self.tell(deputy, &ToDeputy::Spawned(result))?;
-        if has_started {
-            super::admission::confine(self, deputy)?;
-        }
-        Ok(())
     }
 }

@@ -15,7 +15,7 @@ use afield_linux::Errno;
 use afield_proto::messages::ToDeputy;
 use afield_streams::table::Holder;
 
-use super::{Outstanding, Session, SessionError};
+use super::{Outstanding, Session, SessionError, new_handles};
 use crate::process::deputies::DeputyEntry;
 
 /// Maximum number of passed descriptors that the agent holds per session. The agent keeps a duplicate when
@@ -57,9 +57,11 @@ impl SharedObjects {
 
     /// Asks a deputy for a duplicate of its descriptor `handle`, and waits for it.
     pub(crate) fn fetch(&self, session: &Session, deputy: &DeputyEntry, handle: u64) -> Option<OwnedFd> {
-        let (id, (sender, fetched)) = (FETCH_ID | session.new_handles(1), channel());
+        let (id, (sender, fetched)) = (FETCH_ID | new_handles(1), channel());
         lock(&self.fetches).insert(id, sender);
-        let sent = session.send_message(deputy, id, &ToDeputy::Share { handle }, None);
+        let sent = session
+            .channels
+            .send_message(deputy, id, &ToDeputy::Share { handle }, None);
 
         let (deadline, mut answer) = (Instant::now() + FETCH_TIME_MAX, None);
         while sent.is_ok() && answer.is_none() && !deputy.is_dead() && Instant::now() < deadline {
@@ -82,11 +84,11 @@ pub(crate) fn share(
         let objects = lock(&session.guests.shared.objects);
         if objects.contains_key(&handle) {
             drop(objects);
-            return session.complete_operation(id);
+            return session.replies.complete_operation(id);
         }
         if objects.len() >= OBJECTS_MAX {
             drop(objects);
-            return session.fail_operation(id, Errno::ETOOMANYREFS);
+            return session.replies.fail_operation(id, Errno::ETOOMANYREFS);
         }
     }
 
@@ -94,7 +96,9 @@ pub(crate) fn share(
     session
         .pending
         .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
-    session.send_message(deputy, id, &ToDeputy::Share { handle }, None)
+    session
+        .channels
+        .send_message(deputy, id, &ToDeputy::Share { handle }, None)
 }
 
 /// Accepts a duplicate descriptor that the agent has requested from `deputy`. If a thread of the agent is
@@ -137,10 +141,10 @@ pub(crate) fn store(
         (Ok(()), Some(descriptor)) => {
             lock(&session.guests.shared.objects).insert(handle, descriptor);
             lock(&deputy.status).sent.lent.insert(handle);
-            session.complete_operation(id)
+            session.replies.complete_operation(id)
         }
-        (Ok(()), None) => session.fail_operation(id, Errno::ETOOMANYREFS),
-        (Err(errno), _) => session.fail_operation(id, errno),
+        (Ok(()), None) => session.replies.fail_operation(id, Errno::ETOOMANYREFS),
+        (Err(errno), _) => session.replies.fail_operation(id, errno),
     }
 }
 
@@ -149,7 +153,7 @@ pub(crate) fn store(
 pub(crate) fn lend(session: &Session, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
     match try_lend(session, deputy, handle) {
         // Only this operation fails. The next one tries again.
-        Err(SessionError::Io(error)) => session.notice_once(
+        Err(SessionError::Io(error)) => session.notices.notice_once(
             deputy.pid,
             format!("a received descriptor is unavailable: {error}"),
         ),
@@ -169,5 +173,7 @@ pub(crate) fn try_lend(session: &Session, deputy: &DeputyEntry, handle: u64) -> 
 
     lock(&deputy.status).sent.lent.insert(handle);
     session.streams.hold(handle, Holder::Guest(deputy.pid));
-    session.send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
+    session
+        .channels
+        .send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
 }

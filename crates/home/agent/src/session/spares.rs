@@ -28,7 +28,7 @@ use afield_link::wire::{CallHeader, HandleHeader, HandleOp};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::ToDeputy;
 
-use super::requests::changes_rights;
+use super::calls::changes_rights;
 use super::{Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 
@@ -176,7 +176,9 @@ fn order_forks(
     };
 
     for _ in 0..missing {
-        session.send_message(owner, round, &ToDeputy::Prepare, None)?;
+        session
+            .channels
+            .send_message(owner, round, &ToDeputy::Prepare, None)?;
     }
     if depth < DEPTH_MAX {
         let with_own = if deep { own.len() } else { 1 };
@@ -252,9 +254,9 @@ pub(crate) fn activate(session: &Session, parent: Pid, pid: Pid) -> Result<(), S
     session.enter_child(&parent, &child)?;
 
     // `Begin` must reach the deputy before any request for the guest and before any later signal.
-    session.tell(&child, &ToDeputy::Begin)?;
+    session.channels.tell(&child, &ToDeputy::Begin)?;
     session.guests.exiting.expect_activation(parent.pid, pid);
-    session.tell(&parent, &ToDeputy::Activate { pid })?;
+    session.channels.tell(&parent, &ToDeputy::Activate { pid })?;
     request(session, &parent)?;
     request(session, &child)
 }
@@ -274,7 +276,7 @@ pub(crate) fn take_back(session: &Session, parent: Pid, pid: Pid) -> Result<bool
     forget(session, &mut spares, pid)?;
     let owner = spares.get(&parent).map(|owner| Arc::clone(&owner.deputy));
     if let Some(owner) = owner.or_else(|| session.deputy(parent)) {
-        session.tell(&owner, &ToDeputy::EndSpare { pid })?;
+        session.channels.tell(&owner, &ToDeputy::EndSpare { pid })?;
     }
     drop(spare);
     Ok(true)
@@ -294,7 +296,7 @@ pub(crate) fn terminate(session: &Session, owner: &DeputyEntry) -> Result<(), Se
         status.spares.asked = 0;
     }
     session.node.spares_end(owner.pid)?;
-    session.tell(owner, &ToDeputy::EndSpares)
+    session.channels.tell(owner, &ToDeputy::EndSpares)
 }
 
 /// Terminates a guest's pre-forked deputies if they conflict with the system call `call`. For example,

@@ -15,7 +15,7 @@ pub(super) fn report(session: &Session, pid: Pid) -> Result<(), SessionError> {
     let name = &session.name;
     let text = format!(
         "node {name} is busy, and this job gets only its idle time; to let new jobs compete for its CPUs, {}",
-        remedy(name, session.place().as_ref())
+        remedy(name, session.peers.place_of(session.number).as_ref())
     );
 
     // The programs of a spread job have a job record each, and their standard error may be parsed.
@@ -26,7 +26,7 @@ pub(super) fn report(session: &Session, pid: Pid) -> Result<(), SessionError> {
             }
             Ok(())
         }
-        None => session.notice_once(
+        None => session.notices.notice_once(
             pid,
             format!("{text}; `afield move --job {} home` moves this one", guest.job),
         ),

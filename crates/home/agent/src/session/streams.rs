@@ -6,16 +6,18 @@ use std::sync::Arc;
 
 use afield_home_sys::stream::ConnectionSnapshot;
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
-use afield_link::wire::{self, HandleHeader, HandleOp, reply_flags};
-use afield_linux::{Errno, Pid};
+use afield_link::stream::Writer;
+use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
-use afield_streams::backlog::DeferredFrame;
 use afield_streams::input;
 use afield_streams::readers::{self, OtherReaders};
 use afield_streams::table::Streams;
 use tracing::{debug, warn};
 
-use super::{Outstanding, Session, SessionError};
+use super::channels::Channels;
+use super::pending::PendingRequests;
+use super::table::Peers;
+use super::{Outstanding, SessionError, descriptors};
 use crate::process::deputies::DeputyEntry;
 use crate::process::facts::Facts;
 
@@ -39,18 +41,45 @@ impl Piggyback for LinkPiggyback {
     }
 }
 
-impl Session {
+/// Starts the streams of one session's guests, and sends their updates to the node.
+#[derive(Debug)]
+pub(super) struct Buffering {
+    streams: Arc<Streams>,
+    writer: Writer,
+    channels: Channels,
+    pending: Arc<PendingRequests>,
+    peers: Peers,
+}
+
+impl Buffering {
+    pub(super) fn new(
+        streams: &Arc<Streams>,
+        writer: &Writer,
+        channels: &Channels,
+        pending: &Arc<PendingRequests>,
+        peers: &Peers,
+    ) -> Self {
+        Self {
+            streams: Arc::clone(streams),
+            writer: writer.clone(),
+            channels: channels.clone(),
+            pending: Arc::clone(pending),
+            peers: peers.clone(),
+        }
+    }
+
     /// Asks a deputy for a duplicate of its open file `handle`, so that the agent can read ahead and buffer
     /// writes on it for the guest.
     pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
-        if self.reclaim_descriptors() > afield_export::files::DescriptorUsage::Low {
+        if descriptors::reclaim(&self.streams, &self.peers) > afield_export::files::DescriptorUsage::Low {
             return Ok(());
         }
 
         let id = self
             .pending
             .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
-        self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
+        self.channels
+            .send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
     /// Starts reading ahead and buffering writes on `file` for a guest. The agent asked the deputy for this
@@ -76,7 +105,7 @@ impl Session {
 
         self.pending.remove(id);
         let Some(file) = file else {
-            return self.tell(deputy, &ToDeputy::CancelReadAhead { handle });
+            return self.channels.tell(deputy, &ToDeputy::CancelReadAhead { handle });
         };
 
         let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
@@ -88,26 +117,6 @@ impl Session {
         self.send_stream_updates()
     }
 
-    /// Starts a thread that checks whether home may read ahead on a guest's pipe. Read-ahead would steal data
-    /// from other readers, so the thread looks for readers besides this node's guests. It ignores afield's
-    /// helper processes, which never read the pipe.
-    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
-        let streams = Arc::clone(&self.streams);
-        let table = self.table.upgrade();
-        let inspect = move || {
-            let guests = streams.guests_of(handle);
-            let sessions = table.map(|table| table.all()).unwrap_or_default();
-            let is_deputy = |pid: Pid| sessions.iter().any(|session| session.deputy(pid).is_some());
-            let is_own = |pid: Pid| readers::is_afield(pid) && !is_deputy(pid);
-            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
-                Some(others) => streams.set_other_readers(handle, others),
-                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
-            }
-        };
-        let thread = std::thread::Builder::new().name("pipe readers".to_owned());
-        thread.spawn(inspect).map(drop)
-    }
-
     /// Delays writes to `handle` until `deputy` has executed the requests for which its guest did not wait. Returns
     /// true if the deputy had to be asked to confirm that.
     pub(crate) fn delay_writes(&self, handle: u64, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
@@ -116,7 +125,8 @@ impl Session {
             .awaits(handle, deputy.pid, || deputy.last_unconfirmed());
         let asks = order.is_some_and(|order| deputy.request_confirmation(order));
         if asks {
-            self.send_message(deputy, handle, &ToDeputy::Barrier, None)?;
+            self.channels
+                .send_message(deputy, handle, &ToDeputy::Barrier, None)?;
         }
         Ok(asks)
     }
@@ -130,38 +140,23 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the node new data and state changes from the sockets and pipes that home buffers for guests.
-    /// Then handles any guest calls and exits that were waiting for buffered writes that have now finished.
-    pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
-        self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
-        while let Some(waiting) = self.streams.next_free() {
-            let id = waiting.id;
-            self.pass_on(waiting.kind, id, waiting.payload)?;
-            if self.streams.was_cancelled(id) {
-                self.cancel(id)?;
+    /// Starts a thread that checks whether home may read ahead on a guest's pipe. Read-ahead would steal data
+    /// from other readers, so the thread looks for readers besides this node's guests. It ignores afield's
+    /// helper processes, which never read the pipe.
+    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
+        let streams = Arc::clone(&self.streams);
+        let peers = self.peers.clone();
+        let inspect = move || {
+            let guests = streams.guests_of(handle);
+            let sessions = peers.all();
+            let is_deputy = |pid: Pid| sessions.iter().any(|session| session.deputy(pid).is_some());
+            let is_own = |pid: Pid| readers::is_afield(pid) && !is_deputy(pid);
+            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
+                Some(others) => streams.set_other_readers(handle, others),
+                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
             }
-        }
-        for exit in self.streams.free_exits() {
-            self.exit(exit)?;
-        }
-        Ok(())
-    }
-
-    /// Reports success for a guest's `shutdown` of a socket that still has buffered output. First fails
-    /// `writers` with `EPIPE`; these are the guests' writes that were waiting for the buffer to drain.
-    pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
-        for writer in writers {
-            self.break_pipe(writer.id, &writer.payload)?;
-        }
-        self.fail_call(id, Errno::SUCCESS)
-    }
-
-    /// Replies with `EPIPE` to a guest's write on a socket that has been shut down.
-    pub(crate) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
-        let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
-        let is_quiet = header.op.get() == HandleOp::Send as u32
-            && header.argument.get() & libc::MSG_NOSIGNAL as u64 != 0;
-        let signal = reply_flags::PIPE_SIGNAL | reply_flags::SOCKET;
-        self.answer_operation(id, Errno::EPIPE.negated(), if is_quiet { 0 } else { signal })
+        };
+        let thread = std::thread::Builder::new().name("pipe readers".to_owned());
+        thread.spawn(inspect).map(drop)
     }
 }

@@ -1,7 +1,7 @@
 //! The table of all sessions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
@@ -64,23 +64,26 @@ impl Sessions {
     }
 }
 
-impl Session {
-    /// Returns all sessions, since a job may have guests in any of them.
-    pub(super) fn peers(&self) -> Vec<Arc<Self>> {
-        self.table.upgrade().map(|table| table.all()).unwrap_or_default()
+/// A session's view of all sessions, since a job may have guests in any of them.
+#[derive(Debug, Clone)]
+pub(crate) struct Peers(Weak<Sessions>);
+
+impl Peers {
+    pub(super) fn new(table: Weak<Sessions>) -> Self {
+        Self(table)
     }
 
-    /// Returns where this session's node is, unless the session has been removed from the table.
-    pub(super) fn place(&self) -> Option<Place> {
-        let mut sessions = self.table.upgrade()?.connected().into_iter();
-        sessions.find_map(|(place, session)| (session.number == self.number).then_some(place))
+    pub(super) fn all(&self) -> Vec<Arc<Session>> {
+        self.0.upgrade().map(|table| table.all()).unwrap_or_default()
     }
 
-    pub(crate) fn find_anywhere(&self, pid: Pid) -> Option<(Arc<DeputyEntry>, Arc<Self>)> {
-        self.table.upgrade()?.find_guest(pid)
+    /// Returns where the node of session `number` is, unless the session has been removed from the table.
+    pub(super) fn place_of(&self, number: u64) -> Option<Place> {
+        let mut sessions = self.0.upgrade()?.connected().into_iter();
+        sessions.find_map(|(place, session)| (session.number == number).then_some(place))
     }
 
-    pub(super) fn deputy_anywhere(&self, pid: Pid) -> Option<Arc<DeputyEntry>> {
-        self.deputy(pid).or_else(|| Some(self.find_anywhere(pid)?.0))
+    pub(crate) fn find_guest(&self, pid: Pid) -> Option<(Arc<DeputyEntry>, Arc<Session>)> {
+        self.0.upgrade()?.find_guest(pid)
     }
 }

@@ -6,6 +6,7 @@ use afield_rpc::endpoint::Connection;
 use afield_rpc::envelope::Envelope;
 
 use super::*;
+use crate::session::{event_loop, start};
 
 #[test]
 fn stalled_deputy_does_not_block_others() {
@@ -232,7 +233,7 @@ fn guests_without_deputies_are_ended() {
     let mut node = Node::new();
     let mut deputy = node.start_job(Pid::new(4_000_070));
     lock(&node.heard.1).extend([4_000_070, 4_000_071].map(Pid::new));
-    node.session.kill_orphans().unwrap();
+    event_loop::kill_orphans(&node.session).unwrap();
     assert!(matches!(node.control(), RecordedCall::Kill(pid) if pid.get() == 4_000_071));
     node.ping();
     node.call(1, deputy.pid);
@@ -253,7 +254,8 @@ fn late_client_is_notified() {
     let pid = 4_000_080;
     // The first write to the link is the prefetch for this program.
     let request = request("/bin/sh");
-    session.end_on_error(session.start_job(
+    session.end_on_error(start::start_job(
+        &session,
         Job::new(Pid::new(pid), None),
         request,
         None,

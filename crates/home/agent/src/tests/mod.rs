@@ -42,7 +42,7 @@ use crate::process::job::Job;
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::events::Event;
-use crate::session::{Session, SessionError, spares};
+use crate::session::{Session, SessionError, requests, spares, start};
 
 /// A mock node, connected to the home-side code under test.
 struct Node {
@@ -264,7 +264,7 @@ impl Node {
         let session = Arc::new(session);
         for _ in 0..3 {
             let reading = Arc::clone(&session);
-            spawn("link", move || reading.read_link()).unwrap();
+            spawn("link", move || requests::read_link(&reading)).unwrap();
         }
         let (event_loop, (sender, events)) = (EventLoop::new(&session), mpsc::channel());
         let forward = move || event_loop.for_each(|event| drop(sender.send(event)));
@@ -290,15 +290,15 @@ impl Node {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let request = request("/bin/x");
-        self.session
-            .start_job(
-                Job::new(pid, None),
-                request,
-                None,
-                theirs.into(),
-                Incoming::default(),
-            )
-            .unwrap();
+        start::start_job(
+            &self.session,
+            Job::new(pid, None),
+            request,
+            None,
+            theirs.into(),
+            Incoming::default(),
+        )
+        .unwrap();
         let mut played = MockDeputy::new(pid, ours);
         let ToDeputy::Accepted { handle_first } = played.next_message().1 else {
             panic!("not accepted");

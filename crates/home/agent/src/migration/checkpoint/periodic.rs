@@ -196,7 +196,7 @@ impl Scheduled {
             let notify = |text: String| {
                 tracing::info!(%pid, "{text}");
                 if let Some((_, session)) = &guest {
-                    session.end_on_error(session.notice_once(pid, text));
+                    session.end_on_error(session.notices.notice_once(pid, text));
                 }
             };
             let begun = Instant::now();

@@ -31,7 +31,7 @@ use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::undo;
 use crate::session::requests::join_arguments;
-use crate::session::{Session, event_log};
+use crate::session::{Session, event_log, new_handles};
 
 /// Restores a checkpoint on a node. `channels` are sockets to the processes that will become the deputies,
 /// and `client` is the connection to `afield restore`.
@@ -118,7 +118,7 @@ impl Source for Stored<'_> {
         let (target, (process, new, channel)) =
             (self.target, *self.members.get(&pid).ok_or(MoveError::NOT_SAVED)?);
         let inventory: Inventory = wire::decode(&new.inventory).map_err(MoveError::from)?;
-        let handle_first = target.new_handles(DESCRIPTORS_MAX as u64);
+        let handle_first = new_handles(DESCRIPTORS_MAX as u64);
         let descriptors = with_handles(&inventory, handle_first);
 
         if target.files.callers.job_begins(pid) {
@@ -128,7 +128,7 @@ impl Source for Stored<'_> {
                 .map_err(|error| MoveError::Session(error.into()))?;
         }
         // The inode numbers that the node sees depend on its mounts.
-        target.announce_mounts().map_err(MoveError::from)?;
+        target.mounts.announce(&target.node).map_err(MoveError::from)?;
 
         let (guest, image) =
             self.checkpoint
@@ -201,7 +201,7 @@ impl Source for Stored<'_> {
         target.deputies.remove_arriving(pid);
         deputy.send_first_message(handoff);
         if deputy.has_pending() {
-            target.await_writable(deputy);
+            target.channels.await_writable(deputy);
         }
         Ok(())
     }

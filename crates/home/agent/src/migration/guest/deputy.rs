@@ -13,7 +13,7 @@ use afield_proto::messages::{FromDeputy, ToDeputy};
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::Phase;
-use crate::session::{Session, dying, lost_writes};
+use crate::session::{Session, dying, from_deputies, lost_writes};
 
 /// Maximum time to wait for a migrating guest's buffered output to be flushed. Without a limit, a pipe or
 /// socket that nobody reads would keep the guest paused forever.
@@ -132,9 +132,13 @@ impl Migration<'_> {
     /// Notifies the parent process's deputy that this guest has migrated home. From now on, that deputy must
     /// wait for the process as an ordinary child.
     fn notify_parent(&self) {
-        if let Some((parent, session)) = self.deputy.parent.and_then(|pid| self.source.find_anywhere(pid)) {
+        if let Some((parent, session)) = self
+            .deputy
+            .parent
+            .and_then(|pid| self.source.peers.find_guest(pid))
+        {
             let pid = self.deputy.pid;
-            session.end_on_error(session.tell(&parent, &ToDeputy::ChildIsHome { pid }));
+            session.end_on_error(session.channels.tell(&parent, &ToDeputy::ChildIsHome { pid }));
         }
     }
 
@@ -151,7 +155,7 @@ impl Migration<'_> {
                 lock(&deputy.status).locks.resume();
             } else {
                 self.source
-                    .end_on_error(self.source.tell(deputy, &ToDeputy::AbortRestore));
+                    .end_on_error(self.source.channels.tell(deputy, &ToDeputy::AbortRestore));
             }
             deputy.set_listener(self.source.number);
             self.source.end_on_error(self.source.poller.add(deputy));
@@ -168,7 +172,13 @@ impl Migration<'_> {
     /// the connection to the node that now runs the guest.
     fn deliver(&self, session: &Arc<Session>, buffered: Vec<FromDeputy>) {
         for message in buffered {
-            session.end_on_error(session.handle_message(&self.deputy, 0, message, None));
+            session.end_on_error(from_deputies::handle_message(
+                session,
+                &self.deputy,
+                0,
+                message,
+                None,
+            ));
         }
     }
 }

@@ -73,7 +73,7 @@ impl Migration<'_> {
         }
 
         let message = ToDeputy::LocksMoved(renumbered.into_iter().collect());
-        target.end_on_error(target.tell(&self.deputy, &message));
+        target.end_on_error(target.channels.tell(&self.deputy, &message));
     }
 }
 

@@ -146,6 +146,7 @@ impl Migration<'_> {
             };
 
             self.source
+                .channels
                 .send_message(&self.deputy, 0, &ToDeputy::RestoreFile, Some(file))?;
             count += 1;
         }
@@ -197,7 +198,7 @@ impl Migration<'_> {
     /// Sends `request` to a deputy whose guest is migrating home, and waits for the reply
     /// [`FromDeputy::Prepared`]. The deputy's messages to its guest are queued in the meantime.
     fn ask(&self, request: ToDeputy) -> Result<DryRun, MoveError> {
-        self.source.tell(&self.deputy, &request)?;
+        self.source.channels.tell(&self.deputy, &request)?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             self.deputy.flush().map_err(MoveError::DeputyChannel)?;
@@ -271,7 +272,9 @@ impl Migration<'_> {
         ptrace::seize(pid, Restore::TRACE_OPTIONS)
             .map_err(MoveError::system("its deputy cannot be stopped"))?;
         self.deputy.open_exit_gate();
-        self.source.tell(&self.deputy, &ToDeputy::CommitRestore)?;
+        self.source
+            .channels
+            .tell(&self.deputy, &ToDeputy::CommitRestore)?;
         if !ptrace::run_until_exec(pid)? {
             return Err(MoveError::DeputyEnded);
         }

@@ -269,7 +269,11 @@ impl Target for Home<'_, '_> {
     /// guest resumes, because the system call then fails and the guest may exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
         if let ReturnReason::Call(call) = self.why {
-            self.session.explain_stay(self.named.pid, call, &refusal.why);
+            self.session.end_on_error(
+                self.session
+                    .notices
+                    .explain_stay(self.named.pid, call, &refusal.why),
+            );
             let mobility = &mut lock(&self.named.status).mobility;
             (mobility.stays, mobility.refusal) = (true, Some(refusal.why.clone()));
         }

@@ -43,7 +43,7 @@ use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::status::Phase;
 use crate::session::requests::join_arguments;
-use crate::session::{Session, event_log};
+use crate::session::{Session, event_log, from_deputies, new_handles};
 
 pub(super) struct Natives<'a> {
     migrator: &'a Migrator,
@@ -273,7 +273,7 @@ impl Source for Natives<'_> {
         let mut pages = pages.map_err(read_error)?;
         shared.assign_pages(pid, &captured.image, &mut pages);
 
-        let handle_first = self.target.new_handles(DESCRIPTORS_MAX as u64);
+        let handle_first = new_handles(DESCRIPTORS_MAX as u64);
         let guest = captured.describe(handle_first)?;
         let Captured {
             image,
@@ -354,10 +354,21 @@ impl Source for Natives<'_> {
         target.deputies.remove_arriving(deputy.pid);
 
         for (handle, file) in member.semaphores {
-            target.end_on_error(target.send_message(deputy, 0, &ToDeputy::Take { handle }, Some(file)));
+            target.end_on_error(target.channels.send_message(
+                deputy,
+                0,
+                &ToDeputy::Take { handle },
+                Some(file),
+            ));
         }
         for signal in news {
-            target.end_on_error(target.handle_message(deputy, 0, FromDeputy::Signal(signal), None));
+            target.end_on_error(from_deputies::handle_message(
+                target,
+                deputy,
+                0,
+                FromDeputy::Signal(signal),
+                None,
+            ));
         }
 
         if process.held.is_group_stopped {

@@ -1,0 +1,134 @@
+//! Passes a guest's forwarded system calls to its deputy.
+
+use std::sync::Arc;
+
+use afield_abi::syscalls::{self, Arg, nr};
+use afield_home_sys::thread::lock;
+use afield_link::frame::{Frame, Kind};
+use afield_link::wire::{self, CallContext, CallHeader};
+use afield_linux::{Errno, Pid};
+use afield_proto::trips::Operation;
+use afield_streams::backlog::Disposition;
+
+use super::deputy_table::DeputyTable;
+use super::{Outstanding, Session, SessionError, admission, home_calls, prefetch, shared, spares};
+use crate::process::deputies::DeputyEntry;
+
+/// Returns whether system call `number` can change a guest's credentials, and thus its file access. `prctl`
+/// counts because its capability options are forwarded to home.
+pub(crate) fn changes_rights(number: u32) -> bool {
+    matches!(
+        number,
+        nr::SETUID
+            | nr::SETGID
+            | nr::SETREUID
+            | nr::SETREGID
+            | nr::SETRESUID
+            | nr::SETRESGID
+            | nr::SETFSUID
+            | nr::SETFSGID
+            | nr::SETGROUPS
+            | nr::CAPSET
+            | nr::PRCTL
+    )
+}
+
+/// Returns true for a `prctl` call whose `option` does not affect the guest's capabilities. Returns false for
+/// all other system calls.
+fn is_harmless(number: u32, option: u64) -> bool {
+    let rights = [
+        libc::PR_CAPBSET_DROP,
+        libc::PR_SET_SECUREBITS,
+        libc::PR_CAP_AMBIENT,
+    ];
+    number == nr::PRCTL && !rights.contains(&(option as i32))
+}
+
+pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), SessionError> {
+    let (header, _) = wire::split::<CallHeader>(&frame.payload, "call")?;
+    let (number, context) = (header.number.get(), header.context.get()?);
+    // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
+    let Some(deputy) = session.deputy(header.pid.get()) else {
+        session.node.kill(header.pid.get())?;
+        return session.replies.fail_call(frame.id, Errno::EINTR);
+    };
+    if home_calls::is_sharing(header) {
+        return home_calls::share_at_home(session, &deputy, frame.id, header, context);
+    }
+
+    if let Some(errno) = home_calls::refusal(header) {
+        return home_calls::call_home(session, &deputy, frame.id, (header, context), errno);
+    }
+
+    let operation = Operation::call(number);
+    let passing = session.streams.pass_call(header, frame.id, &frame.payload);
+    match passing {
+        Disposition::Kept => return Ok(()),
+        Disposition::TooMuch => return Err(SessionError::flooded()),
+        Disposition::Ended(writers) => return session.replies.end_stream(frame.id, writers),
+        _ => {}
+    }
+
+    deputy.count_home_call(operation, frame.payload.len());
+    spares::terminate_for_call(session, &deputy, header)?;
+    let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
+    if changes_rights(number) && !is_harmless(number, first) {
+        /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
+        /// `execve`.
+        const NO_ROOT: u64 = 1;
+        session.files.callers.set_mixed_credentials();
+        if matches!(number, nr::CAPSET | nr::PRCTL) {
+            session.node.rights_differ()?;
+        }
+        if number == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
+            lock(&deputy.status).program.no_root = second & NO_ROOT != 0;
+        }
+    }
+
+    if let CallContext::AclOf(inode) = context {
+        prefetch::sibling_acls(session, inode)?;
+    }
+    if number == nr::INOTIFY_ADD_WATCH {
+        session.files.cache.watch(header.arguments[2].get() as u32);
+    }
+    if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
+        && let Some(errno) = refuse_group(&session.deputies, &deputy, header)
+    {
+        return session.replies.fail_call(frame.id, errno);
+    }
+
+    let arguments = header.arguments.map(|argument| argument.get());
+    if !session.guests.shared.is_empty() {
+        let shape = syscalls::row(number).map(|row| row.shape(&arguments));
+        for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
+            if *argument == Arg::Fd {
+                shared::lend(session, &deputy, handle)?;
+            }
+        }
+    }
+
+    session.guests.facts.watch_call(deputy.pid, number, arguments);
+    session
+        .pending
+        .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+    match admission::admit(session, &deputy, frame)? {
+        Some(payload) => session.channels.deliver(&deputy, Kind::Call, frame.id, &payload),
+        None => Ok(()),
+    }
+}
+
+/// Returns the errno of a `setpgid` whose target has called `execve`, if that target is the caller's child. Home's
+/// kernel would allow the call, because it never saw the `execve`.
+fn refuse_group(deputies: &DeputyTable, deputy: &DeputyEntry, header: &CallHeader) -> Option<Errno> {
+    let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
+    let child = deputies.get(Pid::new(u32::try_from(target).ok()?))?;
+    if child.parent != Some(deputy.pid) {
+        return None;
+    }
+    let session = afield_home_sys::process::session;
+    Some(match () {
+        () if group < 0 => Errno::EINVAL,
+        () if session(child.pid) != session(deputy.pid) => Errno::EPERM,
+        () => Errno::EACCES,
+    })
+}

@@ -1,0 +1,87 @@
+//! Sends frames and control messages to deputies.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use afield_link::frame::Kind;
+use afield_linux::Pid;
+use afield_proto::messages::ToDeputy;
+
+use super::SessionError;
+use super::deputy_table::DeputyTable;
+use super::poller::Poller;
+use crate::process::deputies::DeputyEntry;
+
+/// The sending side of the channels to one session's deputies. Nothing blocks: the event loop sends what a socket
+/// cannot take at once.
+#[derive(Debug, Clone)]
+pub(crate) struct Channels {
+    poller: Arc<Poller>,
+    deputies: Arc<DeputyTable>,
+}
+
+impl Channels {
+    pub(super) fn new(poller: &Arc<Poller>, deputies: &Arc<DeputyTable>) -> Self {
+        Self {
+            poller: Arc::clone(poller),
+            deputies: Arc::clone(deputies),
+        }
+    }
+
+    /// Sends a frame to a deputy, queueing whatever its socket cannot accept yet.
+    pub fn deliver(
+        &self,
+        entry: &DeputyEntry,
+        kind: Kind,
+        id: u64,
+        payload: &[u8],
+    ) -> Result<(), SessionError> {
+        if !entry.send(kind, id, payload, None)? {
+            self.await_writable(entry);
+        }
+        Ok(())
+    }
+
+    /// Has the event loop send the frames that are queued for a deputy.
+    pub(crate) fn await_writable(&self, entry: &DeputyEntry) {
+        match self.poller.watch_writable(entry, true) {
+            // The deputy is gone, or is between two event loops.
+            Ok(()) | Err(rustix::io::Errno::NOENT) => {}
+            Err(errno) => tracing::warn!(%entry.pid, "its deputy's frames are delayed: {errno}"),
+        }
+    }
+
+    /// Sends a control message to a deputy.
+    pub fn send_message(
+        &self,
+        entry: &DeputyEntry,
+        id: u64,
+        message: &ToDeputy,
+        descriptor: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        if !entry.send_message(id, message, descriptor)? {
+            self.await_writable(entry);
+        }
+        Ok(())
+    }
+
+    /// Sends a deputy a control message that has neither a reply nor a descriptor.
+    pub fn tell(&self, entry: &DeputyEntry, message: &ToDeputy) -> Result<(), SessionError> {
+        self.send_message(entry, 0, message, None)
+    }
+
+    /// Like [`tell`](Self::tell), for a deputy that may have exited.
+    pub(crate) fn tell_pid(&self, pid: Pid, message: &ToDeputy) -> Result<(), SessionError> {
+        self.deputies
+            .get(pid)
+            .map_or(Ok(()), |entry| self.tell(&entry, message))
+    }
+
+    /// Makes a deputy enter a job-control stop.
+    pub(crate) fn stop_deputy(&self, entry: &DeputyEntry, signal: u32) -> Result<(), SessionError> {
+        lock(&entry.status).stop.request();
+        let agent = Pid::current();
+        self.tell(entry, &ToDeputy::Stop { signal, agent })
+    }
+}

@@ -1,0 +1,262 @@
+//! Reads the channels of deputies, and passes their replies and messages on to the node.
+
+use std::sync::Arc;
+
+use afield_abi::syscalls::nr;
+use afield_home_sys::thread::lock;
+use afield_jobs::THAWING_SIGNALS;
+use afield_link::frame::{Frame, Kind};
+use afield_link::wire;
+use afield_linux::{Errno, Pid};
+use afield_proto::channel::{ChannelError, Received};
+use afield_proto::messages::{FromDeputy, ToDeputy};
+use afield_proto::trips::Operation;
+use afield_streams::table::canonical;
+
+use super::calls::changes_rights;
+use super::events::Event;
+use super::{
+    Outstanding, Session, SessionError, exits, group_signals, lost_writes, record_locks, shared, spares,
+};
+use crate::process::deputies::DeputyEntry;
+use crate::process::jailed::check_child;
+use crate::process::undo;
+
+/// Reads and handles pending messages from a deputy.
+pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+    let mut incoming = lock(&deputy.incoming);
+    if deputy.listener() != session.number {
+        // The guest is migrating or has migrated.
+        return Ok(());
+    }
+
+    let received = match incoming.receive(deputy.channel(), false) {
+        Ok(received) => received,
+        Err(ChannelError::Io(_)) => Received::End,
+        Err(error) => return drop_deputy(session, deputy, &error),
+    };
+    if received == Received::End {
+        drop(incoming);
+        if spares::handle_death(session, deputy)? {
+            return Ok(());
+        }
+        session.guests.dying.add(deputy);
+        session.unregister_this(deputy);
+        return exits::handle_deputy_death(session, deputy);
+    }
+
+    loop {
+        let frame = match incoming.next_frame() {
+            Ok(Some(frame)) => frame,
+            Ok(None) => return Ok(()),
+            Err(error) => return drop_deputy(session, deputy, &error),
+        };
+        match frame.kind {
+            Kind::CallReply | Kind::HandleReply => pass_reply(session, deputy, &frame)?,
+            Kind::Control => {
+                let message: FromDeputy = match wire::decode(&frame.payload) {
+                    Ok(message) => message,
+                    Err(error) => return drop_deputy(session, deputy, &error.into()),
+                };
+                let descriptor = match message.has_descriptor() {
+                    true => match incoming.try_take_descriptor() {
+                        Ok(descriptor) => descriptor,
+                        Err(error) => return drop_deputy(session, deputy, &error),
+                    },
+                    false => None,
+                };
+                handle_message(session, deputy, frame.id, message, descriptor)?;
+            }
+            kind => tracing::warn!(pid = %deputy.pid, ?kind, "unexpected frame from a deputy"),
+        }
+    }
+}
+
+/// Drops a deputy that sent invalid data, which indicates tampering.
+fn drop_deputy(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    error: &ChannelError,
+) -> Result<(), SessionError> {
+    tracing::warn!(pid = %deputy.pid, %error, "dropping a deputy");
+    session.guests.dying.add(deputy);
+    session.unregister_this(deputy);
+    exits::handle_deputy_death(session, deputy)
+}
+
+fn pass_reply(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<(), SessionError> {
+    if let Some(files) = undo::files_of(deputy) {
+        files.end(deputy.pid, frame.id);
+    }
+
+    let asked = session.pending.with(frame.id, |what| {
+        let (kind, of, operation) = match what? {
+            Outstanding::Call(of, operation) => (Kind::CallReply, of, *operation),
+            Outstanding::Handle(of, operation) => (Kind::HandleReply, of, *operation),
+            _ => return None,
+        };
+        (frame.kind == kind && Arc::ptr_eq(of, deputy)).then_some(operation)
+    });
+    let Some(operation) = asked else {
+        tracing::warn!(pid = %deputy.pid, id = frame.id, "unsolicited reply from a deputy");
+        return Ok(());
+    };
+
+    if let Operation::Call(number) = operation
+        && changes_rights(number)
+    {
+        session.files.callers.rights_changed(deputy.pid);
+    }
+    if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
+        session.streams.recheck_outputs(deputy.pid);
+    }
+
+    session.pending.remove(frame.id);
+    deputy.count_answer(operation, frame.payload.len());
+    session.streams.answered(frame.id);
+    Ok(session
+        .writer
+        .write_frame(frame.kind, frame.id, &[&frame.payload])?)
+}
+
+pub(crate) fn handle_message(
+    session: &Arc<Session>,
+    deputy: &Arc<DeputyEntry>,
+    id: u64,
+    message: FromDeputy,
+    descriptor: Option<std::os::fd::OwnedFd>,
+) -> Result<(), SessionError> {
+    let pid = deputy.pid;
+    if let FromDeputy::Signal(info) = &message
+        && let Some(number) = info.first_chunk()
+        && THAWING_SIGNALS.contains(&i32::from_ne_bytes(*number))
+    {
+        lock(&deputy.status).mobility.swap.is_interrupted = true;
+        session.events.emit(Event::Interrupted(pid))?;
+    }
+    let Some(message) = lock(&deputy.status).mobility.buffer(message) else {
+        return Ok(());
+    };
+
+    match check_child(deputy, message) {
+        FromDeputy::Forked(result) => return forked(session, deputy, id, result, descriptor),
+        FromDeputy::Spare(result) => spares::created(session, deputy, id, result, descriptor)?,
+        FromDeputy::Activated { pid: child } => {
+            session.guests.exiting.activated(child);
+            session.node.settled(pid, child)?;
+        }
+        FromDeputy::Signal(info) => group_signals::forward(session, deputy, info)?,
+        FromDeputy::EventCounter => deputy.set_announced(descriptor),
+        FromDeputy::EpollCreated => deputy.set_watching(descriptor),
+        FromDeputy::ExitGate { tid } => {
+            if let Some(pipe) = descriptor {
+                deputy.close_exit_gate(tid, pipe);
+            }
+        }
+        FromDeputy::StoresLost(text) => lost_writes::end_job(session, pid, &text),
+        FromDeputy::EventsFlushed => {
+            deputy.events_forwarded();
+            // Stream updates may have been waiting for this.
+            if session.streams.is_unfinished() {
+                session.buffering.send_stream_updates()?;
+            }
+        }
+        FromDeputy::Continued => {
+            if lock(&deputy.status).stop.continued() {
+                session.node.release(pid)?;
+            }
+        }
+        FromDeputy::Ready {
+            handle,
+            events,
+            sequence: inspect,
+        } => {
+            session.node.ready(pid, handle, events, inspect)?;
+        }
+        FromDeputy::Shared(result) => shared::store(session, deputy, id, result, descriptor)?,
+        FromDeputy::ReadAhead(course) => session.buffering.begin_stream(deputy, id, course, descriptor)?,
+        FromDeputy::Connected {
+            handle,
+            local,
+            own,
+            receives,
+        } => {
+            session.streams.connected(pid, handle, local.map(canonical), own);
+            if let Some(channel) = receives {
+                session.streams.receives(handle, channel);
+            }
+        }
+        FromDeputy::Inherited { handle } => session.streams.inherited(pid, handle),
+        FromDeputy::Done => session.streams.confirm(deputy.pid, deputy.confirm()),
+        FromDeputy::Locked(result) => record_locks::finish_lock(session, id, result)?,
+        FromDeputy::Unlocked => record_locks::finish_unlock(session, id)?,
+        FromDeputy::RequestPathFd { node } => {
+            let way = session.files.tree.cached_path_descriptor(node);
+            session
+                .channels
+                .send_message(deputy, 0, &ToDeputy::PathFd(way.is_some()), way)?;
+        }
+        FromDeputy::Reaped { pid } => {
+            lock(&deputy.status).usage.child_reaped(pid);
+            session.guests.exiting.reaped(pid);
+        }
+        // The thread that migrates the guest home reads this reply itself.
+        FromDeputy::Prepared(_) => {}
+        FromDeputy::Notice(text) => session.notices.notice_once(pid, text)?,
+        FromDeputy::Log(text) => tracing::warn!(%pid, "{text}"),
+    }
+    Ok(())
+}
+
+fn forked(
+    session: &Session,
+    parent: &Arc<DeputyEntry>,
+    id: u64,
+    result: Result<Pid, Errno>,
+    descriptor: Option<std::os::fd::OwnedFd>,
+) -> Result<(), SessionError> {
+    let Some(Outstanding::Fork {
+        deputy,
+        sibling,
+        wants_spares,
+        answer,
+    }) = session.pending.remove(id)
+    else {
+        return Ok(());
+    };
+
+    session
+        .streams
+        .forked(id, result.ok().filter(|_| descriptor.is_some()));
+    if !Arc::ptr_eq(&deputy, parent) {
+        return Ok(());
+    }
+
+    let mut made = None;
+    let result = match (result, descriptor) {
+        (Ok(pid), Some(channel)) => {
+            let of = if sibling { parent.parent } else { Some(parent.pid) };
+            let child = Arc::new(DeputyEntry::of_child(parent, pid, of, channel));
+            session.enter_child(parent, &child)?;
+            if let (true, Some(of)) = (sibling, of.and_then(|of| session.deputy(of))) {
+                session.channels.tell(&of, &ToDeputy::SiblingForked { pid })?;
+            }
+            made = Some(child);
+            Ok(pid)
+        }
+        (Ok(pid), None) => {
+            session.channels.tell(parent, &ToDeputy::Unfork { pid })?;
+            Err(Errno::EAGAIN)
+        }
+        // `fork` has no error for a lack of descriptors.
+        (Err(Errno::EMFILE | Errno::ENFILE), _) => Err(Errno::EAGAIN),
+        (Err(errno), _) => Err(errno),
+    };
+
+    // Request spares before the guest resumes, since its next call may be a wait for children.
+    if let (Some(child), true) = (made, wants_spares) {
+        spares::request(session, parent)?;
+        spares::request(session, &child)?;
+    }
+    Ok(answer.send(&result)?)
+}

@@ -1,0 +1,231 @@
+//! Passes a guest's operations on descriptors at home to its deputy.
+
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use afield_link::frame::{Frame, Kind};
+use afield_link::message::{self, PassedDescriptor};
+use afield_link::wire::{self, HandleHeader, HandleOp, Variant};
+use afield_linux::Errno;
+use afield_proto::messages::ToDeputy;
+use afield_proto::trips::Operation;
+use afield_streams::backlog::Disposition;
+use zerocopy::little_endian::U64;
+
+use super::lost_writes::Target;
+use super::{
+    Outstanding, Session, SessionError, admission, fencing, lost_writes, new_handles, shared, spares,
+};
+use crate::process::undo;
+
+pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), SessionError> {
+    let (header, data) = wire::split::<HandleHeader>(&frame.payload, "operation")?;
+    let op = HandleOp::from_wire(header.op.get());
+    let handle = header.handle.get();
+    let (pid, target) = (header.pid.get(), Target::Handle(handle));
+    let variant = header.variant()?;
+    let is_writeback = variant == Variant::WriteBack;
+    match op {
+        Some(HandleOp::Close) => lost_writes::closed(session, pid, target),
+        Some(op @ (HandleOp::Write | HandleOp::Sync)) if !is_writeback => {
+            if let Some(errno) = session
+                .guests
+                .lost_writes
+                .deliver(pid, target, op == HandleOp::Sync)
+            {
+                return session.replies.fail_operation(frame.id, errno);
+            }
+        }
+        _ => {}
+    }
+
+    let writers = match op {
+        Some(HandleOp::Close) => session.streams.writers_of(handle),
+        _ => Vec::new(),
+    };
+    match op {
+        Some(op) if fencing::refuses(session, op, header) => {
+            return match op.is_answered() {
+                true => session.replies.fail_operation(frame.id, Errno::EIO),
+                false => Ok(()),
+            };
+        }
+        Some(HandleOp::Consume) => {
+            if session.streams.consume(handle, header.argument.get()) {
+                session.buffering.send_stream_updates()?;
+            }
+            return Ok(());
+        }
+        Some(HandleOp::Append) => {
+            let writer = session.deputy(header.pid.get());
+            // A process that sees this output may check the effects of the guest's earlier operations.
+            if let Some(writer) = &writer
+                && session.buffering.delay_writes(handle, writer)?
+                && writer.is_responsive()
+            {
+                session.streams.wait_for_confirmation(handle, writer.pid);
+            }
+            let writer = writer.map(|writer| writer.pid);
+            let appended = session
+                .streams
+                .append(handle, (writer, header.argument.get()), data);
+            if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
+                if let Some((path, errno)) = session.streams.take_lost_write(handle) {
+                    lost_writes::record(session, pid, target, &path, errno)?;
+                }
+                session.buffering.send_stream_updates()?;
+            }
+            return Ok(());
+        }
+        Some(HandleOp::Close)
+            if session
+                .streams
+                .pass_close(handle, header.pid.get(), &frame.payload) =>
+        {
+            return Ok(());
+        }
+        _ => {}
+    }
+
+    let answered = op.is_none_or(HandleOp::is_answered);
+    let Some(deputy) = session.deputy(header.pid.get()) else {
+        if !answered {
+            return Ok(());
+        }
+        session.node.kill(header.pid.get())?;
+        return session.replies.fail_operation(frame.id, Errno::EINTR);
+    };
+    if answered && deputy.listener() == 0 {
+        // The process is moving from or to home, and has no deputy. The node's kernel polls a descriptor
+        // that is added to an epoll instance. False readiness is harmless, because it polls again later.
+        return match op {
+            Some(HandleOp::Poll) => {
+                session
+                    .replies
+                    .answer_operation(frame.id, header.argument.get() as i64, 0)
+            }
+            _ => session.replies.fail_operation(frame.id, Errno::EIO),
+        };
+    }
+
+    // Count all unknown operations under one key, since each key takes memory.
+    let operation = Operation::Object(op.map_or(0, |op| op as u32));
+    let mut passing = Disposition::Forward;
+    if let Some(op) = op.filter(|_| answered) {
+        let gift = match op {
+            HandleOp::Send => {
+                session.guests.placeholders.note(data)?;
+                session.streams.pass_descriptors(frame.id, &frame.payload, data)?
+            }
+            _ => None,
+        };
+        let pass = || {
+            session
+                .streams
+                .pass_operation(op, header, frame.id, &frame.payload)
+        };
+        passing = gift.unwrap_or_else(pass);
+        match passing {
+            Disposition::Kept => return Ok(()),
+            Disposition::TooMuch => return Err(SessionError::flooded()),
+            Disposition::Failed(Errno::EPIPE) => return session.replies.break_pipe(frame.id, &frame.payload),
+            Disposition::Failed(errno) => return session.replies.fail_operation(frame.id, errno),
+            _ => {}
+        }
+    }
+
+    if answered {
+        deputy.count_home_call(operation, frame.payload.len());
+        spares::terminate_for_operation(session, &deputy, header)?;
+    }
+    if op == Some(HandleOp::Open) {
+        // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file
+        // if that holds a lock.
+        let (inode, is_open) = (header.handle.get(), variant == Variant::LockedFile);
+        let file = if is_open {
+            let (open, _) = wire::split::<U64>(data, "locked file")?;
+            session.files.open_files.transfer_locked_file(open.get(), inode)
+        } else {
+            admission::open(session, &deputy, inode, header.argument.get() as u32)?
+        };
+        let handle = new_handles(1);
+        let file = file.and_then(|file| {
+            let noted = undo::files_of(&deputy).map_or(Ok(()), |files| files.insert(handle, &file));
+            noted.map(|()| file).map_err(Errno::from)
+        });
+        return match file {
+            Err(errno) => session.replies.fail_operation(frame.id, errno),
+            Ok(descriptor) => {
+                session
+                    .pending
+                    .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+                let message = ToDeputy::Open {
+                    handle,
+                    flags: header.argument.get() as u32,
+                    offset: header.offset.get(),
+                    is_open,
+                };
+                session
+                    .channels
+                    .send_message(&deputy, frame.id, &message, Some(descriptor))
+            }
+        };
+    }
+
+    if !session.guests.shared.is_empty() {
+        if op == Some(HandleOp::Close) {
+            // Closing releases record locks, so the deputy needs a descriptor to close.
+            let has_locks = !lock(&deputy.status).locks.is_empty();
+            if has_locks {
+                shared::lend(session, &deputy, header.handle.get())?;
+            }
+            lock(&deputy.status).sent.lent.remove(&header.handle.get());
+        } else {
+            shared::lend(session, &deputy, header.handle.get())?;
+        }
+    }
+
+    if op == Some(HandleOp::Share) {
+        return shared::share(session, &deputy, frame.id, header.handle.get());
+    }
+
+    if op == Some(HandleOp::Send) {
+        for object in message::decode_outgoing(data)?.1 {
+            if let PassedDescriptor::Handle(handle) = object {
+                shared::lend(session, &deputy, handle)?;
+                session.streams.give_away(handle);
+            }
+        }
+    }
+
+    if answered {
+        session
+            .pending
+            .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+    }
+    if is_writeback {
+        lost_writes::expect_writeback(session, deputy.job, frame.id);
+    }
+
+    // A guest whose exec failed closes its descriptors before its deputy can be confined.
+    if op == Some(HandleOp::Close) {
+        session
+            .channels
+            .deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
+        for writer in writers {
+            session.buffering.delay_writes(writer, &deputy)?;
+        }
+    } else if let Some(payload) = admission::admit(session, &deputy, frame)? {
+        if let Some(files) = undo::files_of(&deputy) {
+            files.begin(frame.id, header, data);
+        }
+        session
+            .channels
+            .deliver(&deputy, Kind::Handle, frame.id, &payload)?;
+    }
+
+    match passing {
+        Disposition::Begin => session.buffering.want_stream(&deputy, handle),
+        _ => Ok(()),
+    }
+}

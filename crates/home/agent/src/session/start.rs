@@ -1,0 +1,197 @@
+//! Starts the first guest of a job.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use afield_export::files::DescriptorUsage;
+use afield_home_sys::thread::lock;
+use afield_link::wire::{DESCRIPTORS_MAX, Inherited, SpawnError, plain_error};
+use afield_linux::Errno;
+use afield_proto::activity::GuestEvent;
+use afield_proto::channel::Incoming;
+use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
+use afield_rpc::CallError;
+
+use super::requests::join_arguments;
+use super::{
+    Session, SessionError, descriptors, event_log, fencing, lost_writes, new_handles, prefetch, reachability,
+};
+use crate::process::deputies::DeputyEntry;
+use crate::process::jailed::jail_of;
+use crate::process::job::Job;
+use crate::process::status::Phase;
+
+/// Handles the node's reply to a request to start a guest.
+pub(crate) fn started(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    result: Result<Result<(), SpawnError>, CallError>,
+) -> Result<(), SessionError> {
+    let result = match result {
+        Ok(result) => result,
+        // The session's shutdown reports the reason to the deputy.
+        Err(_) if session.is_over() => return Ok(()),
+        Err(error) => Err(SpawnError {
+            step: error.to_string().into(),
+            errno: Errno::EIO,
+        }),
+    };
+
+    let pid = deputy.pid;
+    if !session
+        .deputy(pid)
+        .is_some_and(|other| Arc::ptr_eq(&other, deputy))
+    {
+        return Ok(());
+    }
+    {
+        let way = session.files.names.starts.end_start(pid);
+        let mut status = lock(&deputy.status);
+        status.directory.pins.extend(way);
+        match result {
+            Ok(()) => status.phase.start(),
+            Err(_) => status.phase = Phase::NotStarted,
+        }
+    }
+
+    let has_started = result.is_ok();
+    if has_started {
+        event_log::notify(deputy, GuestEvent::Started);
+    }
+    session.channels.tell(deputy, &ToDeputy::Spawned(result))?;
+    if has_started {
+        super::admission::confine(session, deputy)?;
+    }
+    Ok(())
+}
+
+/// Starts a job on the node. `channel` leads to the deputy of the job's first process.
+pub fn start_job(
+    session: &Arc<Session>,
+    job: Arc<Job>,
+    mut request: RunRequest,
+    directory: Option<OwnedFd>,
+    channel: OwnedFd,
+    incoming: Incoming,
+) -> Result<(), SessionError> {
+    let pid = job.pid;
+    let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
+    entry.verbose = request.verbose;
+    lock(&entry.status).mobility.stays = request.stay;
+    lock(&entry.status).program.command = join_arguments(&request.spawn.arguments.join(&b' '));
+    event_log::placed(session, &entry, &request);
+
+    let entry = Arc::new(entry);
+    // A program of a spread job can run at home instead.
+    let is_full = descriptors::reclaim(&session.streams, &session.peers)
+        >= match entry.job_record.supervisor {
+            Some(_) => DescriptorUsage::High,
+            None => DescriptorUsage::NoFiles,
+        };
+    if let Some(why) = fencing::refusal(session, pid).or_else(|| is_full.then(descriptors::limit_message)) {
+        entry.turn_away(&ToDeputy::Refused(why));
+        return Ok(());
+    }
+
+    // A jail leaves root its capabilities for files, so its guests can share cached lookups.
+    if jail_of(&entry).is_none() && session.files.callers.job_begins(pid) {
+        session.node.rights_differ()?;
+    }
+    request.spawn.pid = pid;
+
+    let handle_first = new_handles(DESCRIPTORS_MAX as u64);
+    if request.spawn.descriptors.len() > DESCRIPTORS_MAX {
+        entry.turn_away(&ToDeputy::Refused("too many descriptors".to_owned()));
+        return Ok(());
+    }
+
+    for descriptor in &mut request.spawn.descriptors {
+        if let Inherited::Handle { handle, .. } = &mut descriptor.object {
+            *handle = handle_first + (*handle).min(DESCRIPTORS_MAX as u64 - 1);
+            if descriptor.number == 2 {
+                let _ = entry.job_record.recovery.stderr.set(*handle);
+            }
+        }
+    }
+
+    if let Some(directory) = directory
+        && let Err(errno) = session
+            .files
+            .names
+            .starts
+            .begin_start(pid, directory, &request.spawn.directory)
+    {
+        let why = format!("working directory: {}", plain_error(errno));
+        entry.turn_away(&ToDeputy::Refused(why));
+        return Ok(());
+    }
+
+    // A spread job has these already. The command that has started the node must not have them.
+    for (name, value) in request
+        .view
+        .cache_variables()
+        .filter(|_| request.supervisor.is_none())
+    {
+        let prefix = format!("{name}=").into_bytes();
+        request.spawn.environment.retain(|old| !old.starts_with(&prefix));
+        request
+            .spawn
+            .environment
+            .push([&prefix, value.as_encoded_bytes()].concat());
+    }
+
+    if request.view.has_own_files() {
+        let spawn = &mut request.spawn;
+        spawn.program = afield_confine::program::find(
+            &session.files,
+            &spawn.program,
+            &spawn.environment,
+            &spawn.directory,
+        );
+    }
+
+    match prefetch::for_spawn(session, &request.spawn) {
+        Ok(program) => lock(&entry.status).program.tracker = program,
+        // The job learns the reason like any other, during or after its registration.
+        Err(error) => session.end(&error),
+    }
+    entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
+    if let Some(why) = session.register(&entry)? {
+        session.files.names.starts.end_start(pid);
+        entry.turn_away(&ToDeputy::SessionEnded(LossCause::Node.with(session.gone(&why))));
+        return Ok(());
+    }
+
+    session.mounts.announce(&session.node)?;
+    let (weak, deputy) = (Arc::downgrade(session), Arc::clone(&entry));
+    request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
+    request.spawn.cpus = afield_image::affinity::restriction(pid);
+    request.spawn.is_spread = entry.job_record.supervisor.is_some();
+    request.spawn.deferral = lost_writes::deferral_scope(session, &entry.job_record, &request);
+    let supervisor = entry.job_record.supervisor.as_ref();
+    request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
+
+    let began = session
+        .node
+        .start_then(request.spawn, request.states, move |result| {
+            if let Some(session) = weak.upgrade() {
+                session.end_on_error(started(&session, &deputy, result));
+            }
+        });
+    match began {
+        Err(error @ CallError::TooLarge(_)) => {
+            session.unregister(pid);
+            entry.turn_away(&ToDeputy::Refused(format!("the job is too large: {error}")));
+            Ok(())
+        }
+        other => {
+            other?;
+            // The deputy may have died since it was registered, and that kill may have reached the node
+            // before the guest existed.
+            if !session.deputies.contains(&entry) {
+                session.node.kill(pid)?;
+            }
+            reachability::notify_if_unreachable(session, &entry)
+        }
+    }
+}
