@@ -1,4 +1,4 @@
-//! What a deputy shows its job's user: messages on standard error, and a usable terminal after a failure.
+//! Output for the job's user: messages on standard error, and a usable terminal after a failure.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};

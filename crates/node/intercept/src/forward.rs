@@ -110,7 +110,7 @@ pub(super) fn migrate_home_for(
     later(supervisor.request_homecoming(pending, &homecoming_header(call)))
 }
 
-/// Forwards the calls of one job's guests to their deputies, and reports those that nobody can execute.
+/// Forwards the calls of one job's guests to their deputies, and reports the unsupported ones.
 pub(crate) struct Forwarder {
     supervisor: Arc<SupervisorState>,
     /// The process for which each unsupported call was last reported to home.

@@ -49,7 +49,7 @@ pub(crate) struct InterceptedCall<'a> {
     pub number: u32,
     /// The arguments to forward to home. Handlers may modify them.
     pub arguments: [u64; 6],
-    /// What a handler tells home besides the arguments.
+    /// Data for home besides the arguments, set by the call's handler.
     pub context: CallContext,
 }
 
