@@ -39,6 +39,7 @@ pub(super) fn homecoming_header(call: &InterceptedCall) -> CallHeader {
         buffers: 0.into(),
         arguments: call.arguments.map(Into::into),
         result: 0.into(),
+        context: call.context.into(),
     }
 }
 
@@ -109,7 +110,7 @@ pub(super) fn migrate_home_for(
     later(supervisor.request_homecoming(pending, &homecoming_header(call)))
 }
 
-/// Forwards the calls of one job's guests to their deputies, and reports those that nobody can execute.
+/// Forwards the calls of one job's guests to their deputies, and reports the unsupported ones.
 pub(crate) struct Forwarder {
     supervisor: Arc<SupervisorState>,
     /// The process for which each unsupported call was last reported to home.
@@ -274,6 +275,7 @@ impl Forwarder {
             buffers: buffers.into(),
             arguments: sent.map(Into::into),
             result: result.into(),
+            context: call.context.into(),
         };
         payload[..size_of::<CallHeader>()].copy_from_slice(header.as_bytes());
 

@@ -12,7 +12,7 @@ use afield_export::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
 use afield_home_sys::thread::lock;
-use afield_link::wire::{CallHeader, presentable};
+use afield_link::wire::{CallContext, CallHeader, presentable};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
 
@@ -61,14 +61,15 @@ pub(crate) enum PtracePeer {
 }
 
 impl PtracePeer {
-    fn of(deputy: &DeputyEntry, header: &CallHeader) -> Option<Self> {
+    fn of(deputy: &DeputyEntry, header: &CallHeader, context: CallContext) -> Option<Self> {
         let [request, target] = [0, 1].map(|index: usize| header.arguments[index].get() as u32);
         match (header.number.get(), request) {
             (nr::PTRACE, libc::PTRACE_TRACEME) => {
-                let thread = Some(target).filter(|thread| *thread != 0);
-                deputy
-                    .parent
-                    .map(|parent| Self::Tracer(parent, thread.map(Pid::new)))
+                let thread = match context {
+                    CallContext::ForkedBy(thread) => Some(thread),
+                    _ => None,
+                };
+                deputy.parent.map(|parent| Self::Tracer(parent, thread))
             }
             (nr::PTRACE, _) => Some(Self::Traced(Pid::new(target))),
             _ => None,
@@ -116,7 +117,7 @@ pub(crate) fn call_home(
     session: &Arc<Session>,
     deputy: &Arc<DeputyEntry>,
     id: u64,
-    header: &CallHeader,
+    (header, context): (&CallHeader, CallContext),
     errno: Errno,
 ) -> Result<(), SessionError> {
     let number = header.number.get();
@@ -144,9 +145,9 @@ pub(crate) fn call_home(
     session
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    session.emit(Event::NeedsHome(HomeCall {
+    session.events.emit(Event::NeedsHome(HomeCall {
         guest: Arc::clone(deputy),
-        peer: PtracePeer::of(deputy, header),
+        peer: PtracePeer::of(deputy, header, context),
         id,
         number,
         errno,
@@ -210,7 +211,7 @@ pub(super) fn name_refusals(session: &Session, guest: &DeputyEntry, status: i32)
     let refusals = lock(refusals).take();
     refusals
         .iter()
-        .try_for_each(|refusal| session.notice_once(guest.pid, refusal.to_string()))
+        .try_for_each(|refusal| session.notices.notice_once(guest.pid, refusal.to_string()))
 }
 
 /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
@@ -240,11 +241,11 @@ pub(crate) fn refuse(
         let text = format!(
             "process {pid} cannot come home to execute a descriptor that is open only there, or a 32-bit or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
         );
-        session.notice_once(pid, text)?;
+        session.notices.notice_once(pid, text)?;
     } else if !LOCKING.contains(&number) {
-        session.unsupported(pid, number, errno)?;
+        session.notices.unsupported(pid, number, errno)?;
     }
-    session.fail_call(id, errno)
+    session.replies.fail_call(id, errno)
 }
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
@@ -264,13 +265,14 @@ pub(super) fn share_at_home(
     deputy: &Arc<DeputyEntry>,
     id: u64,
     header: &CallHeader,
+    context: CallContext,
 ) -> Result<(), SessionError> {
     let (pid, number) = (deputy.pid, header.number.get());
     let name = match number {
         nr::MMAP => "shared memory",
         _ => syscalls::row(number).map_or("", |row| row.name),
     };
-    let maps = |kind: Mapped| number == nr::MMAP && header.arguments[0].get() == kind as u64;
+    let maps = |kind: Mapped| context == CallContext::Maps(kind);
     let request = SharingCall {
         session: session.number,
         id,
@@ -280,7 +282,7 @@ pub(super) fn share_at_home(
     };
 
     let Some(supervisor) = &deputy.job_record.supervisor else {
-        return session.fail_call(id, Errno::SUCCESS);
+        return session.replies.fail_call(id, Errno::SUCCESS);
     };
 
     // Neither a preloaded library nor another process's open file says anything about the program's next run.
@@ -309,7 +311,9 @@ pub(super) fn share_at_home(
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
     let first = lock(&supervisor.sharers).arrive(request, |call| waiting_session(session, call).is_some());
     first.map_or(Ok(()), |call| {
-        session.emit(Event::StartsSharing(Arc::clone(supervisor), call))
+        session
+            .events
+            .emit(Event::StartsSharing(Arc::clone(supervisor), call))
     })
 }
 
@@ -327,12 +331,12 @@ pub(crate) fn refuse_sharing(session: &Session, call: &SharingCall, why: &str) -
     let text = format!(
         "process {pid} cannot come home for {name} ({why}), so {outcome}; name the program in `stay`"
     );
-    session.notice_once(pid, text)?;
-    session.fail_call(call.id, errno)
+    session.notices.notice_once(pid, text)?;
+    session.replies.fail_call(call.id, errno)
 }
 
 /// Returns the session in which `call` still waits. The guest may have changed nodes between its calls.
 pub(crate) fn waiting_session(any: &Session, call: &SharingCall) -> Option<Arc<Session>> {
-    let mut sessions = any.peers().into_iter();
+    let mut sessions = any.peers.all().into_iter();
     sessions.find(|session| session.number == call.session && session.pending.contains(call.id))
 }

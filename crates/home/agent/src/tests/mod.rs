@@ -42,7 +42,7 @@ use crate::process::job::Job;
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::events::Event;
-use crate::session::{Session, SessionError, spares};
+use crate::session::{Session, SessionError, requests, spares, start};
 
 /// A mock node, connected to the home-side code under test.
 struct Node {
@@ -269,7 +269,7 @@ impl Node {
         let session = Arc::new(session);
         for _ in 0..3 {
             let reading = Arc::clone(&session);
-            spawn("link", move || reading.read_link()).unwrap();
+            spawn("link", move || requests::read_link(&reading)).unwrap();
         }
         let (event_loop, (sender, events)) = (EventLoop::new(&session), mpsc::channel());
         let forward = move || event_loop.for_each(|event| drop(sender.send(event)));
@@ -295,15 +295,15 @@ impl Node {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let request = request("/bin/x");
-        self.session
-            .start_job(
-                Job::new(pid, None),
-                request,
-                None,
-                theirs.into(),
-                Incoming::default(),
-            )
-            .unwrap();
+        start::start_job(
+            &self.session,
+            Job::new(pid, None),
+            request,
+            None,
+            theirs.into(),
+            Incoming::default(),
+        )
+        .unwrap();
         let mut played = MockDeputy::new(pid, ours);
         let ToDeputy::Accepted { handle_first } = played.next_message().1 else {
             panic!("not accepted");
@@ -399,6 +399,7 @@ impl Node {
             buffers: 0.into(),
             arguments: [0.into(); 6],
             result: 0.into(),
+            context: Default::default(),
         };
         self.writer
             .write_frame(Kind::Call, id, &[header.as_bytes()])
@@ -414,6 +415,7 @@ impl Node {
             argument: 0.into(),
             size: 0.into(),
             flags: 0.into(),
+            variant: 0.into(),
         };
         self.writer
             .write_frame(Kind::Handle, id, &[header.as_bytes(), data])
