@@ -2,7 +2,7 @@
 # directory, with `afield` and `holder` on the path. A scenario fails at its first failing command.
 set -eE
 declare -A pid node
-trap '{ echo "failed at line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND"; afield ps; afield queue; } >&2' ERR
+trap '{ echo "failed at line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND"; afield ps; afield queue; afield log | tail -n 80; } >&2' ERR
 trap 'set +e; trap - ERR; exec 2> /dev/null; afield agent stop --force; kill -9 $(jobs -p); wait' EXIT
 
 await() {

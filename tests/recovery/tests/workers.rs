@@ -45,7 +45,6 @@ scenarios! {
     a_job_that_came_home_fails_without_its_child: "bash";
     a_pool_that_converts_files_uses_a_node: "python3";
     a_pool_after_a_dropped_value_uses_a_node: "python3";
-    #[ignore = "long run"]
     short_pools_use_a_node_once_they_have_repeated: "python3";
     surplus_workers_load_their_data_on_nodes: "python3";
     small_workers_stay_and_large_ones_end_without_a_node: "python3";

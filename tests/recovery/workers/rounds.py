@@ -1,5 +1,5 @@
-"""Starts one pool after another, with 0.3 seconds of work for each worker, until the file `enough` exists."""
-import multiprocessing, os, time
+"""For each line of a file, replaces the pool with a new one that has 0.3 seconds of work for each worker."""
+import multiprocessing, sys, time
 
 
 def task(n):
@@ -8,8 +8,10 @@ def task(n):
     return n * n
 
 
-results = set()
-while not results or not os.path.exists('enough'):
-    with multiprocessing.get_context('fork').Pool(2, maxtasksperchild=1) as pool:
-        results.add(tuple(pool.map(task, range(2), 1)))
-print(results)
+context = multiprocessing.get_context('fork')
+with open(sys.argv[1]) as lines:
+    line = lines.readline()
+    while line:
+        with context.Pool(2) as pool:
+            print(pool.map(task, range(2), 1), flush=True)
+            line = lines.readline()

@@ -104,6 +104,9 @@ impl Supervisor {
         if self.running.get(process).is_some_and(may_wait) && caller::runnable_thread(process).is_none() {
             return self.placing.postponed(ticket);
         }
+        if self.is_starting_for_pool(process) {
+            return self.placing.postponed(ticket);
+        }
         self.start_move(process, ticket, node);
     }
 

@@ -210,6 +210,16 @@ impl Placer {
             .filter(|_| self.nodes.iter().any(|node| node.is_connecting))
     }
 
+    /// Returns how much longer a program that the user wants on a node may wait for one to connect.
+    pub fn pinned_time_left(&self) -> Option<Duration> {
+        self.count_time_left().filter(|_| self.free_node_cpus() == 0)
+    }
+
+    /// See [`Planner::is_pinned_to_nodes`].
+    pub fn is_pinned_to_nodes(&self, program: &Program) -> bool {
+        self.planner.is_pinned_to_nodes(program)
+    }
+
     /// Returns whether earlier runs show that `program` hardly computes.
     pub fn is_short(&self, program: &Program) -> bool {
         let estimate = self.planner.profiles().estimate(program);

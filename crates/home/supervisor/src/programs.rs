@@ -63,6 +63,8 @@ pub struct Running {
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
     pub started: Instant,
+    /// The process's CPU time when it first asked at the [gate](crate::surplus::GATE).
+    pub cpu_at_gate: Option<Duration>,
     next_sample: Instant,
     /// A pidfd that reports the process's exit.
     pub pidfd: OwnedFd,
@@ -153,6 +155,7 @@ impl Programs {
             used: Usage::default(),
             is_sampled: false,
             started,
+            cpu_at_gate: None,
             next_sample: next_poll,
             pidfd: end,
         };

@@ -15,8 +15,9 @@ use afield_linux::proc::{self, Stat, Status};
 
 use crate::event_loop::Supervisor;
 use crate::placing::spare_memory;
+use crate::programs::Role;
 use crate::report::Reason;
-use crate::{caller, semaphores};
+use crate::{caller, semaphores, ties};
 
 /// An impossible pid, for which `sched_getaffinity` fails with `EAGAIN` while the caller is to wait.
 pub const GATE: Pid = Pid::new(0x7fff_af1e);
@@ -27,10 +28,14 @@ const LARGE_BYTES: u64 = 16 << 20;
 /// A worker has shown its size once it has computed for this long, or sleeps after half as long.
 const SETTLING_TIME: Duration = Duration::from_millis(100);
 
+/// CPU time after which a program of a pool counts as computing, even if it has not asked at the gate.
+const STARTUP_CPU_MAX: Duration = Duration::from_secs(1);
+
 /// Minimum interval between two inspections of a pool's workers.
 const INSPECTION_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Time after which waiting workers start at home while it has memory to spare. A pool may need all of its workers.
+/// Time without a departure after which waiting workers start at home while it has memory to spare. A pool may need all
+/// of its workers.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between those starts, in which the previous worker's memory shows.
@@ -55,6 +60,8 @@ struct Pool {
     /// Whether the first workers have shown their size.
     has_settled: bool,
     inspected: Option<Instant>,
+    /// When a worker was last sent to a node.
+    last_sent: Option<Instant>,
     /// The number of started workers that were at home at that inspection, or have started since.
     at_home: u32,
 }
@@ -133,7 +140,7 @@ impl Pool {
             // A pool that is larger than the count is so by the user's choice.
             None => self.surplus.len() >= extra_cpus as usize,
             Some(since) => {
-                since.elapsed() >= WAIT_TIME_MAX
+                self.last_sent.map_or(*since, |sent| sent.max(*since)).elapsed() >= WAIT_TIME_MAX
                     && self
                         .started
                         .values()
@@ -145,8 +152,30 @@ impl Pool {
 }
 
 impl Supervisor {
+    /// Returns whether a program that a pool has executed at home is still starting, which looks like computing. On a
+    /// node, a resource tracker or fork server would then hold a CPU without using it, and a worker would come home for its
+    /// semaphores.
+    pub(crate) fn is_starting_for_pool(&self, process: Pid) -> bool {
+        self.running.get(process).is_some_and(|running| {
+            let end = running
+                .cpu_at_gate
+                .map_or(running.before + STARTUP_CPU_MAX, |cpu| cpu + SETTLING_TIME);
+            (running.role, running.node) == (Role::Program, None)
+                && ties::is_of_pool(process)
+                && caller::state(process).is_some_and(|(_, used)| used.cpu < end)
+        })
+    }
+
     /// Returns whether a pool's worker, which has not run its initializer yet, has to ask again later.
     pub(crate) fn must_wait(&mut self, process: Pid) -> bool {
+        if let Some(running) = self
+            .running
+            .get_mut(process)
+            .filter(|running| running.cpu_at_gate.is_none())
+        {
+            running.cpu_at_gate = caller::state(process).map(|(_, used)| used.cpu);
+        }
+
         let home_cpus = self.placing.home_cpus();
         let extra_cpus = self.cpus_shown.saturating_sub(home_cpus);
         // A deputy asks for a worker that has arrived on a node.
@@ -177,7 +206,6 @@ impl Supervisor {
 
         let is_new = !pool.surplus.contains_key(&process);
         pool.surplus.entry(process).or_insert_with(Instant::now);
-        let growth = pool.growth;
         if is_new {
             self.report.note(
                 process,
@@ -185,9 +213,10 @@ impl Supervisor {
                 "waits, because its pool has more workers than home has CPUs",
             );
         }
-        if growth >= LARGE_BYTES
-            && let Some(node) = self.placing.send_waiting(ticket, start.bytes + growth)
+        if pool.growth >= LARGE_BYTES
+            && let Some(node) = self.placing.send_waiting(ticket, start.bytes + pool.growth)
         {
+            pool.last_sent = Some(Instant::now());
             self.promote(process, Duration::MAX);
             self.start_move(process, ticket, Some(node));
             self.handle_move_messages();

@@ -614,8 +614,7 @@ impl Planner {
     }
 
     fn choose(&mut self, program: &Program, estimate: &Estimate, now: Duration) -> (Site, PlacementReason) {
-        let is_pinned = |names: &[String]| names.iter().any(|name| name == program.name());
-        if is_pinned(&self.pins.stay) {
+        if self.pins.stay.iter().any(|name| name == program.name()) {
             return (Site::Home, PlacementReason::Pinned);
         }
         if self.profiles.shares(program) {
@@ -624,7 +623,7 @@ impl Planner {
         if self.profiles.executes_at_home(program) {
             return (Site::Home, PlacementReason::ExecutesAtHome);
         }
-        let is_sent = is_pinned(&self.pins.go);
+        let is_sent = self.is_pinned_to_nodes(program);
         let is_launcher = trees::is_known_launcher(program.name())
             || is_launcher(estimate.executes, estimate.cpu) && !program.is_driver;
         if is_launcher && !is_sent {

@@ -196,6 +196,50 @@ fn short_workers_leave_once_earlier_ones_have_ended() {
 }
 
 #[test]
+fn one_slow_move_does_not_keep_short_workers_at_home() {
+    let Pool { mut planner, .. } = Pool::new(0);
+    let run = RunUsage {
+        cpu: Duration::from_millis(300),
+        ..RunUsage::default()
+    };
+
+    // Each second has a pool of its own. Only the first move is slow.
+    let mut costs =
+        std::iter::once(Duration::from_secs(1)).chain(std::iter::repeat(Duration::from_millis(50)));
+    let mut round = |second| {
+        let (start, now) = (
+            Duration::from_secs(second),
+            Duration::from_millis(second * 1000 + 80),
+        );
+        let mut fork = || {
+            planner.adopt(
+                None,
+                Some(Program::new(b"x", &["x"])),
+                (Site::Home, Duration::ZERO),
+                start,
+            )
+        };
+        let workers: Vec<_> = (0..16).map(|_| fork().unwrap()).collect();
+        for &ticket in &workers {
+            planner.record_progress(ticket, Duration::from_millis(40), true, now);
+        }
+
+        let proposal = planner.relocate(now);
+        if let Some(Relocation { ticket, .. }) = proposal {
+            planner.relocated(ticket, costs.next(), now);
+        }
+        for ticket in workers {
+            planner.ended(ticket, &run, now);
+        }
+        proposal.is_some()
+    };
+
+    let moves: Vec<bool> = (0..30).map(&mut round).collect();
+    assert_eq!(moves[..3], [false, true, false]);
+    assert_eq!(moves[15..], [true; 15]);
+}
+
+#[test]
 fn waiting_workers_get_only_the_cpus_and_memory_that_nodes_have() {
     for (memory, expected) in [(1 << 20, 32), (3 << 30, 6)] {
         let Pool {

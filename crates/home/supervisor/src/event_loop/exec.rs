@@ -172,12 +172,16 @@ impl Supervisor {
             .includes(program.name())
             .then(|| self.job_count(thread))
             .flatten();
-        if program.is_compiler {
-            self.await_nodes(Placer::connect_time_left);
-        }
-        let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+
         // A client on a node would start its server there.
         let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
+        if program.is_compiler {
+            self.await_nodes(Placer::connect_time_left);
+        } else if !stays && self.placing.is_pinned_to_nodes(&program) {
+            self.await_nodes(Placer::pinned_time_left);
+        }
+
+        let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
         if stays && node.is_some() {
             self.placing.stayed(ticket);
         }

@@ -18,6 +18,7 @@ use super::{
     FREE_CPU_MIN, Machine, NodeId, Planner, Site, Ticket, TrackedProgram, WORKER_CPU_MIN,
     communication_seconds, compute_seconds, trees,
 };
+use crate::Program;
 
 /// A proposal to migrate a running program.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -95,6 +96,10 @@ const MOVE_SECONDS: f64 = 0.5;
 const FAMILIAR_GAIN_SECONDS_MIN: f64 = 0.1;
 const FAMILIAR_MOVE_SECONDS: f64 = 0.1;
 
+/// Half-life of the measured cost of migrations, as a multiple of that cost. Only a migration can correct the figure, so
+/// one that was slow, such as the first with cold caches, must not prevent all others.
+const COST_HALF_LIFE_FACTOR: f64 = 5.0;
+
 /// Minimum CPU demand for migrating a program, in thousandths of a CPU.
 const DEMAND_MIN: u32 = 500;
 
@@ -106,8 +111,22 @@ pub(super) struct Moves {
     /// The earliest time at which another migration may start.
     next_at: Duration,
     failures: u32,
-    /// Moving average of the cost of migrations, in seconds.
-    cost: Option<f64>,
+    /// Moving average of the cost of migrations, in seconds, and the time of the last one.
+    cost: Option<(f64, Duration)>,
+}
+
+impl Moves {
+    /// Returns the seconds that a migration is expected to cost. A high measurement decays to the `assumed` value.
+    fn seconds(&self, assumed: f64, now: Duration) -> f64 {
+        match self.cost {
+            Some((cost, at)) if cost > assumed => {
+                let half_lives = now.saturating_sub(at).as_secs_f64() / (COST_HALF_LIFE_FACTOR * cost);
+                assumed + (cost - assumed) * 0.5_f64.powf(half_lives)
+            }
+            Some((cost, _)) => cost,
+            None => assumed,
+        }
+    }
 }
 
 /// The state of the cluster against which all processes are judged.
@@ -260,8 +279,12 @@ impl Planner {
     }
 
     /// Returns whether the user wants a program on nodes.
+    pub fn is_pinned_to_nodes(&self, program: &Program) -> bool {
+        self.pins.go.iter().any(|name| name == program.name())
+    }
+
     fn is_sent(&self, followed: &TrackedProgram) -> bool {
-        self.pins.go.iter().any(|name| name == followed.program.name())
+        self.is_pinned_to_nodes(&followed.program)
     }
 
     /// Returns whether a process on a node holds up others.
@@ -416,7 +439,7 @@ impl Planner {
             let cpu = machine
                 .idle_cpus(outlook.now, outlook.usual)
                 .clamp(FREE_CPU_MIN, 1.0);
-            let seconds = self.move_seconds(followed, site)
+            let seconds = self.move_seconds(followed, site, outlook.now)
                 + compute_seconds(left, self.home.speed(), load) / cpu
                 + left.as_secs_f64() * overhead;
             let waits_too_long =
@@ -431,11 +454,12 @@ impl Planner {
     }
 
     /// Estimates how long it takes to move a process to `to`.
-    fn move_seconds(&self, followed: &TrackedProgram, to: Site) -> f64 {
-        let usual = self.moves.cost.unwrap_or(match followed.is_familiar {
+    fn move_seconds(&self, followed: &TrackedProgram, to: Site, now: Duration) -> f64 {
+        let assumed = match followed.is_familiar {
             true => FAMILIAR_MOVE_SECONDS,
             false => MOVE_SECONDS,
-        });
+        };
+        let usual = self.moves.seconds(assumed, now);
         // A node receives the pages that workers have in common only once.
         if followed.is_worker && followed.site == Site::Home {
             return usual;
@@ -480,12 +504,12 @@ impl Planner {
                 .tickets
                 .get(&ticket.0)
                 .is_some_and(|followed| followed.is_familiar);
-            let before = moves.cost.unwrap_or(if is_familiar {
-                cost.as_secs_f64()
-            } else {
-                MOVE_SECONDS
-            });
-            moves.cost = Some(before + (cost.as_secs_f64() - before) * 0.3);
+            let before = match (is_familiar, moves.cost) {
+                (true, None) => cost.as_secs_f64(),
+                (true, Some(_)) => moves.seconds(FAMILIAR_MOVE_SECONDS, now),
+                (false, _) => moves.seconds(MOVE_SECONDS, now),
+            };
+            moves.cost = Some((before + (cost.as_secs_f64() - before) * 0.3, now));
             moves.failures = 0;
             return self.moved(ticket, to, cost, now);
         }
