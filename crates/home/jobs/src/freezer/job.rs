@@ -7,13 +7,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::proc;
+use afield_home_sys::proc::{self, ProcessTree};
 use afield_home_sys::thread::lock;
 use afield_linux::{Pid, ptrace};
 use afield_proto::freeze::Frozen;
 
 use super::native::{self, Native};
-use super::{Command, Freezer, Holder};
+use super::{Command, FreezeError, Freezer, Holder};
 
 /// Interval at which a frozen job is checked for exits and signals. It is also the minimum interval between
 /// periodic scans for new processes in the job.
@@ -85,7 +85,7 @@ pub(super) fn serve(freezer: &Freezer, root: Pid, id: u64, commands: &Receiver<C
 
         match (answer, thawed) {
             (Some((reply, result)), thawed) => drop(reply.send(thawed.and(result))),
-            (None, Err(why)) => freezer.cluster.notify(root, &why),
+            (None, Err(why)) => freezer.cluster.notify(root, &why.to_string()),
             (None, Ok(())) => {}
         }
         if is_over {
@@ -109,9 +109,9 @@ pub(super) fn serve(freezer: &Freezer, root: Pid, id: u64, commands: &Receiver<C
 }
 
 impl Job<'_> {
-    fn freeze(&mut self, holder: Holder, to_disk: bool) -> Result<Frozen, String> {
+    fn freeze(&mut self, holder: Holder, to_disk: bool) -> Result<Frozen, FreezeError> {
         if native::has_ended(self.root) {
-            return Err("there is no such process".to_owned());
+            return Err(FreezeError::NoProcess);
         }
 
         for attempt in 1.. {
@@ -119,7 +119,7 @@ impl Job<'_> {
                 // The queue may preempt a job that has not executed its program yet.
                 Ok(()) if holder == Holder::Queue || self.summary().processes > 0 => break,
                 _ if attempt < ATTEMPTS_MAX => std::thread::sleep(POLL_INTERVAL),
-                Ok(()) => return Err("it is afield itself, and runs no program yet".to_owned()),
+                Ok(()) => return Err(FreezeError::NoProgram),
                 Err(why) => return Err(why),
             }
         }
@@ -131,32 +131,35 @@ impl Job<'_> {
 
     /// Stops the job's processes that are still running. Parents are stopped first, because a parent in
     /// `vfork` cannot stop while its child is stopped.
-    fn scan(&mut self) -> Result<(), String> {
+    fn scan(&mut self) -> Result<(), FreezeError> {
         let guests = self.freezer.cluster.guests();
+        let mut roots = vec![self.root];
         // The job's orphans are no longer descendants.
-        let mut pending: Vec<Pid> = guests
-            .iter()
-            .filter(|guest| guest.job == self.root)
-            .map(|guest| guest.pid)
-            .collect();
-        pending.extend(self.natives.keys());
-        pending.extend(
+        roots.extend(
+            guests
+                .iter()
+                .filter(|guest| guest.job == self.root)
+                .map(|guest| guest.pid),
+        );
+        roots.extend(self.natives.keys());
+        roots.extend(
             self.guests
                 .drain(..)
                 .filter(|pid| guests.iter().any(|guest| guest.pid == *pid)),
         );
 
-        pending.push(self.root);
         let (mut members, mut result) = (HashSet::new(), Ok(()));
-        while let Some(pid) = pending.pop() {
+        ProcessTree::LIVE.walk(&roots, |pid, _| {
             let is_foreign = self
                 .freezer
                 .frozen
                 .job_of(pid)
                 .is_some_and(|root| root != self.root);
-            if is_foreign || pid == Pid::current() || native::has_ended(pid) || !members.insert(pid) {
-                continue;
+            if is_foreign || pid == Pid::current() || native::has_ended(pid) {
+                return false;
             }
+
+            members.insert(pid);
             if guests.iter().any(|guest| guest.pid == pid) {
                 self.guests.push(pid);
             } else if !self.natives.contains_key(&pid) && !native::is_afield(pid) {
@@ -165,13 +168,13 @@ impl Job<'_> {
                     Ok(process) if native::is_afield(pid) => drop(process.resume()),
                     Ok(process) => drop(self.natives.insert(pid, process)),
                     Err(why) => {
-                        result = Err(self.blame(pid, &why));
-                        continue;
+                        result = Err(self.blame(pid, why));
+                        return false;
                     }
                 }
             }
-            pending.extend(proc::children(pid));
-        }
+            true
+        });
 
         if let Some(entry) = lock(&self.freezer.frozen.jobs).get_mut(&self.root) {
             entry.members = members;
@@ -191,22 +194,30 @@ impl Job<'_> {
             .natives
             .iter_mut()
             .map(|(&pid, process)| (pid, process.swap_out(&**cluster, directory)));
-        for (pid, result) in natives.chain(self.guests.iter().map(|&pid| (pid, cluster.swap_out(pid)))) {
+        for (pid, result) in natives.chain(
+            self.guests
+                .iter()
+                .map(|&pid| (pid, cluster.swap_out(pid).map_err(FreezeError::Cluster))),
+        ) {
             match result {
                 Ok(bytes) => frozen.bytes += bytes,
-                Err(why) => frozen.resident.push((pid, why)),
+                Err(why) => frozen.resident.push((pid, why.to_string())),
             }
         }
         frozen
     }
 
-    fn thaw(&mut self) -> Result<(), String> {
+    fn thaw(&mut self) -> Result<(), FreezeError> {
         let (cluster, mut result) = (&self.freezer.cluster, Ok(()));
         for &pid in self.guests.iter().filter(|_| self.is_on_disk) {
-            result = result.and(cluster.swap_in(pid).map_err(|why| self.blame(pid, &why)));
+            result = result.and(
+                cluster
+                    .swap_in(pid)
+                    .map_err(|why| self.blame(pid, FreezeError::Cluster(why))),
+            );
         }
         for (pid, process) in std::mem::take(&mut self.natives) {
-            result = result.and(process.resume().map_err(|why| self.blame(pid, &why)));
+            result = result.and(process.resume().map_err(|why| self.blame(pid, why)));
         }
         cluster.unpause(self.id);
         lock(&self.freezer.frozen.jobs).remove(&self.root);
@@ -220,10 +231,10 @@ impl Job<'_> {
         }
     }
 
-    fn blame(&self, pid: Pid, why: &str) -> String {
+    fn blame(&self, pid: Pid, why: FreezeError) -> FreezeError {
         match pid == self.root {
-            true => why.to_owned(),
-            false => format!("its descendant {pid}: {why}"),
+            true => why,
+            false => FreezeError::Descendant(pid, Box::new(why)),
         }
     }
 }
