@@ -235,6 +235,8 @@ pub struct Tracees {
     quiesced: HashSet<Pid>,
     /// The paused guests whose threads have yet to be interrupted.
     pausing: HashSet<Pid>,
+    /// The threads of each guest that are stopped so that its pre-copy converges.
+    throttled: HashMap<Pid, Vec<Pid>>,
 }
 
 /// The tables.
@@ -250,6 +252,7 @@ impl Tracees {
             is_invalidating: false,
             quiesced: HashSet::new(),
             pausing: HashSet::new(),
+            throttled: HashMap::new(),
         }
     }
 
@@ -397,6 +400,25 @@ impl Tracees {
         } else if !was_held {
             self.threads_of(pid).for_each(|(tid, _)| interrupt(tid));
         }
+    }
+
+    /// Stops some threads of a guest until [`Self::end_throttle`].
+    pub fn throttle(&mut self, pid: Pid, threads: Vec<Pid>) {
+        for &tid in &threads {
+            if self
+                .thread(tid)
+                .is_some_and(|thread| thread.pid == pid && thread.can_be_stopped())
+            {
+                self.request_hidden_stop(tid);
+            }
+        }
+        self.throttled.insert(pid, threads);
+    }
+
+    /// Resumes the threads that [`Self::throttle`] has stopped.
+    pub fn end_throttle(&mut self, pid: Pid) {
+        self.throttled.remove(&pid);
+        self.resume_parked(Some(pid));
     }
 
     pub(crate) fn set_frozen(&mut self, is_frozen: bool) {
@@ -565,9 +587,13 @@ impl Tracees {
         thread.at_safe_point = at_safe_point;
 
         let process = self.processes.get(&thread.pid);
+        let is_throttled = self
+            .throttled
+            .get(&thread.pid)
+            .is_some_and(|threads| threads.contains(&tid));
         let stays_here = process.is_some_and(|process| match process.migration {
             // To be captured, a held thread has to advance to a safe point.
-            MigrationState::None => process.held && !is_wanted,
+            MigrationState::None => (process.held || is_throttled) && !is_wanted,
             MigrationState::Arriving => false,
             MigrationState::Departing | MigrationState::Left | MigrationState::Restoring => true,
         });

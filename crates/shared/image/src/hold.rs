@@ -1,6 +1,7 @@
 //! Attaches to an untraced process and stops it.
 
 use std::fs;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use afield_abi::state::process as rows;
@@ -57,7 +58,45 @@ impl StoppedProcess {
         Self::attach(pid, injection)
     }
 
+    /// Stops some threads of a process, unnoticed, while `wait` runs.
+    ///
+    /// # Errors
+    /// Same as [`stop`](Self::stop).
+    pub fn stop_during(pid: Pid, threads: &[Pid], wait: impl FnOnce()) -> Result<(), Error> {
+        crate::yama::permit(pid)?;
+        let (stopped, is_stopped) = channel();
+        let (resume, resumed) = channel::<()>();
+
+        // Another thread's `execve` kills the stopped ones, and then waits until their tracer reaps them or exits.
+        let trace = move || {
+            let held = Self::attach_to(pid, Injection::Fast, |tid| threads.contains(&tid))?;
+            held.hide_stop();
+            held.record_waits();
+            if stopped.send(()).is_ok() {
+                resumed.into_iter().for_each(drop);
+            }
+            held.release();
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let tracer = std::thread::Builder::new()
+                .spawn_scoped(scope, trace)
+                .step("starting a tracer")?;
+            if is_stopped.recv().is_ok() {
+                wait();
+            }
+            drop(resume);
+            tracer
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
     pub(crate) fn attach(pid: Pid, injection: Injection) -> Result<Self, Error> {
+        Self::attach_to(pid, injection, |_| true)
+    }
+
+    fn attach_to(pid: Pid, injection: Injection, is_wanted: impl Fn(Pid) -> bool) -> Result<Self, Error> {
         let mut held = Self {
             threads: Vec::new(),
             sleepers: SleepSamples::sample(pid),
@@ -66,7 +105,7 @@ impl StoppedProcess {
         };
 
         let monitored = monitor::take(pid);
-        let result = held.stop_all(pid);
+        let result = held.stop_all(pid, is_wanted);
         for parked in monitored {
             match held.threads.iter().any(|thread| thread.outer == parked.tid) {
                 true => parked.unpark(),
@@ -83,7 +122,7 @@ impl StoppedProcess {
         result.map(|()| held)
     }
 
-    fn stop_all(&mut self, pid: Pid) -> Result<(), Error> {
+    fn stop_all(&mut self, pid: Pid, is_wanted: impl Fn(Pid) -> bool) -> Result<(), Error> {
         let is_recoverable = self.injection == Injection::Recoverable;
         let vdso = match is_recoverable {
             // Attaching explains why a process is gone or hidden.
@@ -98,7 +137,10 @@ impl StoppedProcess {
         loop {
             let mut none = true;
             for tid in procfs::threads(pid).step("looking for its threads")? {
-                if exited.contains(&tid) || self.threads.iter().any(|thread| thread.outer == tid) {
+                if !is_wanted(tid)
+                    || exited.contains(&tid)
+                    || self.threads.iter().any(|thread| thread.outer == tid)
+                {
                     continue;
                 }
                 none = false;

@@ -46,6 +46,7 @@ mod settings;
 mod swap;
 pub mod sys;
 mod system_v;
+mod throttle;
 mod tracking;
 mod waits;
 pub mod yama;
@@ -76,5 +77,6 @@ pub use settings::{NodePriorities, OwnPriorities};
 pub use swap::Swap;
 
 pub use system_v::{IpcKind, IpcObject};
+pub use throttle::Throttle;
 pub use tracking::Tracking;
 pub use waits::SleepSamples;

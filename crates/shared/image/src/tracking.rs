@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
+use std::sync::{Arc, Mutex};
 
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::{Caller, Injection, Injector, succeeded};
@@ -24,6 +25,7 @@ use crate::pages::{self, PageSelection, Pages, ScanRange};
 use crate::reuse;
 use crate::sys::pagemap::{self, Filter};
 use crate::sys::userfault;
+use crate::throttle::{Pacer, Throttle};
 
 /// Tracks writes to a process's private pages until dropped.
 #[derive(Debug)]
@@ -36,6 +38,7 @@ pub struct Tracking {
     /// The mappings at the time tracking started.
     former: Vec<Mapping>,
     begun: bool,
+    pacer: Arc<Mutex<Pacer>>,
 }
 
 impl Tracking {
@@ -85,6 +88,7 @@ impl Tracking {
             tracked,
             former: mappings,
             begun: false,
+            pacer: Arc::default(),
         })
     }
 
@@ -104,6 +108,7 @@ impl Tracking {
             tracked,
             former: image.mappings.clone(),
             begun: true,
+            pacer: Arc::default(),
         })
     }
 
@@ -127,21 +132,18 @@ impl Tracking {
     /// Returns the size of the dirty pages that the next pre-copy round would send. The process may be
     /// running.
     pub fn dirty_bytes(&self) -> io::Result<u64> {
-        let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
-        let filter = Filter {
-            flags: 0,
-            all: pagemap::TRACKED | pagemap::WRITTEN,
-            any: pagemap::PRESENT | pagemap::SWAPPED,
-            none: pagemap::FILE | pagemap::ZERO,
-        };
-        let mut bytes = 0;
-        for &span in &self.tracked {
-            bytes += pages::scan_all(&pagemap, span, filter)?
-                .iter()
-                .map(Span::length)
-                .sum::<u64>();
-        }
-        Ok(bytes)
+        dirty_bytes(self.tid, &self.tracked)
+    }
+
+    /// Slows the process down for the current round, if it writes too fast. `stop` must stop the given threads for as long
+    /// as its second argument runs. The result must be dropped before the process is stopped in another way.
+    pub fn throttle(&self, stop: impl FnMut(Vec<Pid>, &dyn Fn()) + Send + 'static) -> Throttle {
+        let (tid, tracked) = (self.tid, self.tracked.clone());
+        Throttle::start(
+            (tid, Arc::clone(&self.pacer)),
+            move || dirty_bytes(tid, &tracked),
+            stop,
+        )
     }
 
     /// Starts another pre-copy round and returns the pages written since the previous one.
@@ -242,6 +244,24 @@ impl Tracking {
         pages.tracker = Some(self.descriptor);
         Ok(pages)
     }
+}
+
+fn dirty_bytes(tid: Pid, tracked: &[Span]) -> io::Result<u64> {
+    let pagemap = File::open(format!("/proc/{tid}/pagemap"))?;
+    let filter = Filter {
+        flags: 0,
+        all: pagemap::TRACKED | pagemap::WRITTEN,
+        any: pagemap::PRESENT | pagemap::SWAPPED,
+        none: pagemap::FILE | pagemap::ZERO,
+    };
+    let mut bytes = 0;
+    for &span in tracked {
+        bytes += pages::scan_all(&pagemap, span, filter)?
+            .iter()
+            .map(Span::length)
+            .sum::<u64>();
+    }
+    Ok(bytes)
 }
 
 /// Write-protects the tracked ranges, so that the kernel records later writes.

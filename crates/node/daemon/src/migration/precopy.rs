@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
-use afield_image::{Image, SleepSamples, Tracking};
+use afield_image::{Image, SleepSamples, Throttle, Tracking};
 use afield_intercept::sockets::promotion::acquire_guard;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_linux::Pid;
@@ -34,7 +34,12 @@ pub(super) fn send(
     let (mut pages, mut piece) = (None, Vec::new());
     // Whether the pages go to a checkpoint file, which also takes those of new mappings.
     let mut is_periodic = false;
+    let mut throttle = None;
     for step in steps {
+        if !matches!(step, Step::Pages(_)) {
+            throttle = None;
+        }
+
         match step {
             Step::Round(answer) => {
                 let begun = tracking.round().map(|round| pages = Some(round));
@@ -63,6 +68,11 @@ pub(super) fn send(
                     Some(pages) => departure::send(&moves.supervisor, pid, pages, &mut piece),
                     None => Ok(0),
                 };
+                if let (Ok(bytes @ 1..), false) = (&sent, is_periodic) {
+                    throttle
+                        .get_or_insert_with(|| start_throttle(moves, pid, &tracking))
+                        .record(*bytes as usize);
+                }
                 reply(answer, &sent);
             }
             Step::Depart(answer) => {
@@ -76,6 +86,23 @@ pub(super) fn send(
             other => other.refuse("its memory is being pre-copied"),
         }
     }
+}
+
+/// Slows a guest down for the current round, if it writes too fast.
+fn start_throttle(moves: &Moves, pid: Pid, tracking: &Tracking) -> Throttle {
+    let supervisor = Arc::clone(&moves.supervisor);
+    tracking.throttle(move |threads, wait| {
+        let stopped = supervisor
+            .tracer
+            .run(move |tracer| tracer.tracees.throttle(pid, threads));
+        wait();
+        let resumed = supervisor
+            .tracer
+            .run(move |tracer| tracer.tracees.end_throttle(pid));
+        if let Err(refusal) = stopped.and(resumed) {
+            tracing::debug!("throttling {pid}: {refusal}");
+        }
+    })
 }
 
 /// Briefly stops a guest to checkpoint it and start tracking its dirty pages. Returns the guest's state, the

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use afield_deputy::run::stand_in::DeputyHandoff;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
-use afield_image::{Image, Pages, Tracking};
+use afield_image::{Image, Pages, StoppedProcess, Throttle, Tracking};
 use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::wire::DESCRIPTORS_MAX;
 use afield_linux::Pid;
@@ -57,6 +57,8 @@ pub(super) struct Natives<'a> {
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
+    /// It outlasts the reading of a round, because a slow link takes long to deliver the last pages.
+    throttle: Option<Throttle>,
     tracking: Option<Tracking>,
     stopped: HashMap<Pid, Process>,
     described: HashMap<Pid, Member>,
@@ -87,6 +89,7 @@ impl<'a> Natives<'a> {
             survey: Survey::default(),
             shared: None,
             aliases: Aliases::new(target),
+            throttle: None,
             tracking: None,
             stopped: HashMap::new(),
             described: HashMap::new(),
@@ -236,6 +239,7 @@ impl Source for Natives<'_> {
         pid: Pid,
         dirty_bytes: RangeInclusive<u64>,
     ) -> Result<Option<Duration>, MoveError> {
+        self.throttle = None;
         let tracking = self
             .tracking
             .as_mut()
@@ -251,6 +255,7 @@ impl Source for Natives<'_> {
     }
 
     fn stop(&mut self, pid: Pid) -> Result<bool, Failure> {
+        self.throttle = None;
         refuse_foreign(pid, self.migrator.supervisors.above(pid).is_some())?;
         let process = Process::stop(pid)?;
         check_address_space(pid)?;
@@ -332,7 +337,17 @@ impl Source for Natives<'_> {
             self.pages.get_mut(&pid).ok_or(MoveError::NOT_STOPPED)?,
             Vec::new(),
         );
+        let stop = move |threads: Vec<Pid>, wait: &dyn Fn()| {
+            if let Err(error) = StoppedProcess::stop_during(pid, &threads, wait) {
+                tracing::debug!("process {pid} is not throttled: {error}");
+            }
+        };
+        self.throttle = self.tracking.as_ref().map(|tracking| tracking.throttle(stop));
+
         while pages.next(CHUNK_BYTES_MAX, &mut piece).map_err(read_error)? {
+            if let Some(throttle) = &self.throttle {
+                throttle.record(piece.len());
+            }
             sink(&mut piece)?;
         }
         Ok(())
