@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use afield_linux::arch::nr;
 use afield_linux::seccomp::{self, Action, Answer, Filter, Listener, Word, call};
 
-use crate::{Jobs, Spread, jobs, surplus};
+use crate::{Jobs, Spread, jobs, watchers};
 
 /// Builds the seccomp filter for a job's processes at home. The filter raises a user notification for
 /// `execve`, `execveat`, `getrusage(RUSAGE_CHILDREN)`, `wait4` with a usage argument, and the `mmap` in
@@ -50,10 +50,9 @@ pub fn install(pass: u64, spread: &Spread) -> io::Result<OwnedFd> {
     let mut filter = job_rules(pass);
     if spread.jobs != Jobs::Off {
         let sizes = jobs::MASK_BYTES.map(|bytes| Word::argument(1).is(bytes));
-        for test in sizes
-            .into_iter()
-            .chain([jobs::CLUSTER, surplus::GATE].map(|pid| Word::argument(0).is(pid.get())))
-        {
+        // This is the lowest of the impossible pids through which Python's module asks.
+        let is_question = Word::argument(0).is_at_least(watchers::MEMORY_BASE);
+        for test in sizes.into_iter().chain([is_question]) {
             filter.rule(&[call(nr::SCHED_GETAFFINITY), test], Action::Notify);
         }
         filter.rule(&[call(nr::SCHED_SETAFFINITY)], Action::Notify);

@@ -135,6 +135,9 @@ impl Supervisor {
         if subject == crate::surplus::GATE && self.must_wait(call.tid) {
             return Ok(Answer::Result((-libc::EAGAIN).into()));
         }
+        if let Some(process) = crate::watchers::watched_by(subject) {
+            return self.answer_memory(call, process);
+        }
         if subject != CLUSTER {
             let process = caller::process_of(call.tid).unwrap_or(call.tid);
             // A deputy has its guest's name.

@@ -41,6 +41,7 @@ mod standby;
 mod surplus;
 mod sys;
 mod ties;
+mod watchers;
 mod workers;
 
 use std::convert::Infallible;

@@ -262,6 +262,7 @@ impl Supervisor {
         }
         self.promote(process, guest.cpu);
         self.report.progress(process, guest.cpu);
+        self.report.set_guest_memory(process, guest.memory_bytes);
 
         let Some(running) = self
             .running

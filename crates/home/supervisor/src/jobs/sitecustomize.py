@@ -11,6 +11,8 @@ import sys
 CLUSTER = 0x7FFFAF1D
 # For this pid, the call fails with EAGAIN while a pool's worker is to wait for a node.
 GATE = 0x7FFFAF1E
+# For this pid plus that of a process on a node, the mask is the process's resident size.
+MEMORY = 0x7F800000
 # Modules that size process pools.
 POOLS = ("multiprocessing.pool", "multiprocess.pool", "pathos.multiprocessing", "concurrent.futures.process", "joblib", "loky")
 # Modules and functions that ask on behalf of their caller.
@@ -103,6 +105,29 @@ def hold_workers(util):  # type: (types.ModuleType) -> None
         util._close_stdin = close_stdin
 
 
+def show_guests_memory(platform):  # type: (types.ModuleType) -> None
+    """For a process on a node, /proc at home shows its deputy."""
+
+    def correct(real):  # type: (types.FunctionType) -> types.FunctionType
+        def memory(self):  # type: (object) -> object
+            shown = real(self)
+            try:
+                size = self.pid != os.getpid() and sum(1 << bit for bit in real_affinity(MEMORY + self.pid))
+            except OSError:
+                size = 0
+            if not size or not hasattr(shown, "_replace"):
+                return shown
+            sizes = dict.fromkeys({"rss", "uss", "pss"}.intersection(shown._fields), size)
+            return shown._replace(vms=max(shown.vms, size), **sizes)
+
+        return memory
+
+    process = getattr(platform, "Process", None)
+    for name in ("memory_info", "memory_full_info"):
+        if hasattr(process, name):
+            setattr(process, name, correct(getattr(process, name)))
+
+
 def spec_with_patch(name, path, patch):  # type: (str, object, types.FunctionType) -> object
     from importlib.machinery import PathFinder, SourceFileLoader
 
@@ -125,6 +150,8 @@ class ImportObserver:
         patch = {"heap": unmap_empty_arenas, "util": hold_workers}.get(module)
         if patch and package in ("multiprocessing", "multiprocess"):
             return spec_with_patch(name, path, patch)
+        if name == "psutil._pslinux":
+            return spec_with_patch(name, path, show_guests_memory)
         if name == "_pytest":
             os.environ.get = variable_for_xdist
         return None

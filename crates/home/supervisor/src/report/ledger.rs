@@ -64,6 +64,8 @@ pub struct Run {
     pub ready: Duration,
     pub end: Duration,
     pub cpu: Duration,
+    /// The resident bytes at the last sample on a node.
+    pub guest_memory: Option<u64>,
     /// Number of round trips to home that the program made while it ran as a guest.
     pub trips: u64,
     /// The program's `waitpid` status, if it exited on this machine and the status is known.
@@ -89,6 +91,7 @@ impl Run {
             ready: now,
             end: now,
             cpu: Duration::ZERO,
+            guest_memory: None,
             trips: 0,
             status: None,
             has_children: false,

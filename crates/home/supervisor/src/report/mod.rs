@@ -267,6 +267,19 @@ impl Reporter {
         }
     }
 
+    /// Records the resident bytes of a process on a node.
+    pub fn set_guest_memory(&mut self, pid: Pid, bytes: u64) {
+        if let Some(run) = self.ledger.running.get_mut(&pid) {
+            run.guest_memory = Some(bytes);
+        }
+    }
+
+    /// Returns the resident bytes of a process, if it has been sampled on its current node.
+    pub fn guest_memory(&self, pid: Pid) -> Option<u64> {
+        let run = self.ledger.running.get(&pid)?;
+        run.guest_memory.filter(|_| run.machine != 0)
+    }
+
     /// Records the CPU time that a program has used on its current machine.
     pub fn progress(&mut self, pid: Pid, cpu: Duration) {
         if let Some(run) = self.ledger.running.get_mut(&pid) {
