@@ -81,6 +81,10 @@ enum Workload {
     Fork,
     /// The same tasks as tests under `pytest -n`
     Pytest,
+    /// Tasks in a pool that each convert a file, line by line
+    Convert,
+    /// The half-second tasks, with a new pool for every two per worker
+    Rounds,
     /// Millisecond tasks in a pool, against home alone
     Short,
     /// Moving 32 workers with a common heap of 200 MiB to a node
@@ -224,7 +228,13 @@ fn measure(
     let contenders = || Contender::select(&builders, &options.spread.contenders);
 
     let prepare: fn(PathBuf) -> io::Result<Tree> = match workload {
-        Workload::Pool | Workload::Fork | Workload::Pytest | Workload::Short | Workload::Heap => {
+        Workload::Pool
+        | Workload::Fork
+        | Workload::Pytest
+        | Workload::Convert
+        | Workload::Rounds
+        | Workload::Short
+        | Workload::Heap => {
             return tasks::measure(workload, line, options, report);
         }
         Workload::Curves => return curves::measure(line, options, report),

@@ -14,10 +14,12 @@ SETTINGS = " ".join(f"{name}='{value}'" for name, value in os.environ.items() if
 PYTHON = f"cd {os.getcwd()} && {SETTINGS} {sys.executable}"
 SSH = f"ssh -F ssh_config -o ControlPath=control.{os.getpid()}.%h"
 PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+# An input of `convert` has about 1 MiB.
+LINES = min(10_000, STEPS)
 
 
-def task(number: int) -> int:
-    for _ in range(STEPS):
+def task(number: int, steps: int = STEPS) -> int:
+    for _ in range(steps):
         number = (number + 7) % 65521
     return number
 
@@ -39,6 +41,43 @@ def pool() -> None:
 
     with multiprocessing.Pool(WORKERS) as workers:
         check(range(TASKS), workers.map(task, range(TASKS), chunksize=1))
+
+
+def rounds() -> None:
+    import multiprocessing
+
+    for first in range(0, TASKS, 2 * WORKERS):
+        numbers = range(first, min(first + 2 * WORKERS, TASKS))
+        with multiprocessing.Pool(WORKERS) as workers:
+            check(numbers, workers.map(task, numbers, chunksize=1))
+
+
+def write_inputs() -> None:
+    for number in range(TASKS):
+        with open(f"{number}.in", "w") as file:
+            file.writelines(f"{number + line} {os.urandom(48).hex()}\n" for line in range(LINES))
+
+
+def convert_file(number: int) -> None:
+    with open(f"{number}.in") as source, open(f"{number}.out", "w") as target:
+        for line in source:
+            value, text = line.split()
+            target.write(f"{task(int(value), STEPS // LINES)} {text.upper()}\n")
+
+
+def convert() -> None:
+    import multiprocessing
+
+    with multiprocessing.Pool(WORKERS) as workers:
+        workers.map(convert_file, range(TASKS), chunksize=1)
+
+    for number in range(TASKS):
+        with open(f"{number}.out") as file:
+            lines = file.readlines()
+        os.remove(file.name)
+        expected = (number + LINES - 1 + 7 * (STEPS // LINES)) % 65521
+        if len(lines) != LINES or not lines[-1].startswith(f"{expected} "):
+            sys.exit("wrong results")
 
 
 def share(worker: int) -> None:

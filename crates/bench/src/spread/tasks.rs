@@ -31,7 +31,7 @@ pub(super) fn measure(
 ) -> Result<(), Failure> {
     let suitable: &[Contender] = match workload {
         Workload::Heap => &[Contender::Afield],
-        Workload::Short => &[Contender::Native, Contender::Afield],
+        Workload::Convert | Workload::Rounds | Workload::Short => &[Contender::Native, Contender::Afield],
         _ => &[
             Contender::Native,
             Contender::Afield,
@@ -135,6 +135,13 @@ impl<'a> Setup<'a> {
             .parse()
             .map_err(Failure::workload_command)?;
         setup.steps = (rate * task_seconds) as u64;
+
+        if workload == Workload::Convert {
+            run(
+                &mut setup.script(testbed.home.command(PYTHON)?, &["write_inputs"]),
+                None,
+            )?;
+        }
         Ok(setup)
     }
 
