@@ -220,6 +220,52 @@ finish_job
     );
 }
 
+/// Types lines with a Tab at their end into an interactive `shell`, which `command` starts.
+fn completes_nodes_and_jobs(shell: &str, command: &str) {
+    if !afield_e2e::need("nodes", shell) {
+        return;
+    }
+
+    let script = r#"
+add; printf '[node.box]\naddress = "ssh://box"\n' >$config; start_job afield run --stay --on big
+afield setup --prefix usr; touch box.txt
+echo 'fpath=($PWD/usr/share/zsh/site-functions $fpath); autoload compinit; compinit -u; bindkey -e' >.zshrc
+export ZDOTDIR=$PWD XDG_DATA_HOME=$PWD/usr/share TERM=xterm
+mkdir -p usr/share/fish/generated_completions
+cat >cases <<END
+run --on bo|run --on box
+run --on=bo|run --on=box
+run --spread --on big,b|run --spread --on big,box
+run --spread --on=big,b|run --spread --on=big,box
+node remove bi|node remove big
+lock --at bo|lock --at box
+move |move $job
+move $job h|move $job home
+run --fall|run --fallback
+freez|freeze
+--config bo|--config box.txt
+END
+# Ctrl-A goes to the start of the line.
+{ sed 's/\(.*\)|.*/afield \1\t\x01echo >>completed /' cases; echo exit; } >keys
+script -qec "$interactive" /dev/null <keys >screen
+sed 's/.*|/afield /' cases | diff - completed
+finish_job
+"#;
+    check(&format!("interactive='{command}'{script}"));
+}
+
+#[test]
+#[ignore = "long run"]
+fn zsh_completes_nodes_and_jobs() {
+    completes_nodes_and_jobs("zsh", "zsh -d -i");
+}
+
+#[test]
+#[ignore = "long run"]
+fn fish_completes_nodes_and_jobs() {
+    completes_nodes_and_jobs("fish", "fish -i");
+}
+
 #[test]
 fn a_jupyter_kernel_runs_on_its_node_and_is_interrupted_at_home() {
     if !afield_e2e::need("nodes", "python3") {

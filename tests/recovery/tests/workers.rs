@@ -56,6 +56,18 @@ scenarios! {
     #[ignore = "long run"]
     joblib_uses_three_nodes: "/usr/lib/python3/dist-packages/joblib";
     #[ignore = "long run"]
+    a_grid_search_uses_three_nodes: "/usr/lib/python3/dist-packages/sklearn";
+    #[ignore = "long run"]
+    pandas_groups_use_three_nodes: "/usr/lib/python3/dist-packages/pandas";
+    #[ignore = "long run"]
+    r_sessions_use_three_nodes: "/usr/lib/R/site-library/future";
+    #[ignore = "long run"]
+    forked_futures_use_three_nodes: "/usr/lib/R/site-library/future";
+    #[ignore = "long run"]
+    psutil_shows_the_memory_of_workers_on_nodes: "/usr/lib/python3/dist-packages/psutil";
+    #[ignore = "long run"]
+    a_fast_writer_moves_with_a_short_pause: "python3";
+    #[ignore = "long run"]
     a_worker_leaves_again_after_opening_a_semaphore: "python3";
     workers_that_share_memory_stay: "python3";
     #[ignore = "long run"]
