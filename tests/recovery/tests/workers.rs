@@ -45,7 +45,6 @@ scenarios! {
     a_job_that_came_home_fails_without_its_child: "bash";
     a_pool_that_converts_files_uses_a_node: "python3";
     a_pool_after_a_dropped_value_uses_a_node: "python3";
-    #[ignore = "long run"]
     short_pools_use_a_node_once_they_have_repeated: "python3";
     surplus_workers_load_their_data_on_nodes: "python3";
     small_workers_stay_and_large_ones_end_without_a_node: "python3";
@@ -56,6 +55,18 @@ scenarios! {
     a_fork_servers_pool_uses_three_nodes: "python3";
     #[ignore = "long run"]
     joblib_uses_three_nodes: "/usr/lib/python3/dist-packages/joblib";
+    #[ignore = "long run"]
+    a_grid_search_uses_three_nodes: "/usr/lib/python3/dist-packages/sklearn";
+    #[ignore = "long run"]
+    pandas_groups_use_three_nodes: "/usr/lib/python3/dist-packages/pandas";
+    #[ignore = "long run"]
+    r_sessions_use_three_nodes: "/usr/lib/R/site-library/future";
+    #[ignore = "long run"]
+    forked_futures_use_three_nodes: "/usr/lib/R/site-library/future";
+    #[ignore = "long run"]
+    psutil_shows_the_memory_of_workers_on_nodes: "/usr/lib/python3/dist-packages/psutil";
+    #[ignore = "long run"]
+    a_fast_writer_moves_with_a_short_pause: "python3";
     #[ignore = "long run"]
     a_worker_leaves_again_after_opening_a_semaphore: "python3";
     workers_that_share_memory_stay: "python3";
