@@ -71,8 +71,12 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         profiles: settings.profiles(),
         store: settings.store(),
         pins: settings.pins(),
-        reserve_bytes: settings.scheduling.reserve_bytes.value,
-        awaits_successor: settings.scheduling.await_successor.value,
+        // An evicted guest then goes to disk instead of coming home.
+        reserve_bytes: match settings.scheduling.compute_at_home.value {
+            true => settings.scheduling.reserve_bytes.value,
+            false => u64::MAX,
+        },
+        computes_at_home: settings.scheduling.compute_at_home.value,
     }
 }
 

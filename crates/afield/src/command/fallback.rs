@@ -20,6 +20,7 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     // A spread job does without absent nodes anyway, and home may lack a node's devices.
     if !settings.fallback.value
         || settings.spread.value
+        || !settings.scheduling.compute_at_home.value
         || !options.view.devices.request().is_empty()
         || view::is_nested(options)?
     {

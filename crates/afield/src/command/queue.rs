@@ -98,7 +98,7 @@ pub fn await_turn(
             target if is_named => (target.places(&settings.on.value), false),
             _ => match nodes::places(&mut settings, &[])? {
                 places if places.is_empty() => (vec![(Place::Embedded, "embedded".to_owned())], false),
-                places => (places, true),
+                places => (places, settings.scheduling.compute_at_home.value),
             },
         }
     };

@@ -46,7 +46,7 @@ pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Fai
 
 /// Restarts a job after the failure described by `why`, on the node with the most free CPUs or else at home.
 /// Returns only if the caller should execute the job's command directly at home.
-pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
+pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings, mut why: String) {
     let mut job = Job {
         instances: 1,
         may_start_at_home: false,
@@ -59,8 +59,9 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
-        let home = (Place::Embedded, "embedded".to_owned());
-        for node in usable(&job, candidates).into_iter().chain([home]) {
+        let may_use_home = settings.scheduling.compute_at_home.value || lost.place == Place::Embedded;
+        let home = may_use_home.then(|| (Place::Embedded, "embedded".to_owned()));
+        for node in usable(&job, candidates).into_iter().chain(home) {
             (job.place, job.place_name) = node;
             announce(&job, &why);
             if job.place == Place::Embedded && rerun::may_run_natively() && !job.stay && job.view.is_plain() {

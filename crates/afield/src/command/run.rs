@@ -59,6 +59,7 @@ pub fn run(
         return Err(natively(&command));
     }
     let settings = Settings::load(options)?;
+    let stay = stay || !settings.scheduling.compute_at_home.value;
     let mut view = view::of_job(&options.view, &settings)?;
     let agent_arguments = agent_arguments(options);
     let mut reporting = reports.check(settings.spread.value)?;
@@ -88,6 +89,7 @@ pub fn run(
     };
     if settings.on.source == Source::Default && matches!(target, Target::Home | Target::Node(Place::Embedded))
     {
+        refuse_home(&settings)?;
         note_local(
             reports,
             &settings,
@@ -156,6 +158,16 @@ pub fn run(
     Err(Failure::internal(error))
 }
 
+/// Fails if the configuration forbids a job for which the user has not chosen this machine.
+fn refuse_home(settings: &Settings) -> Result<(), Failure> {
+    match settings.scheduling.compute_at_home.value {
+        true => Ok(()),
+        false => Err(Failure::internal(
+            "this job has no node, and `scheduling.compute_at_home` is false: name one with `--on`, or use `--on home`",
+        )),
+    }
+}
+
 /// Tells a user who has saved nodes that the job uses none of them.
 fn note_local(reports: &ReportOptions, settings: &Settings, remark: &str) {
     if !reports.quiet
@@ -183,7 +195,7 @@ fn start(
                 super::retry::run_again_with_devices(job, &candidates, &request, queue, settings, lost.why);
             }
             AlternativeStart::Again(lost) => {
-                super::retry::run_again(&job, &candidates, lost.why);
+                super::retry::run_again(&job, &candidates, settings, lost.why);
                 return Err(natively(&job.command));
             }
             AlternativeStart::Requeue => {
@@ -231,7 +243,7 @@ fn start(
                     let AlternativeStart::Again(lost) = afield_deputy::run::run(&job) else {
                         return EXIT_INTERNAL;
                     };
-                    super::retry::run_again(&job, &candidates, lost.why);
+                    super::retry::run_again(&job, &candidates, settings, lost.why);
                     execute(&job.command)
                 });
             }
@@ -258,6 +270,10 @@ fn spread(
         .nodes
         .iter()
         .any(|(place, _)| *place != Place::Embedded);
+    if !adds_cpus && settings.on.source == Source::Default {
+        refuse_home(settings)?;
+    }
+    supervised.avoids_home = adds_cpus && !settings.scheduling.compute_at_home.value;
     supervised.jobs = options
         .jobs
         .unwrap_or(if adds_cpus { Jobs::Auto } else { Jobs::Off });
@@ -314,6 +330,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Option
     Spread {
         nodes,
         home_start: None,
+        avoids_home: false,
         jobs: Jobs::Off,
         python_module: None,
         jail: None,

@@ -1,5 +1,5 @@
 //! Parses the `[scheduling]` table of the configuration file. The table sets the time allowed for evacuating
-//! a node, the job queue's time slice, and the memory that home keeps free.
+//! a node, the job queue's time slice, the memory that home keeps free, and whether home computes.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct Table {
     slice_seconds: Option<Spanned<u64>>,
     #[serde(deserialize_with = "super::spelling::size")]
     reserve_bytes: Option<Spanned<u64>>,
-    await_successor: Option<Spanned<bool>>,
+    compute_at_home: Option<Spanned<bool>>,
 }
 
 /// The effective values of the `[scheduling]` table.
@@ -32,8 +32,8 @@ pub struct Scheduling {
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
     /// when it runs short of memory. With 0, afield chooses the amount.
     pub reserve_bytes: Setting<u64>,
-    /// Whether the jobs of a launcher's node that has drained are frozen at home until its successor is granted.
-    pub await_successor: Setting<bool>,
+    /// If false, work waits for a node instead of running on this machine.
+    pub compute_at_home: Setting<bool>,
 }
 
 impl Scheduling {
@@ -47,7 +47,7 @@ impl Scheduling {
                 .map(|value| choose(("", None), (variable, value), with_line(source, entry), default))
         };
         let reserve = "AFIELD_SCHEDULING_RESERVE_BYTES";
-        let successor = "AFIELD_SCHEDULING_AWAIT_SUCCESSOR";
+        let compute = "AFIELD_SCHEDULING_COMPUTE_AT_HOME";
         let drain = afield_daemon::listener::DRAIN_TIME_DEFAULT.as_secs();
         Ok(Self {
             drain_seconds: setting("AFIELD_SCHEDULING_DRAIN_SECONDS", table.drain_seconds, drain)?,
@@ -58,11 +58,12 @@ impl Scheduling {
                 with_line(source, table.reserve_bytes),
                 0,
             ),
-            await_successor: choose(
+            compute_at_home: choose(
                 ("", None),
-                (successor, boolean(environment, successor)?),
-                with_line(source, table.await_successor),
-                false,
+                (compute, boolean(environment, compute)?),
+                // A login machine shares its configuration with the machines on which batch scripts run.
+                with_line(source, table.compute_at_home).filter(|_| environment("SLURMD_NODENAME").is_none()),
+                true,
             ),
         })
     }
@@ -78,12 +79,7 @@ impl fmt::Display for Scheduling {
         ] {
             line(f, key, &setting.value.to_string(), &setting.source)?;
         }
-        let successor = &self.await_successor;
-        line(
-            f,
-            "await_successor",
-            &successor.value.to_string(),
-            &successor.source,
-        )
+        let compute = &self.compute_at_home;
+        line(f, "compute_at_home", &compute.value.to_string(), &compute.source)
     }
 }

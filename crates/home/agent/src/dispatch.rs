@@ -5,17 +5,18 @@ use std::sync::mpsc::{self, Receiver};
 
 use afield_home_sys::thread::spawn;
 use afield_jobs::Freezer;
+use afield_proto::place::Place;
 
 use crate::connect::MainRequest;
 use crate::migration::{Migrator, cpu, home_calls, pressure, vacate};
-use crate::placement::{rendezvous, successor};
+use crate::placement::{rendezvous, renewal, successor};
 use crate::recovery;
 use crate::session::event_loop::EventLoop;
 use crate::session::events::Event;
 use crate::session::{Session, SessionError};
 
 /// Starts a thread for each session that is opened.
-pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Receiver<EventLoop>) {
+pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Receiver<(Place, EventLoop)>) {
     for events in opened {
         // The event loop is handed over afterwards, because a failed `spawn` would drop it.
         let (sender, receiver) = mpsc::sync_channel(1);
@@ -25,7 +26,7 @@ pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Re
                 .iter()
                 .for_each(|events| run(&shared.0, &shared.1, events))
         });
-        events.session.end_on_error(started);
+        events.1.session.end_on_error(started);
 
         // Without a thread the session has ended, and only has to dismiss its deputies.
         if let Err(unsent) = sender.send(events) {
@@ -34,10 +35,11 @@ pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Re
     }
 }
 
-fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, mut events: EventLoop) {
+fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, (place, mut events): (Place, EventLoop)) {
+    renewal::schedule(migrator, &place, &events.session);
     while let Some(event) = events.next() {
         if let Event::Drains(_) = event {
-            successor::begin(migrator, freezer, &events.session);
+            successor::begin(migrator, freezer, &place, &events.session);
         }
         events
             .session

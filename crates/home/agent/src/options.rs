@@ -52,8 +52,8 @@ pub struct Options {
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
     /// when it runs short of memory. Zero selects a default.
     pub reserve_bytes: u64,
-    /// Whether the jobs of a launcher's node that has drained are frozen at home until its successor is granted.
-    pub awaits_successor: bool,
+    /// If false, the jobs of a node that has drained are frozen at home until they have another.
+    pub computes_at_home: bool,
 }
 
 /// A callback that reads the configuration and returns the address and name of each known node.

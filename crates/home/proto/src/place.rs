@@ -1,6 +1,7 @@
 //! Addresses of the nodes on which a job can run.
 
 use std::fmt;
+use std::time::Duration;
 
 use afield_link::secure::Fingerprint;
 use serde::{Deserialize, Serialize};
@@ -46,25 +47,52 @@ impl Shell {
             .options
             .split([',', ' '])
             .find_map(|option| option.strip_prefix("cpus="));
-        let is_srun = self
-            .words
-            .first()
-            .is_some_and(|program| program.ends_with("srun"));
-        let requested = (self.words.iter().enumerate().rev()).find_map(|(index, word)| {
-            let value = word
-                .strip_prefix("--cpus-per-task")
-                .or_else(|| word.strip_prefix("-c"))?;
-            match value {
-                "" => self.words.get(index + 1).map(String::as_str),
-                value => Some(value.trim_start_matches('=')),
-            }
-        });
 
-        let declared = [limit, requested.filter(|_| is_srun)].into_iter().flatten();
+        let declared = [limit, self.srun_option("--cpus-per-task", "-c")]
+            .into_iter()
+            .flatten();
         declared
             .filter_map(|cpus| cpus.parse().ok())
             .filter(|cpus| *cpus > 0)
             .min()
+    }
+
+    /// Returns whether each run of the command requests a new allocation, so that it cannot lead to a node that is
+    /// about to end.
+    pub fn is_request(&self) -> bool {
+        self.is_srun() && !self.words.iter().any(|word| word.starts_with("--jobid"))
+    }
+
+    /// Returns how long an allocation lasts, if the command is a Slurm request that says so.
+    pub fn time_limit(&self) -> Option<Duration> {
+        let text = self.srun_option("--time", "-t").filter(|_| self.is_request())?;
+        let units: &[u64] = match (text.contains('-'), text.matches(':').count()) {
+            (true, _) => &[86_400, 3600, 60, 1],
+            (false, 2) => &[3600, 60, 1],
+            (false, _) => &[60, 1],
+        };
+
+        let mut seconds = 0;
+        for (index, field) in text.split(['-', ':']).enumerate() {
+            seconds += u64::from(field.parse::<u32>().ok()?) * units.get(index)?;
+        }
+        (seconds > 0).then(|| Duration::from_secs(seconds))
+    }
+
+    fn is_srun(&self) -> bool {
+        self.words
+            .first()
+            .is_some_and(|program| program.ends_with("srun"))
+    }
+
+    /// Returns the last value of an option, if the command is `srun`.
+    fn srun_option(&self, long: &str, short: &str) -> Option<&str> {
+        let mut words = self.words.iter().enumerate().rev().filter(|_| self.is_srun());
+        words.find_map(|(index, word)| match word == long || word == short {
+            true => self.words.get(index + 1).map(String::as_str),
+            false => (word.strip_prefix(long).and_then(|rest| rest.strip_prefix('=')))
+                .or_else(|| word.strip_prefix(short)),
+        })
     }
 }
 
@@ -130,17 +158,41 @@ pub fn is_ssh(text: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn shell(command: &str, options: &str) -> Shell {
+        Shell {
+            words: command.split(' ').map(String::from).collect(),
+            instance: 1,
+            idle_seconds: 1,
+            options: options.to_owned(),
+        }
+    }
+
+    #[test]
+    fn time_limits_are_read_as_slurm_does() {
+        let limit = |command: &str| shell(command, "").time_limit().map(|limit| limit.as_secs());
+        for (request, seconds) in [
+            ("-t5", 300),
+            ("-t 5:30", 330),
+            ("--time=4:00:00 --time-min=9", 14_400),
+            ("-t1 --time 2-1", 176_400),
+            ("--time=1-0:01:01", 86_461),
+        ] {
+            assert_eq!(limit(&format!("srun {request} sh")), Some(seconds), "{request}");
+        }
+        for command in [
+            "srun -t0",
+            "srun -t UNLIMITED",
+            "srun -t1:2:3:4",
+            "srun --jobid=7 -t5",
+            "ssh -t 5",
+        ] {
+            assert_eq!(limit(command), None, "{command}");
+        }
+    }
+
     #[test]
     fn cpus_are_declared_by_options_or_by_srun() {
-        let cpus = |command: &str, options: &str| {
-            let shell = Shell {
-                words: command.split(' ').map(String::from).collect(),
-                instance: 1,
-                idle_seconds: 1,
-                options: options.to_owned(),
-            };
-            shell.declared_cpus()
-        };
+        let cpus = |command: &str, options: &str| shell(command, options).declared_cpus();
         for request in ["-c8", "-c 8", "--cpus-per-task=8", "-c2 --cpus-per-task 8"] {
             assert_eq!(cpus(&format!("srun {request} sh"), ""), Some(8), "{request}");
         }

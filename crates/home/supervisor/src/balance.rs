@@ -51,6 +51,12 @@ impl Default for Balance {
     }
 }
 
+impl Balance {
+    pub(crate) fn is_moving(&self, process: Pid) -> bool {
+        self.moves.iter().any(|one| one.process == process)
+    }
+}
+
 impl Move {
     /// Returns the process's pause or the agent's refusal, once the move has ended.
     fn outcome(&mut self) -> Option<Result<Duration, String>> {

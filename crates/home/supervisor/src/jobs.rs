@@ -77,7 +77,12 @@ impl Supervisor {
                 self.handle_agent_messages();
                 self.await_nodes(crate::placing::Placer::count_time_left);
                 let cpus = self.placing.promise_cpus();
-                (cpus > self.placing.home_cpus()).then_some(cpus.min(Jobs::MAX))
+                let unused = if self.spread.avoids_home {
+                    self.placing.home_cpus()
+                } else {
+                    0
+                };
+                (cpus > self.placing.home_cpus()).then(|| (cpus - unused).min(Jobs::MAX))
             }
         }?;
         self.cpus_shown = self.cpus_shown.max(count);

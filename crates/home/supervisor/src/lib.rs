@@ -84,6 +84,8 @@ pub struct Spread {
     /// Set if the job starts at home although the user named a node for it. afield does this if an earlier
     /// run on that node spent too long waiting for home.
     pub home_start: Option<HomeStart>,
+    /// Whether programs that compute wait for a node instead of running at home.
+    pub avoids_home: bool,
     /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has
     /// only limited access to home.
     pub jail: Option<Jail>,

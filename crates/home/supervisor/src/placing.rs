@@ -217,6 +217,19 @@ impl Placer {
         !compiles && estimate.runs > 0 && estimate.cpu < SHORT
     }
 
+    /// Returns whether `program` is a compiler, or has computed by itself for at least `cpu` in earlier runs.
+    pub fn computes(&self, program: &Program, cpu: Duration) -> bool {
+        let estimate = self.planner.profiles().estimate(program);
+        program.is_compiler || estimate.runs > 0 && estimate.cpu >= cpu && !estimate.executes
+    }
+
+    /// Returns the indexes of the nodes that take programs.
+    pub fn open_nodes(&self) -> Vec<usize> {
+        (0..self.nodes.len())
+            .filter(|&index| self.nodes[index].cpus() > 0)
+            .collect()
+    }
+
     /// Chooses a machine for a program. Returns the scheduler's ID for the program, the chosen node's index
     /// (`None` for home), and the reason for the choice.
     pub fn place(&mut self, program: Program, parent: Option<Ticket>) -> (Ticket, Option<usize>, Reason) {

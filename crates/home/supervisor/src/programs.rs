@@ -115,6 +115,10 @@ impl Programs {
         all.filter(|(_, running)| running.node.is_none())
     }
 
+    pub fn remote_count(&self) -> usize {
+        self.running.len() - self.at_home().count()
+    }
+
     pub fn workers(&self) -> impl Iterator<Item = &Running> {
         self.running
             .values()

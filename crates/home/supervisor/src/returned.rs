@@ -139,6 +139,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let _ = std::fs::write("/proc/self/comm", "afield-returned");
     let (stay, go) = instruction.pins;
     let spread = Spread {
+        avoids_home: false,
         retries: 0,
         store: instruction.store.into(),
         allows_lost_workers: false,

@@ -31,7 +31,7 @@ pub struct Instances {
     /// system such as Slurm, which could keep the job from getting its own.
     allocating: Mutex<Vec<Shell>>,
     /// The environment with which each node was last launched, for its successor.
-    pub environments: Mutex<HashMap<Place, Vec<Vec<u8>>>>,
+    pub(super) environments: Mutex<HashMap<Place, Vec<Vec<u8>>>>,
 }
 
 /// A guard that prevents a node's idle shutdown. A job holds one while it starts on the node, or while it may
@@ -142,6 +142,16 @@ impl Instances {
             shell: shell.clone(),
             is_allocating: false,
         })
+    }
+
+    /// Returns whether a job is starting on the node, or a spread job relies on it.
+    pub fn is_held(&self, place: &Place) -> bool {
+        matches!(place, Place::Shell(shell) if lock(&self.reservations).contains_key(shell))
+    }
+
+    /// Returns the environment with which the node was last launched.
+    pub fn environment(&self, place: &Place) -> Vec<Vec<u8>> {
+        lock(&self.environments).get(place).cloned().unwrap_or_default()
     }
 
     /// Disconnects from nodes that have reached their idle timeout. This applies only to nodes that home

@@ -5,6 +5,7 @@ mod instances;
 mod load;
 mod login;
 mod management;
+mod replacement;
 mod views;
 
 use std::io;
@@ -74,7 +75,7 @@ pub(crate) struct Connections {
     pub journal: Arc<Journal>,
     pub main_thread: Sender<MainRequest>,
     /// Takes the event loop of each new session to the layer that handles its events.
-    opened: SyncSender<EventLoop>,
+    opened: SyncSender<(Place, EventLoop)>,
     coherence: OnceLock<Option<Arc<Coherence>>>,
 }
 
@@ -83,7 +84,7 @@ impl Connections {
         options: Options,
         reload: Loader,
         main_thread: Sender<MainRequest>,
-        opened: SyncSender<EventLoop>,
+        opened: SyncSender<(Place, EventLoop)>,
     ) -> io::Result<Self> {
         Ok(Self {
             configuration: Configuration::new(options.clone(), reload),
@@ -138,6 +139,28 @@ impl Connections {
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
         let key = (place.clone(), self.views.session_index(view, sandbox_id));
+        self.open(key, view, name, environment, client, None)
+    }
+
+    /// Returns the session in the slot `key`, or opens one. The session with the number `outdated` does not count.
+    fn open(
+        &self,
+        key: (Place, u32),
+        view: &View,
+        name: &str,
+        environment: &[Vec<u8>],
+        client: Option<Arc<dyn Requester>>,
+        outdated: Option<u64>,
+    ) -> Result<Arc<Session>, NodeError> {
+        let place = &key.0;
+        let is_current = |session: &Arc<Session>| Some(session.number) != outdated;
+        // A node stays in use while the login to its successor waits in a batch queue.
+        if matches!(place, Place::Shell(_))
+            && let Some(session) = self.usable(&key).filter(is_current)
+        {
+            return Ok(session);
+        }
+
         let abandoned = |why: String| NodeError::Login {
             node: name.to_owned(),
             refusal: why.into(),
@@ -145,15 +168,12 @@ impl Connections {
         let turn = matches!(place, Place::Ssh(..) | Place::Shell(_))
             .then(|| self.logins.take_turn(key.clone(), client));
         let turn = turn.transpose().map_err(abandoned)?;
-        let slot = Arc::clone(lock(&self.sessions.slots).entry(key).or_default());
+        let slot = Arc::clone(lock(&self.sessions.slots).entry(key.clone()).or_default());
         // Hold the lock while connecting, so that other callers wait for the result.
         let connecting = lock(&slot.connecting);
 
-        if let Some(session) = &slot.session()
-            && !session.is_over()
-            && !session.recovery.is_retired()
-        {
-            if reachability::is_connected(session) || !session.all_deputies().is_empty() {
+        if let Some(session) = &slot.session().filter(is_current).filter(is_live) {
+            if is_worth_keeping(session) {
                 return Ok(Arc::clone(session));
             }
             // The disconnected session has no guests to resume, and a fresh connection shows at once whether
@@ -178,14 +198,22 @@ impl Connections {
         };
 
         let session = self
-            .begin_session(connection, name, embedded, view)
+            .begin_session(connection, (place, name), embedded, view)
             .map_err(NodeError::Home)?;
+        if let Some(old) = slot.session().filter(|old| !is_current(old)) {
+            self.set_aside(place, old);
+        }
         *lock(&slot.session) = Some(Arc::clone(&session));
         // In this order, the session is always visible in either `sessions` or `pending_sessions`.
         drop(connecting);
         drop(pending);
         turn.iter().try_for_each(LoginGuard::check).map_err(abandoned)?;
         Ok(session)
+    }
+
+    fn usable(&self, key: &(Place, u32)) -> Option<Arc<Session>> {
+        let session = lock(&self.sessions.slots).get(key)?.session();
+        session.filter(is_live).filter(is_worth_keeping)
     }
 
     fn start_embedded(&self, name: &str, view: &View) -> Result<(Connection, Pid), NodeError> {
@@ -235,7 +263,7 @@ impl Connections {
     fn begin_session(
         &self,
         connection: Connection,
-        name: &str,
+        (place, name): (&Place, &str),
         embedded: Option<Pid>,
         view: &View,
     ) -> io::Result<Arc<Session>> {
@@ -259,7 +287,7 @@ impl Connections {
                 reading.read_link();
             })?;
         }
-        let opened = self.opened.send(EventLoop::new(&session));
+        let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
         session.confinement.attach(&session);
@@ -268,6 +296,14 @@ impl Connections {
         }
         Ok(session)
     }
+}
+
+fn is_live(session: &Arc<Session>) -> bool {
+    !session.is_over() && !session.recovery.is_retired()
+}
+
+fn is_worth_keeping(session: &Arc<Session>) -> bool {
+    reachability::is_connected(session) || !session.all_deputies().is_empty()
 }
 
 impl afield_hub::Agent for Connections {

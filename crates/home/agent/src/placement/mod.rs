@@ -5,6 +5,7 @@ pub(crate) mod local_start;
 mod pool;
 pub(crate) mod readers;
 pub(crate) mod rendezvous;
+pub(crate) mod renewal;
 pub(crate) mod returning;
 pub(crate) mod sampling;
 pub(crate) mod successor;

@@ -147,6 +147,11 @@ pub(crate) fn run(
             }
 
             for (index, session) in sessions.iter_mut().enumerate() {
+                if let Some(old) = session.as_mut().filter(|_| is_launched(&index))
+                    && let Some(successor) = migrator.connections.replacement(&nodes[index].0, old)
+                {
+                    *old = successor;
+                }
                 if let Some(session) = session.take_if(|session| session.is_over()) {
                     supervisor.report_node(index, Err(session.close_message()));
                     failures.push(index);

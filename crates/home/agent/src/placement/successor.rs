@@ -1,15 +1,17 @@
-//! Replaces a launcher's node that drains, as at its time limit, and sends its jobs there.
+//! Follows the jobs of a node that drains: keeps them frozen if home must not compute, and sends them on to a
+//! launcher's next node.
 //!
 //! A node's notice does not say how much time is left, so its guests never wait there: they leave as from any other
-//! node. Those that have had to come home go on to the successor. A spread job's supervisor does that by itself.
+//! node. A spread job's supervisor looks after its processes by itself.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
+use afield_dial::nodes::NodeError;
 use afield_home_sys::proc;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_jobs::{Freezer, Holder};
 use afield_linux::Pid;
 use afield_proto::place::Place;
@@ -24,6 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// the node must be gone by then, or the launcher would lead back into it.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
+/// How long the processes that have come home wait for the node's other guests before they are frozen. A freeze would
+/// also pause their descendants there, which may have to run before they can move.
+const EVACUATION_TIME_MAX: Duration = Duration::from_secs(20);
+
 /// Maximum number of processes that move to a successor.
 const PROCESSES_MAX: usize = 4096;
 
@@ -37,16 +43,16 @@ struct Process {
 struct Succession {
     migrator: Arc<Migrator>,
     place: Place,
-    name: String,
+    old: Arc<Session>,
     processes: Vec<Process>,
 }
 
-/// Follows the guests of `session`, whose node begins to drain, if a launcher provides that node.
-pub(crate) fn begin(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, session: &Arc<Session>) {
-    let mut sessions = migrator.sessions.connected().into_iter();
-    let Some((place @ Place::Shell(_), _)) = sessions.find(|(_, other)| Arc::ptr_eq(other, session)) else {
+/// Follows the guests of `session`, whose node at `place` begins to drain.
+pub(crate) fn begin(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, place: &Place, session: &Arc<Session>) {
+    if !matches!(place, Place::Shell(_)) && migrator.connections.configuration.current().computes_at_home {
         return;
-    };
+    }
+
     let deputies = session.all_deputies();
     let unsupervised = deputies
         .iter()
@@ -61,56 +67,46 @@ pub(crate) fn begin(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, session: &
 
     let succession = Arc::new(Succession {
         migrator: Arc::clone(migrator),
-        place,
-        name: session.name.clone(),
+        place: place.clone(),
+        old: Arc::clone(session),
         processes: processes.collect(),
     });
-    let (freezer, session) = (Arc::clone(freezer), Arc::clone(session));
-    if let Err(error) = spawn("successor", move || succession.run(&freezer, &session)) {
+    let freezer = Arc::clone(freezer);
+    if let Err(error) = spawn("successor", move || succession.run(&freezer)) {
         warn!("the jobs of a node that drains will stay at home: {error}");
     }
 }
 
 impl Succession {
-    fn run(self: Arc<Self>, freezer: &Arc<Freezer>, old: &Session) {
+    fn run(self: Arc<Self>, freezer: &Arc<Freezer>) {
         let connections = &self.migrator.connections;
         let _busy = connections.activity.begin();
-        // Both nodes have the same place, so the old one must end first.
-        while !old.is_over() {
-            if self.processes.iter().all(|process| !process.exists()) {
-                return;
+        let Place::Shell(shell) = &self.place else {
+            if let Some(pid) = self.receive(freezer).first() {
+                self.show(format!(
+                    "this job is frozen, because `scheduling.compute_at_home` is false: `afield thaw {pid}`, then \
+                     `afield move {pid} NODE`"
+                ));
             }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        if !self.is_waiting() {
             return;
-        }
+        };
 
-        let freezes = connections.configuration.current().awaits_successor;
-        let frozen = if freezes { self.freeze(freezer) } else { Vec::new() };
-        let meanwhile = if frozen.is_empty() { "runs" } else { "is frozen" };
-        self.show(format!(
-            "requesting node {} again; this job {meanwhile} at home meanwhile",
-            self.name
-        ));
+        let (granted, frozen) = std::thread::scope(|scope| {
+            let request = || self.request(shell.is_request());
+            let early = std::thread::Builder::new().spawn_scoped(scope, request);
+            let frozen = self.receive(freezer);
+            let meanwhile = if frozen.is_empty() { "runs" } else { "is frozen" };
+            self.show(format!(
+                "requesting node {} again; this job {meanwhile} at home meanwhile",
+                self.old.name
+            ));
 
-        std::thread::sleep(SETTLE_TIME);
-        if !self.is_waiting() {
-            return;
-        }
-
-        let environment = lock(&connections.instances.environments)
-            .get(&self.place)
-            .cloned();
-        let environment = environment.unwrap_or_default();
-        let _held = connections.instances.hold(&self.place);
-        let (view, requester) = (
-            old.confinement.view(),
-            Some(Arc::clone(&self) as Arc<dyn Requester>),
-        );
-        if let Err(error) =
-            connections.session_with(view, &self.place, 0, &self.name, &environment, requester)
-        {
+            match early.map(|thread| thread.join()) {
+                Ok(Ok(granted)) => (granted, frozen),
+                _ => (request(), frozen),
+            }
+        });
+        if let Err(error) = granted {
             let remedy = match frozen.first() {
                 Some(pid) => format!("`afield thaw {pid}` continues this job at home"),
                 None => "this job stays at home".to_owned(),
@@ -118,12 +114,61 @@ impl Succession {
             return self.show(format!("{error}; {remedy}"));
         }
 
+        let _held = connections.instances.hold(&self.place);
         for pid in frozen {
             if let Err(why) = self.migrator.frozen.thaw(pid, Holder::User) {
                 debug!(%pid, "not thawed: {why}");
             }
         }
-        self.move_all(&environment);
+        self.move_all(&connections.instances.environment(&self.place));
+    }
+
+    /// Runs the launcher until it provides a node, unless no process needs one any more. If `is_early`, the first
+    /// attempt is made at once.
+    fn request(self: &Arc<Self>, is_early: bool) -> Result<(), NodeError> {
+        let attempt = || match self.is_waiting() {
+            true => (self.migrator.connections)
+                .successor(&self.place, &self.old, Arc::clone(self) as _)
+                .map(drop),
+            false => Ok(()),
+        };
+        // A batch system may refuse a user's second job.
+        if is_early && attempt().inspect_err(|error| debug!("{error}")).is_ok() {
+            return Ok(());
+        }
+
+        while !self.old.is_over() && self.is_waiting() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        std::thread::sleep(SETTLE_TIME);
+        attempt()
+    }
+
+    /// Waits until the processes have left the node. Freezes those at home if required, and returns the ones to thaw.
+    fn receive(&self, freezer: &Arc<Freezer>) -> Vec<Pid> {
+        let began = Instant::now();
+        while self.is_leaving() && began.elapsed() < EVACUATION_TIME_MAX {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+
+        // Large processes take longer, and immovable ones stay until the node ends.
+        let mut frozen = Vec::new();
+        loop {
+            let is_complete = !self.is_leaving();
+            if !self.migrator.connections.configuration.current().computes_at_home {
+                frozen.extend(self.freeze(freezer));
+            }
+            if is_complete {
+                return frozen;
+            }
+            std::thread::sleep(SETTLE_TIME);
+        }
+    }
+
+    /// Returns whether any process is still on the node that drains.
+    fn is_leaving(&self) -> bool {
+        let is_there = |process: &Process| self.old.deputy(process.pid).is_some();
+        !self.old.is_over() && self.processes.iter().any(is_there)
     }
 
     /// Returns the processes that compute at home, natively or on the embedded node.
@@ -166,7 +211,7 @@ impl Succession {
         let mut next = 0;
         while let Some(&(pid, job)) = queue.get(next).filter(|_| next < PROCESSES_MAX) {
             next += 1;
-            let to = Destination::Node(&self.place, &self.name, environment, Purpose::Required);
+            let to = Destination::Node(&self.place, &self.old.name, environment, Purpose::Required);
             if self.is_at_home(pid)
                 && let Err(why) =
                     (self.migrator).migrate(pid, to, false, (RetryPolicy::for_each(), &mut |_| Ok(())))
@@ -186,7 +231,7 @@ impl Succession {
 
 impl Requester for Succession {
     fn is_waiting(&self) -> bool {
-        self.stranded().next().is_some()
+        self.is_leaving() || self.stranded().next().is_some()
     }
 
     fn show(&self, text: String) {

@@ -21,12 +21,7 @@ impl Supervisor {
             return;
         }
 
-        // The planner overcommits all machines alike, so a shortage always shows at home.
-        let computing =
-            (self.running.at_home()).filter(|(_, running)| !running.is_sampled || running.used.is_runnable);
-        let wanted = u32::try_from(computing.count() + self.throttle.len()).unwrap_or(u32::MAX);
-        let waiting = wanted.saturating_sub(self.placing.home_cpus() + self.placing.free_node_cpus());
-
+        let waiting = self.waiting();
         self.demand = Demand {
             next_report: Some(now + REPORT_INTERVAL),
             reported: waiting,
@@ -34,5 +29,21 @@ impl Supervisor {
         if let Some(agent) = &mut self.agent {
             agent.send(&FromSupervisor::Waiting(waiting));
         }
+    }
+
+    fn waiting(&self) -> u32 {
+        let home_cpus = self.placing.home_cpus();
+        let (processes, cpus) = if self.spread.avoids_home {
+            let processes = self.running.remote_count() + self.off_home.frozen_count();
+            (processes, self.placing.total_cpus() - home_cpus)
+        } else {
+            // The planner overcommits all machines alike, so a shortage always shows at home.
+            let computing = (self.running.at_home())
+                .filter(|(_, running)| !running.is_sampled || running.used.is_runnable);
+            (computing.count(), home_cpus + self.placing.free_node_cpus())
+        };
+
+        let wanted = u32::try_from(processes + self.throttle.len()).unwrap_or(u32::MAX);
+        wanted.saturating_sub(cpus)
     }
 }

@@ -175,7 +175,16 @@ impl Supervisor {
         if program.is_compiler {
             self.await_nodes(Placer::connect_time_left);
         }
-        let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+        let needs_node = self.needs_node(&program);
+        let (ticket, mut node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+        if needs_node
+            && matches!(
+                reason,
+                Reason::NoCapacity | Reason::Short | Reason::Estimated { .. }
+            )
+        {
+            node = node.or_else(|| self.placing.send_anywhere(ticket));
+        }
         // A client on a node would start its server there.
         let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
         if stays && node.is_some() {

@@ -7,6 +7,7 @@
 mod demand;
 mod exec;
 mod lost;
+mod off_home;
 mod throttle;
 mod updates;
 
@@ -163,6 +164,7 @@ pub struct Supervisor {
     has_lost_worker: bool,
     throttle: throttle::Throttle,
     demand: demand::Demand,
+    off_home: off_home::OffHome,
     /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
     /// warns if the compilers started by its background server cannot be sent to nodes.
     checked_tools: Vec<&'static str>,
@@ -247,6 +249,7 @@ impl Supervisor {
             has_lost_worker: false,
             throttle: throttle::Throttle::default(),
             demand: demand::Demand::default(),
+            off_home: off_home::OffHome::default(),
             checked_tools: Vec::new(),
             bypass_token: pass,
             signals,
@@ -283,7 +286,10 @@ impl Supervisor {
             supervisor.placing.confine_guests();
         }
         // In these cases the user asked for the node explicitly.
-        if supervisor.returning.is_some() || supervisor.spread.home_start.is_some() {
+        if supervisor.returning.is_some()
+            || supervisor.spread.home_start.is_some()
+            || supervisor.spread.avoids_home
+        {
             supervisor.placing.prefer_nodes();
         }
         supervisor.wait_for(supervisor.signals.as_fd(), SIGNALS)?;
@@ -403,6 +409,7 @@ impl Supervisor {
             self.step()?;
         }
         self.release_delayed();
+        self.thaw_all();
 
         // The job's exit may be seen before those of its last programs, which should be profiled too.
         let _ = self.take_events();
@@ -513,9 +520,13 @@ impl Supervisor {
         if let Some(node) = self.nodes.get_mut(node)
             && !std::mem::replace(&mut node.warned, true)
         {
+            let meanwhile = match self.spread.avoids_home {
+                true => "programs wait for a node",
+                false => "programs run elsewhere meanwhile",
+            };
             let text = match why.contains(&node.name) {
-                true => format!("{why}; programs run elsewhere meanwhile"),
-                false => format!("node {}: {why}; programs run elsewhere meanwhile", node.name),
+                true => format!("{why}; {meanwhile}"),
+                false => format!("node {}: {why}; {meanwhile}", node.name),
             };
             self.print(&text);
         }
@@ -609,6 +620,7 @@ impl Supervisor {
         }
         self.placing.try_again();
         self.check_delayed(now);
+        self.keep_off_home(now);
         self.report_demand(now);
         self.balance(now);
         self.report

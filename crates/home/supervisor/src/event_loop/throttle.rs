@@ -49,11 +49,15 @@ impl Supervisor {
             .get(call.tid)
             .is_some_and(|running| running.node.is_none());
         let is_placed = self.is_fallback(call) && is_at_home || self.is_coming_home(call.tid);
-        if is_placed || !self.placing.has_shrunk(self.spread.jobs) {
+        if is_placed || !self.spread.avoids_home && !self.placing.has_shrunk(self.spread.jobs) {
             return false;
         }
         let may_compute = caller::program(call, |_| false).is_some_and(|(_, program, file, _)| {
-            !self.context.is_own_program(&file) && !self.placing.is_short(&program)
+            !self.context.is_own_program(&file)
+                && match self.spread.avoids_home {
+                    true => self.needs_node(&program),
+                    false => !self.placing.is_short(&program),
+                }
         });
         if !may_compute {
             return false;
@@ -127,6 +131,10 @@ impl Supervisor {
 
     fn has_room(&mut self, stalled: Duration) -> bool {
         self.finish_unsampled();
+        if self.spread.avoids_home {
+            return self.nodes_have_room(stalled);
+        }
+
         let next = self.throttle.delayed.front().map(|delayed| delayed.call.tid);
         let family = [next, next.and_then(caller::parent)];
         let computing = self.running.at_home().filter(|&(pid, running)| {

@@ -1,0 +1,52 @@
+//! Gives a launcher's place a second node while the first is still in use.
+//!
+//! The successor takes over the old session's slot, so that new jobs and moves reach it. The old session continues in
+//! a slot that no job asks for.
+
+use std::sync::{Arc, Mutex};
+
+use afield_dial::login::waiters::Requester;
+use afield_dial::nodes::NodeError;
+use afield_home_sys::thread::lock;
+use afield_proto::place::Place;
+
+use super::Connections;
+use crate::session::Session;
+use crate::session::table::Slot;
+
+/// Marks the index of a replaced session's slot.
+const SET_ASIDE: u32 = 1 << 31;
+
+impl Connections {
+    /// Returns a session with another node of `place` than that of `old`, and runs the launcher if there is none.
+    pub(crate) fn successor(
+        &self,
+        place: &Place,
+        old: &Session,
+        client: Arc<dyn Requester>,
+    ) -> Result<Arc<Session>, NodeError> {
+        let (view, environment) = (old.confinement.view(), self.instances.environment(place));
+        let key = (place.clone(), self.views.session_index(view, 0));
+        self.open(key, view, &old.name, &environment, Some(client), Some(old.number))
+    }
+
+    /// Returns the session that has taken the place of `old`, if any.
+    pub(crate) fn replacement(&self, place: &Place, old: &Session) -> Option<Arc<Session>> {
+        let key = (place.clone(), self.views.session_index(old.confinement.view(), 0));
+        self.usable(&key).filter(|session| session.number != old.number)
+    }
+
+    /// Keeps a session in the table while it loses its slot, and forgets earlier ones that have ended.
+    pub(super) fn set_aside(&self, place: &Place, old: Arc<Session>) {
+        let mut slots = lock(&self.sessions.slots);
+        let is_in_use = |session: Arc<Session>| !session.is_over() || session.deputies.count() > 0;
+        slots.retain(|(_, index), slot| index & SET_ASIDE == 0 || slot.session().is_some_and(is_in_use));
+
+        let key = (place.clone(), SET_ASIDE | old.number as u32);
+        let slot = Slot {
+            session: Mutex::new(Some(old)),
+            ..Slot::default()
+        };
+        slots.insert(key, Arc::new(slot));
+    }
+}
