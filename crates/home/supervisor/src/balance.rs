@@ -52,8 +52,9 @@ impl Default for Balance {
 }
 
 impl Balance {
-    pub(crate) fn is_moving(&self, process: Pid) -> bool {
-        self.moves.iter().any(|one| one.process == process)
+    /// Returns the processes that are moving, each with its target.
+    pub(crate) fn moves(&self) -> impl Iterator<Item = (Pid, Option<usize>)> {
+        self.moves.iter().map(|one| (one.process, one.node))
     }
 }
 

@@ -223,11 +223,9 @@ impl Placer {
         program.is_compiler || estimate.runs > 0 && estimate.cpu >= cpu && !estimate.executes
     }
 
-    /// Returns the indexes of the nodes that take programs.
-    pub fn open_nodes(&self) -> Vec<usize> {
-        (0..self.nodes.len())
-            .filter(|&index| self.nodes[index].cpus() > 0)
-            .collect()
+    /// Returns the CPUs of each node, or 0 while it takes no programs.
+    pub fn node_cpus(&self) -> impl Iterator<Item = u32> {
+        self.nodes.iter().map(Node::cpus)
     }
 
     /// Chooses a machine for a program. Returns the scheduler's ID for the program, the chosen node's index

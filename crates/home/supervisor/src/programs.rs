@@ -115,8 +115,9 @@ impl Programs {
         all.filter(|(_, running)| running.node.is_none())
     }
 
-    pub fn remote_count(&self) -> usize {
-        self.running.len() - self.at_home().count()
+    /// Returns the node of each process that is not at home.
+    pub fn nodes(&self) -> impl Iterator<Item = usize> {
+        self.running.values().filter_map(|running| running.node)
     }
 
     pub fn workers(&self) -> impl Iterator<Item = &Running> {

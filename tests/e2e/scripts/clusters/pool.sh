@@ -17,7 +17,7 @@ requested 1
 
 touch queued
 echo > start
-await requested 4
+await eval '[ "$(tail -n +2 requests | sort -u | xargs)" = "1 2 3" ]'
 rm queued
 await eval '! nodes 0'
 

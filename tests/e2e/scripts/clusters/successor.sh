@@ -1,4 +1,4 @@
-launcher '[scheduling]' 'await_successor = true'
+launcher '[scheduling]' 'compute_at_home = false'
 afield run --stay --on cluster -- sh -c '(until [ -e end ]; do :; done; exit 4) & echo $! > child; wait $!' &
 job=$!
 await test -s child

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
@@ -93,7 +94,9 @@ impl Succession {
 
         let (granted, frozen) = std::thread::scope(|scope| {
             let request = || self.request(shell.is_request());
-            let early = std::thread::Builder::new().spawn_scoped(scope, request);
+            let early = shell
+                .is_request()
+                .then(|| std::thread::Builder::new().spawn_scoped(scope, request));
             let frozen = self.receive(freezer);
             let meanwhile = if frozen.is_empty() { "runs" } else { "is frozen" };
             self.show(format!(
@@ -101,8 +104,8 @@ impl Succession {
                 self.old.name
             ));
 
-            match early.map(|thread| thread.join()) {
-                Ok(Ok(granted)) => (granted, frozen),
+            match early.map(|thread| thread.map(ScopedJoinHandle::join)) {
+                Some(Ok(Ok(granted))) => (granted, frozen),
                 _ => (request(), frozen),
             }
         });

@@ -34,7 +34,7 @@ impl Supervisor {
     fn waiting(&self) -> u32 {
         let home_cpus = self.placing.home_cpus();
         let (processes, cpus) = if self.spread.avoids_home {
-            let processes = self.running.remote_count() + self.off_home.frozen_count();
+            let processes = self.running.nodes().count() + self.off_home.frozen_count();
             (processes, self.placing.total_cpus() - home_cpus)
         } else {
             // The planner overcommits all machines alike, so a shortage always shows at home.

@@ -27,6 +27,9 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Number of failed attempts to move or freeze a process after which it may compute at home.
 const ATTEMPTS_MAX: u32 = 3;
 
+/// Maximum number of concurrent moves.
+const MOVES_MAX: usize = 16;
+
 /// The length to which the kernel truncates a process's name.
 const NAME_BYTES_MAX: usize = 15;
 
@@ -57,8 +60,31 @@ impl Supervisor {
 
     /// Returns whether such a program may start, if none has for the time `stalled`.
     pub(super) fn nodes_have_room(&self, stalled: Duration) -> bool {
-        self.placing.free_node_cpus() > 0
-            || stalled >= STALL_TIME_MAX && !self.placing.open_nodes().is_empty()
+        self.emptiest_node(stalled >= STALL_TIME_MAX).is_some()
+    }
+
+    /// Returns the open node with the most CPUs to spare. Unless `overcommits`, it must have one. Only this job's
+    /// processes count, because it has nowhere else to go.
+    fn emptiest_node(&self, overcommits: bool) -> Option<usize> {
+        let mut spare: Vec<_> = (self.placing.node_cpus())
+            .map(|cpus| (cpus > 0).then_some(i64::from(cpus)))
+            .collect();
+        for node in self
+            .running
+            .nodes()
+            .chain(self.balance.moves().filter_map(|(_, node)| node))
+        {
+            if let Some(Some(spare)) = spare.get_mut(node) {
+                *spare -= 1;
+            }
+        }
+
+        let (spare, node) = spare
+            .into_iter()
+            .zip(0..)
+            .filter_map(|(spare, node)| Some((spare?, node)))
+            .max()?;
+        (spare > 0 || overcommits).then_some(node)
     }
 
     /// Moves or freezes the processes that compute at home.
@@ -123,7 +149,7 @@ impl Supervisor {
             && running.used.cpu >= CPU_MAX
             && self.off_home.attempts.get(&process) <= Some(&ATTEMPTS_MAX)
             && !self.off_home.frozen.contains(&process)
-            && !self.balance.is_moving(process)
+            && !self.balance.moves().any(|(moving, _)| moving == process)
             && self.context.runs_own_program(process) == Some(false)
             && children(process).is_empty()
             && !proc::name(process).is_ok_and(is_pinned)
@@ -137,12 +163,9 @@ impl Supervisor {
         else {
             return false;
         };
-        let any = || {
-            let open = self.placing.open_nodes();
-            open.get((u64::from(process) as usize).checked_rem(open.len())?)
-                .copied()
-        };
-        let any = overcommits.then(any).flatten();
+        let any = self
+            .emptiest_node(overcommits)
+            .filter(|_| self.balance.moves().count() < MOVES_MAX);
         let Some(node) = self.placing.send_waiting(ticket, memory).or(any) else {
             return false;
         };

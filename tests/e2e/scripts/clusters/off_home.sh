@@ -1,0 +1,18 @@
+launcher '[scheduling]' 'compute_at_home = false'
+afield run -- true 2> refusal && exit 1
+grep compute_at_home refusal
+
+touch queued
+echo 'int a;' > a.c
+afield run --spread -- bash -c '(until [ -e end ]; do :; done) & echo $! > worker; gcc -c a.c; wait $!' &
+job=$!
+await eval 'afield log | grep -q "frozen until a node"'
+grep 'State:.*tracing stop' /proc/$(cat worker)/status
+[ ! -e a.o ]
+
+rm queued
+await is_on "$(cat worker)" cluster
+touch end
+wait $job
+[ -e a.o ]
+afield log | grep -E ' start .* on cluster.*gcc'
