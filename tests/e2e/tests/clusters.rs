@@ -46,6 +46,21 @@ fn a_shared_file_system_shows_other_clients_changes() {
 }
 
 #[test]
+fn a_node_reads_large_files_from_its_own_mount() {
+    check(&["bindfs"], script!("clusters/direct.sh"));
+}
+
+#[test]
+fn guests_move_to_a_successor_before_the_time_limit() {
+    check(&[], script!("clusters/renewal.sh"));
+}
+
+#[test]
+fn a_spread_job_waits_for_nodes_if_home_must_not_compute() {
+    check(&["gcc"], script!("clusters/off_home.sh"));
+}
+
+#[test]
 fn slurm_needs_no_configuration() {
     check(&[], script!("clusters/slurm.sh"));
 }

@@ -152,6 +152,7 @@ fn peer_of_another_version() {
             name: "future".into(),
             cpus: 1,
             caches_contents: false,
+            direct: Vec::new(),
             file_systems: 1,
             interfaces: vec![],
         };

@@ -71,6 +71,7 @@ fn first_words() {
         name: "node".into(),
         cpus: 4,
         caches_contents: false,
+        direct: Vec::new(),
         file_systems: 2,
         interfaces: vec![NODE_INTERFACE.offer()],
     };

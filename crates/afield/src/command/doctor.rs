@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::process::Stdio;
 use std::time::Instant;
 
+use afield_daemon::admission::limits_of;
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::Connection;
 use afield_dial::login::{LOGIN_TIME_MAX, Login, Refusal, Task};
@@ -58,6 +59,16 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
         }
         Err(refusal) => report.add("login", Some(refusal.why), "the other checks need a login"),
     }
+
+    // The nodes of one launcher share their options.
+    let is_saved = |saved: &&str| settings.nodes.contains_key(*saved);
+    let saved = name
+        .rsplit_once('.')
+        .map(|(saved, _)| saved)
+        .filter(is_saved)
+        .unwrap_or(name);
+    let limits = limits_of(settings.node_options.get(saved).map_or("", String::as_str));
+    report.check_direct_access(saved, &limits.unwrap_or_default().direct);
 
     // Without an answer, a job would only repeat the failure.
     if report.kernel.is_some() {

@@ -303,9 +303,10 @@ impl Settings {
 
         let allocated = slurm::allocated_nodes(environment)?;
         let is_in_allocation = allocated.is_some();
+        let allocated_options = slurm::allocated_options(&file);
         for (name, node) in allocated.into_iter().flatten() {
             if !file.nodes.contains_key(&name) {
-                file.node_options.insert(name.clone(), slurm::OPTIONS.to_owned());
+                file.node_options.insert(name.clone(), allocated_options.clone());
                 file.nodes.insert(name, node);
             }
         }

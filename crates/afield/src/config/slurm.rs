@@ -42,6 +42,18 @@ pub(super) fn is_launcher(node: &Setting<NodeAccess>) -> bool {
         && matches!(&node.value, NodeAccess::Command { words, .. } if words.first().is_some_and(is_srun))
 }
 
+/// Returns the `options` of an allocation's machines. They mount what the saved launchers' machines do.
+pub(super) fn allocated_options(file: &super::file::File) -> String {
+    let launchers = file.nodes.iter().filter(|(_, node)| is_launcher(node));
+    let saved = launchers.filter_map(|(name, _)| file.node_options.get(name));
+    let direct =
+        (saved.flat_map(|options| options.split([',', ' ']))).filter(|option| option.starts_with("direct="));
+    std::iter::once(OPTIONS)
+        .chain(direct)
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
 /// Returns a node for each machine of the current allocation except this one, or `None` outside an allocation.
 pub(super) fn allocated_nodes(
     environment: Environment<'_>,

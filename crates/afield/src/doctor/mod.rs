@@ -3,6 +3,7 @@
 
 mod checks;
 mod devices;
+mod direct;
 mod remote;
 
 use std::fmt;
@@ -76,6 +77,7 @@ pub struct Report {
     /// `None` if the node did not answer.
     pub kernel: Option<String>,
     findings: Vec<Finding>,
+    shared_mounts: Vec<direct::SharedMount>,
 }
 
 /// Runs all checks. The calling process must be single-threaded.
@@ -97,6 +99,7 @@ pub fn examine(settings: &Settings) -> Report {
         node: None,
         kernel: Some(uname.release().to_string_lossy().into_owned()),
         findings,
+        shared_mounts: direct::shared_mounts(),
     }
 }
 
@@ -138,6 +141,7 @@ impl Report {
             "home": self.node.is_none().then(|| self.missing(Role::Home) == 0),
             "node": self.missing(Role::Node) == 0,
             "checks": checks,
+            "shared_mounts": self.shared_mounts,
         });
         format!("{report:#}\n")
     }
@@ -241,6 +245,7 @@ mod tests {
         let report = Report {
             node: None,
             kernel: Some("6.18".to_owned()),
+            shared_mounts: Vec::new(),
             findings: vec![
                 finding("one", Need::Required, Ok("fine")),
                 finding("two", Need::Optional, Err("not there")),

@@ -4,6 +4,7 @@ use afield_text::printable;
 use serde::Deserialize;
 
 use super::checks::ADMITTED_HOMES;
+use super::direct::SharedMount;
 use super::{Finding, Need, Report, Role};
 
 /// The output of [`Report::json`].
@@ -11,6 +12,7 @@ use super::{Finding, Need, Report, Role};
 struct RemoteReport {
     kernel: String,
     checks: Vec<RemoteCheck>,
+    shared_mounts: Vec<SharedMount>,
 }
 
 #[derive(Deserialize)]
@@ -29,6 +31,7 @@ impl Report {
             node: Some(name.to_owned()),
             kernel: None,
             findings: Vec::new(),
+            shared_mounts: Vec::new(),
         }
     }
 
@@ -45,9 +48,14 @@ impl Report {
 
     /// Adds those results of a node's own `afield doctor --json` that matter for a node by login.
     pub fn import(&mut self, json: &[u8]) -> serde_json::Result<()> {
-        let RemoteReport { kernel, mut checks } = serde_json::from_slice(json)?;
+        let RemoteReport {
+            kernel,
+            mut checks,
+            shared_mounts,
+        } = serde_json::from_slice(json)?;
         checks.retain(|check| check.role == "node" && check.name != ADMITTED_HOMES);
 
+        self.shared_mounts = shared_mounts;
         self.kernel = Some(printable(&kernel));
         self.findings.extend(checks.into_iter().map(|check| Finding {
             role: Role::Node,

@@ -230,7 +230,7 @@ fn serve_until_end(
     let loan = match terms.lender().lend(&hello.devices) {
         Ok(loan) => loan,
         Err(why) => {
-            welcome(&writer, name, Some(why.clone()), (false, 0))?;
+            welcome(&writer, name, Some(why.clone()), (false, &[], 0))?;
             return Err(SessionError::Devices(why));
         }
     };
@@ -265,6 +265,7 @@ fn serve_sandbox(
     let connections = Connections::new(std::mem::take(&mut sandbox.devices))?;
     let cache = terms.cache();
     let store = cache.as_ref().and_then(HomeCache::for_session);
+    let store = store.map(|store| store.with_direct_access(terms.limits.direct.clone()));
     let lender = terms.lender();
     let (memory, tasks) = channel::<MemoryTask>();
     let endpoint = Endpoint::new(
@@ -303,7 +304,11 @@ fn serve_sandbox(
         // Guests end with the session.
         LinkEvent::Dead => {}
     });
-    let keeps = (mount.files.contents.is_some(), mount.files.connections.count());
+    let keeps = (
+        mount.files.contents.is_some(),
+        &limits.direct[..],
+        mount.files.connections.count(),
+    );
     welcome(&writer, name, None, keeps)?;
     reader.set_timeout(None)?;
 
@@ -497,14 +502,14 @@ fn greet(reader: &mut Reader) -> Result<Hello, SessionError> {
 
 fn refuse_home(writer: &Writer, name: &str, why: &str) -> Result<(), LinkError> {
     let refusal = SessionRefusal::Other(why.to_owned());
-    welcome(writer, name, Some(refusal), (false, 0))
+    welcome(writer, name, Some(refusal), (false, &[], 0))
 }
 
 fn welcome(
     writer: &Writer,
     name: &str,
     refusal: Option<SessionRefusal>,
-    (keeps_contents, file_systems): (bool, usize),
+    (keeps_contents, direct, file_systems): (bool, &[std::path::PathBuf], usize),
 ) -> Result<(), LinkError> {
     let message = Welcome {
         protocol: afield_link::PROTOCOL,
@@ -513,6 +518,7 @@ fn welcome(
         name: name.to_owned(),
         cpus: thread::available_parallelism().map_or(1, |count| count.get() as u32),
         caches_contents: keeps_contents,
+        direct: direct.to_vec(),
         file_systems: file_systems as u32,
         interfaces: vec![NODE_INTERFACE.offer()],
         kernel: rustix::system::uname().release().to_string_lossy().into_owned(),

@@ -15,6 +15,7 @@
 //! Several session processes share one store. When it is full, the least recently used pieces are evicted.
 
 pub mod assembler;
+pub mod direct;
 mod quota;
 pub mod writers;
 
@@ -30,6 +31,7 @@ use afield_linux::Errno;
 use thiserror::Error;
 use tracing::{debug, warn};
 
+use direct::DirectAccess;
 use quota::{Quota, Scope};
 
 /// Minimum interval between updates of a cached chunk's last-use time.
@@ -70,6 +72,8 @@ pub struct Store {
     share: Option<Quota>,
     /// Counter for naming temporary files.
     next: AtomicU64,
+    /// The files that are not cached, because the node mounts them too.
+    pub direct: DirectAccess,
 }
 
 impl Store {
@@ -103,7 +107,15 @@ impl Store {
             quota: store_quota,
             share: None,
             next: AtomicU64::new(0),
+            direct: DirectAccess::default(),
         })
+    }
+
+    /// Lets the session read home's files from the node's own mounts below `directories`.
+    #[must_use]
+    pub fn with_direct_access(self, directories: Vec<PathBuf>) -> Self {
+        let direct = DirectAccess::new(directories);
+        Self { direct, ..self }
     }
 
     /// Limits this home's part of the cache, and evicts what exceeds the limit.

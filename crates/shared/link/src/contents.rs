@@ -9,10 +9,14 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | size | file size in bytes |
-//! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`INLINE_BYTES_MAX`] |
+//! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`INLINE_BYTES_MAX`]; 3: a [`Version`] |
 //! | 9..11 | path | length of the path that follows, where the node may have its own copy of the file; 0: no such path |
 
-use zerocopy::little_endian::{U16, U64};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use zerocopy::little_endian::{I64, U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
@@ -29,6 +33,9 @@ pub const INLINE_BYTES_MAX: usize = 32 << 10;
 
 const PATH_BYTES_MAX: usize = 4096;
 
+/// Number of bytes at each end of a file that its [`Version`] covers.
+const SAMPLE_BYTES: u64 = 4096;
+
 /// BLAKE3 hash of a file chunk.
 pub type Hash = [u8; 32];
 
@@ -42,6 +49,52 @@ pub fn chunk_count(size: u64) -> u64 {
     size.div_ceil(CHUNK_BYTES as u64)
 }
 
+/// Identifies a file and its state to all clients of a shared file system. Their device numbers differ, so a sample of
+/// the data tells file systems apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Version {
+    inode: U64,
+    size: U64,
+    /// The seconds and nanoseconds of the ctime and of the mtime.
+    times: [I64; 4],
+    sample: Hash,
+}
+
+impl Version {
+    /// Reads the version of an open file.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, or if the file shrinks meanwhile.
+    pub fn of(file: &File) -> io::Result<Self> {
+        let status = file.metadata()?;
+        let bytes = status.len().min(SAMPLE_BYTES);
+        let mut sample = vec![0; 2 * bytes as usize];
+        let (head, tail) = sample.split_at_mut(bytes as usize);
+        file.read_exact_at(head, 0)?;
+        file.read_exact_at(tail, status.len() - bytes)?;
+
+        Ok(Self {
+            inode: status.ino().into(),
+            size: status.len().into(),
+            times: [
+                status.ctime(),
+                status.ctime_nsec(),
+                status.mtime(),
+                status.mtime_nsec(),
+            ]
+            .map(I64::new),
+            sample: hash(&sample),
+        })
+    }
+
+    /// Returns the file's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.size.get()
+    }
+}
+
 /// The information about a file's contents that home includes in a FUSE open reply: none, chunk hashes, or
 /// the data itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +106,8 @@ pub enum ContentInfo<'a> {
     Hashes(&'a [Hash]),
     /// The complete file contents.
     Inline(&'a [u8]),
+    /// The node may read its own file at the path, if that has this version. The file may have any size.
+    Direct(&'a Version),
 }
 
 /// A file's size and, optionally, its chunk hashes or data. Home appends these to its FUSE open reply, for
@@ -65,6 +120,18 @@ pub struct Contents<'a> {
     pub path: &'a [u8],
     /// The file's data or the hashes of its chunks, if home sent either.
     pub info: ContentInfo<'a>,
+}
+
+impl Contents<'_> {
+    /// Returns this description without the hashes or data, for a node that has stored them.
+    #[must_use]
+    pub fn without_data(self) -> Self {
+        let info = match self.info {
+            ContentInfo::Direct(_) => self.info,
+            ContentInfo::Nothing | ContentInfo::Hashes(_) | ContentInfo::Inline(_) => ContentInfo::Nothing,
+        };
+        Self { info, ..self }
+    }
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -81,6 +148,7 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
         ContentInfo::Nothing => (0, &[][..]),
         ContentInfo::Hashes(hashes) => (1, hashes.as_flattened()),
         ContentInfo::Inline(data) => (2, data),
+        ContentInfo::Direct(version) => (3, version.as_bytes()),
     };
     // Omit an overlong path: it cannot exist on the node.
     let path = match contents.path.len() <= PATH_BYTES_MAX {
@@ -110,7 +178,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
         .ok_or_else(malformed)?;
     let size = head.size.get();
     let is_path = path.is_empty() || path[0] == b'/' && path.len() <= PATH_BYTES_MAX && !path.contains(&0);
-    if !is_path || size > FILE_BYTES_MAX {
+    if !is_path || size > FILE_BYTES_MAX && head.form != 3 {
         return Err(malformed());
     }
     let content_info = match head.form {
@@ -123,6 +191,10 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
             ContentInfo::Hashes(hashes)
         }
         2 if rest.len() as u64 == size && rest.len() <= INLINE_BYTES_MAX => ContentInfo::Inline(rest),
+        3 => match Version::ref_from_bytes(rest) {
+            Ok(version) if version.size() == size => ContentInfo::Direct(version),
+            _ => return Err(malformed()),
+        },
         _ => return Err(malformed()),
     };
     Ok(Contents {
@@ -139,7 +211,13 @@ mod tests {
     #[test]
     fn encoding_round_trips() {
         let hashes = [hash(b"a"), hash(b"b")];
+        let version = Version::read_from_bytes(&[7; size_of::<Version>()]).unwrap();
         for contents in [
+            Contents {
+                size: version.size(),
+                path: b"/scratch/x",
+                info: ContentInfo::Direct(&version),
+            },
             Contents {
                 size: CHUNK_BYTES as u64 + 1,
                 path: b"/usr/lib/x",

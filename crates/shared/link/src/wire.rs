@@ -128,6 +128,8 @@ pub struct Welcome {
     /// Whether the node caches file contents. If so, home adds a file's chunk hashes or data when it replies
     /// to an open; see [`contents`](crate::contents).
     pub caches_contents: bool,
+    /// The directories below which the node reads large files from its own mounts, if they are the same as home's.
+    pub direct: Vec<std::path::PathBuf>,
     /// How many of home's file systems the node can show to guests with distinct device numbers (`st_dev`).
     /// This is at least 1, for the root file system.
     pub file_systems: u32,

@@ -275,6 +275,7 @@ impl Session {
         // The embedded node's files are local, and its round trips are cheap.
         let options = afield_export::files::Options {
             content_cache: welcome.caches_contents && embedded_pid.is_none(),
+            direct: welcome.direct.clone(),
             speculates: budget.answers_max > 0 && embedded_pid.is_none(),
         };
         let recovery = Recovery::default();

@@ -17,18 +17,22 @@
 //! A file is hashed during the open if it is small or if the node is likely to have it: a program, a library,
 //! or a file that was just built. Other files are hashed in the background for the next open, and files over
 //! 256 MiB are skipped.
+//!
+//! A node that mounts the file system too gets a large file's path and [`Version`] instead, and reads it there.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{OpenReply, open_reply_flag};
 use afield_link::contents::{
-    self, CHUNK_BYTES, ContentInfo, Contents, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash,
+    self, CHUNK_BYTES, ContentInfo, Contents, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX, Version, hash,
 };
 use rustix::fs::{Mode, OFlags, Statx};
 use tracing::{debug, warn};
@@ -36,6 +40,7 @@ use tracing::{debug, warn};
 use super::decode::Reply;
 use super::inodes::{Inode, device_of, stat_descriptor};
 use super::open::OpenFile;
+use super::shared::TIMESTAMP_RESOLUTION;
 use super::{CachePolicy, Options, READING, Tree, proc_path};
 use crate::chain::Level;
 
@@ -94,6 +99,10 @@ const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 /// The path prefix of system files, which a node may have installed too. Home sends such a file's path along
 /// with its hashes, so that the node can check its own copy.
 const SYSTEM: &[u8] = b"/usr/";
+
+/// The size above which a node reads a file from its own mount. Smaller ones are prefetched and cached, which spares the
+/// metadata server.
+const DIRECT_BYTES_MIN: u64 = 256 << 10;
 
 /// Metadata that identifies one version of a file's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -426,11 +435,19 @@ impl ContentHashes {
 
         let file = file.as_fd();
         let Ok(stat) = stat_descriptor(file) else { return };
+        let stamp = Stamp::of(&stat);
+        if let Some((path, version)) = self.direct(&stamp, file) {
+            let contents = Contents {
+                size: version.size(),
+                path: path.as_os_str().as_bytes(),
+                info: ContentInfo::Direct(&version),
+            };
+            return contents::append(reply.buffer(), &contents);
+        }
         if stat.stx_size == 0 || stat.stx_size > FILE_BYTES_MAX {
             return;
         }
 
-        let stamp = Stamp::of(&stat);
         let owned_info = match node_has_hashes {
             true => OwnedContentInfo::Nothing,
             false => content_info(&stamp, file),
@@ -455,6 +472,36 @@ impl ContentHashes {
             info: sent,
         };
         contents::append(reply.buffer(), &contents);
+    }
+
+    /// Returns a file's path and version, if the node is to read it from its own mount.
+    fn direct(&self, stamp: &Stamp, file: BorrowedFd<'_>) -> Option<(PathBuf, Version)> {
+        // The node's client could have cached an earlier state with the same timestamps.
+        if self.options.direct.is_empty()
+            || stamp.size <= DIRECT_BYTES_MIN
+            || !stamp.is_older_than(TIMESTAMP_RESOLUTION)
+        {
+            return None;
+        }
+
+        let path = rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(file), Vec::new()).ok()?;
+        let path = PathBuf::from(std::ffi::OsStr::from_bytes(path.as_bytes()));
+        if !self
+            .options
+            .direct
+            .iter()
+            .any(|directory| path.starts_with(directory))
+        {
+            return None;
+        }
+
+        let quiet = reopen_noatime(file).map_or_else(|| file.try_clone_to_owned(), Ok);
+        let version = quiet.and_then(|file| Version::of(&file.into()));
+        let version = version
+            .inspect_err(|error| debug!(?path, "no direct access: {error}"))
+            .ok()?;
+        let is_unchanged = stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
+        is_unchanged.then_some((path, version))
     }
 }
 

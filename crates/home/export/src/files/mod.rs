@@ -185,10 +185,12 @@ pub enum Outcome {
 }
 
 /// The optimizations that a session uses.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Options {
     /// The node has a content cache, so `OPEN` replies carry hashes or contents.
     pub content_cache: bool,
+    /// The node reads large files below these directories from its own mounts.
+    pub direct: Vec<std::path::PathBuf>,
     /// Home does extra work to save round trips: it prefetches, hashes ahead and allows deferred creations.
     pub speculates: bool,
 }
@@ -237,7 +239,7 @@ impl FileService {
 
         let tree = Arc::new(tree);
         let cache = CachePolicy::new(&tree, coherence);
-        let open_files = Arc::new(OpenFiles::new(&tree, &cache, options));
+        let open_files = Arc::new(OpenFiles::new(&tree, &cache, &options));
         Self {
             callers: Callers::new(&tree, &cache),
             names: Names::new(&tree, &cache, &open_files),

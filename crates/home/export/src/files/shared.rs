@@ -36,7 +36,7 @@ const PAUSE_PER_FILE: Duration = Duration::from_millis(2);
 const REFRESH_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The coarsest resolution of timestamps. Lustre's is a second.
-const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
+pub(super) const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// The number of nodes for which this process is polling.
 static POLLED_NODES: AtomicU32 = AtomicU32::new(0);

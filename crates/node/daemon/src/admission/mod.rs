@@ -11,6 +11,7 @@
 //! | `cache=SIZE` | limit on the home's part of the content cache |
 //! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
 //! | `devices=PATTERN` | devices that jobs may ask for, by default none; repeatable |
+//! | `direct=DIRECTORY` | large files below it are read from the node's own mount; repeatable |
 //! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and jobs start only in this window of the node's time; repeatable |
 //!
 //! The first line for a key applies. If that line is invalid, the key is refused, unless the running
@@ -39,8 +40,8 @@ pub(crate) use reload::Admissions;
 const KEY_PREFIX: &str = "SHA256:";
 
 /// The names of the limits in `authorized_homes`.
-const OPTION_NAMES: [&str; 7] = [
-    "cpus", "memory", "guests", "cache", "priority", "hours", "devices",
+const OPTION_NAMES: [&str; 8] = [
+    "cpus", "memory", "guests", "cache", "priority", "hours", "devices", "direct",
 ];
 
 /// Minimum for a `memory=` limit in `authorized_homes` that has no unit. No program runs in fewer bytes, so a
@@ -64,6 +65,8 @@ pub struct Limits {
     pub hours: Vec<Hours>,
     /// The node's devices that the home's jobs may use.
     pub devices: afield_devices::Grant,
+    /// The node's directories from which it may read the home's files.
+    pub direct: Vec<PathBuf>,
 }
 
 impl Limits {
@@ -277,7 +280,7 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
     for option in options_in(options) {
         let (name, value) = option
             .split_once('=')
-            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, cache=, priority=, hours=, devices="))?;
+            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, cache=, priority=, hours=, devices=, direct="))?;
         let value = value.trim_matches('"');
         match name {
             "cpus" => set(&mut limits.cpus, name, count(name, value)?)?,
@@ -299,10 +302,12 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
                 }
             }
             "devices" => limits.devices.add(value)?,
+            "direct" if value.starts_with('/') => limits.direct.push(value.into()),
+            "direct" => return Err(format!("`direct` must be an absolute path, not `{value}`")),
             "hours" => limits.hours.push(value.parse()?),
             _ => {
                 return Err(format!(
-                    "unknown option `{name}`: expected cpus, memory, guests, cache, priority, hours or devices"
+                    "unknown option `{name}`: expected cpus, memory, guests, cache, priority, hours, devices or direct"
                 ));
             }
         }

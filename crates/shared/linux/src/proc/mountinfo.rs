@@ -1,8 +1,9 @@
 //! The format of `/proc/PID/mountinfo`.
 
 /// Type name prefixes of file systems served by another machine or process.
-const REMOTE_TYPES: [&str; 12] = [
-    "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs",
+const REMOTE_TYPES: [&str; 15] = [
+    "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs", "gpfs",
+    "beegfs", "virtiofs",
 ];
 
 /// One line of `mountinfo`.

@@ -69,11 +69,11 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    pub(super) fn new(tree: &Arc<Tree>, cache: &Arc<CachePolicy>, options: Options) -> Self {
+    pub(super) fn new(tree: &Arc<Tree>, cache: &Arc<CachePolicy>, options: &Options) -> Self {
         Self {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
-            contents: ContentHashes::new(tree, cache, options),
+            contents: ContentHashes::new(tree, cache, options.clone()),
             handles: Handles::new(),
             has_shared_files: AtomicBool::new(false),
             speculates: options.speculates,

@@ -38,7 +38,7 @@ pub fn prefetching_client() -> Client {
     let tree = Tree::new(&client.home.0, 10_000, Default::default()).unwrap();
     let options = Options {
         speculates: true,
-        content_cache: false,
+        ..Options::default()
     };
     client.service = FileService::with_tree(tree, Some(&coherence), options);
     client
