@@ -14,7 +14,7 @@ use std::sync::Arc;
 use afield_abi::fuse::{
     AttributesReply, EntryReply, ForgetOne, Opcode, OpenReply, ReadRequest, StatxReply, open_reply_flag,
 };
-use afield_link::contents::{self, ContentInfo};
+use afield_link::contents;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::prefetch::{self, Item};
 use afield_link::stream::LinkError;
@@ -192,11 +192,7 @@ fn register_contents(
     let received = contents::decode(encoded)?;
     let mut reply = data_reply(0, &[body, encoded]);
     contents.opened(inode, &mut reply, true, None)?;
-    let nothing = contents::Contents {
-        info: ContentInfo::Nothing,
-        ..received
-    };
-    contents::append(body, &nothing);
+    contents::append(body, &received.without_data());
     Ok(())
 }
 

@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use afield_link::contents::{CHUNK_BYTES, ContentInfo, Contents, Hash, chunk_count, hash};
+use afield_store::direct::DirectFile;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use super::readahead::Readahead;
@@ -35,6 +36,8 @@ pub struct FileManifest {
     /// The hash of each fixed-size chunk of the file, where known.
     hashes: Mutex<Box<[Option<Hash>]>>,
     local: Mutex<LocalCopy>,
+    /// Set if the node mounts the file too. It then has no chunks.
+    pub direct: Option<Arc<DirectFile>>,
     /// The file chunks being fetched from home, and the reads waiting for them.
     pub readahead: Mutex<Readahead<QueuedRead>>,
     /// At least one chunk of the file was missing from the disk cache.
@@ -55,9 +58,22 @@ impl FileManifest {
             size,
             hashes: Mutex::new(vec![None; chunk_count(size) as usize].into()),
             local: Mutex::new(local),
+            direct: None,
             readahead: Mutex::default(),
             absent: AtomicBool::new(false),
             ended: AtomicBool::new(false),
+        }
+    }
+
+    /// Creates the record for a file that home has described, with no content hashes yet.
+    pub fn of(announced: &Contents<'_>) -> Self {
+        match announced.info {
+            ContentInfo::Direct(version) => Self {
+                size: announced.size,
+                direct: Some(DirectFile::new(announced.path, *version)),
+                ..Self::new(0, b"")
+            },
+            _ => Self::new(announced.size, announced.path),
         }
     }
 
@@ -68,7 +84,7 @@ impl FileManifest {
 
     /// Returns the number of pieces (separately hashed, fixed-size chunks) in the file.
     pub fn piece_count(&self) -> usize {
-        chunk_count(self.size) as usize
+        lock(&self.hashes).len()
     }
 
     /// Invalidates the recorded size and hashes because the file may have changed.
@@ -98,7 +114,7 @@ impl FileManifest {
 
     /// Returns whether the hashes of all chunks are known.
     pub fn is_complete(&self) -> bool {
-        lock(&self.hashes).iter().all(Option::is_some)
+        self.direct.is_none() && lock(&self.hashes).iter().all(Option::is_some)
     }
 
     /// Stores the hashes of all chunks of the file, as sent by home.
@@ -117,7 +133,8 @@ impl FileManifest {
         };
         self.size == announced.size
             && match announced.info {
-                ContentInfo::Nothing => true,
+                ContentInfo::Nothing => self.direct.is_none(),
+                ContentInfo::Direct(version) => self.direct.as_ref().is_some_and(|file| file.covers(version)),
                 ContentInfo::Hashes(hashes) => is_known(hashes),
                 ContentInfo::Inline(whole) => is_known(&[hash(whole)]),
             }

@@ -53,6 +53,9 @@ use queue::Queue;
 /// Number of threads that read from the disk cache.
 const READERS: usize = 2;
 
+/// Their number if they also read from a shared file system, whose latency is higher.
+const DIRECT_READERS: usize = 16;
+
 /// Maximum number of reads queued for the disk threads. Further reads go to home.
 const READS_MAX: usize = 256;
 
@@ -251,9 +254,9 @@ impl ContentCache {
                 _ if !table.writers.is_current(inode, requested_at) => {}
                 Some(known) if known.matches(&received) => {}
                 _ => {
-                    let known = Arc::new(FileManifest::new(received.size, received.path));
+                    let known = Arc::new(FileManifest::of(&received));
                     match received.info {
-                        ContentInfo::Nothing => {}
+                        ContentInfo::Nothing | ContentInfo::Direct(_) => {}
                         ContentInfo::Hashes(hashes) => known.set_hashes(hashes),
                         // At most half a piece, so hashing it here costs no more than passing it to another
                         // thread.
@@ -325,6 +328,11 @@ impl ContentCache {
             pieces: 0..0,
             known,
         };
+        if let Some(file) = &reading.known.direct {
+            let (has_failed, request) = (file.has_failed(), request.bytes.to_vec());
+            let is_queued = !has_failed && self.disk_reads.push(QueuedRead { reading, request }, 1).is_ok();
+            return (if is_queued { Step::Later } else { Step::Pass }, Vec::new());
+        }
         let flights = self.look_ahead(&reading);
         (self.step(reading, request), flights)
     }
@@ -501,6 +509,10 @@ impl ContentCache {
     fn answer(&self, reading: &CachedRead) -> Option<Vec<u8>> {
         if reading.known.is_invalidated() {
             return None;
+        }
+        if let Some(file) = &reading.known.direct {
+            let data = self.store.direct.read(file, reading.offset, reading.size)?;
+            return Some(data_reply(reading.unique, &[&data]));
         }
         let hashes = reading.known.hashes(reading.offset, reading.size)?;
         // Try every piece even after a miss, so that corrupt ones are removed now and replaced by the fetch.
@@ -782,11 +794,16 @@ fn ask(shared: &Shared, reading: CachedRead, request: &[u8]) {
 
 /// Starts the content cache's threads, if the cache is enabled.
 pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
-    if shared.files.contents.is_none() {
+    let Some(contents) = &shared.files.contents else {
         return Ok(());
-    }
+    };
 
-    for _ in 0..READERS {
+    let readers = if contents.store.direct.is_enabled() {
+        DIRECT_READERS
+    } else {
+        READERS
+    };
+    for _ in 0..readers {
         let shared = Arc::clone(shared);
         session::start("contents", move || read_disk(&shared))?;
     }
