@@ -65,7 +65,7 @@ pub(super) fn is_local_type(kind: &str) -> bool {
     LOCAL_TYPES.iter().any(|(name, _)| *name == kind)
 }
 
-/// What the client of a shared file system guarantees.
+/// The guarantees of a shared file system's client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {
     /// A file that has just been opened has current attributes, and a name has one spelling.

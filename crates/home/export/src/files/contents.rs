@@ -164,6 +164,8 @@ struct Table {
     /// The files recently hashed while a guest's `open` waited, each with the time of hashing, oldest first.
     /// Used to limit how often a changing file is rehashed.
     recent: VecDeque<(Instant, Stamp)>,
+    /// The hashes of the small files on shared file systems that have been sent whole.
+    sent: HashSet<Hash>,
 }
 
 impl Table {
@@ -184,6 +186,14 @@ impl Table {
         }
         self.recent.push_back((now, *stamp));
         true
+    }
+
+    /// Records that these contents are being sent, and returns whether they have been before.
+    fn was_sent(&mut self, hash: Hash) -> bool {
+        if self.sent.len() >= FILES_MAX {
+            self.sent.clear();
+        }
+        !self.sent.insert(hash)
     }
 
     fn add(&mut self, stamp: Stamp, hashes: Hashes) {
@@ -450,6 +460,7 @@ impl ContentHashes {
 
         let owned_info = match node_has_hashes {
             true => OwnedContentInfo::Nothing,
+            false if inode.is_shared() => abbreviated(content_info(&stamp, file)),
             false => content_info(&stamp, file),
         };
         // The /proc link gives the file's current path.
@@ -502,6 +513,19 @@ impl ContentHashes {
             .ok()?;
         let is_unchanged = stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
         is_unchanged.then_some((path, version))
+    }
+}
+
+/// Replaces contents that have been sent before by their hash. Each job opens a shared file system's files again, and
+/// their attributes are too weak to cache hashes by, so the same data would use up every prefetch.
+fn abbreviated(info: OwnedContentInfo) -> OwnedContentInfo {
+    let OwnedContentInfo::Whole(data) = &info else {
+        return info;
+    };
+    let hash = hash(data);
+    match DIGESTS.table().was_sent(hash) {
+        true => OwnedContentInfo::Hashes([hash].into()),
+        false => info,
     }
 }
 
@@ -597,6 +621,16 @@ mod tests {
             };
             assert_eq!(*hashes, [hash(b"contents")]);
         }
+    }
+
+    #[test]
+    fn the_same_contents_are_sent_whole_only_once() {
+        let send = |data: &[u8]| abbreviated(OwnedContentInfo::Whole(data.to_vec()));
+        assert!(matches!(send(b"shared 1"), OwnedContentInfo::Whole(_)));
+        assert!(matches!(send(b"shared 2"), OwnedContentInfo::Whole(_)));
+        assert!(
+            matches!(send(b"shared 1"), OwnedContentInfo::Hashes(hashes) if *hashes == [hash(b"shared 1")])
+        );
     }
 
     #[test]

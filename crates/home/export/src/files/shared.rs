@@ -68,7 +68,7 @@ impl Version {
     }
 }
 
-/// What a node may have cached of an inode. Nothing that it caches is older.
+/// The version of an inode that a node may have cached. Nothing that it caches is older.
 #[derive(Debug, Clone, Copy)]
 struct Record {
     version: Version,
