@@ -26,7 +26,7 @@ configure() {
 
 # await COMMAND...: waits until the command succeeds.
 await() {
-    local deadline=$((SECONDS + 180))
+    local deadline=$((SECONDS + ${AWAIT_SECONDS:-180}))
     until "$@" > /dev/null 2>&1; do
         [ $SECONDS -lt $deadline ] || { echo "timed out: $*"; exit 1; }
         sleep 0.3

@@ -79,6 +79,7 @@ class Machine:
     has_gpus: bool = False
     kernel_arguments: str = ""
     modules: str = ""
+    mebibytes: int = 1536
 
     def put(self, path: str, contents: bytes) -> None:
         file = Path(self.name + path)
@@ -100,7 +101,7 @@ class Machine:
         run("sh", "-c", f"find . | cpio --quiet -o -H newc -R 0:0 > ../{self.name}.cpio", cwd=self.name)
         shutil.rmtree(self.name)
         command = [
-            *"qemu-system-x86_64 -accel tcg -nodefaults -display none -no-reboot -m 1536 -serial stdio".split(),
+            *f"qemu-system-x86_64 -accel tcg -nodefaults -display none -no-reboot -m {self.mebibytes} -serial stdio".split(),
             *["-cpu", f"{self.cpu},check=off", "-kernel", str(next(kernel.glob("boot/vmlinuz-*"))), "-initrd", f"{self.name}.cpio"],
             *["-append", f"console=ttyS0 quiet panic=-1 no_timer_check mitigations=off {self.kernel_arguments}"],
             *["-netdev", f"user,id=net,restrict=on{forward}", "-device", "virtio-net-pci,netdev=net,romfile="],

@@ -385,6 +385,8 @@ pub enum NodeCommand {
     /// List nodes, as `afield nodes` does
     #[command(hide = true, alias = "ls")]
     List(Nodes),
+    /// Open a shell in a Kubernetes pod, as `node add --kubernetes` arranges
+    Pod(nodes::Pod),
     /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {
         /// Do not wait for exit

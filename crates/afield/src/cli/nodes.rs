@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Args, Parser, Subcommand};
 
 /// The port on which a node listens unless `--listen` names another.
 pub const DEFAULT_PORT: u16 = 7070;
@@ -61,7 +61,7 @@ pub struct NodeAdd {
     #[arg(conflicts_with = "command")]
     pub address: Option<String>,
     /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` per line
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds", "slurm"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds", "slurm", "kubernetes"])]
     pub from: Option<PathBuf>,
     /// Give the node only system files, the toolchain and the working tree
     #[arg(long)]
@@ -81,9 +81,40 @@ pub struct NodeAdd {
     /// Request the node from Slurm; COMMAND is then the options of srun
     #[arg(long, conflicts_with = "address")]
     pub slurm: bool,
+    /// Run the node in a pod; COMMAND is then the options of `afield node pod`
+    #[arg(long, conflicts_with_all = ["address", "slurm"])]
+    pub kubernetes: bool,
     /// Command that starts a shell on the node, such as `srun --unbuffered sh`
     #[arg(last = true)]
     pub command: Vec<String>,
+}
+
+#[derive(Debug, Clone, Parser)]
+pub struct Pod {
+    /// CPUs to request, fewer than a machine has
+    #[arg(long, value_name = "QUANTITY", default_value = "2")]
+    pub cpus: String,
+    /// Memory to request
+    #[arg(long, value_name = "QUANTITY", default_value = "4Gi")]
+    pub memory: String,
+    /// Image with a shell and basic tools
+    #[arg(long, default_value = "busybox:1.37")]
+    pub image: String,
+    /// The device plugin's name for /dev/fuse
+    #[arg(long, value_name = "RESOURCE", default_value = "devic.es/fuse")]
+    pub fuse: String,
+    /// Strategic merge patch for the pod, such as tolerations or volumes
+    #[arg(long, value_name = "FILE")]
+    pub patch: Option<PathBuf>,
+    /// Namespace of the pod [default: that of kubectl]
+    #[arg(long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// Context in the kubeconfig [default: that of kubectl]
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Only print the pod's manifest
+    #[arg(long)]
+    pub print: bool,
 }
 
 #[derive(Debug, Args)]

@@ -31,6 +31,7 @@ mod node_set;
 mod node_storage;
 mod nodes;
 mod password;
+mod pod;
 mod preflight;
 mod programs;
 mod ps;
@@ -220,6 +221,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             match &node.command {
                 Some(NodeCommand::Edit(command)) => return node_list::execute(command, &options),
                 Some(NodeCommand::List(choice)) => return nodes::nodes(choice, &options),
+                Some(NodeCommand::Pod(choice)) => return pod::shell(choice),
                 Some(NodeCommand::Drain { .. }) | None => {}
             }
             if let Some(home) = &node.purge {

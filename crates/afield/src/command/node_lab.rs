@@ -45,7 +45,9 @@ pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
         }
         (Some(path), _) => read(path)?,
         (None, Some(addresses)) => hosts::paired(&choice.name, addresses)?,
-        (None, None) if choice.command.is_empty() && !choice.slurm => hosts::by_ssh(&choice.name)?,
+        (None, None) if choice.command.is_empty() && !choice.slurm && !choice.kubernetes => {
+            hosts::by_ssh(&choice.name)?
+        }
         (None, None) => {
             let commands = hosts::commands(&choice.name, &choice.command)?;
             return Ok(commands.into_iter().map(for_command).collect());

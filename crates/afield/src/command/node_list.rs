@@ -14,7 +14,7 @@ use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
 
 use super::test_job::{self, Interruptions};
-use super::{hosts, node_cache, node_lab, node_set, nodes, output};
+use super::{hosts, node_cache, node_lab, node_set, nodes, output, pod};
 use crate::cli::Nodes;
 use crate::cli::nodes::{NodeAdd, NodeAllow, NodeListCommand};
 use crate::config::views::ConfiguredPath;
@@ -70,7 +70,7 @@ pub fn save(choice: &NodeAdd, settings: &Settings) -> Result<Option<Entry>, Fail
 
     match &invitation {
         Some(invitation) => accept(invitation, name, choice.restrict, settings)?,
-        None => edit::add_node(&settings.file.0, name, &keys(choice))?,
+        None => edit::add_node(&settings.file.0, name, &keys(choice)?)?,
     }
     let first = match choice.count {
         Some(2..) => format!("{name}.1"),
@@ -161,21 +161,20 @@ fn invitation_in(choice: &NodeAdd) -> Result<Option<Invitation>, Failure> {
 }
 
 /// Returns the keys and TOML values of a new node's table in the configuration file.
-fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
+fn keys(choice: &NodeAdd) -> Result<Vec<(&'static str, String)>, Failure> {
+    let command = |words: Vec<String>| ("command", toml::Value::from(words).to_string());
     let mut keys = vec![match &choice.address {
         Some(address) => ("address", toml::Value::from(address.as_str()).to_string()),
-        None if choice.slurm => (
-            "command",
-            toml::Value::from(slurm::launcher(&choice.command)).to_string(),
-        ),
-        None => ("command", toml::Value::from(choice.command.clone()).to_string()),
+        None if choice.slurm => command(slurm::launcher(&choice.command)),
+        None if choice.kubernetes => command(pod::launcher(&choice.command)?),
+        None => command(choice.command.clone()),
     }];
     keys.extend(choice.restrict.then(|| ("restrict", "true".to_owned())));
     keys.extend(
         choice
             .options
             .as_deref()
-            .or(choice.slurm.then_some(slurm::OPTIONS))
+            .or((choice.slurm || choice.kubernetes).then_some(slurm::OPTIONS))
             .map(|options| ("options", toml::Value::from(options).to_string())),
     );
     keys.extend(choice.count.map(|count| ("count", count.to_string())));
@@ -184,7 +183,7 @@ fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
             .idle_seconds
             .map(|seconds| ("idle_seconds", seconds.to_string())),
     );
-    keys
+    Ok(keys)
 }
 
 /// Pairs this home with a node: presents the invitation code that the node printed, and saves the node's key

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use afield_home_sys::{daemon, signals};
 use afield_linux::{Pid, pidfd};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use thiserror::Error;
 
@@ -76,6 +77,12 @@ impl Interruptions {
         let child = command.spawn();
         signals::set_blocked(deferring);
         child
+    }
+
+    /// Returns whether a signal is pending, after waiting up to `time` for one.
+    pub fn arrive_within(&self, time: Duration) -> bool {
+        let mut polls = [PollFd::new(&self.pending, PollFlags::IN)];
+        poll(&mut polls, Timespec::try_from(time).ok().as_ref()).is_ok_and(|count| count > 0)
     }
 
     /// Lets a pending or later signal end this process.

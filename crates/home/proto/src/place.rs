@@ -40,15 +40,21 @@ pub struct Shell {
 }
 
 impl Shell {
-    /// Returns the number of CPUs that a node will have, if the `options` limit them or the command is a Slurm
-    /// request that names them.
+    /// Returns the number of CPUs that a node will have, if the `options` limit them or the command names them to
+    /// Slurm or Kubernetes.
     pub fn declared_cpus(&self) -> Option<u32> {
         let limit = self
             .options
             .split([',', ' '])
             .find_map(|option| option.strip_prefix("cpus="));
 
-        let declared = [limit, self.srun_option("--cpus-per-task", "-c")]
+        let of_pod = (self
+            .words
+            .iter()
+            .filter(|_| self.words.get(1..3).is_some_and(|words| words == ["node", "pod"])))
+        .find_map(|word| word.strip_prefix("--cpus="));
+
+        let declared = [limit, of_pod, self.srun_option("--cpus-per-task", "-c")]
             .into_iter()
             .flatten();
         declared
@@ -197,6 +203,7 @@ mod tests {
             assert_eq!(cpus(&format!("srun {request} sh"), ""), Some(8), "{request}");
         }
         assert_eq!(cpus("srun -c8 sh", "priority=normal,cpus=4"), Some(4));
+        assert_eq!(cpus("afield node pod --cpus=6", ""), Some(6));
         assert_eq!(cpus("sh -c 8", ""), None);
     }
 

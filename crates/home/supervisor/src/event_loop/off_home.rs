@@ -1,6 +1,6 @@
 //! Keeps a job from computing at home, as on a cluster's login machine.
 //!
-//! A program that is known to compute waits in `execve` until a node has room (see `throttle`). Any other process starts
+//! A program that is known to compute waits in `execve` until a node has a free CPU (see `throttle`). Any other process starts
 //! at home. Once it computes, it moves to a node, or is frozen until one has a free CPU.
 //!
 //! A process with children is left alone: it is usually waiting for them, and freezing it would freeze them too.
