@@ -51,6 +51,13 @@ impl Default for Balance {
     }
 }
 
+impl Balance {
+    /// Returns the processes that are moving, each with its target.
+    pub(crate) fn moves(&self) -> impl Iterator<Item = (Pid, Option<usize>)> {
+        self.moves.iter().map(|one| (one.process, one.node))
+    }
+}
+
 impl Move {
     /// Returns the process's pause or the agent's refusal, once the move has ended.
     fn outcome(&mut self) -> Option<Result<Duration, String>> {

@@ -117,6 +117,11 @@ impl Programs {
         all.filter(|(_, running)| running.node.is_none())
     }
 
+    /// Returns the node of each process that is not at home.
+    pub fn nodes(&self) -> impl Iterator<Item = usize> {
+        self.running.values().filter_map(|running| running.node)
+    }
+
     pub fn workers(&self) -> impl Iterator<Item = &Running> {
         self.running
             .values()

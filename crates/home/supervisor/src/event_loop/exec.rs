@@ -181,7 +181,16 @@ impl Supervisor {
             self.await_nodes(Placer::pinned_time_left);
         }
 
-        let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+        let needs_node = self.needs_node(&program);
+        let (ticket, mut node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+        if needs_node
+            && matches!(
+                reason,
+                Reason::NoCapacity | Reason::Short | Reason::Estimated { .. }
+            )
+        {
+            node = node.or_else(|| self.placing.send_anywhere(ticket));
+        }
         if stays && node.is_some() {
             self.placing.stayed(ticket);
         }

@@ -13,7 +13,7 @@ use afield_abi::fuse::{
     AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, RequestHeader, StatxReply, open_reply_flag,
 };
 use afield_fuse::RESERVED_BITS;
-use afield_link::contents::{self, ContentInfo};
+use afield_link::contents;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::prefetch::{self, Item};
 use afield_link::shortcuts::Shortcut;
@@ -89,8 +89,7 @@ impl Client {
         let told = contents::decode(&encoded)?;
         let chunks = cache.opened(inode, &told, None);
         self.save(chunks);
-        let info = ContentInfo::Nothing;
-        contents::append(body, &contents::Contents { info, ..told });
+        contents::append(body, &told.without_data());
         Ok(())
     }
 

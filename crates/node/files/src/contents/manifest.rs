@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use afield_link::contents::{ContentInfo, Contents, Hash, chunk_count, hash};
+use afield_store::direct::DirectFile;
 use afield_store::installed::Installed;
 
 use super::readahead::Readahead;
@@ -19,17 +20,25 @@ pub struct Manifest {
     pub installed: Option<Arc<Installed>>,
     /// Whether chunks are being read from that copy.
     pub is_installed: bool,
+    /// Set if the node mounts the file too. It then has no chunks.
+    pub direct: Option<Arc<DirectFile>>,
     /// Whether any chunk was missing from the disk cache.
     pub is_absent: bool,
 }
 
 impl Manifest {
-    pub(super) fn new(version: Version, path: &[u8]) -> Self {
+    /// Creates the record for a file that home has described, without any hashes yet.
+    pub(super) fn new(version: Version, told: &Contents<'_>) -> Self {
+        let (direct, chunks) = match told.info {
+            ContentInfo::Direct(found) => (Some(DirectFile::new(told.path, *found)), 0),
+            _ => (None, chunk_count(version.size)),
+        };
         Self {
             version,
-            hashes: vec![None; chunk_count(version.size) as usize].into(),
+            hashes: vec![None; chunks as usize].into(),
+            direct,
             readahead: Readahead::default(),
-            installed: Installed::at(path, version.size).map(Arc::new),
+            installed: Installed::at(told.path, version.size).map(Arc::new),
             is_installed: false,
             is_absent: false,
         }
@@ -45,7 +54,7 @@ impl Manifest {
 
     /// Returns whether the hashes of all chunks are known.
     pub fn is_complete(&self) -> bool {
-        self.hashes.iter().all(Option::is_some)
+        self.direct.is_none() && self.hashes.iter().all(Option::is_some)
     }
 
     pub fn set_hashes(&mut self, hashes: &[Hash]) {
@@ -62,7 +71,8 @@ impl Manifest {
         };
         self.version.size == announced.size
             && match announced.info {
-                ContentInfo::Nothing => true,
+                ContentInfo::Nothing => self.direct.is_none(),
+                ContentInfo::Direct(version) => self.direct.as_ref().is_some_and(|file| file.covers(version)),
                 ContentInfo::Hashes(hashes) => is_known(hashes),
                 ContentInfo::Inline(whole) => is_known(&[hash(whole)]),
             }

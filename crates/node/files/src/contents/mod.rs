@@ -33,7 +33,7 @@ use zerocopy::IntoBytes;
 use self::manifest::Manifest;
 use self::pool::Pool;
 pub(crate) use self::tasks::LoadPurpose;
-pub use self::tasks::{Chunk, Chunks, Digest, Found, Load};
+pub use self::tasks::{Chunk, Chunks, Digest, DirectRead, Found, Load};
 use crate::request::{Request, data_reply, encode};
 
 /// Maximum number of loads from disk that reads wait for. Further reads go to home.
@@ -198,10 +198,10 @@ impl Contents {
             number: self.version_last,
             size: told.size,
         };
-        let mut file = Manifest::new(version, told.path);
+        let mut file = Manifest::new(version, told);
         let mut chunks = Chunks::new();
         match told.info {
-            ContentInfo::Nothing => {}
+            ContentInfo::Nothing | ContentInfo::Direct(_) => {}
             ContentInfo::Hashes(hashes) => file.set_hashes(hashes),
             // At most half a chunk, so hashing it here costs no more than passing it to another thread.
             ContentInfo::Inline(whole) => {
@@ -225,7 +225,12 @@ impl Contents {
     /// Returns `None` unless the node knows the size of the file that `request` reads.
     pub fn begin_read(&self, request: &Request<'_>) -> Option<CachedRead> {
         let read: ReadRequest = request.record().ok()?;
-        let version = self.files.get(&request.header.inode)?.version;
+        let file = self.files.get(&request.header.inode)?;
+        if file.direct.as_ref().is_some_and(|direct| direct.has_failed()) {
+            return None;
+        }
+
+        let version = file.version;
         Some(CachedRead {
             unique: request.header.unique,
             offset: read.offset,
@@ -242,6 +247,18 @@ impl Contents {
         let Some(file) = current(&mut self.files, read.fetch.version) else {
             return Step::Ask;
         };
+        if let Some(direct) = file.direct.clone().filter(|_| self.loads < LOADS_MAX) {
+            self.loads += 1;
+            let mut load = Load::new(file, LoadPurpose::Read(read.unique), Vec::new(), &self.pool);
+            load.direct = Some(DirectRead {
+                file: direct,
+                offset: read.offset,
+                size: read.size,
+                data: None,
+            });
+            return Step::Load(load);
+        }
+
         let hashes = file.hashes(read.offset, read.size);
         if let Some(pieces) = hashes.as_ref().and_then(|hashes| self.pool.all(hashes)) {
             return Step::Reply(read.reply(&pieces));
@@ -283,7 +300,7 @@ impl Contents {
 
     /// Returns the chunks to get after `read`, which are then in flight.
     pub fn look_ahead(&mut self, read: &CachedRead) -> Vec<Fetch> {
-        let Some(file) = current(&mut self.files, read.fetch.version) else {
+        let Some(file) = current(&mut self.files, read.fetch.version).filter(|file| file.direct.is_none()) else {
             return Vec::new();
         };
         let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes);
@@ -387,6 +404,10 @@ impl Contents {
     /// Builds the reply to `read` from a load for it, unless a chunk is missing or the file has changed.
     pub fn reply_from(&mut self, read: &CachedRead, load: &Load) -> Option<Vec<u8>> {
         current(&mut self.files, load.version)?;
+        if let Some(direct) = &load.direct {
+            return Some(data_reply(read.unique, &[direct.data.as_ref()?]));
+        }
+
         let data = |chunk: &Chunk| match &chunk.found {
             Found::Data(data) => Some(Arc::clone(data)),
             _ => None,

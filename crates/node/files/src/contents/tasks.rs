@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use afield_abi::fuse::ReplyHeader;
 use afield_link::contents::{CHUNK_BYTES, Hash, hash};
+use afield_store::direct::DirectFile;
 use afield_store::installed::Installed;
 
 use super::manifest::Manifest;
@@ -22,8 +23,20 @@ pub struct Load {
     pub installed: Option<Arc<Installed>>,
     /// Set this if a chunk has come from that copy.
     pub is_installed: bool,
+    /// Set instead of `chunks` if the node mounts the file too.
+    pub direct: Option<DirectRead>,
     pub(super) version: Version,
     pub(crate) purpose: LoadPurpose,
+}
+
+/// A read from the node's own mount.
+#[derive(Debug)]
+pub struct DirectRead {
+    pub file: Arc<DirectFile>,
+    pub offset: u64,
+    pub size: usize,
+    /// The result. Without one, the read goes to home.
+    pub data: Option<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -65,6 +78,7 @@ impl Load {
             chunks: hashes.into_iter().map(chunk).collect(),
             installed: file.installed.clone(),
             is_installed: false,
+            direct: None,
             version: file.version,
             purpose,
         }

@@ -39,11 +39,16 @@ fn body(reply: &[u8]) -> &[u8] {
     body
 }
 
+fn manifest(size: u64) -> Manifest {
+    let (path, info) = (&[][..], ContentInfo::Nothing);
+    Manifest::new(version(size), &contents::Contents { size, path, info })
+}
+
 #[test]
 fn reply_is_assembled_from_chunks() {
     let file = data(3 * CHUNK_BYTES + 100);
     let pieces: Vec<Arc<[u8]>> = file.chunks(CHUNK_BYTES).map(Arc::from).collect();
-    let mut known = Manifest::new(version(file.len() as u64), b"");
+    let mut known = manifest(file.len() as u64);
     known.set_hashes(&pieces.iter().map(|piece| hash(piece)).collect::<Vec<_>>());
     for (offset, size) in [
         (0, 1),
@@ -134,7 +139,7 @@ fn only_whole_chunks_of_this_file_are_accepted() {
 
 #[test]
 fn manifest_from_home_is_not_replaced() {
-    let mut known = Manifest::new(version(2 * CHUNK), b"");
+    let mut known = manifest(2 * CHUNK);
     assert!(known.hashes(0, 1).is_none());
     let (right, wrong) = (hash(b"right"), hash(b"wrong"));
     assert!(known.learn(0, &right));

@@ -2,7 +2,7 @@
 //!
 //! | thread | task |
 //! |---|---|
-//! | `contents` (two) | load chunks from the disk cache, or from identical files that are installed on the node |
+//! | `contents` (several) | load chunks from the disk cache, or data from identical files that the node has installed or mounted |
 //! | `cache writer` | hashes received data |
 //! | `disk` | writes chunks to the disk cache |
 
@@ -26,6 +26,9 @@ use crate::session::{self, Shared};
 
 /// Number of threads that read from the disk cache.
 const READERS: usize = 2;
+
+/// Their number if they also read from a shared file system, whose latency is higher.
+const DIRECT_READERS: usize = 16;
 
 /// Maximum number of bytes that wait to be written to the disk cache. Data that does not fit is not cached.
 const UNSAVED_BYTES_MAX: usize = 64 << 20;
@@ -89,6 +92,10 @@ impl DiskCache {
 
     /// Tries every chunk even after a miss, so that corrupt ones are removed now and replaced by the fetch.
     fn find(&self, load: &mut Load) {
+        if let Some(read) = &mut load.direct {
+            read.data = self.store.direct.read(&read.file, read.offset, read.size);
+        }
+
         let wants_data = load.wants_data();
         for chunk in load
             .chunks
@@ -162,9 +169,10 @@ fn run_digest(shared: &Arc<Shared>, mut digest: Digest) {
 
 /// Starts the content cache's threads, if the cache is enabled.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
-    if shared.files.contents.is_none() {
+    let Some(disk) = &shared.files.contents else {
         return Ok(());
-    }
+    };
+    let readers = if disk.store.direct.is_enabled() { DIRECT_READERS } else { READERS };
     let start = |name: &str, body: fn(&Arc<Shared>, &DiskCache)| {
         let shared = Arc::clone(shared);
         session::start(name, move || {
@@ -172,7 +180,7 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
         })
     };
 
-    for _ in 0..READERS {
+    for _ in 0..readers {
         start("contents", |shared, disk| {
             disk.loads.serve(|mut load| {
                 disk.find(&mut load);
