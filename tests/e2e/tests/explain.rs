@@ -11,6 +11,7 @@ use serde_json::Value;
 modes! {
     by_cause in round_trips_are_counted;
     unknown in others_are_not_explained;
+    shortcuts [unprivileged]: shortcuts_are_counted_unless_they_are_off;
 }
 
 /// How many times the test program `trips` repeats an operation in each of its steps. Must match the value in
@@ -220,4 +221,33 @@ fn delayed(mode: Mode) {
     drop(job.go);
     job.job.wait().expect_exit(1);
     arena.expect_clean();
+}
+
+fn shortcuts_are_counted_unless_they_are_off(mode: Mode) {
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    let run = |arguments: &[&str]| {
+        let mut job = arena.afield(arguments);
+        job.environment.push(("AFIELD_FILES_SHORTCUTS_OFF".into(), "write-behind".into()));
+        arena.run(&job).output()
+    };
+    let script = "for n in 1 2 3; do head -c 1 /usr/bin/env >> copy; done; wc -c < copy";
+    assert_eq!(run(&["run", "sh", "-c", script]), "3\n");
+
+    let all: Value = serde_json::from_str(&run(&["explain", "--shortcuts", "--json"])).unwrap();
+    let state = |name: &str| {
+        let shortcut = all
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|shortcut| shortcut["name"] == name)
+            .unwrap();
+        let hits = shortcut["hits"].as_object().unwrap().values();
+        (
+            shortcut["off"] == true,
+            hits.map(|count| count.as_u64().unwrap()).sum::<u64>() > 0,
+        )
+    };
+    assert_eq!(state("write-behind"), (true, false));
+    assert_eq!([state("cached-opens"), state("no-flush")], [(false, true); 2]);
 }

@@ -9,5 +9,6 @@ cases! {
     /// Only root may create cgroups.
     cgroups [root]: Case::home_bash(script!("known/cgroups.sh")).needs("/sys/fs/cgroup");
     standard_descriptors: Case::home_bash(script!("known/standard_descriptors.sh")).tools(&["python3"]);
+    read_lock: Case::home_bash(script!("known/read_lock.sh")).tools(&["python3"]);
     read_ahead: Case::home_bash(script!("known/read_ahead.sh")).tools(&["python3"]);
 }

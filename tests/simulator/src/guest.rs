@@ -66,7 +66,10 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
             kernel.list(thread, kernel.walk(thread, path).await?, plus).await
         }
         Call::ReadLink(ref path) => kernel.read_link(thread, &*kernel.walk(thread, path).await?).await,
-        Call::Open(ref path, flags) => kernel.open(thread, path, flags).await.map(|file| *open = Some(file)),
+        Call::Open(ref path, flags) => kernel
+            .open(thread, path, flags)
+            .await
+            .map(|file| *open = Some(file)),
         Call::Close => kernel.close(thread, open.take().ok_or(Errno::EBADF)?).await,
         Call::Fstat => kernel.stat(thread, &file?.inode).await,
         Call::Read(start, count) => kernel.read(thread, file?, start, count).await,
@@ -76,7 +79,11 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Lock => kernel.flock(thread, file?, libc::F_WRLCK).await,
         Call::Unlock => kernel.flock(thread, file?, libc::F_UNLCK).await,
         Call::Chmod(ref path, mode) => kernel.chmod(thread, &target(path).await?, mode).await,
-        Call::SetTime(ref path, seconds) => kernel.set_time(thread, &target(path).await?, seconds.into()).await,
+        Call::SetTime(ref path, seconds) => {
+            kernel
+                .set_time(thread, &target(path).await?, seconds.into())
+                .await
+        }
         Call::Mkdir(ref path) if path.is_empty() => Err(Errno::EEXIST),
         Call::Mkdir(ref path) => kernel.mkdir(thread, path).await,
         Call::Rmdir(ref path) => kernel.remove(thread, path, Opcode::RemoveDirectory).await,

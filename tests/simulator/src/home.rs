@@ -110,15 +110,23 @@ impl Session {
         let has_failed = ReplyHeader::read_from_prefix(reply).is_ok_and(|(reply, _)| reply.error != 0);
         self.failure = self.files.deferral.failure(&executed.request, reply);
         match index {
-            Some(_) if has_failed => drop(self.failure.get_or_insert_with(|| "a write has failed".to_owned())),
+            Some(_) if has_failed => drop(
+                self.failure
+                    .get_or_insert_with(|| "a write has failed".to_owned()),
+            ),
             Some(index) if self.failure.is_none() => self.confirmed.push((index, history.now)),
             _ => {}
         }
-        text += &self.failure.as_ref().map_or(String::new(), |failure| format!(": {failure}"));
+        text += &self
+            .failure
+            .as_ref()
+            .map_or(String::new(), |failure| format!(": {failure}"));
 
         self.reply(&executed);
         let mut batches = Vec::new();
-        let Ok(()) = self.prefetcher.prefetch_spent_directory(&executed.request, collect(&mut batches));
+        let Ok(()) = self
+            .prefetcher
+            .prefetch_spent_directory(&executed.request, collect(&mut batches));
         self.send_batches(batches, history.now);
         Some(format!("executes {text} in order"))
     }
@@ -127,7 +135,10 @@ impl Session {
     pub fn start(&mut self, choice: usize, history: &mut History) -> Option<String> {
         let request = self.unstarted.remove(choice.checked_rem(self.unstarted.len())?);
         let mut executed = self.execute(request, history);
-        executed.validity = self.files.open_files.update_validity(&executed.request, executed.validity);
+        executed.validity = self
+            .files
+            .open_files
+            .update_validity(&executed.request, executed.validity);
         let text = format!("executes {}", describe(&executed.request));
         self.executed.push(executed);
         Some(text)
@@ -138,7 +149,9 @@ impl Session {
         let executed = self.executed.remove(choice.checked_rem(self.executed.len())?);
         let (request, reply) = (&executed.request, executed.reply.as_deref().unwrap_or_default());
         let mut batches = Vec::new();
-        let Ok(()) = self.prefetcher.before_reply((None, None), request, reply, collect(&mut batches));
+        let Ok(()) = self
+            .prefetcher
+            .before_reply((None, None), request, reply, collect(&mut batches));
 
         self.send_batches(batches, now);
         self.reply(&executed);
@@ -153,7 +166,9 @@ impl Session {
             other => panic!("no script leads to {other:?}"),
         };
 
-        let opcode = header_of(&request).and_then(|header| Opcode::from_wire(header.opcode)).expect("an opcode");
+        let opcode = header_of(&request)
+            .and_then(|header| Opcode::from_wire(header.opcode))
+            .expect("an opcode");
         if opcode.changes_names() || matches!(opcode, Opcode::Write | Opcode::SetAttributes | Opcode::Open) {
             history.record(opcode == Opcode::Write);
         }
@@ -178,7 +193,12 @@ impl Session {
         let id = header_of(&executed.request).expect("a request").unique | FILE_ID;
         let (files, validity) = (Arc::clone(&self.files), executed.validity);
         let hot = validity.and_then(|validity| validity.hot_inode());
-        self.send((Kind::FileReply, id, reply), hot, |payload| files.cache.trailer(validity, payload), executed.time);
+        self.send(
+            (Kind::FileReply, id, reply),
+            hot,
+            |payload| files.cache.trailer(validity, payload),
+            executed.time,
+        );
     }
 
     fn send_batches(&mut self, batches: Vec<PrefetchBatch>, now: usize) {
@@ -191,7 +211,13 @@ impl Session {
         }
     }
 
-    fn send(&mut self, frame: (Kind, u64, Vec<u8>), hot: Option<u64>, trailer: impl FnOnce(&mut Vec<u8>), now: usize) {
+    fn send(
+        &mut self,
+        frame: (Kind, u64, Vec<u8>),
+        hot: Option<u64>,
+        trailer: impl FnOnce(&mut Vec<u8>),
+        now: usize,
+    ) {
         self.flush(hot, now);
         self.push(frame, now);
         let mut payload = Vec::new();
@@ -243,7 +269,10 @@ pub struct Process {
 
 impl Process {
     pub fn start(program: &Path) -> Self {
-        let child = Command::new(program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = Command::new(program)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
         let mut child = child.expect("the process at home");
         let output = BufReader::new(child.stdout.take().expect("a pipe"));
         Self { child, output }
@@ -277,7 +306,9 @@ impl Process {
 
     fn ask(&mut self, line: &str) -> bool {
         let input = self.child.stdin.as_mut().expect("a pipe");
-        input.write_all(format!("{line}\n").as_bytes()).expect("the process at home");
+        input
+            .write_all(format!("{line}\n").as_bytes())
+            .expect("the process at home");
         let mut answer = String::new();
         self.output.read_line(&mut answer).expect("the process at home");
         answer.trim().parse().expect("true or false")

@@ -71,7 +71,8 @@ pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Cove
     };
 
     for seed in seeds {
-        let mut run = |plan: &Plan, coverage: &mut Coverage| World::new(plan, trees.take(), &mut process).run(coverage);
+        let mut run =
+            |plan: &Plan, coverage: &mut Coverage| World::new(plan, trees.take(), &mut process).run(coverage);
         let plan = Plan::new(seed);
         if let Err(failure) = run(&plan, &mut coverage) {
             let (plan, failure) = shrink(plan, failure, |plan| run(plan, &mut coverage).err());
@@ -83,7 +84,11 @@ pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Cove
 
 /// Removes calls from the scripts for as long as the run fails. Without them the order of events is different, so each
 /// candidate also gets other schedules.
-fn shrink(mut plan: Plan, mut failure: Failure, mut run: impl FnMut(&Plan) -> Option<Failure>) -> (Plan, Failure) {
+fn shrink(
+    mut plan: Plan,
+    mut failure: Failure,
+    mut run: impl FnMut(&Plan) -> Option<Failure>,
+) -> (Plan, Failure) {
     let (start, mut random) = (Instant::now(), fastrand::Rng::with_seed(plan.schedule));
     while start.elapsed() < SHRINK_TIME_MAX {
         let candidate = plan.shortened(&mut random);
@@ -95,7 +100,8 @@ fn shrink(mut plan: Plan, mut failure: Failure, mut run: impl FnMut(&Plan) -> Op
 }
 
 fn report(seed: u64, plan: &Plan, failure: &Failure) -> String {
-    let mut text = format!("seed {seed} fails; repeat it with AFIELD_FILES_SEED={seed}\n\nShortened to:\n{plan}\n");
+    let mut text =
+        format!("seed {seed} fails; repeat it with AFIELD_FILES_SEED={seed}\n\nShortened to:\n{plan}\n");
     let skipped = failure.history.len().saturating_sub(HISTORY_LINES_MAX);
     for line in &failure.history[skipped..] {
         writeln!(text, "{line}").expect("a string");

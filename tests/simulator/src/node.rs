@@ -69,8 +69,17 @@ pub struct State {
 }
 
 impl Node {
-    pub fn new(root: Number, scope: Scope, has_content_cache: bool, disabled: Shortcuts, now: Instant) -> Self {
-        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    pub fn new(
+        root: Number,
+        scope: Scope,
+        has_content_cache: bool,
+        disabled: Shortcuts,
+        now: Instant,
+    ) -> Self {
+        let owner = (
+            rustix::process::geteuid().as_raw(),
+            rustix::process::getegid().as_raw(),
+        );
         let mut client = Client::new(owner, None, has_content_cache, now);
         client.set_kernel(init_flag::DIRECT_IO_ALLOW_MMAP, true);
         client.set_can_revalidate(true);
@@ -101,7 +110,10 @@ impl Node {
     pub fn enter(&self, thread: &Thread, call: &Call) {
         let state = &mut *self.state.borrow_mut();
         let changing = self.kernel.changing.borrow();
-        let unsettled = changing.iter().map(|(guest, file)| (*file, state.guests[*guest].known)).collect();
+        let unsettled = changing
+            .iter()
+            .map(|(guest, file)| (*file, state.guests[*guest].known))
+            .collect();
         state.guests[thread.guest] = Activity {
             begun: self.kernel.event.get(),
             known: state.known,
@@ -109,12 +121,18 @@ impl Node {
             lock: state.guests[thread.guest].lock,
             ..Activity::default()
         };
-        state.log.push(format!("guest {} calls {call:?}, knowing time {}", thread.guest, state.known));
+        state.log.push(format!(
+            "guest {} calls {call:?}, knowing time {}",
+            thread.guest, state.known
+        ));
     }
 
     /// Returns to user mode, where the guest can tell the node's other guests what it has learned.
     pub async fn leave(&self, thread: &Thread, result: Result<()>) {
-        self.kernel.changing.borrow_mut().retain(|(guest, _)| *guest != thread.guest);
+        self.kernel
+            .changing
+            .borrow_mut()
+            .retain(|(guest, _)| *guest != thread.guest);
         until(|| (!self.state.borrow().guests[thread.guest].is_stopped).then_some(())).await;
         self.kernel.targets.borrow_mut().remove(&thread.guest);
         self.conclude(thread, result);
@@ -125,16 +143,28 @@ impl Node {
         let state = &mut *self.state.borrow_mut();
         let (activity, seen) = (&state.guests[thread.guest], thread.seen.take());
         let facts: Vec<_> = seen.iter().map(|(_, fact, _)| fact).take(8).collect();
-        state.log.push(format!("guest {} returns {result:?}: {facts:?}", thread.guest));
+        state
+            .log
+            .push(format!("guest {} returns {result:?}: {facts:?}", thread.guest));
         if matches!(result, Err(Errno::EIO | Errno::ESTALE)) && state.is_connected {
-            self.kernel.violation.replace(Some(format!("a call fails with {result:?}")));
+            self.kernel
+                .violation
+                .replace(Some(format!("a call fails with {result:?}")));
         }
 
         for (file, fact, seen) in seen.into_iter().filter(|_| state.is_connected) {
             let unsettled = activity.unsettled.iter().filter(|(other, _)| *other == file);
-            let known = unsettled.map(|(_, known)| *known).fold(activity.known, usize::min);
+            let known = unsettled
+                .map(|(_, known)| *known)
+                .fold(activity.known, usize::min);
             let begun = activity.begun;
-            state.observations.push(Observation { file, fact, known, begun, seen });
+            state.observations.push(Observation {
+                file,
+                fact,
+                known,
+                begun,
+                seen,
+            });
         }
         for index in &activity.acknowledged {
             state.acknowledged[*index].returned = self.kernel.event.get();
@@ -143,15 +173,22 @@ impl Node {
     }
 
     pub fn lock(&self, thread: &Thread, file: Number) {
-        self.state.borrow_mut().guests[thread.guest].lock.get_or_insert((file, self.kernel.event.get()));
+        self.state.borrow_mut().guests[thread.guest]
+            .lock
+            .get_or_insert((file, self.kernel.event.get()));
     }
 
     pub fn unlock(&self, thread: &Thread) {
-        self.state.borrow_mut().end_lock(thread.guest, self.kernel.event.get());
+        self.state
+            .borrow_mut()
+            .end_lock(thread.guest, self.kernel.event.get());
     }
 
     pub async fn message(&self, thread: &Thread) -> Result<()> {
-        self.state.borrow_mut().upward.push(Upward::Message(thread.guest as u64));
+        self.state
+            .borrow_mut()
+            .upward
+            .push(Upward::Message(thread.guest as u64));
         until(|| match &*self.state.borrow() {
             state if !state.is_connected => Some(Err(Errno::EIO)),
             state => state.guests[thread.guest].has_message.then_some(Ok(())),
@@ -177,7 +214,10 @@ impl Node {
         let mut request = Request::parse(&mut bytes).expect("a request");
         let (unique, thread) = (request.header.unique, submitted.thread.as_deref());
         if !state.is_connected {
-            self.kernel.replies.borrow_mut().insert(unique, error_reply(unique, Errno::EIO));
+            self.kernel
+                .replies
+                .borrow_mut()
+                .insert(unique, error_reply(unique, Errno::EIO));
             return Some(format!("fails {text}"));
         }
 
@@ -196,7 +236,9 @@ impl Node {
             match question {
                 Question::Call => context.call = thread.and_then(|thread| thread.call.get()),
                 Question::CreatedName => context.is_created_name = Some(submitted.is_created_name),
-                Question::SeesResult => context.sees_result = Some(thread.is_some_and(|it| !it.is_exiting.get())),
+                Question::SeesResult => {
+                    context.sees_result = Some(thread.is_some_and(|it| !it.is_exiting.get()))
+                }
             }
         }
 
@@ -207,7 +249,14 @@ impl Node {
         if let Some(reply) = reply.filter(|_| !submitted.changes.is_empty()) {
             state.acknowledge(&self.kernel, &submitted, &reply, first);
         }
-        Some(format!("{} {text}", if state.open.contains_key(&unique) { "takes" } else { "answers" }))
+        Some(format!(
+            "{} {text}",
+            if state.open.contains_key(&unique) {
+                "takes"
+            } else {
+                "answers"
+            }
+        ))
     }
 
     /// Admits a frame that home has sent at time `sent_at`.
@@ -227,11 +276,21 @@ impl Node {
         loop {
             let batch = self.state.borrow_mut().client.poll_invalidations();
             for invalidation in batch.iter().flatten() {
-                self.state.borrow_mut().log.push(format!("begins {invalidation:x?}").chars().take(70).collect());
+                self.state
+                    .borrow_mut()
+                    .log
+                    .push(format!("begins {invalidation:x?}").chars().take(70).collect());
                 match *invalidation {
                     Invalidation::Revalidate { inode, attributes } => {
                         let header = RequestHeader::default();
-                        self.kernel.refresh(|| self.state.borrow_mut().client.revalidate(&header, inode, attributes)).await;
+                        self.kernel
+                            .refresh(|| {
+                                self.state
+                                    .borrow_mut()
+                                    .client
+                                    .revalidate(&header, inode, attributes)
+                            })
+                            .await;
                     }
                     _ => self.kernel.invalidate(invalidation).await,
                 }
@@ -241,7 +300,9 @@ impl Node {
             let state = &mut *self.state.borrow_mut();
             batch.inspect(|_| state.client.handle_invalidated());
             while let Some(frame) = state.client.poll_frame() {
-                state.log.push(format!("handles queued {}", describe_frame(&frame)));
+                state
+                    .log
+                    .push(format!("handles queued {}", describe_frame(&frame)));
                 state.deliver(&self.kernel, frame);
             }
             if !state.client.is_invalidating() {
@@ -257,8 +318,14 @@ impl Node {
         let text = match task {
             Event::Retry(bytes) => {
                 let unique = header_of(&bytes).expect("a request").unique;
-                let submitted = Submitted { bytes, ..state.open.remove(&unique).expect("an open request") };
-                self.kernel.queue.borrow_mut().push_back(Queued::Request(submitted));
+                let submitted = Submitted {
+                    bytes,
+                    ..state.open.remove(&unique).expect("an open request")
+                };
+                self.kernel
+                    .queue
+                    .borrow_mut()
+                    .push_back(Queued::Request(submitted));
                 "retries a request"
             }
             Event::Load(mut load) => {
@@ -314,8 +381,13 @@ impl State {
                 let reply = HomeReply::parse(frame.id & !FILE_ID, frame.payload).expect("a valid reply");
                 self.client.handle_reply(reply).expect("a valid reply");
             }
-            Kind::Invalidate => self.client.handle_changes(invalidation::decode(&frame.payload).expect("changes")),
-            Kind::Prefetch => self.client.handle_prefetch(frame.id, &frame.payload).expect("valid replies"),
+            Kind::Invalidate => self
+                .client
+                .handle_changes(invalidation::decode(&frame.payload).expect("changes")),
+            Kind::Prefetch => self
+                .client
+                .handle_prefetch(frame.id, &frame.payload)
+                .expect("valid replies"),
             _ => {
                 let guest = &mut self.guests[frame.id as usize];
                 (guest.has_message, guest.learned) = (true, sent_at);
@@ -330,7 +402,9 @@ impl State {
         for request in self.client.poll_transmit() {
             match self.is_connected {
                 true => self.upward.push(Upward::File(request, None)),
-                false => self.client.handle_unsent(header_of(&request).expect("a request").unique),
+                false => self
+                    .client
+                    .handle_unsent(header_of(&request).expect("a request").unique),
             }
         }
 
@@ -347,7 +421,9 @@ impl State {
                     }
                 }
                 Event::Save(chunks) => self.disk.extend(chunks),
-                Event::SaveWritten(chunks) => self.disk.extend(chunks.into_iter().map(|it| (hash(&it), it.into()))),
+                Event::SaveWritten(chunks) => self
+                    .disk
+                    .extend(chunks.into_iter().map(|it| (hash(&it), it.into()))),
                 Event::Deadline => {}
                 task => self.tasks.push_back(task),
             }
@@ -375,10 +451,17 @@ impl State {
         });
         match sent {
             Some(sent) => *sent = Some(index),
-            None => drop(kernel.violation.replace(Some("a change is acknowledged and not sent".to_owned()))),
+            None => drop(
+                kernel
+                    .violation
+                    .replace(Some("a change is acknowledged and not sent".to_owned())),
+            ),
         }
 
-        submitted.thread.iter().for_each(|thread| self.guests[thread.guest].acknowledged.push(index));
+        submitted
+            .thread
+            .iter()
+            .for_each(|thread| self.guests[thread.guest].acknowledged.push(index));
         self.acknowledged.push(Acknowledged {
             changes: submitted.changes.iter().cloned().map(named).collect(),
             answered: kernel.event.get(),

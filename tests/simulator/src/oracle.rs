@@ -56,7 +56,11 @@ pub enum Change {
     Unlink,
     Empty,
     /// Without a start, the pages are appended.
-    Write { start: Option<usize>, count: usize, tag: u32 },
+    Write {
+        start: Option<usize>,
+        count: usize,
+        tag: u32,
+    },
 }
 
 /// A request that a node has answered without waiting for home.
@@ -97,7 +101,11 @@ impl Fact {
 }
 
 fn execute_bits() -> u32 {
-    if rustix::process::geteuid().is_root() { 0o111 } else { 0o100 }
+    if rustix::process::geteuid().is_root() {
+        0o111
+    } else {
+        0o100
+    }
 }
 
 impl Change {
@@ -147,9 +155,13 @@ impl History {
         while let Some(number) = numbers.pop() {
             let (file, states) = &self.files[&number];
             let state = read(file, states.last().map(|(_, state)| state), is_written);
-            let new = state.entries.iter().filter(|(_, child)| !self.files.contains_key(child));
+            let new = state
+                .entries
+                .iter()
+                .filter(|(_, child)| !self.files.contains_key(child));
             let flags = OFlags::PATH | OFlags::NOFOLLOW;
-            let open = |name: &String| rustix::fs::openat(file, name, flags, Mode::empty()).expect("an entry");
+            let open =
+                |name: &String| rustix::fs::openat(file, name, flags, Mode::empty()).expect("an entry");
             for (child, file) in new.map(|(name, child)| (*child, open(name))).collect::<Vec<_>>() {
                 self.files.insert(child, (file, Vec::new()));
                 numbers.push(child);
@@ -181,13 +193,23 @@ impl History {
         let end = failed.map_or(usize::MAX, |request| request.answered);
 
         for request in acknowledged.iter().filter(|request| request.answered < end) {
-            self.check_executed(request, resolve).map_err(|text| (request.answered, text))?;
+            self.check_executed(request, resolve)
+                .map_err(|text| (request.answered, text))?;
         }
         for observation in observations.iter().filter(|observation| observation.seen < end) {
-            if !(observation.known..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
-                let Observation { file, fact, known, .. } = observation;
+            if !(observation.known..=self.now)
+                .any(|time| self.explains(time, observation, acknowledged, resolve))
+            {
+                let Observation {
+                    file, fact, known, ..
+                } = observation;
                 let mut text = format!("saw {fact:?} of file {file} after time {known}, whose states were");
-                for (time, state) in self.files.get(&resolve(*file)).iter().flat_map(|(_, states)| states) {
+                for (time, state) in self
+                    .files
+                    .get(&resolve(*file))
+                    .iter()
+                    .flat_map(|(_, states)| states)
+                {
                     text += &format!("\n  time {time}: {state:?}");
                 }
                 return Err((observation.seen, text));
@@ -196,20 +218,28 @@ impl History {
         Ok(())
     }
 
-    fn check_executed(&self, request: &Acknowledged, resolve: impl Fn(Number) -> Number + Copy) -> Result<(), String> {
+    fn check_executed(
+        &self,
+        request: &Acknowledged,
+        resolve: impl Fn(Number) -> Number + Copy,
+    ) -> Result<(), String> {
         for (file, change) in &request.changes {
             let after = request.executed.and_then(|time| self.at(resolve(*file), time));
             let mut again = after.cloned().unwrap_or_default();
             match *change {
                 // These depend on the previous state.
                 Change::Unlink | Change::Entry(_, Some(_)) => continue,
-                Change::Write { start: None, count, .. } => again.pages.truncate(again.pages.len().saturating_sub(count)),
+                Change::Write {
+                    start: None, count, ..
+                } => again.pages.truncate(again.pages.len().saturating_sub(count)),
                 _ => {}
             }
             change.apply(&mut again, resolve);
             again.mtime = again.mtime.or(after.and_then(|after| after.mtime));
             if after != Some(&again) {
-                return Err(format!("acknowledged {change:?} of file {file}, which home has left as {after:?}"));
+                return Err(format!(
+                    "acknowledged {change:?} of file {file}, which home has left as {after:?}"
+                ));
             }
         }
         Ok(())
@@ -225,12 +255,23 @@ impl History {
         let file = resolve(observation.file);
         let mut state = self.at(file, time).cloned();
         let is_pending = |request: &&Acknowledged| request.executed.is_none_or(|executed| executed > time);
-        let holds = |state: &Option<State>| state.as_ref().is_some_and(|state| observation.fact.holds(state, resolve));
+        let holds = |state: &Option<State>| {
+            state
+                .as_ref()
+                .is_some_and(|state| observation.fact.holds(state, resolve))
+        };
 
-        let pending = acknowledged.iter().take_while(|request| request.answered <= observation.seen).filter(is_pending);
+        let pending = acknowledged
+            .iter()
+            .take_while(|request| request.answered <= observation.seen)
+            .filter(is_pending);
         let mut is_explained = holds(&state);
         for request in pending {
-            let mut changes = request.changes.iter().filter(|(of, _)| resolve(*of) == file).peekable();
+            let mut changes = request
+                .changes
+                .iter()
+                .filter(|(of, _)| resolve(*of) == file)
+                .peekable();
             if changes.peek().is_none() {
                 continue;
             }
@@ -259,19 +300,24 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     match (FileType::from_raw_mode(status.st_mode), last) {
         (FileType::Directory, _) => {
             let entries = Dir::new(open()).expect("a directory").map_while(Result::ok);
-            let entries = entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.ino()));
+            let entries =
+                entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.ino()));
             state.entries = entries.filter(|(name, _)| !name.starts_with('.')).collect();
         }
         (FileType::Symlink, Some(last)) => state.target.clone_from(&last.target),
         (FileType::Symlink, None) => {
-            state.target = rustix::fs::readlinkat(file, "", Vec::new()).expect("a link").into_bytes();
+            state.target = rustix::fs::readlinkat(file, "", Vec::new())
+                .expect("a link")
+                .into_bytes();
         }
         (_, Some(last)) if !is_written && last.pages.len() * PAGE_BYTES == status.st_size as usize => {
             state.pages.clone_from(&last.pages);
         }
         _ => {
             let mut data = Vec::with_capacity(status.st_size as usize);
-            File::from(open()).read_to_end(&mut data).expect("a readable file");
+            File::from(open())
+                .read_to_end(&mut data)
+                .expect("a readable file");
             state.pages = tags(&data);
         }
     }

@@ -48,7 +48,10 @@ pub enum Call {
 impl Call {
     pub fn has_path(&self) -> bool {
         use Call::*;
-        let is_on_file = matches!(self, Close | Fstat | Read(..) | Write(..) | Truncate(_) | Sync | Lock | Unlock);
+        let is_on_file = matches!(
+            self,
+            Close | Fstat | Read(..) | Write(..) | Truncate(_) | Sync | Lock | Unlock
+        );
         !is_on_file && !matches!(self, Chmod(None, _) | SetTime(None, _) | Message)
     }
 }
@@ -79,7 +82,9 @@ impl Plan {
     pub fn new(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let mut author = Author {
-            directories: (0..random.usize(1..=3)).filter_map(|_| random.choice(DIRECTORIES)).collect(),
+            directories: (0..random.usize(1..=3))
+                .filter_map(|_| random.choice(DIRECTORIES))
+                .collect(),
             names: random.usize(1..=NAMES.len()),
             kinds: (0..random.usize(4..16)).map(|_| random.u32(..EPISODES)).collect(),
             tag: 100,
@@ -92,12 +97,22 @@ impl Plan {
         let scripts = (0..=NODES * GUESTS).map(&mut script).collect();
 
         let share_off = *random.choice(&[0, 0, 1, 4]).unwrap_or(&0);
-        let scopes = [Scope::Nothing, Scope::Files, Scope::Files, Scope::OwnNames, Scope::OwnNames];
+        let scopes = [
+            Scope::Nothing,
+            Scope::Files,
+            Scope::Files,
+            Scope::OwnNames,
+            Scope::OwnNames,
+        ];
         Self {
             scripts,
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
             has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
-            disabled: Shortcut::ALL.iter().copied().filter(|_| random.u8(..10) < share_off).collect(),
+            disabled: Shortcut::ALL
+                .iter()
+                .copied()
+                .filter(|_| random.u8(..10) < share_off)
+                .collect(),
             schedule: random.u64(..),
         }
     }
@@ -105,7 +120,11 @@ impl Plan {
     /// Returns a copy without some calls of one script.
     pub fn shortened(&self, random: &mut Rng) -> Self {
         let mut plan = self.clone();
-        let mut scripts: Vec<_> = plan.scripts.iter_mut().filter(|script| !script.is_empty()).collect();
+        let mut scripts: Vec<_> = plan
+            .scripts
+            .iter_mut()
+            .filter(|script| !script.is_empty())
+            .collect();
         if !scripts.is_empty() {
             let script = scripts.swap_remove(random.usize(..scripts.len()));
             let count = (script.len() >> random.u32(..5)).max(1);
@@ -169,29 +188,75 @@ impl Author {
             0 => vec![Stat(path), Access(other)],
             1 => vec![List(directory), Stat(path)],
             2 | 3 => vec![open(O_RDONLY), self.read(), Fstat, Close],
-            4 => vec![open(O_RDONLY), Read(0, 1), Read(1, 1), Read(2, 1), Read(3, 1), Read(4, 1), Read(5, 1)],
+            4 => vec![
+                open(O_RDONLY),
+                Read(0, 1),
+                Read(1, 1),
+                Read(2, 1),
+                Read(3, 1),
+                Read(4, 1),
+                Read(5, 1),
+            ],
             5 => vec![self.read(), Message, self.read(), Fstat],
-            6 | 7 => vec![open(O_WRONLY | O_CREAT | O_TRUNC), self.write(), Close, open(O_RDONLY), self.read()],
+            6 | 7 => vec![
+                open(O_WRONLY | O_CREAT | O_TRUNC),
+                self.write(),
+                Close,
+                open(O_RDONLY),
+                self.read(),
+            ],
             8 => vec![open(O_RDWR), self.write(), self.read(), self.write(), Fstat],
             9 => vec![open(O_WRONLY | O_CREAT | O_APPEND), self.write(), Close],
             10 => vec![open(O_RDWR), Truncate(self.random.usize(..12)), self.read(), Sync],
-            11 => vec![open(O_RDWR | O_CREAT | O_EXCL), self.write(), Close, Rename(path, other)],
+            11 => vec![
+                open(O_RDWR | O_CREAT | O_EXCL),
+                self.write(),
+                Close,
+                Rename(path, other),
+            ],
             12 => vec![Unlink(path), Stat(other)],
-            13 => vec![Chmod(Some(path.clone()), self.mode()), Access(path), SetTime(Some(other), self.tag())],
+            13 => vec![
+                Chmod(Some(path.clone()), self.mode()),
+                Access(path),
+                SetTime(Some(other), self.tag()),
+            ],
             14 => {
                 let (mode, time) = (Chmod(None, self.mode()), SetTime(None, self.tag()));
-                vec![open(O_RDWR | O_CREAT | O_TRUNC), self.write(), mode, time, Close, Stat(path)]
+                vec![
+                    open(O_RDWR | O_CREAT | O_TRUNC),
+                    self.write(),
+                    mode,
+                    time,
+                    Close,
+                    Stat(path),
+                ]
             }
             15 => vec![Mkdir(new.into()), List(new.into()), Mkdir(directory)],
             16 => vec![Link(path, other.clone()), Stat(other), Rmdir(new.into())],
-            17 => vec![Unlink(path.clone()), Symlink(path.clone(), self.tag()), ReadLink(path), ReadLink(other)],
+            17 => vec![
+                Unlink(path.clone()),
+                Symlink(path.clone(), self.tag()),
+                ReadLink(path),
+                ReadLink(other),
+            ],
             18 => {
-                let flags = if self.random.bool() { O_RDONLY } else { O_RDWR | O_CREAT };
+                let flags = if self.random.bool() {
+                    O_RDONLY
+                } else {
+                    O_RDWR | O_CREAT
+                };
                 vec![open(flags), Lock, self.read(), self.write(), Unlock]
             }
             _ => {
                 let create = open(O_WRONLY | O_CREAT | O_TRUNC);
-                vec![Unlink(path.clone()), Unlink(other.clone()), create, self.write(), Close, Rename(path, other)]
+                vec![
+                    Unlink(path.clone()),
+                    Unlink(other.clone()),
+                    create,
+                    self.write(),
+                    Close,
+                    Rename(path, other),
+                ]
             }
         };
         if self.random.u8(..3) == 0 {
@@ -203,11 +268,22 @@ impl Author {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let off = Shortcut::ALL.iter().filter(|shortcut| self.disabled.contains(**shortcut));
+        let off = Shortcut::ALL
+            .iter()
+            .filter(|shortcut| self.disabled.contains(**shortcut));
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
-        writeln!(f, "  scopes {:?}, content caches {:?}, off {off:?}", self.scopes, self.has_content_cache)?;
+        writeln!(
+            f,
+            "  scopes {:?}, content caches {:?}, off {off:?}",
+            self.scopes, self.has_content_cache
+        )?;
 
-        for (index, script) in self.scripts.iter().enumerate().filter(|(_, script)| !script.is_empty()) {
+        for (index, script) in self
+            .scripts
+            .iter()
+            .enumerate()
+            .filter(|(_, script)| !script.is_empty())
+        {
             match index / GUESTS {
                 NODES => writeln!(f, "  home: {script:?}")?,
                 node => writeln!(f, "  node {node} guest {}: {script:?}", index % GUESTS)?,

@@ -34,7 +34,11 @@ impl Task {
             return false;
         };
         HAS_PROGRESSED.set(false);
-        if body.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+        if body
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+        {
             self.0 = None;
             return true;
         }

@@ -15,7 +15,14 @@ const AGE_MIN: Duration = Duration::from_millis(3050);
 const STOCK: usize = 200;
 
 /// The files and their sizes in pages. Home sends the first two with their `open`, and the last has three chunks.
-const FILES: [(&str, usize); 6] = [("a", 2), ("d/a", 1), ("b", 10), ("d/b", 3), ("d/c", 0), ("d/e/a", 36)];
+const FILES: [(&str, usize); 6] = [
+    ("a", 2),
+    ("d/a", 1),
+    ("b", 10),
+    ("d/b", 3),
+    ("d/c", 0),
+    ("d/e/a", 36),
+];
 
 #[derive(Default)]
 pub struct Trees(VecDeque<(TempDir, Instant)>);

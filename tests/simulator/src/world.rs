@@ -74,7 +74,9 @@ pub struct World<'a> {
 
 fn required_actions() -> impl Iterator<Item = Action> {
     use Action::*;
-    (0..GUESTS).map(Guest).chain([Serve, Deliver, Invalidate, Work, Receive, Execute, Reply, CallAtHome])
+    (0..GUESTS).map(Guest).chain([
+        Serve, Deliver, Invalidate, Work, Receive, Execute, Reply, CallAtHome,
+    ])
 }
 
 impl<'a> World<'a> {
@@ -83,11 +85,23 @@ impl<'a> World<'a> {
         let coherence = Coherence::without_thread().expect("fanotify or inotify");
         let machine = |index: usize| {
             let has_cache = plan.has_content_cache[index];
-            let node = Rc::new(Node::new(history.root, plan.scopes[index], has_cache, plan.disabled, now));
+            let node = Rc::new(Node::new(
+                history.root,
+                plan.scopes[index],
+                has_cache,
+                plan.disabled,
+                now,
+            ));
             let thread = |guest: usize| {
-                let thread = Rc::new(Thread { guest, ..Thread::default() });
+                let thread = Rc::new(Thread {
+                    guest,
+                    ..Thread::default()
+                });
                 let script = plan.scripts[index * GUESTS + guest].clone();
-                (Rc::clone(&thread), Task::new(guest::run(Rc::clone(&node), thread, script)))
+                (
+                    Rc::clone(&thread),
+                    Task::new(guest::run(Rc::clone(&node), thread, script)),
+                )
             };
             Machine {
                 threads: (0..GUESTS).map(thread).collect(),
@@ -119,13 +133,22 @@ impl<'a> World<'a> {
     fn choose_speeds(&mut self) {
         self.actions.clear();
         for node in 0..NODES {
-            for action in required_actions().chain([Action::Flush, Action::Evict, Action::Tick, Action::Kill, Action::Cut]) {
+            for action in required_actions().chain([
+                Action::Flush,
+                Action::Evict,
+                Action::Tick,
+                Action::Kill,
+                Action::Cut,
+            ]) {
                 let weights = match action {
                     Action::CallAtHome | Action::Flush | Action::Evict => [0, 1, 2, 4],
                     Action::Tick | Action::Kill | Action::Cut => [0, 0, 0, 1],
                     _ => [1, 8, 40, 40],
                 };
-                self.actions.extend(std::iter::repeat_n((node, action), weights[self.random.usize(..4)]));
+                self.actions.extend(std::iter::repeat_n(
+                    (node, action),
+                    weights[self.random.usize(..4)],
+                ));
             }
         }
     }
@@ -136,15 +159,28 @@ impl<'a> World<'a> {
         for machine in &self.machines {
             let state = machine.node.state.borrow();
             coverage.observations += state.observations.len();
-            coverage.hits.iter_mut().zip(state.client.hits()).for_each(|(sum, hits)| *sum += hits);
+            coverage
+                .hits
+                .iter_mut()
+                .zip(state.client.hits())
+                .for_each(|(sum, hits)| *sum += hits);
         }
 
         result.map_err(|(event, violation)| {
             // Other nodes matter only through what they do at home.
             let others = (0..NODES).map(|index| format!("node {index}:"));
-            let others: Vec<_> = others.filter(|node| violation.starts_with("node") && !violation.starts_with(node)).collect();
-            let matters = |line: &str| line.contains("executes") || line.contains("at home") || !others.iter().any(|node| line.contains(node));
-            let lines = self.log.into_iter().filter(|(of, line)| *of <= event + 1 && matters(line));
+            let others: Vec<_> = others
+                .filter(|node| violation.starts_with("node") && !violation.starts_with(node))
+                .collect();
+            let matters = |line: &str| {
+                line.contains("executes")
+                    || line.contains("at home")
+                    || !others.iter().any(|node| line.contains(node))
+            };
+            let lines = self
+                .log
+                .into_iter()
+                .filter(|(of, line)| *of <= event + 1 && matters(line));
             Failure {
                 violation: format!("at event {event}: {violation}"),
                 history: lines.map(|(_, line)| line).collect(),
@@ -158,7 +194,11 @@ impl<'a> World<'a> {
         while misses < MISSES_MAX || self.sweep() {
             let (node, action) = self.actions[self.random.usize(..self.actions.len())];
             let is_optional = !required_actions().any(|required| required == action);
-            misses = if self.act(node, action) && !is_optional { 0 } else { misses + 1 };
+            misses = if self.act(node, action) && !is_optional {
+                0
+            } else {
+                misses + 1
+            };
             if self.random.u32(..1000) == 0 {
                 self.choose_speeds();
             }
@@ -170,7 +210,12 @@ impl<'a> World<'a> {
             }
         }
 
-        match self.machines.iter().flat_map(|machine| &machine.threads).all(|(_, task)| task.is_done()) {
+        match self
+            .machines
+            .iter()
+            .flat_map(|machine| &machine.threads)
+            .all(|(_, task)| task.is_done())
+        {
             true => Ok(()),
             false => Err((self.events, "guests wait for ever".to_owned())),
         }
@@ -218,12 +263,16 @@ impl<'a> World<'a> {
             }
 
             _ if !is_connected => None,
-            Action::Deliver => session.transmit(choice % 2 == 0).map(|(frame, sent_at)| node.receive(frame, sent_at)),
+            Action::Deliver => session
+                .transmit(choice % 2 == 0)
+                .map(|(frame, sent_at)| node.receive(frame, sent_at)),
             Action::Receive => at_home(session.receive(history)),
             Action::Execute => at_home(session.start(choice, history)),
             Action::Reply => at_home(session.finish(choice, history.now)),
             Action::Flush => silent(session.flush(None, history.now)),
-            Action::Cut if choice % 64 == 0 => Some(session.failure.insert("the link is lost".to_owned()).clone()),
+            Action::Cut if choice % 64 == 0 => {
+                Some(session.failure.insert("the link is lost".to_owned()).clone())
+            }
             Action::Kill | Action::Cut => None,
         };
         let Some(text) = text else {
@@ -231,7 +280,10 @@ impl<'a> World<'a> {
         };
 
         if is_connected && session.failure.is_some() {
-            machine.threads.iter().for_each(|(thread, _)| thread.is_killed.set(true));
+            machine
+                .threads
+                .iter()
+                .for_each(|(thread, _)| thread.is_killed.set(true));
             node.disconnect();
         }
         let state = &mut *node.state.borrow_mut();
@@ -241,7 +293,10 @@ impl<'a> World<'a> {
         }
 
         self.events += 1;
-        for line in std::iter::once(text).chain(state.log.drain(..)).filter(|line| !line.is_empty() && !line.contains("BatchForget")) {
+        for line in std::iter::once(text)
+            .chain(state.log.drain(..))
+            .filter(|line| !line.is_empty() && !line.contains("BatchForget"))
+        {
             let line = format!("{:5} time {:3} node {index}: {line}", self.events, history.now);
             self.log.push((self.events, line));
         }
@@ -251,24 +306,45 @@ impl<'a> World<'a> {
     fn check(&mut self) -> Result<(), (usize, String)> {
         let mut locks = Vec::new();
         for (index, Machine { node, session, .. }) in self.machines.iter().enumerate() {
-            let (state, on_node) = (&mut *node.state.borrow_mut(), |text| format!("node {index}: {text}"));
+            let (state, on_node) = (&mut *node.state.borrow_mut(), |text| {
+                format!("node {index}: {text}")
+            });
             for &(request, time) in &session.confirmed {
                 state.acknowledged[request].executed = Some(time);
             }
-            let lost = state.acknowledged.iter().find(|request| request.executed.is_none());
+            let lost = state
+                .acknowledged
+                .iter()
+                .find(|request| request.executed.is_none());
             if let (Some(lost), None) = (lost, &session.failure) {
-                return Err((lost.answered, on_node(format!("{:?} is neither at home nor reported", lost.changes))));
+                return Err((
+                    lost.answered,
+                    on_node(format!("{:?} is neither at home nor reported", lost.changes)),
+                ));
             }
 
-            let checked = self.history.check(&state.observations, &state.acknowledged, &session.numbers);
+            let checked = self
+                .history
+                .check(&state.observations, &state.acknowledged, &session.numbers);
             checked.map_err(|(event, text)| (event, on_node(text)))?;
             let number = |file| session.numbers.get(&file).copied().unwrap_or(file);
-            locks.extend(state.locks.iter().map(|&(file, start, end)| (number(file), start, end)));
+            locks.extend(
+                state
+                    .locks
+                    .iter()
+                    .map(|&(file, start, end)| (number(file), start, end)),
+            );
         }
 
         locks.sort_unstable();
-        if let Some(pair) = locks.windows(2).find(|pair| pair[0].0 == pair[1].0 && pair[1].1 < pair[0].2) {
-            return Err((pair[1].1, format!("two guests hold the lock of file {}", pair[0].0)));
+        if let Some(pair) = locks
+            .windows(2)
+            .find(|pair| pair[0].0 == pair[1].0 && pair[1].1 < pair[0].2)
+        {
+            return Err((
+                pair[1].1,
+                format!("two guests hold the lock of file {}", pair[0].0),
+            ));
         }
         (0..NODES).try_for_each(|index| self.check_leaks(index))
     }
@@ -284,9 +360,10 @@ impl<'a> World<'a> {
         // The root stays, and may be open.
         let session = &self.machines[index].session;
         match session.files.counts() {
-            (inodes @ 2.., handles, _) | (inodes, handles @ 2.., _) if session.failure.is_none() => {
-                Err((self.events, format!("node {index}: home still has {inodes} inodes and {handles} handles")))
-            }
+            (inodes @ 2.., handles, _) | (inodes, handles @ 2.., _) if session.failure.is_none() => Err((
+                self.events,
+                format!("node {index}: home still has {inodes} inodes and {handles} handles"),
+            )),
             _ => Ok(()),
         }
     }

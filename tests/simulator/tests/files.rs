@@ -8,11 +8,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use afield_link::shortcuts::Shortcut;
+use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_simulator::simulate;
 
 /// Number of seeds that run by default, in about a minute.
-const SEEDS: u64 = 1000;
+const SEEDS: u64 = 1500;
+
+/// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files,
+/// other mounts, or large directories.
+const UNCOVERED: &str = "";
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))
@@ -21,17 +25,30 @@ fn setting(name: &str) -> Option<u64> {
 #[test]
 fn guests_see_what_native_processes_could() {
     let start = Instant::now();
-    let seeds: Box<dyn Iterator<Item = u64>> = match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
-        (None, None) => Box::new(0..SEEDS),
-        (Some(seed), None) => Box::new(seed..=seed),
-        (seed, Some(seconds)) => {
-            let first = seed.unwrap_or_else(|| fastrand::u64(..1 << 48));
-            Box::new((first..).take_while(move |_| start.elapsed() < Duration::from_secs(seconds)))
-        }
-    };
+    let seeds: Box<dyn Iterator<Item = u64>> =
+        match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
+            (None, None) => Box::new(0..SEEDS),
+            (Some(seed), None) => Box::new(seed..=seed),
+            (seed, Some(seconds)) => {
+                let first = seed.unwrap_or_else(|| fastrand::u64(..1 << 48));
+                Box::new((first..).take_while(move |_| start.elapsed() < Duration::from_secs(seconds)))
+            }
+        };
 
     let process = Path::new(env!("CARGO_BIN_EXE_process-at-home"));
     let coverage = simulate(process, seeds).unwrap_or_else(|report| panic!("{report}"));
-    let hits: Vec<_> = Shortcut::ALL.iter().map(|shortcut| shortcut.name()).zip(&coverage.hits).collect();
-    println!("{} runs, {} observations; hits: {hits:?}", coverage.runs, coverage.observations);
+    let hits: Vec<_> = Shortcut::ALL
+        .iter()
+        .map(|shortcut| shortcut.name())
+        .zip(&coverage.hits)
+        .collect();
+    println!(
+        "{} runs, {} observations; hits: {hits:?}",
+        coverage.runs, coverage.observations
+    );
+
+    let uncovered: Shortcuts = UNCOVERED.parse().unwrap();
+    let is_missed = |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !uncovered.contains(**shortcut);
+    let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
+    assert!(missed.is_empty() || coverage.runs < SEEDS, "no run has used {missed:?}");
 }

@@ -92,6 +92,8 @@ struct Cost {
     /// These two are as in `afield explain --json`.
     causes: Value,
     paths: Value,
+    /// The requests that each shortcut has answered.
+    shortcuts: BTreeMap<String, u64>,
 }
 
 /// The run with the median number of waits.
@@ -243,7 +245,7 @@ impl<'a> Workload<'a> {
         options.push("--");
 
         let links = || self.query(&["ps", "--links", "--json"]);
-        let (before, start) = (links()?, Instant::now());
+        let (before, hits_before, start) = (links()?, self.hits()?, Instant::now());
         let (pid, outputs) = self.run(&options)?;
         let (seconds, after) = (start.elapsed().as_secs_f64(), links()?);
         let mut paths = expected.keys().chain(outputs.keys());
@@ -261,6 +263,10 @@ impl<'a> Workload<'a> {
             let missing = || Failure::Other(format!("{}: the agent reports no counts", name(self.tool)));
             value.as_u64().ok_or_else(missing)
         };
+        let mut shortcuts = self.hits()?;
+        for (name, hits) in &mut shortcuts {
+            *hits = hits.saturating_sub(hits_before.get(name).copied().unwrap_or(0));
+        }
         let bytes = |key| Ok::<_, Failure>(number(&after[0][key])?.saturating_sub(number(&before[0][key])?));
         Ok(Cost {
             waits: number(&explained["all"]["trips"])?,
@@ -269,7 +275,20 @@ impl<'a> Workload<'a> {
             seconds,
             causes: explained["all"]["causes"].take(),
             paths: explained["paths"].take(),
+            shortcuts,
         })
+    }
+
+    /// Returns the session's counts of each shortcut.
+    fn hits(&self) -> Result<BTreeMap<String, u64>, Failure> {
+        let all = self.query(&["explain", "--shortcuts", "--json"])?;
+        let count = |one: &Value| {
+            Some((
+                one["name"].as_str()?.to_owned(),
+                one["hits"][cluster::NAME].as_u64()?,
+            ))
+        };
+        Ok(all.as_array().into_iter().flatten().filter_map(count).collect())
     }
 
     fn query(&self, words: &[&str]) -> Result<Value, Failure> {

@@ -4,7 +4,7 @@
 //! descriptor, the node needs that handle, which the kernel reveals only in FUSE requests. The sandbox's init therefore
 //! makes a *probe*: it tests the descriptor for a lock at an offset that no program uses.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use afield_abi::fuse::{
     FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockReply, LockRequest, Opcode,
@@ -24,6 +24,9 @@ pub struct Locks {
     inodes: HashSet<u64>,
     /// The handles that may hold `flock` or open file description locks.
     handles: HashSet<u64>,
+    /// By handle, the processes and lock owners that have taken record locks through a shared handle, unless a `FLUSH`
+    /// has shown that the kernel reports its closes.
+    pub(crate) unflushed: HashMap<u64, BTreeSet<(Pid, u64)>>,
     probe_next: u32,
     /// The handles that probes have revealed, by probe ID.
     probed: HashMap<u32, u64>,

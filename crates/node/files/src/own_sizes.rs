@@ -22,7 +22,8 @@ impl OwnSizes {
         let (offset, length) = match request.opcode {
             Opcode::Write => {
                 let write: WriteRequest = request.record().ok()?;
-                let is_placed = write.write_flags & write_flag::CACHE == 0 && write.flags as i32 & libc::O_APPEND == 0;
+                let is_placed =
+                    write.write_flags & write_flag::CACHE == 0 && write.flags as i32 & libc::O_APPEND == 0;
                 is_placed.then_some((write.offset, write.size.into()))?
             }
             Opcode::SetAttributes => {
@@ -32,7 +33,8 @@ impl OwnSizes {
             }
             Opcode::Allocate => {
                 let range: AllocateRequest = request.record().ok()?;
-                (range.mode as i32 & libc::FALLOC_FL_KEEP_SIZE == 0).then_some((range.offset, range.length))?
+                (range.mode as i32 & libc::FALLOC_FL_KEEP_SIZE == 0)
+                    .then_some((range.offset, range.length))?
             }
             Opcode::Open => {
                 let open: OpenRequest = request.record().ok()?;

@@ -262,7 +262,9 @@ impl WriteBehind {
 
     /// Returns whether home has confirmed all writes through the open files of `inode`.
     pub fn is_confirmed(&self, inode: u64) -> bool {
-        self.inodes.get(&inode).is_none_or(|inode| inode.last <= self.confirmed)
+        self.inodes
+            .get(&inode)
+            .is_none_or(|inode| inode.last <= self.confirmed)
     }
 
     /// Returns whether any open file allows shared writable mappings.

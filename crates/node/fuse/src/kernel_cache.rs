@@ -317,7 +317,12 @@ impl KernelCache {
     ///
     /// Returns invalidations for the entries that had no record. They are needed if an invalidation is under way,
     /// because that looks for such an entry under its old name.
-    pub fn moved(&mut self, (from, old): (u64, &[u8]), (to, new): (u64, &[u8]), exchanged: bool) -> Vec<Invalidation> {
+    pub fn moved(
+        &mut self,
+        (from, old): (u64, &[u8]),
+        (to, new): (u64, &[u8]),
+        exchanged: bool,
+    ) -> Vec<Invalidation> {
         let moved = self.cached_entry(from, old);
         let replaced = self.cached_entry(to, new);
         self.removed(from, old);
@@ -326,7 +331,10 @@ impl KernelCache {
         }
 
         let mut unrecorded = Vec::new();
-        for (directory, name, inode) in [(to, new, moved)].into_iter().chain(exchanged.then_some((from, old, replaced))) {
+        for (directory, name, inode) in [(to, new, moved)]
+            .into_iter()
+            .chain(exchanged.then_some((from, old, replaced)))
+        {
             let Some(inode) = inode else {
                 self.removed(directory, name);
                 unrecorded.push(self.notice(directory, name.into()));

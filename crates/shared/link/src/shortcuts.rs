@@ -61,6 +61,8 @@ shortcuts! {
     FixedEntries "fixed-entries",
     /// Opens a file with a handle that home has returned before.
     CachedOpens "cached-opens",
+    /// Tells the kernel not to report the `close` of such a file, if the guest may not write it.
+    NoFlush "no-flush",
     /// Opens a file that guests have just written.
     OpenBehind "open-behind",
     /// Reopens the closed files that followed an opened one last time.

@@ -41,7 +41,11 @@ fn the_tree_matches_a_native_run() {
                 include_str!("../../programs/random_changes.py"),
             ),
             assign("model", include_str!("../../programs/keep_model.py")),
-            format!(r#"python3 -c "$model" {} {}"#, random.below(1 << 32), rounds(8, 16)),
+            format!(
+                r#"python3 -c "$model" {} {}"#,
+                random.below(1 << 32),
+                rounds(8, 16)
+            ),
         ];
         transcript(Mode::TCP, &["python3", "strace"], &script.concat(), "");
     }

@@ -14,7 +14,11 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
     let bytes = |word: &str| u64::from(number(word)) * PAGE_BYTES as u64;
     let open_path = |path: &str, flags: u32| {
         let flags = OFlags::from_bits_retain(flags) | OFlags::NOFOLLOW;
-        io::Result::Ok(File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o600))?))
+        io::Result::Ok(File::from(rustix::fs::open(
+            path,
+            flags,
+            Mode::from_raw_mode(0o600),
+        )?))
     };
     let target = |path: &str| match (path, &*open) {
         ("-", Some(file)) => file.try_clone(),
@@ -25,7 +29,9 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
         ["cd", path] => std::env::set_current_dir(path),
         ["open", path, flags] => open_path(path, number(flags)).map(|file| *open = Some(file)),
         ["close"] => open.take().map(drop).ok_or(io::ErrorKind::NotFound.into()),
-        ["write", start, count, tag] => target("-")?.write_all_at(&pages(number(tag), number(count) as usize), bytes(start)),
+        ["write", start, count, tag] => {
+            target("-")?.write_all_at(&pages(number(tag), number(count) as usize), bytes(start))
+        }
         ["truncate", size] => target("-")?.set_len(bytes(size)),
         ["chmod", path, mode] => target(path)?.set_permissions(Permissions::from_mode(number(mode))),
         ["time", path, seconds] => {

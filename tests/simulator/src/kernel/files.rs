@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::{
-    AttributesReply, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_FLOCK, LockRequest, Opcode, OpenReply,
-    OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest, SetAttributesRequest, WriteRequest, open_reply_flag,
-    set_flag,
+    AttributesReply, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_FLOCK, LockRequest, Opcode,
+    OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest, SetAttributesRequest, WriteRequest,
+    open_reply_flag, set_flag,
 };
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -29,19 +29,29 @@ impl File {
     }
 
     fn require(&self, excluded_access: i32) -> Result<()> {
-        if self.flags & libc::O_ACCMODE == excluded_access { Err(Errno::EBADF) } else { Ok(()) }
+        if self.flags & libc::O_ACCMODE == excluded_access {
+            Err(Errno::EBADF)
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Kernel {
     pub async fn open(&self, thread: &Rc<Thread>, path: &str, flags: i32) -> Result<File> {
         if flags & libc::O_CREAT == 0 {
-            return self.open_inode(thread, self.walk(thread, path).await?, flags).await;
+            return self
+                .open_inode(thread, self.walk(thread, path).await?, flags)
+                .await;
         }
 
         let (directory, name) = self.parent(thread, path).await?;
         let lock = directory.lock.exclusive().await;
-        let intent = if flags & libc::O_EXCL == 0 { Intent::Locked } else { Intent::Exclusive };
+        let intent = if flags & libc::O_EXCL == 0 {
+            Intent::Locked
+        } else {
+            Intent::Exclusive
+        };
         match self.look_up(thread, &directory, name, intent).await? {
             None => self.create(thread, &directory, name, flags).await,
             Some(_) if intent == Intent::Exclusive => Err(Errno::EEXIST),
@@ -52,7 +62,13 @@ impl Kernel {
         }
     }
 
-    async fn create(&self, thread: &Rc<Thread>, directory: &Rc<Inode>, name: &str, flags: i32) -> Result<File> {
+    async fn create(
+        &self,
+        thread: &Rc<Thread>,
+        directory: &Rc<Inode>,
+        name: &str,
+        flags: i32,
+    ) -> Result<File> {
         self.begin_change(thread, &[directory]);
         let request = CreateRequest {
             flags: flags as u32,
@@ -60,13 +76,23 @@ impl Kernel {
             ..CreateRequest::default()
         };
         let request = Submitted {
-            changes: vec![(directory.number, Change::Entry(name.to_owned(), Some(NEW_FILE))), (NEW_FILE, Change::Empty)],
-            ..self.prepare(Some(thread), Opcode::Create, directory, &[request.as_bytes(), name.as_bytes(), &[0]])
+            changes: vec![
+                (directory.number, Change::Entry(name.to_owned(), Some(NEW_FILE))),
+                (NEW_FILE, Change::Empty),
+            ],
+            ..self.prepare(
+                Some(thread),
+                Opcode::Create,
+                directory,
+                &[request.as_bytes(), name.as_bytes(), &[0]],
+            )
         };
         let reply = self.submit(request).await?;
 
         let inode = self.instantiate(directory, name, &record(&reply)).await;
-        Ok(self.finish_open(inode, &record(&reply[size_of::<EntryReply>()..]), flags).await)
+        Ok(self
+            .finish_open(inode, &record(&reply[size_of::<EntryReply>()..]), flags)
+            .await)
     }
 
     pub(super) async fn open_inode(&self, thread: &Rc<Thread>, inode: Rc<Inode>, flags: i32) -> Result<File> {
@@ -115,14 +141,20 @@ impl Kernel {
             handle: file.handle,
             ..FlushRequest::default()
         };
-        let result = self.ask(thread, Opcode::Flush, &file.inode, &[request.as_bytes()]).await;
+        let result = self
+            .ask(thread, Opcode::Flush, &file.inode, &[request.as_bytes()])
+            .await;
         thread.is_killed.set(was_killed);
         self.release(&file);
         result.map(drop)
     }
 
     pub(super) fn release(&self, file: &File) {
-        let opcode = if file.inode.kind() == libc::S_IFDIR { Opcode::ReleaseDirectory } else { Opcode::Release };
+        let opcode = if file.inode.kind() == libc::S_IFDIR {
+            Opcode::ReleaseDirectory
+        } else {
+            Opcode::Release
+        };
         let request = ReleaseRequest {
             handle: file.handle,
             flags: file.flags as u32,
@@ -132,7 +164,13 @@ impl Kernel {
         self.queue.borrow_mut().push_back(Queued::Request(request));
     }
 
-    async fn send_read(&self, thread: &Rc<Thread>, file: &File, start: usize, count: usize) -> Result<Vec<u32>> {
+    async fn send_read(
+        &self,
+        thread: &Rc<Thread>,
+        file: &File,
+        start: usize,
+        count: usize,
+    ) -> Result<Vec<u32>> {
         let request = ReadRequest {
             handle: file.handle,
             offset: (start * PAGE_BYTES) as u64,
@@ -141,7 +179,9 @@ impl Kernel {
             flags: file.flags as u32,
             ..ReadRequest::default()
         };
-        let data = self.ask(thread, Opcode::Read, &file.inode, &[request.as_bytes()]).await?;
+        let data = self
+            .ask(thread, Opcode::Read, &file.inode, &[request.as_bytes()])
+            .await?;
         assert!(data.len() <= count * PAGE_BYTES, "the kernel rejects this reply");
         // The atime.
         file.inode.is_valid.set(false);
@@ -158,7 +198,11 @@ impl Kernel {
 
         let (inode, end) = (&file.inode, start + data.len());
         // A documented difference: the kernel has ignored a short read, and shows zeros beyond the end.
-        let zeros = data.iter().rev().take_while(|tag| **tag == 0 && inode.missed_end.get()).count();
+        let zeros = data
+            .iter()
+            .rev()
+            .take_while(|tag| **tag == 0 && inode.missed_end.get())
+            .count();
         let min = if data.len() == zeros { 0 } else { end - zeros };
         self.see(thread, inode, Fact::Size(min, usize::MAX));
         // A documented difference: the kernel has dropped the size in a reply, because the file has changed elsewhere.
@@ -166,11 +210,19 @@ impl Kernel {
         if data.len() < count && !may_end_early {
             self.see(thread, inode, Fact::Size(0, end));
         }
-        (start..).zip(data).for_each(|(index, tag)| self.see(thread, inode, Fact::Page(index, tag)));
+        (start..)
+            .zip(data)
+            .for_each(|(index, tag)| self.see(thread, inode, Fact::Page(index, tag)));
         Ok(())
     }
 
-    async fn read_cached(&self, thread: &Rc<Thread>, file: &File, start: usize, count: usize) -> Result<Vec<u32>> {
+    async fn read_cached(
+        &self,
+        thread: &Rc<Thread>,
+        file: &File,
+        start: usize,
+        count: usize,
+    ) -> Result<Vec<u32>> {
         let inode = &file.inode;
         if !inode.is_size_valid.get() {
             self.get_attributes(thread, inode, Some(file.handle)).await?;
@@ -217,7 +269,12 @@ impl Kernel {
         Ok(())
     }
 
-    pub async fn write(&self, thread: &Rc<Thread>, file: &File, (start, count, tag): (usize, usize, u32)) -> Result<()> {
+    pub async fn write(
+        &self,
+        thread: &Rc<Thread>,
+        file: &File,
+        (start, count, tag): (usize, usize, u32),
+    ) -> Result<()> {
         file.require(libc::O_RDONLY)?;
         let inode = &file.inode;
         let _lock = inode.lock.exclusive().await;
@@ -238,15 +295,31 @@ impl Kernel {
         };
         let start_known = (!is_append).then_some(start);
         let request = Submitted {
-            changes: vec![(inode.number, Change::Write { start: start_known, count, tag })],
-            ..self.prepare(Some(thread), Opcode::Write, inode, &[request.as_bytes(), &pages(tag, count)])
+            changes: vec![(
+                inode.number,
+                Change::Write {
+                    start: start_known,
+                    count,
+                    tag,
+                },
+            )],
+            ..self.prepare(
+                Some(thread),
+                Opcode::Write,
+                inode,
+                &[request.as_bytes(), &pages(tag, count)],
+            )
         };
         let result = self.submit(request).await;
 
         let mut pages = inode.pages.borrow_mut();
         pages.retain(|index, _| !(start..start + count).contains(index));
         result?;
-        pages.extend((start..start + count).filter(|_| !file.is_direct()).map(|index| (index, tag)));
+        pages.extend(
+            (start..start + count)
+                .filter(|_| !file.is_direct())
+                .map(|index| (index, tag)),
+        );
         // `fuse_write_update_attr`.
         self.bump(inode);
         inode.set_size(inode.size().max(start + count));
@@ -254,7 +327,13 @@ impl Kernel {
         Ok(())
     }
 
-    async fn set_attributes(&self, thread: &Rc<Thread>, inode: &Rc<Inode>, request: SetAttributesRequest, change: Option<Change>) -> Result<()> {
+    async fn set_attributes(
+        &self,
+        thread: &Rc<Thread>,
+        inode: &Rc<Inode>,
+        request: SetAttributesRequest,
+        change: Option<Change>,
+    ) -> Result<()> {
         if inode.kind() != libc::S_IFREG {
             return Err(Errno::EINVAL);
         }
@@ -266,7 +345,8 @@ impl Kernel {
         };
 
         let reply: AttributesReply = record(&self.submit(submitted).await?);
-        self.change_attributes(inode, reply.attributes, reply.valid, 0).await;
+        self.change_attributes(inode, reply.attributes, reply.valid, 0)
+            .await;
         Ok(())
     }
 
@@ -287,7 +367,8 @@ impl Kernel {
             mode: libc::S_IFREG | mode,
             ..SetAttributesRequest::default()
         };
-        self.set_attributes(thread, inode, request, Some(Change::Mode(mode))).await
+        self.set_attributes(thread, inode, request, Some(Change::Mode(mode)))
+            .await
     }
 
     pub async fn set_time(&self, thread: &Rc<Thread>, inode: &Rc<Inode>, mtime: u64) -> Result<()> {
@@ -296,12 +377,20 @@ impl Kernel {
             mtime,
             ..SetAttributesRequest::default()
         };
-        self.set_attributes(thread, inode, request, Some(Change::Mtime(mtime))).await
+        self.set_attributes(thread, inode, request, Some(Change::Mtime(mtime)))
+            .await
     }
 
     /// `fdatasync`.
     pub async fn sync(&self, thread: &Rc<Thread>, file: &File) -> Result<()> {
-        self.ask(thread, Opcode::Sync, &file.inode, &[file.handle.as_bytes(), 1u64.as_bytes()]).await.map(drop)
+        self.ask(
+            thread,
+            Opcode::Sync,
+            &file.inode,
+            &[file.handle.as_bytes(), 1u64.as_bytes()],
+        )
+        .await
+        .map(drop)
     }
 
     /// `flock` without waiting.
@@ -316,6 +405,8 @@ impl Kernel {
             flags: LOCK_FLOCK,
             ..LockRequest::default()
         };
-        self.ask(thread, Opcode::SetLock, &file.inode, &[request.as_bytes()]).await.map(drop)
+        self.ask(thread, Opcode::SetLock, &file.inode, &[request.as_bytes()])
+            .await
+            .map(drop)
     }
 }

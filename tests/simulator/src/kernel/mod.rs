@@ -150,7 +150,10 @@ impl Inode {
 
     fn set_size(&self, pages: usize) {
         let size = (pages * PAGE_BYTES) as u64;
-        self.attributes.set(Attributes { size, ..self.attributes.get() });
+        self.attributes.set(Attributes {
+            size,
+            ..self.attributes.get()
+        });
     }
 
     fn invalidate_attributes(&self) {
@@ -189,12 +192,17 @@ impl Kernel {
     }
 
     fn see(&self, thread: &Thread, inode: &Inode, fact: Fact) {
-        thread.seen.borrow_mut().push((inode.number, fact, self.event.get()));
+        thread
+            .seen
+            .borrow_mut()
+            .push((inode.number, fact, self.event.get()));
     }
 
     /// Records that the thread's call may change these files.
     fn begin_change(&self, thread: &Thread, inodes: &[&Rc<Inode>]) {
-        self.changing.borrow_mut().extend(inodes.iter().map(|inode| (thread.guest, inode.number)));
+        self.changing
+            .borrow_mut()
+            .extend(inodes.iter().map(|inode| (thread.guest, inode.number)));
     }
 
     fn bump(&self, inode: &Inode) {
@@ -203,7 +211,13 @@ impl Kernel {
     }
 
     /// Builds a request. Without a thread, it is sent in the background.
-    fn prepare(&self, thread: Option<&Rc<Thread>>, opcode: Opcode, inode: &Inode, parts: &[&[u8]]) -> Submitted {
+    fn prepare(
+        &self,
+        thread: Option<&Rc<Thread>>,
+        opcode: Opcode,
+        inode: &Inode,
+        parts: &[&[u8]],
+    ) -> Submitted {
         self.unique.set(self.unique.get() + 2);
         let header = RequestHeader {
             opcode: opcode as u32,
@@ -226,22 +240,37 @@ impl Kernel {
     async fn submit(&self, request: Submitted) -> Result<Vec<u8>> {
         let unique = record::<RequestHeader>(&request.bytes).unique;
         preempt().await;
-        if request.thread.as_ref().is_some_and(|thread| thread.is_killed.get() && !thread.is_exiting.get()) {
+        if request
+            .thread
+            .as_ref()
+            .is_some_and(|thread| thread.is_killed.get() && !thread.is_exiting.get())
+        {
             return Err(Errno::EINTR);
         }
 
         self.queue.borrow_mut().push_back(Queued::Request(request));
         let mut reply = until(|| self.replies.borrow_mut().remove(&unique)).await;
         let header: ReplyHeader = record(&reply);
-        assert_eq!(header.length as usize, reply.len(), "the kernel rejects this reply");
+        assert_eq!(
+            header.length as usize,
+            reply.len(),
+            "the kernel rejects this reply"
+        );
         match header.error {
             0 => Ok(reply.split_off(size_of::<ReplyHeader>())),
             error => Err(Errno::from_raw(-error)),
         }
     }
 
-    async fn ask(&self, thread: &Rc<Thread>, opcode: Opcode, inode: &Inode, parts: &[&[u8]]) -> Result<Vec<u8>> {
-        self.submit(self.prepare(Some(thread), opcode, inode, parts)).await
+    async fn ask(
+        &self,
+        thread: &Rc<Thread>,
+        opcode: Opcode,
+        inode: &Inode,
+        parts: &[&[u8]],
+    ) -> Result<Vec<u8>> {
+        self.submit(self.prepare(Some(thread), opcode, inode, parts))
+            .await
     }
 
     /// `fuse_change_attributes`. `version` is the connection's when the request was made, or 0.
@@ -270,20 +299,31 @@ impl Kernel {
         let new = || Inode::new(entry.inode, entry.attributes);
         let inode = Rc::clone(self.inodes.borrow_mut().entry(entry.inode).or_insert_with(new));
         inode.lookups.set(inode.lookups.get() + 1);
-        self.change_attributes(&inode, entry.attributes, entry.attributes_valid, version).await;
+        self.change_attributes(&inode, entry.attributes, entry.attributes_valid, version)
+            .await;
         inode
     }
 
     /// `fuse_do_getattr`.
-    async fn get_attributes(&self, thread: &Rc<Thread>, inode: &Inode, handle: Option<u64>) -> Result<Attributes> {
+    async fn get_attributes(
+        &self,
+        thread: &Rc<Thread>,
+        inode: &Inode,
+        handle: Option<u64>,
+    ) -> Result<Attributes> {
         let version = self.version.get();
         let request = GetAttributesRequest {
             flags: if handle.is_some() { GET_HANDLE } else { 0 },
             handle: handle.unwrap_or(0),
             ..GetAttributesRequest::default()
         };
-        let reply: AttributesReply = record(&self.ask(thread, Opcode::GetAttributes, inode, &[request.as_bytes()]).await?);
-        self.change_attributes(inode, reply.attributes, reply.valid, version).await;
+        let reply: AttributesReply = record(
+            &self
+                .ask(thread, Opcode::GetAttributes, inode, &[request.as_bytes()])
+                .await?,
+        );
+        self.change_attributes(inode, reply.attributes, reply.valid, version)
+            .await;
         Ok(reply.attributes)
     }
 
@@ -293,13 +333,20 @@ impl Kernel {
             false => self.get_attributes(thread, inode, None).await?,
         };
         if attributes.inode & ASSIGNED != 0 {
-            self.violation.replace(Some(format!("stat reports the placeholder {:x}", attributes.inode)));
+            self.violation.replace(Some(format!(
+                "stat reports the placeholder {:x}",
+                attributes.inode
+            )));
         }
 
         self.see(thread, inode, Fact::Mode(attributes.mode));
         if inode.kind() == libc::S_IFREG {
             let size = attributes.size as usize / PAGE_BYTES;
-            for fact in [Fact::Size(size, size), Fact::Links(attributes.links), Fact::Mtime(attributes.mtime)] {
+            for fact in [
+                Fact::Size(size, size),
+                Fact::Links(attributes.links),
+                Fact::Mtime(attributes.mtime),
+            ] {
                 self.see(thread, inode, fact);
             }
         }
@@ -310,20 +357,34 @@ impl Kernel {
     pub fn evict(&self, choice: usize) -> Option<u64> {
         let (mut inodes, mut dentries) = (self.inodes.borrow_mut(), self.dentries.borrow_mut());
         let is_unused = |inode: &Rc<Inode>| {
-            let is_it = |dentry: &&Rc<Dentry>| dentry.inode.as_ref().is_some_and(|other| other.id == inode.id);
-            let names = dentries.values().filter(is_it).filter(|dentry| Rc::strong_count(dentry) == 1);
-            let has_children = dentries.iter().any(|((parent, _), it)| *parent == inode.id && it.inode.is_some());
+            let is_it =
+                |dentry: &&Rc<Dentry>| dentry.inode.as_ref().is_some_and(|other| other.id == inode.id);
+            let names = dentries
+                .values()
+                .filter(is_it)
+                .filter(|dentry| Rc::strong_count(dentry) == 1);
+            let has_children = dentries
+                .iter()
+                .any(|((parent, _), it)| *parent == inode.id && it.inode.is_some());
             Rc::strong_count(inode) == 1 + names.count() && !has_children
         };
-        let unused: Vec<u64> = inodes.values().filter(|inode| is_unused(inode)).map(|inode| inode.id).collect();
+        let unused: Vec<u64> = inodes
+            .values()
+            .filter(|inode| is_unused(inode))
+            .map(|inode| inode.id)
+            .collect();
         let inode = inodes.remove(&unused[choice.checked_rem(unused.len())?])?;
 
-        dentries.retain(|(parent, _), it| *parent != inode.id && it.inode.as_ref().is_none_or(|it| it.id != inode.id));
+        dentries.retain(|(parent, _), it| {
+            *parent != inode.id && it.inode.as_ref().is_none_or(|it| it.id != inode.id)
+        });
         self.forget(inode.id, inode.lookups.get());
         Some(inode.id)
     }
 
     fn forget(&self, inode: u64, lookups: u64) {
-        self.queue.borrow_mut().push_back(Queued::Forget(ForgetOne { inode, lookups }));
+        self.queue
+            .borrow_mut()
+            .push_back(Queued::Forget(ForgetOne { inode, lookups }));
     }
 }

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use afield_abi::fuse::{
-    AccessRequest, Entries, EntryReply, LinkRequest, MakeDirectoryRequest, Opcode, ReadRequest, RenameRequest,
-    open_reply_flag,
+    AccessRequest, Entries, EntryReply, LinkRequest, MakeDirectoryRequest, Opcode, ReadRequest,
+    RenameRequest, open_reply_flag,
 };
 use zerocopy::IntoBytes;
 
@@ -32,17 +32,25 @@ const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "n"];
 
 impl Kernel {
     fn dentry(&self, directory: &Inode, name: &str) -> Option<Rc<Dentry>> {
-        self.dentries.borrow().get(&(directory.id, name.to_owned())).cloned()
+        self.dentries
+            .borrow()
+            .get(&(directory.id, name.to_owned()))
+            .cloned()
     }
 
     pub(super) fn set_dentry(&self, directory: &Inode, name: &str, inode: Option<Rc<Inode>>, is_valid: bool) {
         let is_valid = Cell::new(is_valid);
         let dentry = Rc::new(Dentry { inode, is_valid });
-        self.dentries.borrow_mut().insert((directory.id, name.to_owned()), dentry);
+        self.dentries
+            .borrow_mut()
+            .insert((directory.id, name.to_owned()), dentry);
     }
 
     pub(super) fn drop_dentry(&self, directory: u64, name: &str) -> bool {
-        self.dentries.borrow_mut().remove(&(directory, name.to_owned())).is_some()
+        self.dentries
+            .borrow_mut()
+            .remove(&(directory, name.to_owned()))
+            .is_some()
     }
 
     /// `fuse_dir_changed`.
@@ -55,19 +63,32 @@ impl Kernel {
     pub async fn parent<'a>(&self, thread: &Rc<Thread>, path: &'a str) -> Result<(Rc<Inode>, &'a str)> {
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
         let directory = self.walk(thread, above).await?;
-        if directory.kind() == libc::S_IFDIR { Ok((directory, name)) } else { Err(Errno::ENOTDIR) }
+        if directory.kind() == libc::S_IFDIR {
+            Ok((directory, name))
+        } else {
+            Err(Errno::ENOTDIR)
+        }
     }
 
     /// Resolves a path without following symbolic links.
     pub async fn walk(&self, thread: &Rc<Thread>, path: &str) -> Result<Rc<Inode>> {
         let mut inode = Rc::clone(&self.root);
         for name in path.split('/').filter(|name| !name.is_empty()) {
-            inode = self.look_up(thread, &inode, name, Intent::Walk).await?.ok_or(Errno::ENOENT)?;
+            inode = self
+                .look_up(thread, &inode, name, Intent::Walk)
+                .await?
+                .ok_or(Errno::ENOENT)?;
         }
         Ok(inode)
     }
 
-    pub async fn look_up(&self, thread: &Rc<Thread>, directory: &Inode, name: &str, intent: Intent) -> Result<Option<Rc<Inode>>> {
+    pub async fn look_up(
+        &self,
+        thread: &Rc<Thread>,
+        directory: &Inode,
+        name: &str,
+        intent: Intent,
+    ) -> Result<Option<Rc<Inode>>> {
         let found = match self.revalidate(thread, directory, name, intent).await? {
             Some(found) => found,
             None if intent == Intent::Walk => {
@@ -78,14 +99,28 @@ impl Kernel {
         };
 
         // An exclusive creation reports only its own result.
-        let is_target = self.targets.borrow().values().any(|(of, target)| (*of, &**target) == (directory.id, name));
+        let is_target = self
+            .targets
+            .borrow()
+            .values()
+            .any(|(of, target)| (*of, &**target) == (directory.id, name));
         if (found.is_some() || intent != Intent::Exclusive) && !is_target {
-            self.see(thread, directory, Fact::Entry(name.to_owned(), found.as_ref().map(|inode| inode.number)));
+            self.see(
+                thread,
+                directory,
+                Fact::Entry(name.to_owned(), found.as_ref().map(|inode| inode.number)),
+            );
         }
         Ok(found)
     }
 
-    async fn send_lookup(&self, thread: &Rc<Thread>, directory: &Inode, name: &str, intent: Intent) -> Result<EntryReply> {
+    async fn send_lookup(
+        &self,
+        thread: &Rc<Thread>,
+        directory: &Inode,
+        name: &str,
+        intent: Intent,
+    ) -> Result<EntryReply> {
         let request = Submitted {
             is_created_name: intent == Intent::Exclusive,
             ..self.prepare(Some(thread), Opcode::Lookup, directory, &[name.as_bytes(), &[0]])
@@ -122,11 +157,19 @@ impl Kernel {
                 self.forget(entry.inode, 1);
             }
         }
-        self.dentries.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &dentry));
+        self.dentries
+            .borrow_mut()
+            .retain(|_, other| !Rc::ptr_eq(other, &dentry));
         Ok(None)
     }
 
-    async fn look_up_slowly(&self, thread: &Rc<Thread>, directory: &Inode, name: &str, intent: Intent) -> Result<Option<Rc<Inode>>> {
+    async fn look_up_slowly(
+        &self,
+        thread: &Rc<Thread>,
+        directory: &Inode,
+        name: &str,
+        intent: Intent,
+    ) -> Result<Option<Rc<Inode>>> {
         let version = self.version.get();
         let entry = self.send_lookup(thread, directory, name, intent).await?;
         let inode = match entry.inode {
@@ -146,10 +189,21 @@ impl Kernel {
     }
 
     /// Makes a directory, a symbolic link or a hard link to `source`.
-    async fn make(&self, thread: &Rc<Thread>, path: &str, opcode: Opcode, around: [&[u8]; 2], source: Option<&Rc<Inode>>) -> Result<()> {
+    async fn make(
+        &self,
+        thread: &Rc<Thread>,
+        path: &str,
+        opcode: Opcode,
+        around: [&[u8]; 2],
+        source: Option<&Rc<Inode>>,
+    ) -> Result<()> {
         let (directory, name) = self.parent(thread, path).await?;
         let _lock = directory.lock.exclusive().await;
-        let intent = if source.is_some() { Intent::Target } else { Intent::Exclusive };
+        let intent = if source.is_some() {
+            Intent::Target
+        } else {
+            Intent::Exclusive
+        };
         if self.look_up(thread, &directory, name, intent).await?.is_some() {
             return Err(Errno::EEXIST);
         }
@@ -159,25 +213,50 @@ impl Kernel {
             Some(source) => Some(source.lock.exclusive().await),
             None => None,
         };
-        let reply = self.ask(thread, opcode, &directory, &[around[0], name.as_bytes(), &[0], around[1]]).await?;
+        let reply = self
+            .ask(
+                thread,
+                opcode,
+                &directory,
+                &[around[0], name.as_bytes(), &[0], around[1]],
+            )
+            .await?;
         self.instantiate(&directory, name, &record(&reply)).await;
         source.inspect(|source| source.is_valid.set(false));
         Ok(())
     }
 
     pub async fn mkdir(&self, thread: &Rc<Thread>, path: &str) -> Result<()> {
-        let request = MakeDirectoryRequest { mode: 0o755, umask: 0 };
-        self.make(thread, path, Opcode::MakeDirectory, [request.as_bytes(), &[]], None).await
+        let request = MakeDirectoryRequest {
+            mode: 0o755,
+            umask: 0,
+        };
+        self.make(
+            thread,
+            path,
+            Opcode::MakeDirectory,
+            [request.as_bytes(), &[]],
+            None,
+        )
+        .await
     }
 
     pub async fn symlink(&self, thread: &Rc<Thread>, path: &str, target: u32) -> Result<()> {
-        self.make(thread, path, Opcode::SymbolicLink, [&[], format!("{target}\0").as_bytes()], None).await
+        self.make(
+            thread,
+            path,
+            Opcode::SymbolicLink,
+            [&[], format!("{target}\0").as_bytes()],
+            None,
+        )
+        .await
     }
 
     pub async fn link(&self, thread: &Rc<Thread>, from: &str, to: &str) -> Result<()> {
         let source = self.walk(thread, from).await?;
         let request = LinkRequest { old_inode: source.id };
-        self.make(thread, to, Opcode::Link, [request.as_bytes(), &[]], Some(&source)).await
+        self.make(thread, to, Opcode::Link, [request.as_bytes(), &[]], Some(&source))
+            .await
     }
 
     /// `fuse_entry_unlinked`.
@@ -189,12 +268,18 @@ impl Kernel {
     pub async fn remove(&self, thread: &Rc<Thread>, path: &str, opcode: Opcode) -> Result<()> {
         let (directory, name) = self.parent(thread, path).await?;
         let _lock = directory.lock.exclusive().await;
-        let inode = self.look_up(thread, &directory, name, Intent::Locked).await?.ok_or(Errno::ENOENT)?;
+        let inode = self
+            .look_up(thread, &directory, name, Intent::Locked)
+            .await?
+            .ok_or(Errno::ENOENT)?;
         let _victim = inode.lock.exclusive().await;
 
         self.begin_change(thread, &[&directory, &inode]);
         let request = Submitted {
-            changes: vec![(directory.number, Change::Entry(name.to_owned(), None)), (inode.number, Change::Unlink)],
+            changes: vec![
+                (directory.number, Change::Entry(name.to_owned(), None)),
+                (inode.number, Change::Unlink),
+            ],
             ..self.prepare(Some(thread), opcode, &directory, &[name.as_bytes(), &[0]])
         };
         let result = self.submit(request).await;
@@ -208,23 +293,38 @@ impl Kernel {
     }
 
     pub async fn rename(&self, thread: &Rc<Thread>, from: &str, to: &str) -> Result<()> {
-        let ((source, old), (target, new)) = (self.parent(thread, from).await?, self.parent(thread, to).await?);
+        let ((source, old), (target, new)) =
+            (self.parent(thread, from).await?, self.parent(thread, to).await?);
         // An ancestor is locked first, and has the shorter path.
-        let (first, second) = if (from.len(), from) <= (to.len(), to) { (&source, &target) } else { (&target, &source) };
+        let (first, second) = if (from.len(), from) <= (to.len(), to) {
+            (&source, &target)
+        } else {
+            (&target, &source)
+        };
         let _first = first.lock.exclusive().await;
         let _second = match first.id == second.id {
             true => None,
             false => Some(second.lock.exclusive().await),
         };
-        let moved = self.look_up(thread, &source, old, Intent::Locked).await?.ok_or(Errno::ENOENT)?;
-        let is_valid = self.dentry(&source, old).is_some_and(|dentry| dentry.is_valid.get());
+        let moved = self
+            .look_up(thread, &source, old, Intent::Locked)
+            .await?
+            .ok_or(Errno::ENOENT)?;
+        let is_valid = self
+            .dentry(&source, old)
+            .is_some_and(|dentry| dentry.is_valid.get());
         let replaced = self.look_up(thread, &target, new, Intent::Target).await?;
         if replaced.as_ref().is_some_and(|replaced| replaced.id == moved.id) {
             return Ok(());
         }
 
-        self.begin_change(thread, &[&source, &target, &moved, replaced.as_ref().unwrap_or(&moved)]);
-        let record = RenameRequest { new_directory: target.id };
+        self.begin_change(
+            thread,
+            &[&source, &target, &moved, replaced.as_ref().unwrap_or(&moved)],
+        );
+        let record = RenameRequest {
+            new_directory: target.id,
+        };
         let parts = [record.as_bytes(), old.as_bytes(), &[0], new.as_bytes(), &[0]];
         let request = Submitted {
             changes: vec![
@@ -242,7 +342,9 @@ impl Kernel {
 
         moved.is_valid.set(false);
         replaced.inspect(|replaced| self.unlinked(replaced));
-        self.targets.borrow_mut().insert(thread.guest, (target.id, new.to_owned()));
+        self.targets
+            .borrow_mut()
+            .insert(thread.guest, (target.id, new.to_owned()));
         self.set_dentry(&target, new, Some(moved), is_valid);
         self.directory_changed(&source);
         self.directory_changed(&target);
@@ -254,7 +356,9 @@ impl Kernel {
             mask: libc::X_OK as u32,
             ..AccessRequest::default()
         };
-        let result = self.ask(thread, Opcode::Access, inode, &[request.as_bytes()]).await;
+        let result = self
+            .ask(thread, Opcode::Access, inode, &[request.as_bytes()])
+            .await;
         if inode.kind() == libc::S_IFREG && matches!(result, Ok(_) | Err(Errno::EACCES)) {
             self.see(thread, inode, Fact::IsExecutable(result.is_ok()));
         }
@@ -272,7 +376,9 @@ impl Kernel {
 
     /// Lists a directory, with the entries' attributes if `plus`.
     pub async fn list(&self, thread: &Rc<Thread>, directory: Rc<Inode>, plus: bool) -> Result<()> {
-        let file = self.open_inode(thread, Rc::clone(&directory), libc::O_RDONLY | libc::O_DIRECTORY).await?;
+        let file = self
+            .open_inode(thread, Rc::clone(&directory), libc::O_RDONLY | libc::O_DIRECTORY)
+            .await?;
         let lock = directory.lock.shared().await;
         let is_cached = file.open_flags & open_reply_flag::CACHE_DIRECTORY != 0;
         let cached = directory.listing.borrow().clone().filter(|_| is_cached);
@@ -294,8 +400,18 @@ impl Kernel {
         Ok(())
     }
 
-    async fn read_directory(&self, thread: &Rc<Thread>, directory: &Inode, handle: u64, plus: bool) -> Result<Vec<String>> {
-        let opcode = if plus { Opcode::ReadDirectoryPlus } else { Opcode::ReadDirectory };
+    async fn read_directory(
+        &self,
+        thread: &Rc<Thread>,
+        directory: &Inode,
+        handle: u64,
+        plus: bool,
+    ) -> Result<Vec<String>> {
+        let opcode = if plus {
+            Opcode::ReadDirectoryPlus
+        } else {
+            Opcode::ReadDirectory
+        };
         let mut request = ReadRequest {
             handle,
             size: 4096,
@@ -310,7 +426,10 @@ impl Kernel {
             }
 
             for listed in Entries::new(&body, plus) {
-                let (name, entry) = (String::from_utf8_lossy(listed.name).into_owned(), listed.record.entry);
+                let (name, entry) = (
+                    String::from_utf8_lossy(listed.name).into_owned(),
+                    listed.record.entry,
+                );
                 request.offset = listed.record.directory.offset;
                 // `fuse_direntplus_link`.
                 if entry.inode != 0 && !name.starts_with('.') {

@@ -36,7 +36,9 @@ impl Kernel {
     pub async fn invalidate(&self, invalidation: &Invalidation) {
         let (inode, parents, has_pages) = match invalidation {
             Invalidation::Name { directory, name } | Invalidation::Anchor { directory, name } => {
-                return self.invalidate_entry(*directory, &String::from_utf8_lossy(name)).await;
+                return self
+                    .invalidate_entry(*directory, &String::from_utf8_lossy(name))
+                    .await;
             }
             Invalidation::Revalidate { .. } => return,
             Invalidation::Attributes { inode, parents } => (*inode, parents, false),
@@ -61,7 +63,8 @@ impl Kernel {
         preempt().await;
         if let Some(reply) = answer() {
             preempt().await;
-            self.get_inode(&record(&reply[size_of::<ReplyHeader>()..]), version).await;
+            self.get_inode(&record(&reply[size_of::<ReplyHeader>()..]), version)
+                .await;
         }
     }
 }

@@ -51,7 +51,12 @@ impl Client {
 
     /// Builds the reply to the `lookup` that applies an [`Invalidation::Revalidate`]. Returns `None` if the kernel has
     /// forgotten the inode.
-    pub fn revalidate(&mut self, lookup: &RequestHeader, inode: u64, mut attributes: Attributes) -> Option<Vec<u8>> {
+    pub fn revalidate(
+        &mut self,
+        lookup: &RequestHeader,
+        inode: u64,
+        mut attributes: Attributes,
+    ) -> Option<Vec<u8>> {
         attributes.size = attributes.size.max(self.own_sizes.get(inode).unwrap_or(0));
         let entry = EntryReply {
             inode,

@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use afield_abi::fuse::{LOCK_ASYNC, LOCK_FLOCK, LockRequest, Opcode, RequestHeader};
+use afield_abi::fuse::{LOCK_ASYNC, LOCK_FLOCK, LOCK_OFD, LockRequest, Opcode, RequestHeader};
 use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
 use super::Client;
+use super::opens::local_handle;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use crate::early_locks::{UnclaimedLock, Use};
@@ -25,7 +26,30 @@ impl Client {
             &exchange.ioctl,
         ) {
             self.locks.requested(&record);
+            if record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 && local_handle(&exchange.request).is_some() {
+                let holders = self.locks.unflushed.entry(record.handle).or_default();
+                holders.insert((exchange.pid(), record.owner));
+            }
         }
+    }
+
+    /// Releases the record locks that were taken through a file that is now released without any `FLUSH`.
+    pub(super) fn unlock_unflushed(&mut self, release: RequestHeader, handle: u64) -> Option<()> {
+        let holders = self.locks.unflushed.remove(&handle)?;
+        let whole = flock(self.caches.opens.home(handle)?, libc::F_UNLCK);
+        for (pid, owner) in holders {
+            let record = LockRequest {
+                owner,
+                flags: LOCK_ASYNC,
+                ..whole
+            };
+            self.send_own(
+                RequestHeader { pid, ..release },
+                Opcode::SetLock,
+                record.as_bytes(),
+            );
+        }
+        Some(())
     }
 
     /// Grants an exclusive `flock` that home took when it created the file. If the file's first use is no `flock`,

@@ -34,16 +34,16 @@ fn cache_flags(is_directory: bool) -> u32 {
     }
 }
 
-fn answer_cached(exchange: &Exchange<'_, '_>, handle: u64, key: OpenKey) -> Option<Step> {
+fn answer_cached(exchange: &Exchange<'_, '_>, handle: u64, open_flags: u32) -> Option<Step> {
     let reply = OpenReply {
         handle,
-        open_flags: cache_flags(key.directory),
+        open_flags,
         backing: 0,
     };
     exchange.answer(reply.as_bytes())
 }
 
-fn local_handle(request: &Request<'_>) -> Option<u64> {
+pub(super) fn local_handle(request: &Request<'_>) -> Option<u64> {
     request.handle().filter(|handle| handle & LOCAL != 0)
 }
 
@@ -103,7 +103,26 @@ impl Client {
 
     pub(super) fn open_cached(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let key = self.open_key(&exchange.request)?;
-        answer_cached(exchange, self.caches.opens.open(key)?, key)
+        let (handle, mut flags) = (self.caches.opens.open(key)?, cache_flags(key.directory));
+        if !key.directory && self.needs_no_flush(&exchange.request.header) {
+            self.count(Shortcut::NoFlush);
+            flags |= open_reply_flag::NO_FLUSH;
+        }
+        answer_cached(exchange, handle, flags)
+    }
+
+    /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which nobody else contends for
+    /// on a file that the user cannot write. [`unlock_unflushed`](Self::unlock_unflushed) releases them instead.
+    fn needs_no_flush(&self, open: &RequestHeader) -> bool {
+        let is_foreign = |file: Attributes| file.uid != open.uid && file.mode & 0o022 == 0;
+        self.uses(Shortcut::NoFlush)
+            && open.uid != 0
+            && !self.locks.has_inode(open.inode)
+            && self
+                .caches
+                .attributes
+                .for_page_cache(open.inode, self.now)
+                .is_some_and(is_foreign)
     }
 
     /// Answers a read-only open of a file that the node still has whole, and that the guest owns and may read.
@@ -114,7 +133,11 @@ impl Client {
         if !may_read || !self.caches.new_files.has(key.inode) {
             return None;
         }
-        answer_cached(exchange, self.open_behind(&exchange.request, header.pid)?, key)
+        answer_cached(
+            exchange,
+            self.open_behind(&exchange.request, header.pid)?,
+            cache_flags(false),
+        )
     }
 
     /// Asks home to open a file read-only for guest `pid`, and returns the handle for the kernel at once.

@@ -105,7 +105,13 @@ struct Success<'a> {
 
 impl Success<'_> {
     /// Updates the caches from the reply's `body`, and adjusts the cache timeouts in it.
-    fn record(&self, caches: &mut Caches, mount_entries: &mut MountEntries, body: &mut [u8], invalidations: &mut Vec<Invalidation>) {
+    fn record(
+        &self,
+        caches: &mut Caches,
+        mount_entries: &mut MountEntries,
+        body: &mut [u8],
+        invalidations: &mut Vec<Invalidation>,
+    ) {
         let (sent, fresh, passing) = (self.sent, self.fresh, self.passing);
         let directory = sent.inode;
         let names_hold = |of: u64| {
@@ -127,7 +133,9 @@ impl Success<'_> {
                 new,
                 exchanged,
             } => {
-                let unrecorded = caches.kernel_cache.moved((directory, old), (*to, new), *exchanged);
+                let unrecorded = caches
+                    .kernel_cache
+                    .moved((directory, old), (*to, new), *exchanged);
                 invalidations.extend(unrecorded.into_iter().filter(|_| passing));
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());

@@ -212,12 +212,14 @@ impl Client {
             Opcode::SetLock | Opcode::SetLockWait => self.note_lock(exchange),
             Opcode::Release => {
                 let ReleaseRequest { handle, .. } = request.record().ok()?;
+                self.unlock_unflushed(request.header, handle);
                 self.readers.remove(&handle);
                 self.written_elsewhere.remove(&(inode, handle));
                 self.locks.closed(handle);
                 self.read_ahead.released(handle);
                 self.write_behind.released(handle);
             }
+            Opcode::Flush => drop(self.locks.unflushed.remove(&request.handle()?)),
             // Home's reply to `OPENDIR` is recorded like that to `OPEN`.
             Opcode::ReleaseDirectory => drop(self.readers.remove(&request.handle()?)),
             Opcode::ReadLink => self.caches.kernel_cache.opened(inode, Contents::Target),

@@ -300,7 +300,8 @@ impl Contents {
 
     /// Returns the chunks to get after `read`, which are then in flight.
     pub fn look_ahead(&mut self, read: &CachedRead) -> Vec<Fetch> {
-        let Some(file) = current(&mut self.files, read.fetch.version).filter(|file| file.direct.is_none()) else {
+        let Some(file) = current(&mut self.files, read.fetch.version).filter(|file| file.direct.is_none())
+        else {
             return Vec::new();
         };
         let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes);

@@ -32,13 +32,21 @@ const HELD_MAX: usize = 8;
 pub(super) type HeldNames = Vec<(u64, Arc<Entries>)>;
 
 /// Records the lookup of `name` in `directory`, and returns the names to send.
-fn next_names<'a>(scans: &mut Scans, directory: u64, entries: Option<&'a Entries>, name: &[u8]) -> Vec<&'a [u8]> {
+fn next_names<'a>(
+    scans: &mut Scans,
+    directory: u64,
+    entries: Option<&'a Entries>,
+    name: &[u8],
+) -> Vec<&'a [u8]> {
     let (key, now) = ((directory, Visit::LookUp), Instant::now());
     let Some((entries, entry)) = entries.and_then(|entries| Some((entries, entries.find(name)?))) else {
         scans.miss(&key, u64::MAX, Step::Near, now);
         return Vec::new();
     };
-    let (usual, last) = (scans.trend(&key.1).order, scans.get(&key, now).map(|scan| scan.last));
+    let (usual, last) = (
+        scans.trend(&key.1).order,
+        scans.get(&key, now).map(|scan| scan.last),
+    );
     let step = last.map_or(Step::Near, |last| entries.step((last, entry), usual));
     let count = scans.miss(&key, entry, step, now);
     let Some(scan) = scans.get(&key, now) else {
@@ -46,9 +54,16 @@ fn next_names<'a>(scans: &mut Scans, directory: u64, entries: Option<&'a Entries
     };
 
     scan.sent.insert(entry);
-    let order = if let Step::Next(order) = step { order } else { Order::Named };
+    let order = if let Step::Next(order) = step {
+        order
+    } else {
+        Order::Named
+    };
     let following = entries.after(Some(entry), order);
-    let next: Vec<_> = following.filter(|(id, _)| scan.sent.insert(*id)).take(count).collect();
+    let next: Vec<_> = following
+        .filter(|(id, _)| scan.sent.insert(*id))
+        .take(count)
+        .collect();
     if let (Step::Next(_), Some((last, _))) = (step, next.last()) {
         scan.last = *last;
     }
@@ -68,8 +83,12 @@ impl Prefetcher {
             return Ok(());
         };
         let misses = 1 + self.misses(directory, Visit::LookUp);
-        let mut round = (misses >= MISSES_MIN).then(|| Round::new(self, Shortcut::Lookups)).flatten();
-        let entries = round.as_mut().and_then(|round| self.read_names(round, directory, misses));
+        let mut round = (misses >= MISSES_MIN)
+            .then(|| Round::new(self, Shortcut::Lookups))
+            .flatten();
+        let entries = round
+            .as_mut()
+            .and_then(|round| self.read_names(round, directory, misses));
         let names = next_names(&mut lock(&self.scans), directory, entries.as_deref(), name);
         let Some(mut round) = round else {
             return Ok(());
@@ -97,12 +116,15 @@ impl Prefetcher {
         // Each attempt reads the directory, so they get rarer. They continue after a success, because a listing omits
         // the attributes of files that have just changed.
         let entries_max = (misses * ENTRIES_PER_MISS).min(WALK_ENTRIES_MAX);
-        let is_listed = misses.is_power_of_two() && round.list_within(directory, ATTRIBUTES_MAX + 1..=entries_max);
+        let is_listed =
+            misses.is_power_of_two() && round.list_within(directory, ATTRIBUTES_MAX + 1..=entries_max);
         if is_listed || misses != MISSES_MIN {
             return None;
         }
 
-        let names = round.names(directory, LISTING_BYTES_MAX).filter(|names| names.len() > WALK_ENTRIES_MAX)?;
+        let names = round
+            .names(directory, LISTING_BYTES_MAX)
+            .filter(|names| names.len() > WALK_ENTRIES_MAX)?;
         let (entries, mut held) = (Arc::new(Entries::new((0..).zip(names))), lock(&self.held_names));
         if held.len() == HELD_MAX {
             lock(&self.scans).end(&(held.remove(0).0, Visit::LookUp));

@@ -256,7 +256,9 @@ impl Prefetcher {
 
     /// Returns how many requests of a scan have reached home.
     fn misses(&self, directory: u64, visit: scans::Visit) -> usize {
-        lock(&self.scans).get(&(directory, visit), Instant::now()).map_or(0, |scan| scan.misses)
+        lock(&self.scans)
+            .get(&(directory, visit), Instant::now())
+            .map_or(0, |scan| scan.misses)
     }
 
     /// Passes the replies to a guest's likely next requests to `send`. Call before sending the `reply` to its current

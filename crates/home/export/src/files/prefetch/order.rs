@@ -56,25 +56,36 @@ impl Entries {
 
     fn position(&self, id: u64, order: Order) -> Option<usize> {
         let key = self.key(self.all.binary_search_by_key(&id, |(id, _)| *id).ok()?, order);
-        self.sorted(order).binary_search_by_key(&key, |index| self.key(*index, order)).ok()
+        self.sorted(order)
+            .binary_search_by_key(&key, |index| self.key(*index, order))
+            .ok()
     }
 
     /// Returns the ID of `name`.
     pub(super) fn find(&self, name: &[u8]) -> Option<u64> {
         let sorted = self.sorted(Order::Named);
-        let position = sorted.binary_search_by_key(&name, |index| &self.all[*index].1).ok()?;
+        let position = sorted
+            .binary_search_by_key(&name, |index| &self.all[*index].1)
+            .ok()?;
         Some(self.all[sorted[position]].0)
     }
 
     /// Returns the entries after `last`, or all of them if there is no such entry.
     pub(super) fn after(&self, last: Option<u64>, order: Order) -> impl Iterator<Item = (u64, &[u8])> {
-        let start = last.and_then(|last| self.position(last, order)).map_or(0, |position| position + 1);
-        self.sorted(order)[start..].iter().map(|index| (self.all[*index].0, &*self.all[*index].1))
+        let start = last
+            .and_then(|last| self.position(last, order))
+            .map_or(0, |position| position + 1);
+        self.sorted(order)[start..]
+            .iter()
+            .map(|index| (self.all[*index].0, &*self.all[*index].1))
     }
 
     /// Finds an order in which `entry` comes shortly after `last`. `usual` is tried first.
     pub(super) fn step(&self, (last, entry): (u64, u64), usual: Order) -> Step {
-        let distance = |order| self.position(entry, order)?.checked_sub(self.position(last, order)?);
+        let distance = |order| {
+            self.position(entry, order)?
+                .checked_sub(self.position(last, order)?)
+        };
         let mut orders = [usual, Order::Listed, Order::Named, Order::Numbered].into_iter();
         let found = orders.find(|order| distance(*order).is_some_and(|gap| (1..=GAP_MAX).contains(&gap)));
         found.map_or(Step::Away, Step::Next)

@@ -116,7 +116,11 @@ impl Scans {
     /// Returns how many entries to send from a directory that has had no miss.
     pub(super) fn inherited_window(&self, visit: &Visit) -> usize {
         let (rule, window) = (visit.rule(), self.trend(visit).window);
-        if window >= rule.confident_window { window.max(rule.window_min) } else { 0 }
+        if window >= rule.confident_window {
+            window.max(rule.window_min)
+        } else {
+            0
+        }
     }
 
     /// Records a miss on `entry`, and returns how many of the following entries to send.
@@ -137,7 +141,8 @@ impl Scans {
         match step {
             _ if misses < rule.misses_min => 0,
             Step::Next(order) => {
-                (trend.order, trend.window) = (order, (2 * trend.window).clamp(rule.window_min, rule.window_max));
+                (trend.order, trend.window) =
+                    (order, (2 * trend.window).clamp(rule.window_min, rule.window_max));
                 trend.window
             }
             Step::Near => {
@@ -146,7 +151,11 @@ impl Scans {
             }
             Step::Away => {
                 trend.window /= 2;
-                if misses >= rule.unordered_misses_min { misses.min(rule.window_max) } else { 0 }
+                if misses >= rule.unordered_misses_min {
+                    misses.min(rule.window_max)
+                } else {
+                    0
+                }
             }
         }
     }
@@ -197,10 +206,16 @@ mod tests {
     fn the_window_grows_while_it_is_used() {
         let scans = &mut Scans::default();
         let steps = [Near, NEXT, NEXT, NEXT, NEXT, NEXT, NEXT, NEXT];
-        assert_eq!(windows(scans, (1, Visit::Read), steps), [0, 8, 16, 32, 64, 128, 256, 256]);
+        assert_eq!(
+            windows(scans, (1, Visit::Read), steps),
+            [0, 8, 16, 32, 64, 128, 256, 256]
+        );
 
         // A new directory inherits it, until random access has shrunk it.
-        assert_eq!(windows(scans, (2, Visit::Read), [Near, Away, Near]), [256, 0, 128]);
+        assert_eq!(
+            windows(scans, (2, Visit::Read), [Near, Away, Near]),
+            [256, 0, 128]
+        );
         assert_eq!(windows(scans, (2, Visit::Read), [Away, Away, Away, Near]), [0; 4]);
         assert_eq!(windows(scans, (3, Visit::Read), [NEXT]), [32]);
     }
@@ -208,7 +223,10 @@ mod tests {
     #[test]
     fn a_walk_begins_with_the_third_directory() {
         let (scans, key) = (&mut Scans::default(), (1, Visit::Enter));
-        assert_eq!(windows(scans, key.clone(), [Near, Near, NEXT, NEXT, Near, NEXT]), [0, 0, 4, 8, 8, 16]);
+        assert_eq!(
+            windows(scans, key.clone(), [Near, Near, NEXT, NEXT, Near, NEXT]),
+            [0, 0, 4, 8, 8, 16]
+        );
         scans.end(&key);
         assert_eq!(windows(scans, key, [Near, NEXT, Near, NEXT]), [0, 0, 4, 8]);
     }
@@ -217,7 +235,10 @@ mod tests {
     fn a_scan_ends_after_a_pause() {
         let (mut scans, key, now) = (Scans::default(), (1, Visit::Query(Query::Link)), Instant::now());
         let later = now + REPEAT_INTERVAL;
-        assert_eq!([now, now, later, later].map(|time| scans.miss(&key, 1, NEXT, time)), [0, 4096, 0, 4096]);
+        assert_eq!(
+            [now, now, later, later].map(|time| scans.miss(&key, 1, NEXT, time)),
+            [0, 4096, 0, 4096]
+        );
     }
 
     #[test]

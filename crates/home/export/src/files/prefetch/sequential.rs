@@ -146,7 +146,11 @@ impl Prefetcher {
             Some(Opcode::OpenDirectory) => {
                 self.prefetch_walk(inode, &mut send)?;
                 let reads_files = lock(&self.sequential).walker.1;
-                let count = if reads_files { lock(&self.scans).inherited_window(&Visit::Read) } else { 0 };
+                let count = if reads_files {
+                    lock(&self.scans).inherited_window(&Visit::Read)
+                } else {
+                    0
+                };
                 self.send_following(program, inode, (0, count), send)
             }
             _ => Ok(()),
@@ -173,7 +177,11 @@ impl Prefetcher {
         let total = INTERLEAVED_FILES_MAX.min(self.files.tree.inodes.budget.limit() / DESCRIPTOR_SHARE);
         let mut scans = lock(&self.scans);
         let window = scans.miss(&key, file, step, now);
-        window.min(total.checked_div(scans.trend(&key.1).interleaved).unwrap_or(window))
+        window.min(
+            total
+                .checked_div(scans.trend(&key.1).interleaved)
+                .unwrap_or(window),
+        )
     }
 
     /// Prefetches up to `count` files that follow inode `after` in `directory`. If the directory has too few,
@@ -316,14 +324,21 @@ impl Prefetcher {
     /// Returns the inode IDs of the [`children`](Self::children) in that order.
     pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<u64> {
         let children = self.children(directory, kind);
-        children.after(None, self.reading_order()).map(|(inode, _)| inode).collect()
+        children
+            .after(None, self.reading_order())
+            .map(|(inode, _)| inode)
+            .collect()
     }
 
     /// Returns a directory's entries of file type `kind`, as far as they are in the inode table.
     fn children(&self, directory: u64, kind: u32) -> Entries {
         let mut within = self.files.tree.inodes.children(directory, CHILDREN_MAX);
         within.retain(|inode| inode.identity.kind == kind);
-        Entries::new(within.iter().filter_map(|inode| Some((inode.id, inode.name()?.into_bytes().into()))))
+        Entries::new(
+            within
+                .iter()
+                .filter_map(|inode| Some((inode.id, inode.name()?.into_bytes().into()))),
+        )
     }
 
     /// Records that guests have opened the prefetched files with inode IDs `inodes`. The node reports these

@@ -78,7 +78,11 @@ fn window_after(scans: &mut Scans, key: &(u64, Visit), inode: u64, now: Instant)
         Some(scan) if scan.sent.contains(&inode) => return 0,
         scan => 1 + scan.map_or(0, |scan| scan.misses),
     };
-    let step = if misses.is_power_of_two() { Step::Next(Order::Listed) } else { Step::Near };
+    let step = if misses.is_power_of_two() {
+        Step::Next(Order::Listed)
+    } else {
+        Step::Near
+    };
     scans.miss(key, inode, step, now)
 }
 
@@ -169,7 +173,10 @@ impl Prefetcher {
 
         let (key, now) = ((directory, Visit::Query(each.clone())), Instant::now());
         let count = window_after(&mut lock(&self.scans), &key, inode, now);
-        let Some(mut round) = (count > 0).then(|| Round::new(self, Shortcut::Siblings)).flatten() else {
+        let Some(mut round) = (count > 0)
+            .then(|| Round::new(self, Shortcut::Siblings))
+            .flatten()
+        else {
             return Ok(());
         };
 
@@ -178,7 +185,11 @@ impl Prefetcher {
         // IDs follow the order of the listing. The files from the queried one on are needed first.
         new.sort_unstable_by_key(|other| other.id.wrapping_sub(inode));
         if let Some(scan) = lock(&self.scans).get(&key, now) {
-            new = new.into_iter().filter(|other| scan.sent.insert(other.id)).take(count).collect();
+            new = new
+                .into_iter()
+                .filter(|other| scan.sent.insert(other.id))
+                .take(count)
+                .collect();
             if new.len() >= USEFUL_SCAN_MIN {
                 scan.misses = 1;
             }
@@ -303,7 +314,9 @@ mod tests {
     #[test]
     fn attempts_get_rarer() {
         let (mut scans, key, now) = (Scans::default(), (1, Visit::Query(Query::Link)), Instant::now());
-        let due: Vec<u64> = (1..100).filter(|inode| window_after(&mut scans, &key, *inode, now) > 0).collect();
+        let due: Vec<u64> = (1..100)
+            .filter(|inode| window_after(&mut scans, &key, *inode, now) > 0)
+            .collect();
         assert_eq!(due, [2, 4, 8, 16, 32, 64]);
     }
 }

@@ -108,7 +108,8 @@ impl Prefetcher {
     /// If a guest is walking a directory tree, returns the directory that it is expected to visit after
     /// `directory`.
     pub(super) fn next_on_walk(&self, directory: u64) -> Option<u64> {
-        self.is_walked().then(|| self.next_in_tree(directory, &mut Directories::new()))?
+        self.is_walked()
+            .then(|| self.next_in_tree(directory, &mut Directories::new()))?
     }
 
     /// Classifies the step from `last` to `directory`. It is near if the parent is `last` or one of its ancestors.
@@ -126,7 +127,9 @@ impl Prefetcher {
     }
 
     fn directories_in<'a>(&self, directory: u64, known: &'a mut Directories) -> &'a [u64] {
-        known.entry(directory).or_insert_with(|| self.ordered_children(directory, libc::S_IFDIR))
+        known
+            .entry(directory)
+            .or_insert_with(|| self.ordered_children(directory, libc::S_IFDIR))
     }
 
     /// Returns the directory that follows `directory` in the walk. Only

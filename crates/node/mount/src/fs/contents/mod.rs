@@ -172,7 +172,11 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let Some(disk) = &shared.files.contents else {
         return Ok(());
     };
-    let readers = if disk.store.direct.is_enabled() { DIRECT_READERS } else { READERS };
+    let readers = if disk.store.direct.is_enabled() {
+        DIRECT_READERS
+    } else {
+        READERS
+    };
     let start = |name: &str, body: fn(&Arc<Shared>, &DiskCache)| {
         let shared = Arc::clone(shared);
         session::start(name, move || {
