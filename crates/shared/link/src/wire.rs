@@ -387,7 +387,7 @@ pub struct CallHeader {
     /// The handle that the node has reserved for the system call's new descriptor. It has [`NODE_HANDLE`]
     /// set. The value is 0 if the call does not return a descriptor.
     pub result: U64,
-    /// What the node knows about the call besides its arguments.
+    /// The node's knowledge of the call, besides its arguments.
     pub context: WireContext,
 }
 
