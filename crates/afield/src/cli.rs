@@ -386,6 +386,7 @@ pub enum NodeCommand {
     #[command(hide = true, alias = "ls")]
     List(Nodes),
     /// Open a shell in a Kubernetes pod, as `node add --kubernetes` arranges
+    #[command(hide = true)]
     Pod(nodes::Pod),
     /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {

@@ -517,7 +517,7 @@ impl ContentHashes {
 }
 
 /// Replaces contents that have been sent before by their hash. Each job opens a shared file system's files again, and
-/// their attributes are too weak to cache hashes by, so the same data would use up every prefetch.
+/// their attributes are too weak to cache hashes by, so the same data would cross the link each time.
 fn abbreviated(info: OwnedContentInfo) -> OwnedContentInfo {
     let OwnedContentInfo::Whole(data) = &info else {
         return info;
