@@ -110,7 +110,11 @@ def show_guests_memory(platform):  # type: (types.ModuleType) -> None
 
     def correct(real):  # type: (types.FunctionType) -> types.FunctionType
         def memory(self):  # type: (object) -> object
-            shown = real(self)
+            try:
+                shown = real(self)
+            except getattr(platform, "NoSuchProcess", ()):
+                # A move replaces the process's address space, which fails a read of its old one.
+                shown = real(self)
             try:
                 size = self.pid != os.getpid() and sum(1 << bit for bit in real_affinity(MEMORY + self.pid))
             except OSError:
