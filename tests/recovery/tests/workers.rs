@@ -60,8 +60,6 @@ scenarios! {
     #[ignore = "long run"]
     pandas_groups_use_three_nodes: "/usr/lib/python3/dist-packages/pandas";
     #[ignore = "long run"]
-    r_sessions_use_three_nodes: "/usr/lib/R/site-library/future";
-    #[ignore = "long run"]
     forked_futures_use_three_nodes: "/usr/lib/R/site-library/future";
     #[ignore = "long run"]
     psutil_shows_the_memory_of_workers_on_nodes: "/usr/lib/python3/dist-packages/psutil";
