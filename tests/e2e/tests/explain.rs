@@ -228,7 +228,8 @@ fn shortcuts_are_counted_unless_they_are_off(mode: Mode) {
     arena.start_node();
     let run = |arguments: &[&str]| {
         let mut job = arena.afield(arguments);
-        job.environment.push(("AFIELD_FILES_SHORTCUTS_OFF".into(), "write-behind".into()));
+        job.environment
+            .push(("AFIELD_FILES_SHORTCUTS_OFF".into(), "write-behind".into()));
         arena.run(&job).output()
     };
     let script = "for n in 1 2 3; do head -c 1 /usr/bin/env >> copy; done; wc -c < copy";

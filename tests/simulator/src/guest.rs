@@ -30,8 +30,6 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
     thread.call.set(Some(match call {
         Call::Chmod(..) | Call::SetTime(..) | Call::Unlink(_) | Call::Rename(..) => CallKind::ChangesByPath,
         Call::Mkdir(_) => CallKind::MakesDirectory,
-        Call::Symlink(..) => CallKind::CreatesExclusively,
-        Call::Open(_, flags) if flags & libc::O_EXCL != 0 => CallKind::CreatesExclusively,
         _ => CallKind::Other,
     }));
 

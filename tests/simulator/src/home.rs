@@ -68,6 +68,7 @@ impl Session {
     pub fn new(root: &Path, coherence: &Arc<Coherence>, content_cache: bool, disabled: Shortcuts) -> Self {
         let options = Options {
             content_cache,
+            direct: Vec::new(),
             speculates: true,
         };
         let files = FileService::new(root, Some(coherence), Default::default(), options);

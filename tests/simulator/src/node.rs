@@ -235,7 +235,6 @@ impl Node {
         while let Some(question) = state.client.handle_request(&mut request, &mut context) {
             match question {
                 Question::Call => context.call = thread.and_then(|thread| thread.call.get()),
-                Question::CreatedName => context.is_created_name = Some(submitted.is_created_name),
                 Question::SeesResult => {
                     context.sees_result = Some(thread.is_some_and(|it| !it.is_exiting.get()))
                 }

@@ -48,7 +48,11 @@ fn guests_see_what_native_processes_could() {
     );
 
     let uncovered: Shortcuts = UNCOVERED.parse().unwrap();
-    let is_missed = |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !uncovered.contains(**shortcut);
+    let is_missed =
+        |shortcut: &&Shortcut| coverage.hits[**shortcut as usize] == 0 && !uncovered.contains(**shortcut);
     let missed: Vec<_> = Shortcut::ALL.iter().filter(is_missed).collect();
-    assert!(missed.is_empty() || coverage.runs < SEEDS, "no run has used {missed:?}");
+    assert!(
+        missed.is_empty() || coverage.runs < SEEDS,
+        "no run has used {missed:?}"
+    );
 }

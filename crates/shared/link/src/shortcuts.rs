@@ -35,8 +35,6 @@ shortcuts! {
     LimitFiles "limit-files",
     /// Fails `open("/dev/tty")` for a guest that is known to have no terminal.
     NoTerminal "no-terminal",
-    /// Repeats a guest's lookup of its own `/proc/PID`.
-    OwnProc "own-proc",
     /// Grants the `flock` that home took when it created the file.
     EarlyLocks "early-locks",
     /// Completes a `close` that has no error to report and no lock to release.
@@ -109,8 +107,6 @@ shortcuts! {
     Walks "prefetch-walks",
     /// Home sends the small files of a package.
     Packages "prefetch-packages",
-    /// Reports the name as absent in the lookup with which an exclusive creation begins.
-    CreateLookups "create-lookups",
     /// Reads ahead in a file that may not be cached.
     ReadAhead "read-ahead",
     /// Reads from the content cache.

@@ -82,8 +82,6 @@ pub struct Submitted {
     pub bytes: Vec<u8>,
     /// `None` for a request in the background.
     pub thread: Option<Rc<Thread>>,
-    /// Whether this is the lookup of the name that an exclusive creation makes.
-    pub is_created_name: bool,
     /// What the request does if it succeeds. [`NEW_FILE`] stands for the file that it creates.
     pub changes: Vec<(Number, Change)>,
 }
@@ -231,7 +229,6 @@ impl Kernel {
         Submitted {
             bytes: encode(header, parts),
             thread: thread.cloned(),
-            is_created_name: false,
             changes: Vec::new(),
         }
     }

@@ -21,9 +21,7 @@ pub enum Intent {
     Walk,
     /// The caller holds that lock.
     Locked,
-    /// It does, and no cached entry is trusted: `LOOKUP_RENAME_TARGET`.
-    Target,
-    /// The same for `LOOKUP_EXCL`.
+    /// It does, and no cached entry is trusted: `LOOKUP_EXCL` or `LOOKUP_RENAME_TARGET`.
     Exclusive,
 }
 
@@ -93,18 +91,17 @@ impl Kernel {
             Some(found) => found,
             None if intent == Intent::Walk => {
                 let _lock = directory.lock.shared().await;
-                self.look_up_slowly(thread, directory, name, intent).await?
+                self.look_up_slowly(thread, directory, name).await?
             }
-            None => self.look_up_slowly(thread, directory, name, intent).await?,
+            None => self.look_up_slowly(thread, directory, name).await?,
         };
 
-        // An exclusive creation reports only its own result.
         let is_target = self
             .targets
             .borrow()
             .values()
             .any(|(of, target)| (*of, &**target) == (directory.id, name));
-        if (found.is_some() || intent != Intent::Exclusive) && !is_target {
+        if !is_target {
             self.see(
                 thread,
                 directory,
@@ -114,18 +111,11 @@ impl Kernel {
         Ok(found)
     }
 
-    async fn send_lookup(
-        &self,
-        thread: &Rc<Thread>,
-        directory: &Inode,
-        name: &str,
-        intent: Intent,
-    ) -> Result<EntryReply> {
-        let request = Submitted {
-            is_created_name: intent == Intent::Exclusive,
-            ..self.prepare(Some(thread), Opcode::Lookup, directory, &[name.as_bytes(), &[0]])
-        };
-        match self.submit(request).await {
+    async fn send_lookup(&self, thread: &Rc<Thread>, directory: &Inode, name: &str) -> Result<EntryReply> {
+        match self
+            .ask(thread, Opcode::Lookup, directory, &[name.as_bytes(), &[0]])
+            .await
+        {
             Err(Errno::ENOENT) => Ok(EntryReply::default()),
             reply => Ok(record(&reply?)),
         }
@@ -148,7 +138,7 @@ impl Kernel {
 
         if let Some(inode) = &dentry.inode {
             let version = self.version.get();
-            let entry = self.send_lookup(thread, directory, name, intent).await?;
+            let entry = self.send_lookup(thread, directory, name).await?;
             if entry.inode == inode.id {
                 self.get_inode(&entry, version).await;
                 dentry.is_valid.set(entry.entry_valid > 0);
@@ -168,10 +158,9 @@ impl Kernel {
         thread: &Rc<Thread>,
         directory: &Inode,
         name: &str,
-        intent: Intent,
     ) -> Result<Option<Rc<Inode>>> {
         let version = self.version.get();
-        let entry = self.send_lookup(thread, directory, name, intent).await?;
+        let entry = self.send_lookup(thread, directory, name).await?;
         let inode = match entry.inode {
             0 => None,
             _ => Some(self.get_inode(&entry, version).await),
@@ -199,12 +188,11 @@ impl Kernel {
     ) -> Result<()> {
         let (directory, name) = self.parent(thread, path).await?;
         let _lock = directory.lock.exclusive().await;
-        let intent = if source.is_some() {
-            Intent::Target
-        } else {
-            Intent::Exclusive
-        };
-        if self.look_up(thread, &directory, name, intent).await?.is_some() {
+        if self
+            .look_up(thread, &directory, name, Intent::Exclusive)
+            .await?
+            .is_some()
+        {
             return Err(Errno::EEXIST);
         }
 
@@ -313,7 +301,7 @@ impl Kernel {
         let is_valid = self
             .dentry(&source, old)
             .is_some_and(|dentry| dentry.is_valid.get());
-        let replaced = self.look_up(thread, &target, new, Intent::Target).await?;
+        let replaced = self.look_up(thread, &target, new, Intent::Exclusive).await?;
         if replaced.as_ref().is_some_and(|replaced| replaced.id == moved.id) {
             return Ok(());
         }

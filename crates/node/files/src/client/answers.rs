@@ -119,26 +119,6 @@ impl Client {
             .map(Step::Reply)
     }
 
-    /// Reports a name as absent in the lookup with which the kernel begins an exclusive creation. If it exists, the
-    /// creation still fails at home.
-    pub(super) fn skip_create_lookup(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let context = &*exchange.context;
-        // The kernel would detach a mount point that is reported as missing.
-        let is_anchored = self.is_anchored(exchange.inode(), exchange.request.name().ok()?);
-        if context.caller.is_none() || context.is_mounter || is_anchored {
-            return None;
-        }
-
-        match (context.call, context.is_created_name) {
-            (_, Some(true)) => exchange.fail(Errno::ENOENT),
-            (None, _) => Some(Step::Ask(Question::Call)),
-            (Some(CallKind::MakesDirectory | CallKind::CreatesExclusively), None) => {
-                Some(Step::Ask(Question::CreatedName))
-            }
-            _ => None,
-        }
-    }
-
     /// Builds an uncacheable reply to a lookup from `entry`, an earlier reply by home. Returns `None` if the kernel has
     /// forgotten the inode since.
     pub fn repeat_lookup(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {

@@ -31,8 +31,6 @@ pub struct Caller {
 pub enum Question {
     /// In which system call is it? See [`Context::call`].
     Call,
-    /// Is the name that is looked up the one which that call creates? See [`Context::is_created_name`].
-    CreatedName,
     /// Will it see the result of its `close`? See [`Context::sees_result`].
     SeesResult,
 }
@@ -43,8 +41,6 @@ pub enum CallKind {
     /// It changes a file by path, and neither opens it nor reports its attributes.
     ChangesByPath,
     MakesDirectory,
-    /// Any other call that fails if the name exists.
-    CreatesExclusively,
     Other,
 }
 
@@ -66,7 +62,6 @@ pub struct Context {
     pub note: Option<Note>,
 
     pub call: Option<CallKind>,
-    pub is_created_name: Option<bool>,
     /// False for a close during exit or `execve`.
     pub sees_result: Option<bool>,
 }

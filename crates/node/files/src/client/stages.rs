@@ -129,7 +129,6 @@ const STAGES: &[Stage] = {
         always(&[Read], Client::fill_mapped_pages),
         always(&[], Client::choose_purpose),
         always(&[], Client::use_prefetched),
-        shortcut(S::CreateLookups, &[Lookup], Client::skip_create_lookup),
         shortcut(S::ReadAhead, &[Read], Client::read_ahead),
         always(&[Read], Client::read_contents),
     ]

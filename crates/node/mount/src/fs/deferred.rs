@@ -19,8 +19,6 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// Whether a lookup is for the name that an exclusive create, such as `mkdir`, is about to make.
-    CreatedName(bool),
     /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
     /// with home's version, which describes the deputy. `None` if the guest has exited.
     NodeText(Option<String>),

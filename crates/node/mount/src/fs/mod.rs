@@ -28,8 +28,8 @@
 //! reads on another thread.
 
 mod barrier;
+mod call_kind;
 pub mod contents;
-mod create_lookup;
 pub mod deferred;
 pub mod delivery;
 pub mod dev;

@@ -28,10 +28,11 @@ pub(super) use self::driving::{Sending, start, step};
 pub use self::forgets::forget;
 use self::replies::Note;
 pub(super) use self::replies::replied;
+use super::call_kind::call_kind;
 use super::connections::Connections;
 use super::deferred::{self, Inspection};
 use super::owners::{IdMap, Ids, Owner};
-use super::{Driver, Outcome, Request, create_lookup, data_reply, dev, lock, proc};
+use super::{Driver, Outcome, Request, data_reply, dev, lock, proc};
 use crate::session::Shared;
 
 /// The FUSE driver for home's file tree.
@@ -187,15 +188,9 @@ impl Home {
 
         let caller = tid.zip(context.caller.map(|caller| caller.pid));
         match (request.opcode, found, tid) {
-            (Opcode::Lookup, found, _) => {
+            (Opcode::Lookup, ..) => {
                 if dev::has_no_terminal(shared, request, caller) {
                     return Err(Errno::ENXIO);
-                }
-                if let Some(reply) = caller.and_then(|(_, pid)| proc::look_up_own(shared, request, pid)) {
-                    return Ok(Some(Outcome::Reply(reply)));
-                }
-                if let Some(Inspection::CreatedName(is_created)) = found {
-                    context.is_created_name = Some(is_created);
                 }
                 context.note = Note::for_lookup(shared, request);
             }
@@ -244,15 +239,11 @@ impl Driver for Home {
         while let Some(question) = step(shared, Sending::Request, |client| {
             client.handle_request(&mut request, &mut context)
         }) {
-            match (question, tid) {
-                (Question::SeesResult, _) => {
+            match question {
+                Question::SeesResult => {
                     context.sees_result = Some(tid.is_none_or(afield_linux::proc::has_program))
                 }
-                (Question::Call, _) => context.call = Some(create_lookup::call_kind(tid)),
-                (Question::CreatedName, Some(tid)) => {
-                    return Ok(create_lookup::inspect(shared, &request, tid));
-                }
-                (Question::CreatedName, None) => context.is_created_name = Some(false),
+                Question::Call => context.call = Some(call_kind(tid)),
             }
         }
 
