@@ -60,7 +60,7 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Stat(ref path) => kernel.stat(thread, &*kernel.walk(thread, path).await?).await,
         Call::Access(ref path) => kernel.access(thread, &*kernel.walk(thread, path).await?).await,
         Call::List(ref path) => {
-            let plus = kernel.event.get() % 3 > 0;
+            let plus = !kernel.event.get().is_multiple_of(3);
             kernel.list(thread, kernel.walk(thread, path).await?, plus).await
         }
         Call::ReadLink(ref path) => kernel.read_link(thread, &*kernel.walk(thread, path).await?).await,

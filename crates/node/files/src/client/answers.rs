@@ -7,7 +7,6 @@ use afield_abi::fuse::{
 use afield_fuse::connections::connection_of;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::outbox::for_home;

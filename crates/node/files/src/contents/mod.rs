@@ -250,12 +250,12 @@ impl Contents {
         if let Some(direct) = file.direct.clone().filter(|_| self.loads < LOADS_MAX) {
             self.loads += 1;
             let mut load = Load::new(file, LoadPurpose::Read(read.unique), Vec::new(), &self.pool);
-            load.direct = Some(DirectRead {
+            load.direct = Some(Box::new(DirectRead {
                 file: direct,
                 offset: read.offset,
                 size: read.size,
                 data: None,
-            });
+            }));
             return Step::Load(load);
         }
 

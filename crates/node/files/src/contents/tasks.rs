@@ -24,7 +24,7 @@ pub struct Load {
     /// Set this if a chunk has come from that copy.
     pub is_installed: bool,
     /// Set instead of `chunks` if the node mounts the file too.
-    pub direct: Option<DirectRead>,
+    pub direct: Option<Box<DirectRead>>,
     pub(super) version: Version,
     pub(crate) purpose: LoadPurpose,
 }
