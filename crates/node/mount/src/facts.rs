@@ -36,6 +36,8 @@ pub enum FactQuery {
     /// An `open` of `/dev/tty` that fails because the guest has no controlling terminal. The node may cache
     /// this failure, since no other process can give the guest a controlling terminal.
     Terminal,
+    /// The lookup of the caller's own `/proc/PID`.
+    ProcDirectory,
     /// The directory with this inode ID is the caller's cgroup or an ancestor of it.
     Cgroup(u64),
 }
@@ -195,7 +197,7 @@ impl Facts {
         let cached = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
         let inherited = cached
             .iter()
-            .filter(|(question, _)| *question != FactQuery::Parent);
+            .filter(|(question, _)| !matches!(question, FactQuery::Parent | FactQuery::ProcDirectory));
         Inheritance {
             generation: state.generation,
             results: inherited.cloned().collect(),

@@ -35,6 +35,8 @@ shortcuts! {
     LimitFiles "limit-files",
     /// Fails `open("/dev/tty")` for a guest that is known to have no terminal.
     NoTerminal "no-terminal",
+    /// Repeats a guest's lookup of its own `/proc/PID`.
+    OwnProc "own-proc",
     /// Grants the `flock` that home took when it created the file.
     EarlyLocks "early-locks",
     /// Completes a `close` that has no error to report and no lock to release.

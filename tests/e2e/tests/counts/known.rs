@@ -74,7 +74,7 @@ const SHELL_TRIPS_MAX: u64 = 30;
 
 fn own_files(arena: &Arena) {
     let script = "for i in {1..50}; do
-        for file in /proc/self/{maps,statm,fdinfo/0} /proc/{meminfo,sys/vm/overcommit_memory} \
+        for file in /proc/{self,$$}/{maps,statm,fdinfo/0} /proc/{meminfo,sys/vm/overcommit_memory} \
             /sys/devices/system/cpu/online; do read -r _ < $file; done
         [ -e /proc/self/exe -a -e /dev/fd/0 ]; : /sys/kernel/mm/*
     done

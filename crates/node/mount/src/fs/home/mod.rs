@@ -192,6 +192,9 @@ impl Home {
                 if dev::has_no_terminal(shared, request, caller) {
                     return Err(Errno::ENXIO);
                 }
+                if let Some(reply) = caller.and_then(|(_, pid)| proc::look_up_own(shared, request, pid)) {
+                    return Ok(Some(Outcome::Reply(reply)));
+                }
                 context.note = Note::for_lookup(shared, request);
             }
             (Opcode::Read, Some(Inspection::NodeText(half)), _) => {

@@ -91,7 +91,7 @@ fn edit_entry(shared: &Arc<Shared>, awaited: &Awaited, note: Option<Note>, entry
     match note {
         Some(Note::LimitFile(file)) => home.limit_files.looked_up((awaited.inode, file), Some(*entry)),
         Some(Note::Proc(sought)) => {
-            shared.files.proc.found(sought, entry.inode);
+            shared.files.proc.found(shared, sought, entry);
             (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);
         }
         _ => {}

@@ -29,9 +29,11 @@ use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
+use crate::facts::{CacheEffect, FactQuery};
 use crate::session::{Correction, Shared, TracerCommand};
 pub use links::{MagicLink, descriptor_of_link};
 pub use merge::Merged;
+pub use own::look_up_own;
 
 /// The files in `/proc` that describe the node's CPUs and memory, including the settings that govern a guest's
 /// mappings.
@@ -140,7 +142,11 @@ enum ProcInode {
 /// The target of a pending FUSE lookup in `/proc`. When home replies with an inode ID, this value tells the
 /// node which file or directory the ID denotes.
 #[derive(Debug, Clone, Copy)]
-pub struct ProcLookup(Target);
+pub struct ProcLookup {
+    target: Target,
+    /// How to cache the reply for a guest's directory; see [`look_up_own`].
+    effect: CacheEffect,
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Target {
@@ -227,25 +233,45 @@ impl Proc {
     pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let inode = request.header.inode;
+        let uncached = |target| ProcLookup {
+            target,
+            effect: CacheEffect::None,
+        };
         if inode == ROOT_INODE {
-            return (name == b"proc").then_some(ProcLookup(Target::Root));
+            return (name == b"proc").then_some(uncached(Target::Root));
         }
         if inode == self.root.load(Ordering::Relaxed) {
             let pid = std::str::from_utf8(name).ok()?.parse().ok()?;
             // A guest that arrives reopens its files before it runs.
             shared.guests.process(pid)?;
-            return Some(ProcLookup(Target::Known(ProcInode::Directory(pid))));
+            // Another guest's pid may be reused before home replies.
+            let is_own = shared
+                .guests
+                .find_inner(request.header.pid)
+                .is_some_and(|(_, own)| own == pid);
+            return Some(ProcLookup {
+                target: Target::Known(ProcInode::Directory(pid)),
+                effect: match is_own {
+                    true => shared.facts.begin_query(FactQuery::ProcDirectory),
+                    false => CacheEffect::None,
+                },
+            });
         }
         let Some(&ProcInode::Directory(pid)) = lock(&self.known).get(&inode) else {
             return None;
         };
         let file = Merged::named(name)?;
-        Some(ProcLookup(Target::Known(ProcInode::File(pid, file))))
+        Some(uncached(Target::Known(ProcInode::File(pid, file))))
     }
 
     /// Records the inode that home has returned for a `/proc` lookup.
-    pub fn found(&self, sought: ProcLookup, inode: u64) {
-        match sought.0 {
+    pub fn found(&self, shared: &Shared, sought: ProcLookup, entry: &EntryReply) {
+        let inode = entry.inode;
+        if let Target::Known(ProcInode::Directory(pid)) = sought.target {
+            shared.facts.replied(pid, sought.effect, 0, entry.as_bytes());
+        }
+
+        match sought.target {
             Target::Root => self.root.store(inode, Ordering::Relaxed),
             Target::Known(what) => {
                 let mut known = lock(&self.known);

@@ -2,22 +2,26 @@
 //!
 //! `/proc/PID` is the deputy's directory, so looking it up takes a round trip. Most paths through `/proc/self`
 //! only pass it on their way to an entry of the node. For such a path, `self` points straight into the
-//! sandbox's procfs.
+//! sandbox's procfs. Other paths need the lookup once per process.
 
 use std::sync::Arc;
 
-use afield_abi::fuse::ROOT_INODE;
+use afield_abi::fuse::{EntryReply, ROOT_INODE};
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
+use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
+use zerocopy::FromBytes;
 
 use super::{
-    Link, MagicLink, NODE_ENTRIES, answer, hidden_path, link_target, readlink_arguments, reply_with_link,
+    Link, MagicLink, NODE_ENTRIES, ProcInode, Target, answer, hidden_path, link_target, readlink_arguments,
+    reply_with_link,
 };
+use crate::facts::FactQuery;
 use crate::fs::path_walk::inode_of;
-use crate::fs::{Outcome, data_reply};
+use crate::fs::{Outcome, Request, data_reply};
 use crate::session::Shared;
 
 /// The entries of [`NODE_ENTRIES`] for which the node's procfs does not always have the right answer.
@@ -45,6 +49,24 @@ pub(super) fn read_link(
         }
     }));
     Outcome::Later
+}
+
+/// Answers a guest's lookup of its own `/proc/PID`, if it has made one before. The directory lasts as long as
+/// the process.
+pub fn look_up_own(shared: &Shared, request: &Request<'_>, pid: Pid) -> Option<Vec<u8>> {
+    let sought = shared.files.proc.classify_lookup(shared, request)?;
+    if !matches!(sought.target, Target::Known(ProcInode::Directory(of)) if of == pid) {
+        return None;
+    }
+
+    let cached = shared.facts.get(pid, FactQuery::ProcDirectory)?;
+    let entry = EntryReply::read_from_bytes(&cached.data).ok()?;
+    let home = &shared.files.home;
+    let reply = home.try_shortcut(Shortcut::OwnProc, || {
+        home.client().repeat_lookup(&request.header, &entry)
+    })?;
+    shared.files.proc.found(shared, sought, &entry);
+    Some(reply)
 }
 
 /// Returns whether thread `tid` is reading `link`, its own `cwd`, and the node's kernel knows the directory's
