@@ -24,7 +24,7 @@ use crate::script::Call;
 /// The size above which the link lets later frames overtake a reply, except for invalidations.
 const BULK_BYTES: usize = 16 << 10;
 
-/// What a node sends.
+/// A frame from a node.
 #[derive(Debug)]
 pub enum Upward {
     /// A file request, and its index among the acknowledged ones.

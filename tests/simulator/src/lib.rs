@@ -49,7 +49,7 @@ fn tags(data: &[u8]) -> Vec<u32> {
     data.chunks(PAGE_BYTES).map(tag).collect()
 }
 
-/// What a series of runs has covered.
+/// The coverage of a series of runs.
 #[derive(Debug)]
 pub struct Coverage {
     pub runs: u64,

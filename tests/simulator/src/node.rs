@@ -30,11 +30,11 @@ pub struct Node {
     pub state: RefCell<State>,
 }
 
-/// What the node knows about a guest's current system call.
+/// The state of a guest's current system call.
 #[derive(Debug, Default)]
 struct Activity {
     begun: usize,
-    /// What the node knew when the call began, and what it will know when it has returned.
+    /// The time that the node knew when the call began, and the one that it will know afterwards.
     known: usize,
     learned: usize,
     /// The files that other calls were changing then, and what the node knew when those began.

@@ -31,7 +31,7 @@ pub struct State {
     target: Vec<u8>,
 }
 
-/// What a guest has seen of a file.
+/// A property of a file that a guest has seen.
 #[derive(Debug, Clone)]
 pub enum Fact {
     Entry(String, Option<Number>),
@@ -47,7 +47,7 @@ pub enum Fact {
     Target(Vec<u8>),
 }
 
-/// What a request does to a file.
+/// The effect of a request on a file.
 #[derive(Debug, Clone)]
 pub enum Change {
     Entry(String, Option<Number>),
@@ -188,7 +188,7 @@ impl History {
         numbers: &HashMap<Number, Number>,
     ) -> Result<(), (usize, String)> {
         let resolve = |number| numbers.get(&number).copied().unwrap_or(number);
-        // The user is told of this failure, and the job has no effect after it.
+        // Home reports this failure, and the job has no effect after it.
         let failed = acknowledged.iter().find(|request| request.executed.is_none());
         let end = failed.map_or(usize::MAX, |request| request.answered);
 

@@ -3,7 +3,7 @@
 //! | variable | effect |
 //! |---|---|
 //! | `AFIELD_FILES_SEED` | the first seed; with no duration, the only one |
-//! | `AFIELD_FILES_SECONDS` | how long to go on with further seeds, from a random one by default |
+//! | `AFIELD_FILES_SECONDS` | how long to continue with further seeds, from a random one by default |
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -23,7 +23,7 @@ use crate::write_behind::SyncPoint;
 /// The bit that marks the IDs of the client's own requests.
 const OWN_REQUEST: u64 = 1 << 62;
 
-/// What the client's user wants to have back when home replies to a request.
+/// A value that the client's user gets back when home replies to a request.
 pub type Note = Box<dyn Any + Send>;
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ pub struct Forwarded {
     pub note: Option<Note>,
 }
 
-/// What happens to the reply, apart from caching it.
+/// The use of the reply, apart from caching.
 #[derive(Debug, Default)]
 pub enum Purpose {
     #[default]

@@ -66,7 +66,7 @@ pub struct Thread {
     pub call: Cell<Option<CallKind>>,
     pub is_exiting: Cell<bool>,
     pub is_killed: Cell<bool>,
-    /// What the current call has seen, with the events.
+    /// The facts that the current call has seen, with the events.
     pub seen: RefCell<Vec<(Number, Fact, usize)>>,
 }
 
@@ -82,7 +82,7 @@ pub struct Submitted {
     pub bytes: Vec<u8>,
     /// `None` for a request in the background.
     pub thread: Option<Rc<Thread>>,
-    /// What the request does if it succeeds. [`NEW_FILE`] stands for the file that it creates.
+    /// The effects of the request if it succeeds. [`NEW_FILE`] stands for the file that it creates.
     pub changes: Vec<(Number, Change)>,
 }
 

@@ -1,4 +1,4 @@
-//! What home has said about names and inodes, and what guests have changed since.
+//! Caches of home's replies about names and inodes, and records of guests' later changes.
 //!
 //! Home sends a node no invalidation for that node's own changes. A logical clock therefore detects the replies that a
 //! guest's concurrent change has made stale.

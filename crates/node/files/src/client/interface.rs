@@ -22,11 +22,11 @@ pub struct Caller {
     pub program: u64,
     /// The first process of its job.
     pub job: Pid,
-    /// What its job may defer.
+    /// The changes that its job may defer.
     pub scope: Scope,
 }
 
-/// What only an inspection of the calling thread can tell.
+/// A question that only an inspection of the calling thread can answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
     /// In which system call is it? See [`Context::call`].
@@ -44,7 +44,7 @@ pub enum CallKind {
     Other,
 }
 
-/// What the node knows about a request, beyond its bytes.
+/// The facts about a request that are not in its bytes.
 #[derive(Debug, Default)]
 pub struct Context {
     pub caller: Option<Caller>,
@@ -86,7 +86,7 @@ pub enum Event {
     Deadline,
 }
 
-/// What must happen to the thread that receives a reply. A `Pid` is that thread's ID in the sandbox.
+/// The treatment of the thread that receives a reply. A `Pid` is that thread's ID in the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Treatment {
     Plain,

@@ -111,7 +111,7 @@ impl Client {
         answer_cached(exchange, handle, flags)
     }
 
-    /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which nobody else contends for
+    /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which no writer contends for
     /// on a file that the user cannot write. [`unlock_unflushed`](Self::unlock_unflushed) releases them instead.
     fn needs_no_flush(&self, open: &RequestHeader) -> bool {
         let is_foreign = |file: Attributes| file.uid != open.uid && file.mode & 0o022 == 0;
@@ -357,7 +357,7 @@ impl Client {
             return exchange.answer(&[]);
         }
 
-        // Nobody sees the result of a close during exit or `execve`. The writes still reach home before any later
+        // The guest does not see the result of a close during exit or `execve`. The writes still reach home before any later
         // message from the process or its parent.
         match exchange.context.sees_result {
             _ if !self.write_behind.has_lease(handle) => None,

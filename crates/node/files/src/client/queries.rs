@@ -1,4 +1,4 @@
-//! What the rest of the node asks about home's files, or tells the client about guests.
+//! Queries about home's files, and reports about guests, from the rest of the node.
 
 use afield_abi::fuse::Opcode;
 use afield_fuse::connections::ConnectionSet;

@@ -25,7 +25,7 @@ use crate::request::{Request, encode};
 /// A smaller file is not worth that round trip.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
-/// What a request leaves to do.
+/// The work that a request leaves.
 #[derive(Debug, Default)]
 pub struct Noted {
     /// Written chunks for the disk cache.

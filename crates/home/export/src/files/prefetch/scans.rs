@@ -11,7 +11,7 @@ use super::order::Order;
 use super::siblings::Query;
 use super::{RECENT_MAX, REPEAT_INTERVAL};
 
-/// What a scan does to each entry.
+/// The operation that a scan applies to each entry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Visit {
     LookUp,
@@ -79,7 +79,7 @@ pub(super) struct Scan {
     serial: usize,
 }
 
-/// What the scans of one kind have in common.
+/// The state that the scans of one kind share.
 #[derive(Debug, Default)]
 pub(super) struct Trend {
     pub(super) window: usize,

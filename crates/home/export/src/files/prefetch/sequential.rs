@@ -47,7 +47,7 @@ const CHILDREN_MAX: usize = 4096;
 /// forgotten.
 const UNUSED_MAX: usize = 8192;
 
-/// What guests have been reading, and what has been sent for it.
+/// The files that guests have last read, and those that home has sent in advance.
 #[derive(Debug, Default)]
 pub(super) struct SequentialState {
     /// The pid of the last guest to open a directory, and whether that guest reads files. The second value is

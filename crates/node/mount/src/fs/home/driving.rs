@@ -16,7 +16,7 @@ use zerocopy::FromBytes;
 use crate::fs::{error_reply, header_of, lock, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
-/// Who sends the requests that an input leaves for home.
+/// The thread that sends the requests which an input leaves for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sending {
     /// The calling thread, which serves a request of the kernel. The reply follows, and is `EIO` if sending fails.

@@ -12,7 +12,7 @@ use super::{Sending, cgroup, step};
 use crate::fs::{RESERVED_BITS, Request, data_reply, dev, lock, proc};
 use crate::session::Shared;
 
-/// What the reply to a request is needed for.
+/// The node's own use for the reply to a request.
 #[derive(Debug)]
 pub enum Note {
     /// The lookup of `/proc`, or of a guest's entry there, whose inode must be remembered.
