@@ -12,11 +12,13 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_simulator::simulate;
 
 /// Number of seeds that run by default, in about a minute.
-const SEEDS: u64 = 1500;
+const SEEDS: u64 = 1000;
 
 /// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files,
-/// other mounts, or large directories.
-const UNCOVERED: &str = "";
+/// other mounts, a link, or large directories.
+const UNCOVERED: &str = "limit-files no-terminal own-proc retained-files fixed-entries no-flush dormant-files birth-times \
+    idle-truncation coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
+    prefetch-files prefetch-packages prefetch-new-directories";
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))

@@ -81,6 +81,12 @@ impl Client {
             &mut reply.bytes[size_of::<ReplyHeader>()..],
             &mut invalidations,
         );
+        let body = &mut reply.bytes[size_of::<ReplyHeader>()..];
+        if let (Opcode::SetAttributes, Ok((reply, _))) = (sent.opcode, AttributesReply::mut_from_prefix(body))
+        {
+            // Linux applies this reply even after a later invalidation. It gets the attributes from the node instead.
+            (reply.valid, reply.valid_nanoseconds) = (0, 0);
+        }
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);
@@ -166,17 +172,10 @@ impl Success<'_> {
                 }
             }
             ReplyEffect::Permissions { sets_owner } => {
-                if let (Opcode::SetAttributes, Ok((reply, _))) =
-                    (sent.opcode, AttributesReply::mut_from_prefix(body))
-                {
-                    if passing {
-                        (reply.valid, reply.valid_nanoseconds) = (0, 0);
-                    }
-                    if *sets_owner {
-                        caches
-                            .accepted_owners
-                            .insert((reply.attributes.uid, reply.attributes.gid));
-                    }
+                if let (true, Ok((reply, _))) = (*sets_owner, AttributesReply::read_from_prefix(body)) {
+                    caches
+                        .accepted_owners
+                        .insert((reply.attributes.uid, reply.attributes.gid));
                 }
             }
             ReplyEffect::Attributes => {
