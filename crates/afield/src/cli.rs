@@ -270,7 +270,7 @@ pub struct Explain {
     /// Process ID, as listed by `afield ps`, or a program's name for its latest run
     #[arg(value_name = "PID|PROGRAM", value_parser = subject)]
     pub subject: Option<Subject>,
-    /// Show how many file requests each connected node has answered without home, by shortcut
+    /// Count the file requests that nodes have answered themselves
     #[arg(long, conflicts_with = "subject")]
     pub shortcuts: bool,
     /// Print JSON

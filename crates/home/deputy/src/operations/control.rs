@@ -112,9 +112,9 @@ pub(super) fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Out
 }
 
 pub(super) fn set_attributes(operation: &Operation) -> Result<(), rustix::io::Errno> {
-    let request = SetAttributesRequest::ref_from_prefix(operation.data())
-        .map(|(request, _)| *request)
-        .map_err(|_| rustix::io::Errno::INVAL)?;
+    // The data may be unaligned.
+    let (request, _) =
+        SetAttributesRequest::read_from_prefix(operation.data()).map_err(|_| rustix::io::Errno::INVAL)?;
     let file = operation.file();
     let has = |flag: u32| request.valid & flag != 0;
 
