@@ -11,8 +11,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use afield_abi::fuse::{
-    AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, ReleaseRequest, RequestHeader, StatxReply,
-    open_reply_flag,
+    AttributesReply, EntryReply, Opcode, OpenReply, ReadRequest, ReleaseRequest, StatxReply, open_reply_flag,
 };
 use afield_files::basic_status;
 use afield_guests::descriptors::current_call;
@@ -21,7 +20,7 @@ use afield_linux::arch::nr;
 use afield_linux::cgroup::{Groups, LimitFile, Memory};
 use afield_linux::proc::resident_bytes;
 use afield_linux::{Errno, Pid};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use super::{Sending, step};
 use crate::facts::FactQuery;
@@ -171,7 +170,7 @@ impl LimitFiles {
 
         let (cpus, memory) = self.limits(shared);
         if file.is_required(cpus, memory) {
-            RequestHeader::mut_from_prefix(request.bytes).ok()?.0.padding = LimitFile::LOOKUP_REQUIRED;
+            request.header.padding = LimitFile::LOOKUP_REQUIRED;
             return None;
         }
         known
