@@ -235,9 +235,13 @@ impl MainLoop {
                 deputy.user.fail_if_diverged(status);
                 deputy.die(status)
             }
-            ToDeputy::Stop { signal, agent } => {
+            ToDeputy::Stop {
+                signal,
+                is_relayed,
+                agent,
+            } => {
                 signals::allow_tracer(agent);
-                deputy.stop(signal);
+                deputy.stop(signal, is_relayed);
             }
             ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
             ToDeputy::ChildIsHome { pid } => deputy.children.mark_migrated_home(pid),
@@ -456,9 +460,12 @@ impl Deputy {
     }
 
     /// Stops the deputy with the guest's stop signal. Once the deputy continues, it notifies the agent.
-    fn stop(&self, signal: u32) {
+    fn stop(&self, signal: u32, is_relayed: bool) {
+        self.channel.lock().forward_signals();
+        let is_cancelled = is_relayed && self.signals.was_continued();
+
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
-        if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal) {
+        if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal && !is_cancelled) {
             let ignored = self.signals.dispositions().ignores(signal);
             process::stop(signal, ignored);
         }

@@ -14,6 +14,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use afield_abi::siginfo;
@@ -39,6 +40,7 @@ pub struct Signals {
     /// Two counts: the threads with `SIGTTIN` unblocked, and those with `SIGTTOU` unblocked. A thread
     /// unblocks these signals while it accesses a terminal; see [`Signals::with_job_control`].
     job_control: Mutex<[u32; 2]>,
+    was_continued: AtomicBool,
     /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
     guest_fds: Mutex<HashMap<RawFd, i32>>,
 }
@@ -67,6 +69,7 @@ impl Signals {
             dispositions: Mutex::new(dispositions),
             descriptor: move_to_high_fd(signals::descriptor(signals::ALL)?),
             job_control: Mutex::new([0; 2]),
+            was_continued: AtomicBool::new(false),
             guest_fds: Mutex::default(),
         })
     }
@@ -90,9 +93,22 @@ impl Signals {
         signals::have_caught() || !matches!(poll(&mut polls, Some(&now)), Ok(0))
     }
 
+    /// Returns whether `SIGCONT` has been dequeued since the last stop signal.
+    pub fn was_continued(&self) -> bool {
+        self.was_continued.load(Ordering::SeqCst)
+    }
+
     /// Dequeues the deputy's pending signals, and calls `each` with the siginfo of every one. This covers
     /// signals sent to the process and those sent to the calling thread.
     pub fn take<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
+        let mut each = |info: &[u8; INFO_BYTES]| {
+            if let signal @ (libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU) = info[0].into() {
+                self.was_continued
+                    .store(signal == libc::SIGCONT, Ordering::SeqCst);
+            }
+            each(info)
+        };
+
         let caught = signals::take_caught();
         for signal in 1..=64 {
             if caught & only(signal) != 0 {

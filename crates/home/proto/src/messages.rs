@@ -23,7 +23,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 32;
+pub const PROTOCOL: u32 = 33;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -539,6 +539,8 @@ pub enum ToDeputy {
     Stop {
         /// The stop signal.
         signal: u32,
+        /// Whether the deputy has forwarded that signal. A later `SIGCONT` then cancels the stop.
+        is_relayed: bool,
         /// The pid of the agent. The agent may trace the stopped deputy in order to migrate the guest.
         agent: Pid,
     },

@@ -160,11 +160,14 @@ pub fn send_self(signal: i32) {
 /// kernel honours only `SIGSTOP`.
 pub fn stop(signal: i32, ignored: bool) {
     let set = only(signal);
-    let _ = signals::set_disposition(signal, Disposition::Default, 0);
+    // Another thread may stop the process as soon as the signal has its default action. The `SIGCONT` that ends that
+    // stop must discard this signal too.
+    let before = signals::set_blocked(signals::blocked() | set);
     send_self(signal);
-    let old = signals::unblock(set);
+    let _ = signals::set_disposition(signal, Disposition::Default, 0);
+    signals::unblock(set);
     // The process is stopped here.
-    signals::set_blocked(old);
+    signals::set_blocked(before);
     if ignored {
         let _ = signals::set_disposition(signal, Disposition::Ignore, 0);
     }

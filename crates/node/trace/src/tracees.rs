@@ -201,7 +201,7 @@ impl Thread {
 #[derive(Debug, Default)]
 pub(crate) struct Process {
     /// The process is stopped by job control.
-    held: bool,
+    pub held: bool,
     pauses: Vec<Pause>,
     /// The process must be killed as soon as it exists.
     killed: bool,

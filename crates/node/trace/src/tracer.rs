@@ -457,11 +457,19 @@ impl Tracer {
     /// Handles the delivery of `SIGSTOP` to a thread that must return to its stopped call before it is parked.
     fn stop_in_call(&mut self, tid: Pid, pid: Pid) -> io::Result<()> {
         if !self.signals.is_from_node(tid, pid, libc::SIGSTOP)? {
-            self.tracees.set_held(pid, true);
-            log_send_error(self.mount.home.stop(pid, libc::SIGSTOP as u32));
+            self.stop_guest(pid, libc::SIGSTOP, false);
         }
         Resume::Run(0).apply(tid);
         Ok(())
+    }
+
+    /// Holds a guest that has received a stop signal, and asks home to stop its deputy.
+    fn stop_guest(&mut self, pid: Pid, signal: i32, is_relayed: bool) {
+        // Several threads can each dequeue a stop signal before they are interrupted. One `SIGCONT` ends them all.
+        if !self.tracees.process(pid).is_some_and(|process| process.held) {
+            self.tracees.set_held(pid, true);
+            log_send_error(self.mount.home.stop(pid, signal as u32, is_relayed));
+        }
     }
 
     /// Handles a signal-delivery stop.
@@ -480,9 +488,9 @@ impl Tracer {
         let is_default =
             || signal == libc::SIGSTOP || State::of(tid).is_ok_and(|state| state.is_default(signal));
         if bit(signal) & signals::STOPS != 0 && is_default() {
-            tracees.set_held(pid, true);
-            log_send_error(self.mount.home.stop(pid, signal as u32));
-            tracees.resume(tid, Resume::Run(0));
+            let relayed = self.handle.siginfos.take(pid, &ptrace::signal_info(tid)?);
+            self.stop_guest(pid, signal, relayed.is_some());
+            self.tracees.resume(tid, Resume::Run(0));
             return Ok(());
         }
         if signal == libc::SIGBUS && semaphores::intercept_sigbus(tracees, &*self.session, tid)? {

@@ -270,9 +270,10 @@ pub trait Home {
     /// default action.
     ///
     /// When the deputy continues, home resumes the guest with [`Node::release`]. If home's kernel does not
-    /// stop the deputy, home resumes the guest immediately.
+    /// stop the deputy, home resumes the guest immediately. So it does if the signal `is_relayed` from home, and
+    /// `SIGCONT` has followed it there.
     #[maybe]
-    fn stop(&self, pid: Pid, signal: u32);
+    fn stop(&self, pid: Pid, signal: u32, is_relayed: bool);
     /// Tells home that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The
     /// guest stays stopped until it is moved home to dump core there, or until [`Node::dies`] lets it die on
     /// the node.

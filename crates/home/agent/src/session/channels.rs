@@ -79,9 +79,21 @@ impl Channels {
     }
 
     /// Makes a deputy enter a job-control stop.
-    pub(crate) fn stop_deputy(&self, entry: &DeputyEntry, signal: u32) -> Result<(), SessionError> {
+    pub(crate) fn stop_deputy(
+        &self,
+        entry: &DeputyEntry,
+        signal: u32,
+        is_relayed: bool,
+    ) -> Result<(), SessionError> {
         lock(&entry.status).stop.request();
         let agent = Pid::current();
-        self.tell(entry, &ToDeputy::Stop { signal, agent })
+        self.tell(
+            entry,
+            &ToDeputy::Stop {
+                signal,
+                is_relayed,
+                agent,
+            },
+        )
     }
 }

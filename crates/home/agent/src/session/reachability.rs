@@ -197,7 +197,7 @@ fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result
     }
 
     session.node.hold(deputy.pid)?;
-    session.channels.stop_deputy(deputy, signal as u32)
+    session.channels.stop_deputy(deputy, signal as u32, true)
 }
 
 /// The signals with which users terminate or stop jobs.

@@ -158,7 +158,7 @@ impl Home for Server<'_> {
         Ok(())
     }
 
-    fn stop(&self, pid: Pid, signal: u32) -> Result<(), SessionError> {
+    fn stop(&self, pid: Pid, signal: u32, is_relayed: bool) -> Result<(), SessionError> {
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if !stops.contains(&(signal as i32)) {
             return Err(SessionError::Violation(format!(
@@ -166,7 +166,7 @@ impl Home for Server<'_> {
             )));
         }
         match self.session.deputy(pid) {
-            Some(deputy) => self.session.channels.stop_deputy(&deputy, signal),
+            Some(deputy) => self.session.channels.stop_deputy(&deputy, signal, is_relayed),
             None => Ok(self.session.node.release(pid)?),
         }
     }

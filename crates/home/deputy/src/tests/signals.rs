@@ -61,6 +61,7 @@ fn deputy_stops_and_continues() {
             &ToDeputy::Stop {
                 agent: Pid::current(),
                 signal: signal as u32,
+                is_relayed: false,
             },
             None,
         );
@@ -91,10 +92,30 @@ fn deputy_stops_and_continues() {
         &ToDeputy::Stop {
             agent: Pid::current(),
             signal: libc::SIGTSTP as u32,
+            is_relayed: false,
         },
         None,
     );
     assert!(matches!(orphan.message(), (_, FromDeputy::Continued)));
+}
+
+/// The guest receives the stop signal a round trip before the deputy is asked to stop.
+#[test]
+fn sigcont_cancels_a_stop_that_is_on_its_way() {
+    let mut deputy = FakeAgent::start(&[]);
+    assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
+    for signal in [libc::SIGTSTP, libc::SIGCONT] {
+        process::kill(deputy.pid, signal).unwrap();
+        assert!(matches!(deputy.message(), (_, FromDeputy::Signal(info)) if i32::from(info[0]) == signal));
+    }
+
+    let stop = ToDeputy::Stop {
+        agent: Pid::current(),
+        signal: libc::SIGTSTP as u32,
+        is_relayed: true,
+    };
+    deputy.send_message(&stop, None);
+    assert!(matches!(deputy.message(), (_, FromDeputy::Continued)));
 }
 
 fn stopped_status(pid: Pid) -> i32 {
