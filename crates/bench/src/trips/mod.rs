@@ -65,6 +65,8 @@ pub enum Tool {
     Ripgrep,
     Ls,
     Tar,
+    Untar,
+    Bash,
     Pytorch,
     Julia,
     Mpirun,

@@ -175,6 +175,13 @@ case $1 in
     tar)
         tree
         words sh -c 'tar cf out/a.tar d*' ;;
+    untar)
+        tree
+        tar cf a.tar d*
+        names_made_by tar xf a.tar -C scratch ;;
+    bash)
+        need bash
+        words bash -c 'for n in $(seq 20); do bash -c "echo $n"; done' ;;
     pytorch)
         find_python torch
         words "$python" -c 'import torch; print(torch.nn.functional.relu(torch.ones(9, 9) @ torch.ones(9)).sum())' ;;

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Sender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
@@ -14,6 +14,7 @@ use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, lock, pidfd};
 use afield_mount::fs::handles::Handles;
+use afield_mount::session;
 use afield_trace::{Order, died};
 use tracing::debug;
 
@@ -62,8 +63,16 @@ pub struct DescriptorTransfer {
     pub answer: Sender<Result<(), SpawnError>>,
 }
 
-/// Starts guests, one at a time.
+/// Maximum number of guests that start at the same time.
+const STARTS_MAX: usize = 64;
+
+/// Starts guests. Each gets a thread, because its `execve` may wait for home.
 pub struct Spawner {
+    /// The guests that are starting.
+    starting: Mutex<HashSet<Pid>>,
+    started: Condvar,
+    /// Held while a guest's CPUs are chosen, so that two guests do not get the same.
+    choosing_cpus: Mutex<()>,
     supervisor: Arc<SupervisorState>,
     limits: Limits,
     quota: Quota,
@@ -82,6 +91,9 @@ impl Spawner {
         ready: Result<(), SandboxError>,
     ) -> Self {
         Self {
+            starting: Mutex::default(),
+            started: Condvar::new(),
+            choosing_cpus: Mutex::default(),
             supervisor,
             limits,
             quota,
@@ -91,14 +103,14 @@ impl Spawner {
     }
 
     /// Carries out one request to create a process, send it descriptors or update the sandbox's mounts.
-    pub fn run(&self, task: Task) {
+    pub fn run(self: &Arc<Self>, task: Task) {
+        let handles = &self.supervisor.mount.files.handles;
         match task {
             Task::Start(mut spawn, states) => {
                 self.sandbox.loan.apply(&mut spawn);
-                let handles = &self.supervisor.mount.files.handles;
                 let seekable = note_objects(handles, &spawn.descriptors);
                 handles.streams.set_initial_states(&spawn.descriptors, states);
-                self.spawn(&spawn, &seekable, None);
+                self.spawn_in_thread(spawn, seekable);
             }
             Task::Prepare(prepared) => {
                 self.spawn(&prepared.spawn, &prepared.seekable, Some(prepared.channel));
@@ -108,16 +120,43 @@ impl Spawner {
                 channel,
                 answer,
             }) => {
-                note_objects(&self.supervisor.mount.files.handles, &descriptors);
+                note_objects(handles, &descriptors);
+                let inherited = handles_of(&descriptors);
                 // The receiver may have timed out.
                 let _ = answer.send(self.send_descriptors(descriptors, channel));
+                handles.end_inheriting(&inherited);
             }
             Task::Mount(points) => {
                 let points = lock(&points).take();
                 points.into_iter().for_each(|points| self.mount(points));
             }
         }
-        self.supervisor.mount.files.handles.set_inherited(Vec::new());
+    }
+
+    fn spawn_in_thread(self: &Arc<Self>, spawn: Box<Spawn>, seekable: Vec<u32>) {
+        // After a failed `execve`, home may start the same pid again.
+        let is_full =
+            |starting: &mut HashSet<Pid>| starting.len() >= STARTS_MAX || starting.contains(&spawn.pid);
+        let waited = self.started.wait_while(lock(&self.starting), is_full);
+        waited.unwrap_or_else(PoisonError::into_inner).insert(spawn.pid);
+
+        let spawner = Arc::clone(self);
+        let start = Arc::new(move || {
+            spawner.spawn(&spawn, &seekable, None);
+            spawner
+                .supervisor
+                .mount
+                .files
+                .handles
+                .end_inheriting(&handles_of(&spawn.descriptors));
+            lock(&spawner.starting).remove(&spawn.pid);
+            spawner.started.notify_one();
+        });
+        let in_thread = Arc::clone(&start);
+        if let Err(error) = session::start("start", move || in_thread()) {
+            debug!("no thread for a guest's start: {error}");
+            start();
+        }
     }
 
     fn mount(&self, points: Vec<MountPoint>) {
@@ -238,6 +277,7 @@ impl Spawner {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
         if !spawn.cpus.is_empty() {
+            let _choosing = lock(&self.choosing_cpus);
             let guests = self.supervisor.mount.guests.leaders().into_iter();
             let occupied: Vec<u16> = guests
                 .flat_map(|(_, leader)| affinity::restriction(leader))
@@ -332,16 +372,19 @@ impl Spawner {
     }
 }
 
-/// Tells the FUSE server which of a new guest's descriptors are held at home. Returns the numbers of the
+fn handles_of(descriptors: &[Descriptor]) -> HashSet<u64> {
+    let handle = |descriptor: &Descriptor| match descriptor.object {
+        Inherited::Handle { handle, .. } => Some(handle),
+        _ => None,
+    };
+    descriptors.iter().filter_map(handle).collect()
+}
+
+/// Tells the FUSE server which of a new guest's descriptors are held at home, until [`Handles::end_inheriting`]. Returns the numbers of the
 /// seekable ones, whose file offsets home maintains.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
-    let inherited = descriptors
-        .iter()
-        .filter_map(|descriptor| match descriptor.object {
-            Inherited::Handle { handle, .. } => Some(handle),
-            _ => None,
-        });
-    handles.set_inherited(inherited.collect());
+    handles.begin_inheriting(&handles_of(descriptors));
+
     // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
     let mut edges = HashSet::new();
     for descriptor in descriptors {

@@ -197,8 +197,7 @@ fn serve(
 ) -> Result<(), SandboxError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
-    // The session starts one guest at a time.
-    let mut late: Option<DeferredGuest> = None;
+    let mut late: Vec<DeferredGuest> = Vec::new();
     let mut revalidator = None;
     loop {
         let mut polls = vec![
@@ -229,8 +228,8 @@ fn serve(
                 return Ok(());
             }
         }
-        if let Some(DeferredGuest { guest, answers }) = late.take() {
-            late = make_guest(guest, &places.hidden, answers);
+        for DeferredGuest { guest, answers } in std::mem::take(&mut late) {
+            late.extend(make_guest(guest, &places.hidden, answers));
         }
         if !command {
             continue;
@@ -250,7 +249,7 @@ fn serve(
         };
         match afield_link::wire::decode::<Command>(&message) {
             Ok(Command::Spawn(guest)) => match clocks.align(Clocks(guest.spawn.clocks_ns)) {
-                Ok(()) => late = make_guest(guest, &places.hidden, answers),
+                Ok(()) => late.extend(make_guest(guest, &places.hidden, answers)),
                 Err(error) => guest::report(
                     &answers,
                     &SpawnError {

@@ -1,7 +1,7 @@
 //! The node's table of the sockets, pipes and files that are open at home, with their cached poll events,
 //! polling processes and open counts.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_abi::fuse::Attributes;
@@ -201,11 +201,15 @@ impl Handles {
             offset,
             ..ObjectState::default()
         };
+        let heirs = lock(&self.inherited)
+            .iter()
+            .filter(|other| **other == handle)
+            .count();
         {
             let mut all = self.known();
-            // A guest arriving from another node may share the object with a guest that is already here.
+            // A new guest may share the object with a guest that is already here, or is starting.
             if let Some(known) = all.get_mut(&handle)
-                && known.opens > 0
+                && (known.opens > 0 || heirs > 1)
             {
                 known.several = true;
                 return;
@@ -356,16 +360,22 @@ impl Handles {
             .remove(&handle);
     }
 
-    /// Records which files and sockets at home a new guest will inherit. The node keeps their state although
+    /// Records that a new guest will inherit these files and sockets at home. The node keeps their state although
     /// the guest has no descriptors for them yet.
-    ///
-    /// `handles` replaces the list from the previous call. Handles that were only on that list are forgotten,
-    /// unless a guest has them open.
-    pub fn set_inherited(&self, handles: Vec<u64>) {
-        let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
-        previous
-            .into_iter()
-            .for_each(|handle| self.forget_if_unused(handle));
+    pub fn begin_inheriting(&self, handles: &HashSet<u64>) {
+        lock(&self.inherited).extend(handles);
+    }
+
+    /// Undoes [`begin_inheriting`](Self::begin_inheriting), and forgets the handles that no guest has open.
+    pub fn end_inheriting(&self, handles: &HashSet<u64>) {
+        for &handle in handles {
+            let mut inherited = lock(&self.inherited);
+            if let Some(index) = inherited.iter().position(|other| *other == handle) {
+                inherited.swap_remove(index);
+            }
+            drop(inherited);
+            self.forget_if_unused(handle);
+        }
     }
 
     /// Drops the node's state for an unused socket, pipe or file at home. Does nothing if a guest has
