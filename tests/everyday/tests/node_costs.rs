@@ -147,8 +147,8 @@ fn a_cached_header_takes_three_requests() {
     check(
         r#"
 for i in {1..300}; do echo "int v$i;" >$i.h; printf '#include "%s.h"\n' $i; done >many.c; : >none.c
-server=$(dirname $(grep -lx files /proc/$(session)/task/*/comm))
-replies() { $AS_NODE awk '/syscw/ { print $2 }' $server/io; }
+readers=$(grep -l '^files ' /proc/$(session)/task/*/comm | sed 's/comm$/io/')
+replies() { $AS_NODE awk '/syscw/ { sum += $2 } END { print sum }' $readers; }
 cost() { there gcc -S $1; there gcc -S $1; local before=$(replies); there gcc -S $1; echo $(($(replies) - before)); }
 extra=$(($(cost many.c) - $(cost none.c)))
 ((750 < extra && extra < 1050))
@@ -202,5 +202,55 @@ size_after() { for i in $(seq $1); do there true; done; awk '/RssAnon/ { print $
 before=$(size_after 10)
 (($(size_after 30) - before < 500))
 ",
+    );
+}
+
+/// A guest whose `stat` results must be translated gets nearly all of them from the node's caches, and they are right.
+#[test]
+fn translated_stat_calls_need_no_stop() {
+    check(
+        r#"
+mkdir -p d/e; echo x >d/f; ln d/f d/g; ln -s f d/l; ln -s e d/m; mkfifo d/p; touch -a -d tomorrow d/*
+cat >s.py <<'END'
+import os
+def show(call, *arguments, **options):
+    try: s = call(*arguments, **options); return *s[:7], s.st_mtime_ns, s.st_ctime_ns, s.st_blocks, s.st_blksize, s.st_rdev
+    except OSError as error: return error.errno
+names = 'd d/ d/. d/e/.. d/e/../f d/f d/f/ d/f/. d/f/x d/g d/l d/m d/m/ d/m/../f d/p d/none d/none/x /usr/bin/env .. / .'.split()
+d, f = os.open('d', 0), os.open('d/f', 0)
+for _ in range(100):
+    results = [(show(os.stat, name), show(os.lstat, name), show(os.stat, name[2:], dir_fd=d)) for name in names]
+    results += show(os.fstat, f), show(os.fstat, d)
+print(*results, sep='\n')
+END
+hits() { $afield explain --shortcuts | awk '$1 == "stat-calls" { print $2 }'; }
+portable() { $afield run --portable "${prefix[@]:2}" "$@"; }
+compare() { portable /usr/bin/python3 -S s.py | diff - <(/usr/bin/python3 -S s.py); }
+compare
+(($(hits) > 2500))
+echo more >>d/f; mv d/e d/none; chmod 700 d
+compare
+portable stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,} | diff - <(stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,})
+"#,
+    );
+}
+
+/// A guest's start does not wait for another whose `execve` waits for home.
+#[test]
+fn guests_start_at_the_same_time() {
+    check(
+        r#"
+cp /bin/true slow
+/usr/bin/python3 -Sc '
+import fcntl, os, signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+file = os.open("slow", os.O_RDONLY)
+fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+first = subprocess.Popen([*sys.argv[1:], "./slow"])
+signal.sigwait([signal.SIGIO])
+subprocess.run([*sys.argv[1:], "true"], check=True, timeout=40)
+os.close(file)
+sys.exit(first.wait())' "${prefix[@]}"
+"#,
     );
 }

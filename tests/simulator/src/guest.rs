@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::Opcode;
-use afield_files::CallKind;
+use afield_files::{CallKind, StatCall};
 use afield_linux::Errno;
 
 use crate::kernel::{File, Result, Thread};
@@ -55,6 +55,25 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Some(path) => kernel.walk(thread, path).await,
         None => Ok(Rc::clone(&file?.inode)),
     };
+
+    // On some nodes and for some guests, `stat` is intercepted.
+    if kernel.event.get().is_multiple_of(2) {
+        let place = match call {
+            Call::Stat(path) => Some(kernel.parent(thread, path).await?),
+            Call::Fstat => Some((Rc::clone(&file?.inode), "")),
+            _ => None,
+        };
+        let answer = |call: StatCall<'_>| {
+            let mut result = None;
+            node.step(|client| result = client.status(call));
+            result
+        };
+        if let Some(result) =
+            place.and_then(|(from, name)| kernel.intercepted_stat(thread, (&from, name), answer))
+        {
+            return result;
+        }
+    }
 
     match *call {
         Call::Stat(ref path) => kernel.stat(thread, &*kernel.walk(thread, path).await?).await,

@@ -199,7 +199,20 @@ impl Node {
     /// Serves the next request in the kernel's queue.
     pub fn serve(&self) -> Option<String> {
         let state = &mut *self.state.borrow_mut();
-        let next = self.kernel.queue.borrow_mut().pop_front()?;
+        // Another reader may answer a later request first.
+        let mut queue = self.kernel.queue.borrow_mut();
+        let is_local = |queued: &Queued| match queued {
+            Queued::Request(Submitted { bytes, .. }) => {
+                Request::parse(&mut bytes.clone()).is_some_and(|request| state.client.is_local(&request))
+            }
+            Queued::Forget(_) => false,
+        };
+        let local = queue
+            .iter()
+            .rposition(is_local)
+            .filter(|_| self.kernel.event.get().is_multiple_of(2));
+        let next = queue.remove(local.unwrap_or(0))?;
+        drop(queue);
         let submitted = match next {
             Queued::Request(submitted) => submitted,
             Queued::Forget(ForgetOne { inode, lookups }) => {
@@ -229,7 +242,7 @@ impl Node {
             scope: state.scope,
         };
         let mut context = Context {
-            caller: thread.map(caller),
+            caller: thread.map(caller).filter(|_| local.is_none()),
             ..Context::default()
         };
         while let Some(question) = state.client.handle_request(&mut request, &mut context) {

@@ -339,8 +339,6 @@ fn serve_sandbox(
             task(&completer);
         }
     })?;
-    let fuse_server = Arc::clone(&mount);
-    start("files", move || fs::serve(&fuse_server))?;
     fs::start(&mount)?;
     let titles = Arc::clone(&mount);
     start("titles", move || crate::titles::watch(&titles))?;
@@ -382,7 +380,7 @@ fn serve_sandbox(
         }
         drop(setting_up);
 
-        let spawner = Spawner::new(spawning, (limits, quota), sandbox, ready);
+        let spawner = Arc::new(Spawner::new(spawning, (limits, quota), sandbox, ready));
         for task in tasks {
             spawner.run(task);
         }

@@ -37,6 +37,8 @@ mod table;
 mod write_behind;
 
 pub use caches::births::basic_status;
-pub use client::{Awaited, CallKind, Caller, Client, Context, Event, HomeReply, Question, Treatment};
+pub use client::{
+    Awaited, CallKind, Caller, Client, Context, Event, HomeReply, Question, StatCall, Status, Treatment,
+};
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

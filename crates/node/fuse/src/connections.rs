@@ -30,6 +30,9 @@ use zerocopy::{FromBytes, IntoBytes};
 const SHIFT: u32 = 48;
 const KERNEL_ID_MASK: u64 = (1 << SHIFT) - 1;
 
+/// A request wakes one thread, and no other until that one [calls for it](Connections::rearm).
+const WANTED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
+
 /// Returns the index of the FUSE connection on which a request arrived.
 pub fn connection_of(unique: u64) -> usize {
     (unique >> SHIFT) as usize % FILE_SYSTEMS_MAX
@@ -50,6 +53,11 @@ impl ConnectionSet {
     /// Adds a connection to the set.
     pub fn add(&mut self, connection: usize) {
         self.0 |= 1 << (connection % FILE_SYSTEMS_MAX);
+    }
+
+    /// Returns the connection, if the set has exactly one.
+    pub fn only(self) -> Option<usize> {
+        self.0.is_power_of_two().then(|| self.0.trailing_zeros() as usize)
     }
 
     /// Returns whether the set contains a connection.
@@ -98,12 +106,7 @@ impl Connections {
         }
         let ready = epoll::create(CreateFlags::CLOEXEC)?;
         for (connection, device) in devices.iter().enumerate() {
-            epoll::add(
-                &ready,
-                device,
-                EventData::new_u64(connection as u64),
-                EventFlags::IN,
-            )?;
+            epoll::add(&ready, device, EventData::new_u64(connection as u64), WANTED)?;
         }
         Ok(Self { devices, ready })
     }
@@ -119,27 +122,34 @@ impl Connections {
         select(&self.devices, of)
     }
 
-    /// Blocks until the kernel has a FUSE request. Returns the FUSE connections with pending requests.
+    /// Blocks until the kernel has a request, and returns its connection. The caller must [`rearm`](Self::rearm) that.
     ///
     /// # Errors
     /// Returns the error from `epoll_wait`.
-    pub fn wait(&self) -> Result<ConnectionSet, Errno> {
-        let none = epoll::Event {
+    pub fn wait(&self) -> Result<usize, Errno> {
+        let mut events = [epoll::Event {
             flags: EventFlags::empty(),
             data: EventData::new_u64(0),
-        };
-        let mut events = [none; FILE_SYSTEMS_MAX];
-        let count = retry_on_intr(|| epoll::wait(&self.ready, &mut events[..], None))?;
-        Ok(events
-            .iter()
-            .take(count)
-            .map(|event| ConnectionSet(1 << event.data.u64()))
-            .collect())
+        }];
+        retry_on_intr(|| epoll::wait(&self.ready, &mut events[..], None))?;
+        Ok(events[0].data.u64() as usize)
+    }
+
+    /// Lets a waiting or future request on `connection` end one [`wait`](Self::wait).
+    ///
+    /// # Errors
+    /// Returns the error from `epoll_ctl`.
+    pub fn rearm(&self, connection: usize) -> Result<(), Errno> {
+        let device = self.devices.get(connection).ok_or(Errno::NODEV)?;
+        epoll::modify(&self.ready, device, EventData::new_u64(connection as u64), WANTED)
     }
 
     /// Returns the FUSE connections on which a kernel request is waiting, without blocking. Uses `poll`
     /// because epoll's ready list can appear empty while another thread scans it in `epoll_wait`.
-    fn pending(&self) -> Result<ConnectionSet, Errno> {
+    ///
+    /// # Errors
+    /// Returns the error from `poll`.
+    pub fn pending(&self) -> Result<ConnectionSet, Errno> {
         let mut polled: Vec<_> = self
             .devices
             .iter()
@@ -155,60 +165,27 @@ impl Connections {
             .collect())
     }
 
-    /// Reads up to `most` pending FUSE requests from the connections in `ready` (all connections if `None`),
-    /// and calls `serve` for each. Returns true if no requests remain.
+    /// Reads the next request on `connection` into `buffer`. Returns `None` if the kernel has none.
     ///
     /// # Errors
-    ///
-    /// Fails if the root file system is no longer mounted.
-    pub fn drain(
-        &self,
-        ready: Option<ConnectionSet>,
-        buffer: &mut [u8],
-        mut most: usize,
-        mut serve: impl FnMut(&mut [u8]),
-    ) -> Result<bool, Errno> {
-        let ready = ready.map_or_else(|| self.pending(), Ok)?;
-        let mut all = true;
-        for connection in (0..self.devices.len()).filter(|connection| ready.has(*connection)) {
-            match self.drain_one(connection, buffer, &mut most, &mut serve) {
-                Ok(drained) => all &= drained,
-                Err(error) if connection == 0 => return Err(error),
-                // Home has unmounted this file system, and the kernel has dropped the mount.
-                Err(_) => match epoll::delete(&self.ready, &self.devices[connection]) {
-                    Ok(()) | Err(Errno::NOENT) => {}
-                    Err(error) => return Err(error),
-                },
-            }
-        }
-        Ok(all)
-    }
-
-    fn drain_one(
-        &self,
-        connection: usize,
-        buffer: &mut [u8],
-        most: &mut usize,
-        serve: &mut impl FnMut(&mut [u8]),
-    ) -> Result<bool, Errno> {
+    /// Fails if the file system is no longer mounted.
+    pub fn read<'a>(&self, connection: usize, buffer: &'a mut [u8]) -> Result<Option<&'a mut [u8]>, Errno> {
         let device = self.devices.get(connection).ok_or(Errno::NODEV)?;
-        while *most > 0 {
-            *most -= 1;
+        let length = loop {
             match rustix::io::read(device, &mut *buffer) {
                 Ok(0) => return Err(Errno::NODEV),
-                Ok(length) => {
-                    let request = &mut buffer[..length];
-                    tag_request(request, connection);
-                    clear_false_caller(request);
-                    serve(request);
-                }
-                Err(Errno::AGAIN) => return Ok(true),
+                Ok(length) => break length,
+                Err(Errno::AGAIN) => return Ok(None),
                 // The read was interrupted, or the request was aborted before it was read.
                 Err(Errno::INTR | Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
-        }
-        Ok(false)
+        };
+
+        let request = &mut buffer[..length];
+        tag_request(request, connection);
+        clear_false_caller(request);
+        Ok(Some(request))
     }
 
     /// Writes a complete reply to the FUSE device on which its request arrived.

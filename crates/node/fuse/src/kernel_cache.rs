@@ -118,6 +118,8 @@ struct Directory {
     /// Maps each name that the kernel has cached in this directory to its inode ID. Zero means that the name
     /// is cached as nonexistent.
     names: HashMap<Box<[u8]>, u64>,
+    /// The names whose latest lookup may not be kept. Their record can be out of date.
+    doubted: HashSet<Box<[u8]>>,
 }
 
 /// The record of the inodes and directory entries that the kernel caches.
@@ -212,13 +214,32 @@ impl KernelCache {
         true
     }
 
+    /// Records that the kernel will look `name` up again, whatever the record says.
+    pub fn doubt(&mut self, directory: u64, name: &[u8]) {
+        let known = self.directories.get_mut(&directory);
+        if let Some(known) = known.filter(|known| known.names.contains_key(name)) {
+            known.doubted.insert(name.into());
+        }
+    }
+
+    /// Like [`cached_entry`](Self::cached_entry), but only for an entry that holds until home invalidates it.
+    pub fn lasting_entry(&self, directory: u64, name: &[u8]) -> Option<u64> {
+        let known = self.directories.get(&directory)?;
+        known
+            .names
+            .get(name)
+            .copied()
+            .filter(|_| !known.doubted.contains(name))
+    }
+
     fn insert_entry(&mut self, directory: u64, name: &[u8], inode: u64) {
         let hash = self.inodes.hasher().hash_one(name);
         if let Some(known) = self.inodes.get_mut(&inode) {
             known.has_other_names |= *known.first_name.get_or_insert(hash) != hash;
         }
 
-        let names = &mut self.directories.entry(directory).or_default().names;
+        let Directory { names, doubted } = self.directories.entry(directory).or_default();
+        doubted.remove(name);
         if names.insert(name.into(), inode).is_none() {
             self.count += 1;
         }
@@ -309,6 +330,7 @@ impl KernelCache {
         if let Some(known) = self.directories.get_mut(&directory)
             && known.names.remove(name).is_some()
         {
+            known.doubted.remove(name);
             self.count -= 1;
         }
     }
@@ -325,6 +347,8 @@ impl KernelCache {
     ) -> Vec<Invalidation> {
         let moved = self.cached_entry(from, old);
         let replaced = self.cached_entry(to, new);
+        let is_doubted =
+            self.lasting_entry(from, old) != moved || exchanged && self.lasting_entry(to, new) != replaced;
         self.removed(from, old);
         if self.anchored.remove(&(from, old.into())) {
             self.anchor(to, new);
@@ -342,6 +366,9 @@ impl KernelCache {
             };
             // This may exceed `NAMES_MAX`, because the kernel already has the entry.
             self.insert_entry(directory, name, inode);
+            if is_doubted {
+                self.doubt(directory, name);
+            }
             if let Some(known) = self.inodes.get_mut(&inode)
                 && !known.parents.contains(&directory)
                 && known.parents.len() <= PARENTS_MAX
@@ -400,6 +427,9 @@ impl KernelCache {
                 let before = directory.names.len();
                 if before <= 64 {
                     directory.names.retain(|_, of| *of != inode);
+                    directory
+                        .doubted
+                        .retain(|name| directory.names.contains_key(name));
                 }
                 self.count -= before - directory.names.len();
             }

@@ -1,6 +1,7 @@
 //! The interface between the FUSE server and the node's kernel.
 //!
 //! * [`connections`]: reads requests from the FUSE devices and writes replies.
+//! * [`turns`]: restores the kernel's order among requests that several threads have read.
 //! * [`write_coalescing`]: merges small consecutive writes.
 //! * [`owners`]: handles file owners that the guests' user namespace cannot represent.
 //! * [`grafts`]: adds the node's device and driver files to the tree that guests see.
@@ -13,6 +14,7 @@ pub mod kernel_cache;
 pub mod notifier;
 pub mod owners;
 pub mod revalidator;
+pub mod turns;
 pub mod write_coalescing;
 
 /// Devices that the node provides locally, because they have no state at home.

@@ -11,7 +11,6 @@ use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
-use afield_trace::Order;
 
 use super::{credentials, filters, threads, waits};
 use crate::forward::Forwarder;
@@ -19,7 +18,7 @@ use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::{
     SupervisorState, affinity, attaching, control, forward, home_objects, limits, locked_memory, paths,
-    queries, queue_access, queues, semaphores, signals, sockets,
+    queries, queue_access, queues, semaphores, signals, sockets, status,
 };
 
 /// The `inotify` events that read-only access generates.
@@ -70,7 +69,6 @@ fn by_handler(
     class: Class,
 ) -> Result<Option<Verdict>, Errno> {
     let InterceptedCall {
-        notification,
         tid,
         pid,
         number,
@@ -143,14 +141,7 @@ fn by_handler(
         Handler::Link => paths::read_link(supervisor, call, false)?,
         Handler::HardLink => paths::link_descriptor(supervisor, forwarder, call)?,
         Handler::Owner => paths::change_owner(supervisor, forwarder, call)?,
-        Handler::Status => {
-            supervisor.tracer.send(Order::AnswerStopping {
-                tid,
-                listener: Arc::clone(call.listener),
-                notification: notification.id,
-            });
-            Verdict::Later
-        }
+        Handler::Status => status::status(supervisor, call),
         // Let the kernel produce the error for a bad descriptor.
         Handler::Synchronisation if look_up(tid, arguments[0] as u32).is_none() => EXECUTE,
         Handler::Synchronisation => {

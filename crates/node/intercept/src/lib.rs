@@ -53,6 +53,7 @@ mod signal_checks;
 mod signals;
 pub mod sockets;
 mod state;
+mod status;
 mod threads;
 mod traced;
 pub mod waits;

@@ -77,6 +77,7 @@ pub use replacement::Received;
 pub use semaphores::{SemaphoreAccess, semaphore_at};
 pub use session::Session;
 pub use starts::died;
+pub use stat_result::encode_status;
 pub use tracees::{Pause, Tracees};
 pub use tracer::Tracer;
 

@@ -3,16 +3,21 @@
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
+use afield_abi::fuse::Statx;
 use afield_guests::sys::memory;
 use afield_link::identity::{STAT_MOUNT, merged_inode};
 use afield_linux::Pid;
 use afield_linux::arch::{Registers, nr};
 use afield_mount::fs::OWN_DEVICES;
 use afield_mount::session::{STAT_BYTES, Shared};
+use zerocopy::IntoBytes;
 
 use crate::identities;
 
 const STATX_BYTES: usize = 256;
+
+/// The `statx` attributes that the kernel supports for every file: `AUTOMOUNT`, `MOUNT_ROOT` and `DAX`.
+const KERNEL_ATTRIBUTES: u64 = 0x20_3000;
 
 /// The major number of `/dev/null` and the other devices that the node provides itself.
 const MEMORY_DEVICES: u32 = 1;
@@ -44,6 +49,7 @@ mod statx {
     pub const INODE: usize = 32;
     pub const SIZE: usize = 40;
     pub const BLOCKS: usize = 48;
+    pub const ATTRIBUTES_MASK: usize = 56;
     pub const ACCESS: usize = 64;
     pub const CHANGE: usize = 96;
     pub const MODIFY: usize = 112;
@@ -79,6 +85,39 @@ fn set_device(status: &mut [u8], extended: bool, device: u64) {
     }
 }
 
+/// Translates one of the node's device numbers into the one that guest `pid` must see.
+fn shown_device(mount: &Shared, pid: Pid, device: u64) -> u64 {
+    let home = mount.files.mount_points.home_device(device);
+    home.and_then(|home| identities::device_for(mount, pid, home))
+        .unwrap_or(device)
+}
+
+/// Builds the `struct stat`, or the `struct statx` if `extended` is true, that guest `pid` gets for a regular file,
+/// directory or symbolic link on the node's `device`.
+pub fn encode_status(mount: &Shared, pid: Pid, (file, device): (Statx, u64), extended: bool) -> Vec<u8> {
+    let mut shown = file.as_bytes().to_vec();
+    if extended {
+        shown[statx::ATTRIBUTES_MASK..][..8].copy_from_slice(&KERNEL_ATTRIBUTES.to_ne_bytes());
+    } else {
+        shown = vec![0; STAT_BYTES];
+        let mut put = |at: usize, bytes: &[u8]| shown[at..][..bytes.len()].copy_from_slice(bytes);
+        put(stat::INODE, file.inode.as_bytes());
+        put(stat::LINKS, file.links.as_bytes());
+        put(stat::MODE, file.mode.as_bytes());
+        put(stat::UID, file.uid.as_bytes());
+        put(stat::GID, file.gid.as_bytes());
+        put(stat::SIZE, file.size.as_bytes());
+        put(stat::BLOCK_BYTES, file.block_size.as_bytes());
+        put(stat::BLOCKS, file.blocks.as_bytes());
+        put(stat::ACCESS, file.atime.as_bytes());
+        put(stat::MODIFY, file.mtime.as_bytes());
+        put(stat::CHANGE, file.ctime.as_bytes());
+    }
+
+    set_device(&mut shown, extended, shown_device(mount, pid, device));
+    shown
+}
+
 /// Corrects the result of a `stat`-family call that has ended with `registers`. `at_home` is home's `struct stat`
 /// if the file is open at home. Without it, only the device, mount and owners are translated.
 pub(crate) fn correct(
@@ -99,10 +138,8 @@ pub(crate) fn correct(
     memory::read(tid, address, &mut shown)?;
 
     let mount_points = &mount.files.mount_points;
-    let home_device = mount_points.home_device(device_in(&shown, extended));
-    if let Some(device) = home_device.and_then(|home| identities::device_for(mount, pid, home)) {
-        set_device(&mut shown, extended, device);
-    }
+    let device = shown_device(mount, pid, device_in(&shown, extended));
+    set_device(&mut shown, extended, device);
 
     // The result begins with its mask.
     if extended && arguments[3] as u32 & half(&shown, 0) & libc::STATX_MNT_ID != 0 {

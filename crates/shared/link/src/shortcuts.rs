@@ -31,6 +31,8 @@ macro_rules! shortcuts {
 }
 
 shortcuts! {
+    /// Answers an intercepted `stat` call without the kernel.
+    StatCalls "stat-calls",
     /// Opens a cgroup's limit files after the guest's first.
     LimitFiles "limit-files",
     /// Fails `open("/dev/tty")` for a guest that is known to have no terminal.
@@ -53,8 +55,6 @@ shortcuts! {
     DeferredAttributes "deferred-attributes",
     /// Defers removing or renaming a build step's new file.
     DeferredNames "deferred-names",
-    /// Sends a change to the attributes of an open file like its writes.
-    AttributesBehind "attributes-behind",
     /// Reads temporary files whose data stays on the node.
     RetainedFiles "retained-files",
     /// Looks up the paths to the node's own files in `/proc` and `/sys`.
@@ -71,8 +71,6 @@ shortcuts! {
     Attributes "attributes",
     /// Answers `statx` from cached birth times.
     BirthTimes "birth-times",
-    /// Answers `readlink` from cached targets.
-    LinkTargets "link-targets",
     /// Answers `access`, and queries for absent extended attributes.
     Queries "queries",
     /// Reads what guests have written to a small new file.

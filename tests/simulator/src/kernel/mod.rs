@@ -13,10 +13,10 @@ use std::rc::Rc;
 
 use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, ForgetOne, GET_HANDLE, GetAttributesRequest, Opcode, ROOT_INODE,
-    ReplyHeader, RequestHeader,
+    ReplyHeader, RequestHeader, Statx,
 };
-use afield_files::CallKind;
 use afield_files::request::encode;
+use afield_files::{CallKind, StatCall, Status, basic_status};
 use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
@@ -329,6 +329,44 @@ impl Kernel {
             true => inode.attributes.get(),
             false => self.get_attributes(thread, inode, None).await?,
         };
+        self.see_status(thread, inode.number, &basic_status(&attributes));
+        Ok(())
+    }
+
+    /// A `stat` that the node intercepts, and lets `answer` serve without the kernel. Returns `None` if that declines.
+    pub fn intercepted_stat(
+        &self,
+        thread: &Thread,
+        (from, name): (&Inode, &str),
+        answer: impl FnOnce(StatCall<'_>) -> Option<Result<Status>>,
+    ) -> Option<Result<()>> {
+        let result = answer(StatCall {
+            from: from.id,
+            path: name.as_bytes(),
+            follows: false,
+            wants_birth: false,
+        })?;
+
+        // The oracle knows a file by the number that the kernel saw first.
+        let number = |status: &Status| {
+            let inodes = self.inodes.borrow();
+            let known = inodes
+                .values()
+                .find(|inode| inode.attributes.get().inode == status.record.inode);
+            known.map_or(status.record.inode, |inode| inode.number)
+        };
+        let is_target = |(of, target): &(u64, String)| (*of, &**target) == (from.id, name);
+        if !name.is_empty() && !self.targets.borrow().values().any(is_target) {
+            self.see(
+                thread,
+                from,
+                Fact::Entry(name.to_owned(), result.as_ref().ok().map(number)),
+            );
+        }
+        Some(result.map(|status| self.see_status(thread, number(&status), &status.record)))
+    }
+
+    fn see_status(&self, thread: &Thread, number: Number, attributes: &Statx) {
         if attributes.inode & ASSIGNED != 0 {
             self.violation.replace(Some(format!(
                 "stat reports the placeholder {:x}",
@@ -336,18 +374,19 @@ impl Kernel {
             )));
         }
 
-        self.see(thread, inode, Fact::Mode(attributes.mode));
-        if inode.kind() == libc::S_IFREG {
+        let see = |fact| thread.seen.borrow_mut().push((number, fact, self.event.get()));
+        let mode = u32::from(attributes.mode);
+        see(Fact::Mode(mode));
+        if mode & libc::S_IFMT == libc::S_IFREG {
             let size = attributes.size as usize / PAGE_BYTES;
             for fact in [
                 Fact::Size(size, size),
                 Fact::Links(attributes.links),
-                Fact::Mtime(attributes.mtime),
+                Fact::Mtime(attributes.mtime.seconds as u64),
             ] {
-                self.see(thread, inode, fact);
+                see(fact);
             }
         }
-        Ok(())
     }
 
     /// Drops an unused inode with its names, as under memory pressure. Returns its ID.

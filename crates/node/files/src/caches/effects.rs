@@ -9,6 +9,7 @@ use afield_abi::fuse::{
 
 use afield_fuse::RESERVED_BITS;
 use afield_fuse::kernel_cache::{Contents, KernelCache};
+use afield_link::invalidation::FOREVER_SECONDS;
 
 use super::query_cache::{InodeQuery, QueryGeneration};
 use crate::attribute_changes;
@@ -29,7 +30,6 @@ pub enum ReplyEffect {
         new: Box<[u8]>,
         exchanged: bool,
     },
-    Link,
     Listing,
     Attributes,
     Statx,
@@ -98,7 +98,6 @@ pub fn reply_effect(request: &Request<'_>) -> ReplyEffect {
             ),
             Err(_) => ReplyEffect::Nothing,
         },
-        Opcode::ReadLink => ReplyEffect::Link,
         Opcode::ReadDirectoryPlus => ReplyEffect::Listing,
         Opcode::GetAttributes => ReplyEffect::Attributes,
         Opcode::Statx => ReplyEffect::Statx,
@@ -140,6 +139,7 @@ pub fn note_entry(
     passing: bool,
 ) {
     if entry.inode & RESERVED_BITS != 0 {
+        name.into_iter().for_each(|name| kept.doubt(directory, name));
         return;
     }
 
@@ -160,5 +160,8 @@ pub fn note_entry(
         && !named.is_some_and(|name| kept.cache_entry(directory, name, entry.inode))
     {
         (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);
+    }
+    if let Some(name) = named.filter(|_| entry.entry_valid != FOREVER_SECONDS) {
+        kept.doubt(directory, name);
     }
 }

@@ -127,6 +127,21 @@ impl OpenFileCache {
         number
     }
 
+    pub fn has(&self, way: OpenKey) -> bool {
+        self.by_key.contains_key(&way)
+    }
+
+    /// Returns whether home's handle remains cached when the open file `number` is released.
+    pub fn stays_open(&self, number: u64) -> bool {
+        let shared = self
+            .local
+            .get(&number)
+            .filter(|local| !local.own && !self.at_once);
+        shared
+            .and_then(|local| self.held.get(&local.home))
+            .is_some_and(|held| !held.ended)
+    }
+
     /// Opens a file without contacting home, by reusing a cached open of the same inode with the same flags.
     /// Returns a new FUSE file handle, or `None` on a cache miss.
     pub fn open(&mut self, way: OpenKey) -> Option<u64> {

@@ -163,10 +163,6 @@ impl Client {
         )
     }
 
-    pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        exchange.answer(self.caches.links.get(&exchange.inode())?)
-    }
-
     pub(super) fn answer_query(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let query = InodeQuery::of(&exchange.request);
         let query = query.filter(|_| self.has_service_credentials(&exchange.request.header))?;
@@ -181,7 +177,7 @@ impl Client {
 }
 
 /// Answers with attributes that the kernel may cache for `valid` seconds.
-pub fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
+fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
     let reply = AttributesReply {
         valid,
         attributes,

@@ -6,7 +6,7 @@
 //! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`prefetched`] | the stages |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outbox`] | the requests to home |
-//! | [`queries`] | what the rest of the node asks |
+//! | [`queries`], [`status`] | what the rest of the node asks |
 
 mod answers;
 mod changes;
@@ -21,6 +21,7 @@ mod reads;
 mod record;
 mod replies;
 mod stages;
+mod status;
 mod writes;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -35,6 +36,7 @@ use afield_link::wire::WireError;
 use afield_linux::Errno;
 
 pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
+pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
 use crate::contents::Contents;
 use crate::early_locks::EarlyLocks;

@@ -65,6 +65,23 @@ impl Client {
         })
     }
 
+    /// Returns whether `request` only opens or closes a shared handle, which home does not notice. Such a request may
+    /// overtake any other, and needs no [context](super::Context).
+    pub fn is_local(&self, request: &Request<'_>) -> bool {
+        let opens = &self.caches.opens;
+        match (request.opcode, local_handle(request)) {
+            (Opcode::Open | Opcode::OpenDirectory, _) => {
+                self.uses(Shortcut::CachedOpens) && self.open_key(request).is_some_and(|key| opens.has(key))
+            }
+            (Opcode::Flush | Opcode::Release | Opcode::ReleaseDirectory, Some(handle)) => {
+                self.uses(Shortcut::LocalClose)
+                    && opens.stays_open(handle)
+                    && !self.locks.has_inode(request.header.inode)
+            }
+            _ => false,
+        }
+    }
+
     /// Makes room at home for more open files, and reopens the dormant ones that are expected after this one. Home
     /// replies to those opens before it answers the guest's.
     pub(super) fn prepare_next_opens(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

@@ -104,7 +104,6 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredCreations, &[Create], Client::defer),
         shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename], Client::defer),
-        shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
 
         // Home's earlier replies.
@@ -116,7 +115,6 @@ const STAGES: &[Stage] = {
         always(&[Release, ReleaseDirectory], Client::release_shared),
         shortcut(S::Attributes, &[GetAttributes], Client::get_attributes),
         shortcut(S::BirthTimes, &[Statx], Client::statx),
-        shortcut(S::LinkTargets, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
         shortcut(S::NewFiles, &[Read], Client::read_new_file),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),

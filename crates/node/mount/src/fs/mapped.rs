@@ -212,7 +212,7 @@ fn write_out(shared: &Arc<Shared>) {
     }
     // The kernel may have queued more writes than one batch serves.
     for _ in 0..DRAIN_ROUNDS_MAX {
-        match super::drain_batch(shared) {
+        match super::readers::drain_batch(shared) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => return debug!("the FUSE server is stopping: {error}"),
@@ -225,7 +225,7 @@ fn serve(shared: &Arc<Shared>) {
     loop {
         let mut batch = mapped.wait();
         flush(shared, None);
-        let reading = lock(&shared.files.reading);
+        let serving = lock(&shared.files.serving);
         for bytes in &mut batch {
             super::serve_held(shared, bytes);
         }
@@ -236,7 +236,7 @@ fn serve(shared: &Arc<Shared>) {
             .iter()
             .filter_map(|bytes| unique_of(bytes))
             .collect();
-        drop((held, reading));
+        drop((held, serving));
     }
 }
 

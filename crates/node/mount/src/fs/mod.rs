@@ -14,7 +14,7 @@
 //!
 //! **Closed files.** Home must close a guest's files before it handles the guest's exit. Otherwise locks
 //! would stay held, and newly written programs could not be executed. The kernel sends `RELEASE`
-//! asynchronously, so a single thread reads the FUSE devices, and queued requests are sent home ahead of the
+//! asynchronously, so the `readers` keep its order, and queued requests are sent home ahead of the
 //! exit. Home closes locked or writable files in the order received.
 //!
 //! **Working directories.** A deputy has the same working directory as its guest. Home changes the deputy's
@@ -39,6 +39,7 @@ pub mod mapped;
 pub mod mount_points;
 pub mod path_walk;
 pub mod proc;
+mod readers;
 mod revalidate;
 mod terminal;
 
@@ -62,12 +63,13 @@ use afield_link::stream::LinkError;
 use afield_link::wire::{self, HandleReply, MountPoint};
 use afield_linux::{Errno, Pid, lock};
 use afield_store::Store;
-use tracing::{debug, warn};
+use tracing::warn;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::session::Shared;
 use connections::{Connections, connection_of};
 use handles::PendingOperation;
+pub use readers::drain_requests;
 
 /// What the FUSE server must do next, after a `Driver` has handled a request from the kernel.
 #[derive(Debug)]
@@ -83,17 +85,13 @@ pub enum Outcome {
 pub trait Driver {
     /// Serves a FUSE request from the node's kernel.
     ///
-    /// Must not wait for home, because one thread reads all FUSE requests. Must not access guest memory,
-    /// because a page fault could need that same thread.
+    /// Must not wait for home, because other requests wait for this one. Must not access guest memory,
+    /// because a page fault could be one of those.
     ///
     /// # Errors
     /// Returns the positive errno to reply with.
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Errno>;
 }
-
-/// Maximum number of FUSE requests that a thread serves before it returns to its other work. The kernel never
-/// queues this many at once, so the limit is reached only if new requests keep arriving.
-const BATCH_REQUESTS_MAX: usize = 4096;
 
 /// The capabilities that the server requests in its `FUSE_INIT` reply.
 const FLAGS: u64 = init_flag::ASYNC_READ
@@ -124,9 +122,9 @@ pub const INIT: Pid = Pid::INIT;
 pub struct Files {
     /// The sandbox's FUSE connections.
     pub connections: Connections,
-    /// The buffer into which FUSE requests are read. It stays locked until the request has been served, so
-    /// that requests reach home in the kernel's order.
-    reading: Mutex<Vec<u8>>,
+    readers: readers::Readers,
+    /// Held while a request is served, unless that is [local](afield_files::Client::is_local).
+    serving: Mutex<()>,
     /// The requests on descriptors that await a deputy's reply, by request ID.
     operations: Mutex<HashMap<u64, PendingOperation>>,
     /// The part of the FUSE server that serves home's file tree.
@@ -168,7 +166,8 @@ impl Files {
     ) -> Self {
         Self {
             connections,
-            reading: Mutex::new(vec![0; afield_fuse::REQUEST_BYTES]),
+            readers: readers::Readers::default(),
+            serving: Mutex::default(),
             operations: Mutex::default(),
             home: home::Home::new(ids, owner, store.is_some()),
             mount_points: mount_points::MountPoints::default(),
@@ -305,76 +304,24 @@ impl Files {
     }
 }
 
-/// Starts the threads that work for the file client.
+/// Starts the threads that serve FUSE requests, and those that work for the file client.
 pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
+    readers::start(shared)?;
     home::start(shared)?;
     contents::start(shared)
 }
 
-/// Serves FUSE requests until the file system is unmounted.
-pub fn serve(shared: &Arc<Shared>) {
-    loop {
-        let ready = match shared.files.connections.wait() {
-            Ok(ready) => ready,
-            Err(error) => return warn!("waiting for FUSE requests: {error}"),
-        };
-        if let Err(error) = drain_connections(shared, Some(ready)) {
-            return debug!("the FUSE server is stopping: {error}");
-        }
-    }
-}
-
-/// Serves the FUSE requests that the node's kernel has queued so far.
-///
-/// The queue may hold file closes, which the kernel reports asynchronously. Call this function before
-/// notifying home of a guest's later actions, especially its exit, so that home sees the closes first.
-///
-/// # Errors
-/// Returns the FUSE device's error if the file system has been unmounted.
-pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
-    drain_batch(shared).map(drop)
-}
-
-/// Serves a batch of the FUSE requests that the kernel has queued. Returns whether the kernel's queue is now
-/// empty.
-fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
-    drain_connections(shared, None)
-}
-
-fn drain_connections(
-    shared: &Arc<Shared>,
-    ready: Option<connections::ConnectionSet>,
-) -> Result<bool, rustix::io::Errno> {
-    let mut buffer = lock(&shared.files.reading);
-    let serve = |request: &mut [u8]| serve_bytes(shared, request);
-    shared
-        .files
-        .connections
-        .drain(ready, &mut buffer, BATCH_REQUESTS_MAX, serve)
-}
-
-fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    let header = header_of(bytes);
-    match (Request::parse(bytes), header) {
-        (Some(request), _) if shared.files.mapped.hold(shared, &request) => {}
-        (Some(request), _) => answer(shared, request),
-        (None, Some(header)) => shared.files.reply(&error_reply(header.unique, Errno::ENOSYS)),
-        (None, None) => {}
-    }
-}
-
 /// Serves a deferred FUSE request, such as one that had to wait until dirty pages were sent home. The caller
-/// must hold the `reading` lock, which keeps FUSE requests in order.
+/// must hold the `serving` lock.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(request) = Request::parse(bytes) {
         answer(shared, request);
     }
 }
 
-/// Serves a FUSE request that was postponed earlier. Takes the `reading` lock, which keeps FUSE requests in
-/// order.
+/// Serves a FUSE request that was postponed earlier.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    let _reading = lock(&shared.files.reading);
+    let _serving = lock(&shared.files.serving);
     serve_held(shared, bytes);
 }
 

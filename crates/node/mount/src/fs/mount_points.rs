@@ -101,6 +101,11 @@ impl MountPoints {
         points.iter().filter_map(pair).collect()
     }
 
+    /// Returns the device number of a FUSE connection on this node.
+    pub fn device_of(&self, connection: usize) -> Option<u64> {
+        lock(&self.made).devices.get(connection).copied()
+    }
+
     /// Translates a device number of home into this node's.
     pub fn device(&self, home: u64) -> Option<u64> {
         self.device_numbers()

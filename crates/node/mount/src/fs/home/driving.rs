@@ -5,16 +5,21 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ReplyHeader;
-use afield_files::{Client, Event, Treatment};
+use afield_files::{Client, Context, Event, Treatment};
+use afield_fuse::turns::Ticket;
 use afield_fuse::write_coalescing::WriteCoalescer;
 use afield_link::shortcuts::Shortcut;
 use afield_link::stream::LinkError;
+use afield_meter::LockTime;
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 use zerocopy::FromBytes;
 
-use crate::fs::{error_reply, header_of, lock, serve_again};
+use super::Home;
+use crate::fs::{Request, error_reply, header_of, lock, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
+
+static CLIENT_TIME: LockTime = LockTime::new("file client");
 
 /// The thread that sends the requests which an input leaves for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,13 +63,39 @@ impl Sender {
 
 /// Gives the client one input.
 pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut Client) -> T) -> T {
-    let home = &shared.files.home;
-    let mut client = home.client();
-    client.set_time(Instant::now());
-    let result = input(&mut client);
-    let (events, has_requests) = (client.poll_events(), client.has_transmit());
-    drop(client);
+    let (result, output) = feed(&shared.files.home, input);
+    finish(shared, sending, output);
+    result
+}
 
+/// Answers a request if it is [local](Client::is_local). Otherwise returns its `ticket`.
+pub fn answer_locally<'a>(
+    shared: &Arc<Shared>,
+    request: &mut Request<'_>,
+    ticket: Ticket<'a>,
+) -> Option<Ticket<'a>> {
+    let (is_local, output) = feed(&shared.files.home, |client| {
+        client.is_local(request) && client.handle_request(request, &mut Context::default()).is_none()
+    });
+
+    // The guest that the reply wakes may take this thread's CPU.
+    let ticket = (!is_local).then_some(ticket);
+    finish(shared, Sending::Later, output);
+    ticket
+}
+
+/// The client's events, and whether it has requests for home.
+type Output = (Vec<Event>, bool);
+
+fn feed<T>(home: &Home, input: impl FnOnce(&mut Client) -> T) -> (T, Output) {
+    let now = Instant::now();
+    let (mut client, _time) = (home.client(), CLIENT_TIME.held());
+    client.set_time(now);
+    (input(&mut client), (client.poll_events(), client.has_transmit()))
+}
+
+fn finish(shared: &Arc<Shared>, sending: Sending, (events, has_requests): Output) {
+    let home = &shared.files.home;
     let mut has_failed = false;
     match sending {
         _ if !has_requests => {}
@@ -74,7 +105,6 @@ pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut C
     for event in events {
         carry_out(shared, event, has_failed);
     }
-    result
 }
 
 /// Sends the client's requests. For [`Sending::Request`], returns whether any has failed, even in another thread.

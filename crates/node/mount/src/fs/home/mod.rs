@@ -16,15 +16,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, init_flag};
-pub use afield_files::PROBE_OFFSET;
+use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, Statx, init_flag};
 use afield_files::{Caller, Client, Context, Question};
+pub use afield_files::{PROBE_OFFSET, StatCall};
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 
 use self::annotate::{mark_description_lock, mark_directory, truncates_read_only};
-pub(super) use self::driving::{Sending, start, step};
+pub(super) use self::driving::{Sending, answer_locally, start, step};
 pub use self::forgets::forget;
 use self::replies::Note;
 pub(super) use self::replies::replied;
@@ -258,6 +258,21 @@ impl Driver for Home {
         }
         Ok(Outcome::Later)
     }
+}
+
+/// Answers a `stat` call from the caches. Returns the file's attributes, and its device number on this node.
+pub fn status(shared: &Arc<Shared>, call: StatCall<'_>) -> Option<Result<(Statx, u64), Errno>> {
+    let files = &shared.files;
+    if files.grafts.is_active() {
+        return None;
+    }
+
+    Some(
+        match step(shared, Sending::Later, |client| client.status(call))? {
+            Ok(status) => Ok((status.record, files.mount_points.device_of(status.connection)?)),
+            Err(errno) => Err(errno),
+        },
+    )
 }
 
 /// Closes idle files, drops expired prefetched replies and wakes pollers. Call once per second.

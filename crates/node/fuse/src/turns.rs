@@ -1,0 +1,135 @@
+//! Restores the kernel's order among the requests that several threads have read.
+//!
+//! A guest does not wait for its `RELEASE` or its writeback, so it can make another request while a thread still
+//! holds the first. Home must see them in order: otherwise a lock would still be held, or a new program still be open
+//! for writing.
+//!
+//! The kernel numbers a connection's requests in order, but with gaps. A thread with a request therefore waits for the
+//! reads that began before its own ended, which shows it all earlier requests, and then for those. A request that
+//! changes nothing at home needs no turn, and delays others only until it is recognized.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use afield_linux::lock;
+
+use crate::connections::connection_of;
+
+/// The requests that have left the kernel's queue and have not been served.
+#[derive(Debug, Default)]
+pub struct Turns {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    next_ticket: u64,
+    /// Each ticket in use, with the ID of its request once that is known to need a turn.
+    tickets: Vec<(u64, Option<u64>)>,
+    waiters: usize,
+}
+
+/// A thread's place in the order. Drop it when the request has been served, or needs no turn.
+#[derive(Debug)]
+pub struct Ticket<'a> {
+    turns: &'a Turns,
+    number: u64,
+}
+
+impl Turns {
+    /// Announces that the caller is about to read a request.
+    pub fn begin(&self) -> Ticket<'_> {
+        let mut state = lock(&self.state);
+        let number = state.next_ticket;
+        state.next_ticket += 1;
+        state.tickets.push((number, None));
+        Ticket { turns: self, number }
+    }
+
+    /// Waits until all requests that have been read so far are served.
+    pub fn settle(&self) {
+        let state = lock(&self.state);
+        let end = state.next_ticket;
+        self.wait_for(state, |(number, _)| number < end);
+    }
+
+    /// Waits until no ticket `is_earlier`.
+    fn wait_for(&self, mut state: MutexGuard<'_, State>, is_earlier: impl Fn((u64, Option<u64>)) -> bool) {
+        state.waiters += 1;
+        let waited = self
+            .changed
+            .wait_while(state, |state| state.tickets.iter().copied().any(&is_earlier));
+        waited.unwrap_or_else(PoisonError::into_inner).waiters -= 1;
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) -> MutexGuard<'_, State> {
+        let mut state = lock(&self.state);
+        change(&mut state);
+        if state.waiters > 0 {
+            self.changed.notify_all();
+        }
+        state
+    }
+}
+
+impl Ticket<'_> {
+    /// Waits until the requests that precede request `unique` on its connection are served.
+    pub fn wait(&self, unique: u64) {
+        let state = self.turns.change(|state| {
+            let own = state
+                .tickets
+                .iter_mut()
+                .filter(|(number, _)| *number == self.number);
+            own.for_each(|(_, request)| *request = Some(unique));
+        });
+
+        let end = state.next_ticket;
+        self.turns.wait_for(state, |(number, request)| match request {
+            None => number < end,
+            Some(other) => other < unique && connection_of(other) == connection_of(unique),
+        });
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let remove = |state: &mut State| state.tickets.retain(|(number, _)| *number != self.number);
+        drop(self.turns.change(remove));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn requests_are_served_in_the_order_of_the_queue() {
+        const COUNT: u64 = 20_000;
+        let needs_turn = |unique: &u64| !unique.is_multiple_of(3);
+        let (turns, queue, served) = (Turns::default(), Mutex::new(0..COUNT), Mutex::new(Vec::new()));
+        let read = || {
+            loop {
+                let ticket = turns.begin();
+                let Some(unique) = lock(&queue).next() else {
+                    break;
+                };
+                if unique.is_multiple_of(1000) {
+                    thread::yield_now();
+                }
+                if needs_turn(&unique) {
+                    ticket.wait(unique);
+                    lock(&served).push(unique);
+                }
+            }
+        };
+
+        thread::scope(|scope| {
+            (0..4).for_each(|_| drop(scope.spawn(read)));
+            read();
+            turns.settle();
+            assert_eq!(*lock(&served), Vec::from_iter((0..COUNT).filter(needs_turn)));
+        });
+    }
+}

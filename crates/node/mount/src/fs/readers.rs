@@ -1,0 +1,150 @@
+//! The threads that read the kernel's FUSE requests.
+//!
+//! In a build, nearly all requests open or close a cached file. Any number of threads answer those at once. All other
+//! requests are served one at a time, [in the kernel's order](afield_fuse::turns).
+
+use std::io;
+use std::num::NonZero;
+use std::sync::{Arc, Mutex};
+
+use afield_fuse::turns::{Ticket, Turns};
+use afield_meter::LockTime;
+use afield_linux::{Errno, lock};
+use rustix::io::Result;
+use tracing::debug;
+
+use super::{REQUEST_BYTES, RESERVED_BITS, Request, answer, error_reply, header_of, home};
+use crate::session::{self, Shared};
+
+/// A compiler causes a twentieth of its own CPU time here. The rest is a reserve for bursts.
+const CPUS_PER_READER: usize = 4;
+const READERS: std::ops::RangeInclusive<usize> = 2..=16;
+
+/// A reader that finds this many requests in a row wakes another. Waking one for each would cost more than it saves.
+const BACKLOG: usize = 4;
+
+/// Maximum number of requests that a reader serves before it looks at the other connections.
+const TURN_REQUESTS_MAX: usize = 64;
+
+/// Maximum number of requests that another thread serves before it returns to its own work. The kernel never queues
+/// this many at once, so the limit is reached only if new requests keep arriving.
+const BATCH_REQUESTS_MAX: usize = 4096;
+
+static SERVING_TIME: LockTime = LockTime::new("ordered file requests");
+
+#[derive(Debug)]
+pub(super) struct Readers {
+    turns: Turns,
+    /// The buffer of [`drain_batch`].
+    buffer: Mutex<Vec<u8>>,
+}
+
+impl Default for Readers {
+    fn default() -> Self {
+        Self {
+            turns: Turns::default(),
+            buffer: Mutex::new(vec![0; REQUEST_BYTES]),
+        }
+    }
+}
+
+/// Starts the threads, which run until the file system is unmounted.
+pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    for index in 1..=(cpus / CPUS_PER_READER).clamp(*READERS.start(), *READERS.end()) {
+        let shared = Arc::clone(shared);
+        session::start(&format!("files {index}"), move || {
+            let Err(error) = serve(&shared);
+            debug!("the FUSE server is stopping: {error}");
+        })?;
+    }
+    Ok(())
+}
+
+fn serve(shared: &Arc<Shared>) -> Result<std::convert::Infallible> {
+    let (connections, mut buffer) = (&shared.files.connections, vec![0; REQUEST_BYTES]);
+    loop {
+        let connection = connections.wait()?;
+        let mut take_turn = || {
+            for count in 1..=TURN_REQUESTS_MAX {
+                if !serve_next(shared, connection, &mut buffer)? {
+                    break;
+                }
+                if count % BACKLOG == 0 {
+                    connections.rearm(connection)?;
+                }
+            }
+            connections.rearm(connection)
+        };
+        allow_unmount(connection, take_turn())?;
+    }
+}
+
+/// Drops the error of a file system that home has unmounted.
+fn allow_unmount(connection: usize, result: Result<()>) -> Result<()> {
+    if connection == 0 { result } else { Ok(()) }
+}
+
+/// Serves the FUSE requests that the node's kernel has queued so far.
+///
+/// The queue may hold file closes, which the kernel reports asynchronously. Call this function before
+/// notifying home of a guest's later actions, especially its exit, so that home sees the closes first.
+///
+/// # Errors
+/// Returns the FUSE device's error if the file system has been unmounted.
+pub fn drain_requests(shared: &Arc<Shared>) -> Result<()> {
+    drain_batch(shared).map(drop)
+}
+
+/// Serves a batch of the requests that the kernel has queued. Returns whether its queue has been empty.
+pub(super) fn drain_batch(shared: &Arc<Shared>) -> Result<bool> {
+    let (files, mut left) = (&shared.files, BATCH_REQUESTS_MAX);
+    let pending = files.connections.pending()?;
+    for connection in (0..files.connections.count()).filter(|connection| pending.has(*connection)) {
+        let mut buffer = lock(&files.readers.buffer);
+        let mut drain = || {
+            while left > 0 && serve_next(shared, connection, &mut buffer)? {
+                left -= 1;
+            }
+            Ok(())
+        };
+        allow_unmount(connection, drain())?;
+    }
+
+    files.readers.turns.settle();
+    Ok(left > 0)
+}
+
+/// Serves the next request on `connection`. Returns false if there is none.
+fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8]) -> Result<bool> {
+    let files = &shared.files;
+    let ticket = files.readers.turns.begin();
+    let Some(bytes) = files.connections.read(connection, buffer)? else {
+        return Ok(false);
+    };
+
+    match (header_of(bytes), Request::parse(bytes)) {
+        (_, Some(request)) => serve_request(shared, request, ticket),
+        (Some(header), None) => files.reply(&error_reply(header.unique, Errno::ENOSYS)),
+        (None, None) => {}
+    }
+    Ok(true)
+}
+
+fn serve_request(shared: &Arc<Shared>, mut request: Request<'_>, ticket: Ticket<'_>) {
+    let (files, header) = (&shared.files, request.header);
+    let is_homes =
+        header.inode & RESERVED_BITS == 0 && !files.grafts.is_active() && !files.mount_points.wants(&request);
+    let ticket = match is_homes {
+        true => home::answer_locally(shared, &mut request, ticket),
+        false => Some(ticket),
+    };
+
+    if let Some(ticket) = ticket {
+        ticket.wait(header.unique);
+        let (_serving, _time) = (lock(&files.serving), SERVING_TIME.held());
+        if !files.mapped.hold(shared, &request) {
+            answer(shared, request);
+        }
+    }
+}
