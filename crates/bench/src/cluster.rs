@@ -1,7 +1,6 @@
 //! A temporary cluster for benchmarks: nodes behind delaying relays, and a home that trusts them. Keys,
 //! configuration and caches live in a private directory.
 
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -12,7 +11,7 @@ use std::time::Instant;
 use afield_proto::runtime::RuntimeDir;
 
 use crate::delay::LinkProfile;
-use crate::testbed::Machine;
+use crate::testbed::{Accounts, Machine, User};
 use crate::{Failure, own_program};
 
 /// Name of the default benchmark node in home's configuration.
@@ -72,6 +71,7 @@ pub struct Cluster {
     pub line: LinkProfile,
     /// Whether the guests of nodes that are added compete equally with other processes.
     pub has_normal_priority: bool,
+    pub accounts: Accounts,
     directory: PathBuf,
     /// The processes of each node: an optional TCP relay that adds latency, and the node daemon. The relay is
     /// killed first.
@@ -88,14 +88,48 @@ impl Cluster {
 
     /// Creates a home without nodes.
     pub fn without_nodes(line: LinkProfile) -> Result<Self, Failure> {
+        Self::for_accounts(Accounts::default(), line)
+    }
+
+    /// Creates a home without nodes, for which afield runs under `accounts`.
+    pub fn for_accounts(accounts: Accounts, line: LinkProfile) -> Result<Self, Failure> {
         let place = tempfile::TempDir::with_prefix("afield-bench-far-")?.keep();
-        fs::create_dir_all(place.join("home")).map_err(Failure::workload_command)?;
-        Ok(Self {
+        let cluster = Self {
             line,
             has_normal_priority: false,
+            accounts,
             directory: place,
             nodes: Vec::new(),
-        })
+        };
+        cluster.create_directory("home", &cluster.directory.join("home"))?;
+        Ok(cluster)
+    }
+
+    fn user(&self, side: &str) -> Option<User> {
+        match side {
+            "home" => self.accounts.home,
+            _ => self.accounts.node,
+        }
+    }
+
+    /// Creates a directory that belongs to the user of `side` (home or a node).
+    fn create_directory(&self, side: &str, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(path)?;
+        self.user(side).map_or(Ok(()), |user| user.give(path))
+    }
+
+    fn side_command(&self, side: &str, words: &[&str]) -> Result<Command, Failure> {
+        let mut command = Command::new(own_program()?);
+        enter(&self.directory, side, command.args(words));
+        if let Some(user) = self.user(side) {
+            user.apply(&mut command);
+        }
+        Ok(command)
+    }
+
+    /// Returns the directory in which the node `name` records how long its locks are held.
+    pub fn lock_times(&self, name: &str) -> PathBuf {
+        self.directory.join(name).join("locks")
     }
 
     /// Starts a node and adds it to the benchmark cluster.
@@ -104,20 +138,31 @@ impl Cluster {
     /// it, the node runs on localhost behind a TCP relay that adds latency.
     pub fn add(&mut self, name: &str, machine: Option<&Machine>) -> Result<(), Failure> {
         let place = &self.directory;
-        fs::create_dir_all(place.join(name)).map_err(Failure::workload_command)?;
-        let key = |side| output_of(side_command(place, side, &["key", "--fingerprint"])?);
+        self.create_directory(name, &place.join(name))?;
+        let key = |side| output_of(self.side_command(side, &["key", "--fingerprint"])?);
         let (home_key, node_key) = (key("home")?, key(name)?);
-        let mut admit = side_command(place, name, &["trust", "admit", &home_key])?;
+        let mut admit = self.side_command(name, &["trust", "admit", &home_key])?;
         if machine.is_some() || self.has_normal_priority {
             admit.args(["--options", "priority=normal"]);
         }
         output_of(admit)?;
         let (mut daemon, host) = match machine {
-            Some(machine) => (machine.command(own_program()?)?, machine.address),
+            Some(machine) => (
+                machine.command_as(self.accounts.node, own_program()?)?,
+                machine.address,
+            ),
             None => (Command::new(own_program()?), Ipv4Addr::LOCALHOST),
         };
         daemon.args(["node", "--listen", &format!("{host}:0")]);
         enter(place, name, &mut daemon);
+        if self.accounts.lacks_subordinate_ids {
+            // The node then finds no newuidmap.
+            daemon.env("PATH", place.join(name));
+        }
+        if self.accounts.counts_lock_times {
+            self.create_directory(name, &self.lock_times(name))?;
+            daemon.env(afield_meter::VARIABLE, self.lock_times(name));
+        }
         let (node, said_first) = Program::start(daemon)?;
         let address = said_first.strip_prefix("listening on ").unwrap_or(&said_first);
         let (relay, relayed) = machine
@@ -127,23 +172,18 @@ impl Cluster {
             .unzip();
         self.nodes.push((relay, node));
         let address = relayed.as_deref().unwrap_or(address);
-        let trust = side_command(place, "home", &["trust", "add", name, address, &node_key])?;
+        let trust = self.side_command("home", &["trust", "add", name, address, &node_key])?;
         output_of(trust).map(drop)
     }
 
     /// Drains the first node, and waits until it has exited.
     pub fn drain(&self) -> Result<(), Failure> {
-        output_of(side_command(
-            &self.directory,
-            NAME,
-            &["node", "drain", "--timeout", "600"],
-        )?)
-        .map(drop)
+        output_of(self.side_command(NAME, &["node", "drain", "--timeout", "600"])?).map(drop)
     }
 
     /// Runs an afield command at this cluster's home, and returns its output.
     pub fn ask(&self, words: &[&str]) -> Result<String, Failure> {
-        output_of(side_command(&self.directory, "home", words)?)
+        output_of(self.side_command("home", words)?)
     }
 
     /// Sets the environment of `command` so that it uses this cluster's home.
@@ -204,14 +244,6 @@ fn enter(place: &Path, side: &str, command: &mut Command) {
         .env("AFIELD_RUNTIME_DIR", side.join("run"))
         .env("AFIELD_CONTENTS_DIRECTORY", side.join("kept"))
         .env("AFIELD_FILES_ASKED", side.join("asked"));
-}
-
-fn side_command(place: &Path, side: &str, words: &[&str]) -> Result<Command, Failure> {
-    let program: OsString = own_program()?;
-    let mut command = Command::new(program);
-    command.args(words);
-    enter(place, side, &mut command);
-    Ok(command)
 }
 
 /// Runs `command` and returns its trimmed standard output.

@@ -6,6 +6,7 @@
 
 mod baseline;
 mod between_nodes;
+mod capacity;
 mod checkpoint;
 mod cluster;
 mod delay;
@@ -90,7 +91,7 @@ pub trait Configuration {
                   requests-threads receive ping1 ping4k ping64k link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
                   status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move,\n\
-                  checkpoint, drain, ioctl, trips, edit, spread, scale (more options with --help).\n\
+                  checkpoint, drain, ioctl, trips, edit, spread, capacity, scale (more options with --help).\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -106,18 +107,20 @@ pub struct Bench {
     /// With --delay: bandwidth limit per direction, in Mbit/s
     #[arg(long, value_name = "MBIT", requires = "delay", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: Option<u32>,
-    /// Pairs of runs; for `spread` and `trips` the default is 1
-    #[arg(long, default_value_t = 7, default_value_ifs([("names", "spread", "1"), ("names", "trips", "1")]), value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Pairs of runs; for `spread`, `capacity` and `trips` the default is 1
+    #[arg(long, default_value_t = 7, default_value_ifs([("names", "spread", "1"), ("names", "capacity", "1"), ("names", "trips", "1")]), value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub runs: u32,
     /// For `spread` and `scale`: number of nodes
     #[arg(long, hide_short_help = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=500))]
     pub nodes: Option<u32>,
-    /// For `spread`: number of generated files, each taking almost a second to compile [default: 24]
+    /// For `spread`: number of generated files, each taking almost a second to compile [default: 24]. For `capacity`: [default: 24, or 8 per CPU]
     #[arg(long, hide_short_help = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub files: Option<u32>,
     #[command(flatten)]
     spread: spread::SpreadOptions,
-    /// For `trips`: the tools to measure [default: all that are installed]
+    #[command(flatten)]
+    capacity: capacity::CapacityOptions,
+    /// For `trips` and `capacity`: the tools to measure [default: all that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     tools: Vec<trips::Tool>,
     /// For `scale`: number of simultaneous guests
@@ -209,6 +212,9 @@ pub enum Name {
     /// Spread builds of C, C++ and Rust projects, against native builds, distcc and icecream; scaling with the
     /// number of nodes; Python workers, against Dask and GNU parallel (only if named)
     Spread,
+    /// CPU time per program of gcc, clang, cargo, go and pytest, and from it the number of CPUs that one node can
+    /// fill (only if named)
+    Capacity,
     /// Waits for home and bytes on the link of everyday tools, with cold and warm caches (only if named)
     Trips,
     /// Changing a file and running pytest on a node 15 ms away, against rsync and ssh (only if named)
@@ -330,6 +336,7 @@ impl Name {
                 | Self::Checkpoint
                 | Self::Drain
                 | Self::Spread
+                | Self::Capacity
                 | Self::Scale
                 | Self::Trips
                 | Self::Edit
@@ -372,6 +379,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
                     | Name::Checkpoint
                     | Name::Drain
                     | Name::Spread
+                    | Name::Capacity
                     | Name::Trips
                     | Name::Edit
                     | Name::Messages
@@ -392,13 +400,16 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     });
     // Catch termination signals so that temporary files and processes are always cleaned up.
     sys::catch_termination_signals();
-    if let Some(name) = names
-        .iter()
-        .find(|name| matches!(name, Name::Spread | Name::Scale | Name::Trips | Name::Edit))
-    {
+    if let Some(name) = names.iter().find(|name| {
+        matches!(
+            name,
+            Name::Spread | Name::Capacity | Name::Scale | Name::Trips | Name::Edit
+        )
+    }) {
         afield_home_sys::signals::ignore_broken_pipes();
         return match (&names[..], &options.on) {
             ([Name::Spread], None) => spread::bench(line, options),
+            ([Name::Capacity], None) => capacity::bench(line, options),
             ([Name::Trips], None) => trips::bench(line, options),
             ([Name::Edit], None) => trips::edit::bench(line, options),
             ([Name::Scale], None) => scale::bench(options),

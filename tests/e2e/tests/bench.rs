@@ -64,6 +64,41 @@ fn files_far() {
     compares("files_far", &["--delay", "2"]);
 }
 
+/// Each way to run a build gets a figure, and all of its programs are counted.
+#[test]
+#[ignore = "long run"]
+fn capacity() {
+    // The benchmark creates network namespaces and cgroups.
+    let mode = Mode::EMBEDDED_ROOT;
+    if !mode.is_wanted("capacity") || !["gcc", "make", "ip"].iter().all(|tool| need("capacity", tool)) {
+        return;
+    }
+    let arena = Arena::new(mode);
+    let mut job = arena.afield(&["bench", "capacity", "--json", "--trial"]);
+    job.arguments
+        .extend(["--tools=gcc", "--cpus=1", "--contenders=afield"].map(Into::into));
+    job.timeout = Duration::from_secs(120);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let figures: Vec<Value> = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let runs = Vec::from_iter(
+        figures
+            .iter()
+            .map(|figure| format!("{} {}", figure["run"], figure["ids"]).replace('"', "")),
+    );
+    assert_eq!(runs, ["spread with", "on with", "spread without", "on without"]);
+    for figure in &figures {
+        let number = |key: &str| figure[key].as_f64().expect("a number");
+        assert_eq!(number("programs") + number("programs_at_home"), 3.0, "{figure:#}");
+
+        let parts = figure["serial_parts"].as_array().expect("an array");
+        assert!(parts.iter().any(|part| part["name"] == "tracer"), "{figure:#}");
+        let busiest = parts[0]["ms"].as_f64().expect("a number");
+        assert!((number("projected_fills") * busiest - number("guests_ms")).abs() < 0.01);
+    }
+}
+
 /// An ordinary user can count round trips, and gets a list of the missing tools.
 #[test]
 fn trips() {

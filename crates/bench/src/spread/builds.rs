@@ -20,7 +20,7 @@ pub const HEAD: &str = "link                 build              wall  of native 
 
 /// Delay before each build with the distributed compiler icecream. Its scheduler avoids busy nodes, and needs
 /// this long to notice that the previous build has ended.
-const ICECC_PAUSE: Duration = Duration::from_secs(4);
+pub const ICECC_PAUSE: Duration = Duration::from_secs(4);
 
 /// A way to run a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]

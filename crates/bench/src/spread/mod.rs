@@ -4,7 +4,7 @@
 
 mod builds;
 mod curves;
-mod peers;
+pub mod peers;
 mod projects;
 mod tasks;
 
@@ -19,9 +19,10 @@ use serde::Serialize;
 use crate::figure::median;
 use crate::testbed::{Capacity, Testbed};
 use crate::{Bench, Failure, LinkProfile, sys};
-use builds::{Build, Contender};
+use builds::Build;
+pub use builds::{Contender, ICECC_PAUSE};
 pub use curves::count_calls;
-use projects::Tree;
+pub use projects::Tree;
 
 /// Number of concurrent compilations per machine. The second keeps the CPU busy while the first waits.
 const JOBS_PER_MACHINE: usize = 2;
@@ -48,15 +49,15 @@ pub struct SpreadOptions {
         conflicts_with = "delay"
     )]
     links: Vec<Link>,
-    /// For `spread`: what to compare [default: all that are installed]
+    /// For `spread` and `capacity`: what to compare [default: all that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
-    contenders: Vec<Contender>,
-    /// For `spread`: the number of compilations or workers [default: two or one per machine]
+    pub contenders: Vec<Contender>,
+    /// For `spread` and `capacity`: the number of compilations or workers [default: by the number of CPUs]
     #[arg(long, hide_short_help = true, value_name = "N")]
-    jobs: Option<NonZeroUsize>,
-    /// For `spread`: use only a few files or tasks, to download the projects and check the setup
+    pub jobs: Option<NonZeroUsize>,
+    /// For `spread` and `capacity`: use only a few files or tasks, to download the projects and check the setup
     #[arg(long, hide_short_help = true)]
-    trial: bool,
+    pub trial: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -92,7 +93,7 @@ enum Workload {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Link {
+pub enum Link {
     /// 0.25 ms each way
     Fast,
     /// 10 ms each way, 100 Mbit/s
@@ -100,7 +101,7 @@ enum Link {
 }
 
 impl Link {
-    fn profile(self) -> LinkProfile {
+    pub fn profile(self) -> LinkProfile {
         let (microseconds, rate) = match self {
             Self::Fast => (250, None),
             Self::Slow => (10_000, NonZeroU64::new(12_500_000)),
@@ -113,7 +114,7 @@ impl Link {
 }
 
 /// Returns the name of `value` on the command line.
-fn name(value: impl ValueEnum) -> String {
+pub fn name(value: impl ValueEnum) -> String {
     value
         .to_possible_value()
         .map(|value| value.get_name().to_owned())

@@ -57,10 +57,21 @@ pub type Outputs = BTreeMap<PathBuf, Vec<u8>>;
 
 /// A project that is ready to be built repeatedly.
 pub enum Tree {
-    Generated(Project),
-    CMake { build: PathBuf, compiler: &'static str },
-    Cargo { source: PathBuf, build: PathBuf },
-    Go { build: PathBuf },
+    /// C files, and their compiler.
+    Generated(Project, &'static str),
+    /// Python files, each of which is one run of pytest.
+    Tests(Project),
+    CMake {
+        build: PathBuf,
+        compiler: &'static str,
+    },
+    Cargo {
+        source: PathBuf,
+        build: PathBuf,
+    },
+    Go {
+        build: PathBuf,
+    },
 }
 
 /// Returns the directory in which downloaded sources are kept.
@@ -77,7 +88,7 @@ fn cache() -> io::Result<PathBuf> {
 
 impl Tree {
     pub fn generated(files: usize) -> io::Result<Self> {
-        Project::new(files, FUNCTIONS).map(Self::Generated)
+        Project::new(files, FUNCTIONS).map(|project| Self::Generated(project, "cc"))
     }
 
     /// Downloads `package` unless it is cached, and configures it for `compiler` in the directory `build`.
@@ -121,15 +132,14 @@ impl Tree {
     /// Returns the project's C or C++ compiler, if it has one.
     pub fn compiler(&self) -> Option<&'static str> {
         match self {
-            Self::Generated(_) => Some("cc"),
-            Self::CMake { compiler, .. } => Some(compiler),
-            Self::Cargo { .. } | Self::Go { .. } => None,
+            Self::Generated(_, compiler) | Self::CMake { compiler, .. } => Some(compiler),
+            Self::Tests(_) | Self::Cargo { .. } | Self::Go { .. } => None,
         }
     }
 
     pub fn build_tool(&self) -> &'static str {
         match self {
-            Self::Generated(_) => "make",
+            Self::Generated(..) | Self::Tests(_) => "make",
             Self::CMake { .. } => "ninja",
             Self::Cargo { .. } => "cargo",
             Self::Go { .. } => "go",
@@ -153,11 +163,12 @@ impl Tree {
         };
 
         match self {
-            Self::Generated(project) => {
+            Self::Tests(project) => _ = command.current_dir(project.directory()),
+            Self::Generated(project, compiler) => {
                 project.clean()?;
                 command
                     .current_dir(project.directory())
-                    .arg(format!("CC={launcher} cc"));
+                    .arg(format!("CC={launcher} {compiler}"));
             }
             Self::CMake { build, .. } => {
                 let options =
@@ -205,7 +216,7 @@ impl Tree {
     pub fn outputs(&self) -> io::Result<Outputs> {
         let mut outputs = Outputs::new();
         match self {
-            Self::Generated(project) => collect(project.directory(), &mut outputs)?,
+            Self::Generated(project, _) | Self::Tests(project) => collect(project.directory(), &mut outputs)?,
             Self::CMake { build, .. } | Self::Cargo { build, .. } | Self::Go { build } => {
                 collect(build, &mut outputs)?
             }

@@ -3,6 +3,7 @@
 //! Each machine has a network namespace, a set of CPUs and a cgroup. Each node has its own link to home. No
 //! namespace is connected to the host's network, so nothing that runs in one can reach a real machine.
 
+mod accounts;
 mod cgroup;
 mod jobs;
 mod sys;
@@ -21,6 +22,7 @@ use rustix::thread::{CpuSet, move_into_link_name_space, sched_getaffinity};
 
 use crate::cluster::Cluster;
 use crate::{Failure, LinkProfile, own_program};
+pub use accounts::{Accounts, User};
 use cgroup::Cgroup;
 pub use jobs::{Jobs, run, wait_until};
 pub use sys::cpu_seconds;
@@ -104,11 +106,17 @@ impl Machine {
     /// Returns a command that runs `program` in this simulated machine's network namespace and cgroup, with
     /// `/dev/null` as standard input.
     pub fn command(&self, program: impl AsRef<OsStr>) -> io::Result<Command> {
+        self.command_as(None, program)
+    }
+
+    /// Like [`command`](Self::command), but the program runs as `user` if there is one.
+    pub fn command_as(&self, user: Option<User>, program: impl AsRef<OsStr>) -> io::Result<Command> {
         let mut command = Command::new(program);
         sys::confine(
             command.stdin(Stdio::null()),
             self.network.try_clone()?,
             self.cgroup.open_member_files()?,
+            user,
         );
         Ok(command)
     }
@@ -152,6 +160,11 @@ impl Machine {
         devices.map(Wire::new).transpose()
     }
 
+    pub fn processes(&self) -> impl Iterator<Item = afield_linux::Pid> {
+        let pids = self.cgroup.processes().into_iter();
+        pids.map(|pid| afield_linux::Pid::new(pid.as_raw_pid() as u32))
+    }
+
     /// Returns the CPU time of all processes that have ever run on this machine.
     pub fn cpu_seconds(&self) -> io::Result<f64> {
         self.cgroup.cpu_seconds()
@@ -183,6 +196,11 @@ impl Testbed {
     /// Starts one simulated machine per entry of `capacities`; the first is home. `is_shaped` enables traffic
     /// shaping and byte counting on the links between them, which costs some CPU time.
     pub fn start(capacities: &[Capacity], is_shaped: bool) -> Result<Self, Failure> {
+        Self::start_as(Accounts::default(), capacities, is_shaped)
+    }
+
+    /// Like [`start`](Self::start), but afield runs under `accounts`.
+    pub fn start_as(accounts: Accounts, capacities: &[Capacity], is_shaped: bool) -> Result<Self, Failure> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
             Resource::Nofile,
@@ -209,7 +227,7 @@ impl Testbed {
         let mut testbed = Self {
             home: Machine::new("home".into(), 0, capacities[0].clone(), &cgroup).map_err(explain)?,
             combined: Machine::new("combined".into(), 0, Capacity { cpus, quota }, &cgroup)?,
-            cluster: Cluster::without_nodes(LinkProfile::default())?,
+            cluster: Cluster::for_accounts(accounts, LinkProfile::default())?,
             nodes: Vec::new(),
             wires: Vec::new(),
             cgroup,
@@ -232,7 +250,7 @@ impl Testbed {
 
     /// Returns a command that runs afield at home.
     pub fn afield(&self, arguments: &[&str]) -> Result<Command, Failure> {
-        let mut command = self.home.command(own_program()?)?;
+        let mut command = self.home.command_as(self.cluster.accounts.home, own_program()?)?;
         self.cluster.enter(command.args(arguments));
         Ok(command)
     }

@@ -10,6 +10,8 @@ use std::process::Command;
 use rustix::process::Pid;
 use rustix::thread::move_into_link_name_space;
 
+use super::User;
+
 /// Size of the `virtio_net_hdr` before each packet of a device from [`open_tun`].
 pub const PACKET_HEADER_BYTES: usize = 10;
 
@@ -27,14 +29,15 @@ pub fn unshare_network() -> io::Result<File> {
     File::open("/proc/thread-self/ns/net")
 }
 
-/// Makes `command` run in the namespace `network` and in the cgroups with these `cgroup.procs` files.
-pub fn confine(command: &mut Command, network: File, cgroups: Vec<File>) {
+/// Makes `command` run in the namespace `network` and in the cgroups with these `cgroup.procs` files, and as
+/// `user` if there is one.
+pub fn confine(command: &mut Command, network: File, cgroups: Vec<File>, user: Option<User>) {
     let enter = move || {
         move_into_link_name_space(network.as_fd(), None)?;
         for cgroup in &cgroups {
             rustix::io::write(cgroup, b"0")?;
         }
-        Ok(())
+        user.map_or(Ok(()), User::assume)
     };
     // SAFETY: the closure only makes system calls; it neither allocates nor locks.
     unsafe { command.pre_exec(enter) };

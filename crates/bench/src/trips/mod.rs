@@ -18,6 +18,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cluster::{self, Cluster};
+use crate::spread::name;
 use crate::{Bench, Failure, LinkProfile, repeat};
 
 /// Creates a tool's input and prints its command.
@@ -33,7 +34,7 @@ const LINE: LinkProfile = LinkProfile {
 };
 
 /// Home does not prefetch files that have just changed, which a project's files usually have not.
-const SETTLING_TIME: Duration = Duration::from_secs(3);
+pub const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// A program whose round trips are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -185,11 +186,6 @@ fn far_node(line: LinkProfile) -> Result<Cluster, Failure> {
     far.has_normal_priority = true;
     far.add(cluster::NAME, None)?;
     Ok(far)
-}
-
-fn name(tool: Tool) -> String {
-    let value = tool.to_possible_value();
-    value.map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 impl<'a> Workload<'a> {

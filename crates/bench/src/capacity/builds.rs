@@ -1,0 +1,211 @@
+//! Runs the builds of `afield bench capacity`, and divides their CPU time among guests, node and home.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread::sleep;
+
+use afield_linux::proc;
+
+use super::figure::{Figure, Run};
+use super::serial::{self, Part};
+use super::timeline::Placements;
+use super::{Ids, Workload};
+use crate::figure::median;
+use crate::spread::{Contender, ICECC_PAUSE, Tree, peers};
+use crate::testbed::{Testbed, Usage, User, run};
+use crate::trips::SETTLING_TIME;
+use crate::{Bench, Failure, LinkProfile, repeat};
+
+/// A project and the machines that build it.
+pub struct Setup<'a> {
+    pub workload: &'a Workload,
+    pub tree: &'a Tree,
+    pub testbed: &'a Testbed,
+    pub options: &'a Bench,
+    pub ids: Ids,
+    pub cpus: usize,
+}
+
+/// The totals of one build.
+struct Build {
+    seconds: f64,
+    usage: Usage,
+    parts: Vec<Part>,
+    placements: Placements,
+}
+
+impl Setup<'_> {
+    /// Fills the caches, and returns the number of programs in a build.
+    pub fn warm_up(&self) -> Result<usize, Failure> {
+        // Programs would run at home while the node connects.
+        let node = &self.testbed.nodes[0];
+        let mut connect = self.testbed.afield(&["run", "--on", &node.name, "true"])?;
+        run(connect.current_dir("/"), None)?;
+
+        // The sandbox's init is the only process that has a user namespace of its own.
+        let own_map = proc::read("self/uid_map")?;
+        let mut maps = node
+            .processes()
+            .flat_map(|pid| proc::read(&format!("{pid}/uid_map")));
+        let has_one_id = maps.any(|map| map != own_map && map.split_whitespace().skip(2).eq(["1"]));
+        if has_one_id && self.ids == Ids::With {
+            return Err(Failure::workload_command(
+                "the user has no subordinate ids: install uidmap and add the user to /etc/subuid and /etc/subgid, \
+                 or pass --ids without",
+            ));
+        }
+
+        sleep(SETTLING_TIME);
+        let placements = self.build(Run::Spread, 0)?.placements;
+        Ok(placements.on_node + placements.at_home)
+    }
+
+    /// Returns the duration of a native build on the node's CPUs.
+    pub fn native_seconds(&self) -> Result<f64, Failure> {
+        let (node, user) = (&self.testbed.nodes[0], self.testbed.cluster.accounts.home);
+        let times = repeat(self.options.runs, || {
+            let mut command = node.command_as(user, self.tree.build_tool())?;
+            self.prepare(&mut command, "", self.jobs())?;
+            Ok(run(&mut command, None)?)
+        })?;
+        Ok(median(times))
+    }
+
+    /// Measures both ways to run a build of `programs` programs under afield.
+    pub fn afield(&self, programs: usize) -> Result<[Figure; 2], Failure> {
+        let measure = |how| self.median(how, || self.build(how, programs));
+        Ok([measure(Run::Spread)?, measure(Run::On)?])
+    }
+
+    /// Measures distcc or icecream, with all compilations on the node. Returns `None` for other contenders, and
+    /// for projects without a C compiler.
+    pub fn peer(
+        &self,
+        peer: Contender,
+        programs: usize,
+        line: LinkProfile,
+    ) -> Result<Option<Figure>, Failure> {
+        let (testbed, node) = (self.testbed, &self.testbed.nodes[0]);
+        let (how, launcher, _daemons) = match (peer, self.tree.compiler()) {
+            (Contender::Distcc, Some(_)) => (Run::Distcc, "distcc", peers::start_distcc(testbed)?),
+            (Contender::Icecc, Some(compiler)) => {
+                (Run::Icecc, "icecc", peers::start_icecc(testbed, compiler)?)
+            }
+            _ => return Ok(None),
+        };
+        run(&mut testbed.afield(&["agent", "stop", "--force"])?, None)?;
+
+        let build = || {
+            let mut command = testbed.home.command(self.tree.build_tool())?;
+            peers::configure(&mut command, testbed, line);
+            command.env("DISTCC_HOSTS", node.address.to_string());
+            command.env("ICECC_PREFERRED_HOST", &node.name);
+            self.prepare(&mut command, launcher, 1)?;
+            if peer == Contender::Icecc {
+                sleep(ICECC_PAUSE);
+            }
+
+            let (seconds, mut usage) = testbed.account(|| run(&mut command, None))?;
+            usage.node_overhead = None;
+            Ok(Build {
+                seconds,
+                usage,
+                parts: Vec::new(),
+                placements: all_on_node(programs),
+            })
+        };
+        self.median(how, build).map(Some)
+    }
+
+    /// A node accepts a quarter more compilers than it has CPUs.
+    fn jobs(&self) -> usize {
+        (self.options.spread.jobs).map_or(self.cpus + self.cpus / 4, usize::from)
+    }
+
+    fn prepare(&self, command: &mut Command, launcher: &str, jobs: usize) -> io::Result<()> {
+        let (tree, is_trial) = (self.tree, self.options.spread.trial);
+        User::act(self.testbed.cluster.accounts.home, || {
+            tree.prepare(command, launcher, jobs, is_trial)
+        })
+    }
+
+    fn timeline(&self) -> PathBuf {
+        self.testbed.cluster.directory().join("home/timeline.json")
+    }
+
+    /// Runs one clean build under afield. Only a spread build counts its `programs` by itself.
+    fn build(&self, how: Run, programs: usize) -> Result<Build, Failure> {
+        let (testbed, names) = (self.testbed, self.workload.programs());
+        let mut command = testbed.afield(&["run", "--quiet", "--on", &testbed.nodes[0].name])?;
+        match how {
+            Run::Spread => command
+                .args(["--spread", "--timeline"])
+                .arg(self.timeline())
+                .env("AFIELD_GO", names.join(",")),
+            _ => command.arg("--stay"),
+        };
+        self.prepare(command.args(["--", self.tree.build_tool()]), "", self.jobs())?;
+
+        let ((seconds, parts), usage) =
+            testbed.account(|| serial::measure(testbed, || run(&mut command, None)))?;
+        let placements = match how {
+            Run::Spread => Placements::read(&self.timeline(), &names)?,
+            _ => all_on_node(programs),
+        };
+        Ok(Build {
+            seconds,
+            usage,
+            parts,
+            placements,
+        })
+    }
+
+    /// Repeats `build`, and returns the run with the median overhead.
+    fn median(&self, how: Run, build: impl Fn() -> Result<Build, Failure>) -> Result<Figure, Failure> {
+        let mut figures = repeat(self.options.runs, || self.figure(how, build()?))?;
+        let overhead = |figure: &Figure| figure.home_ms + figure.node_ms.unwrap_or(0.0);
+        figures.sort_by(|one, other| overhead(one).total_cmp(&overhead(other)));
+        Ok(figures.swap_remove(figures.len() / 2))
+    }
+
+    fn figure(&self, how: Run, mut build: Build) -> Result<Figure, Failure> {
+        let (usage, placements) = (build.usage, build.placements);
+        if placements.on_node == 0 {
+            return Err(Failure::workload_command(
+                "no program ran on the node: give it fewer CPUs than the host has, or wait until the host is idle",
+            ));
+        }
+
+        let programs = placements.on_node as f64;
+        let ms = |seconds: f64| seconds * 1e3 / programs;
+        let guests = usage.node_cpu - usage.node_overhead.unwrap_or(0.0);
+        let home = usage.home_cpu - placements.others_cpu;
+        build.parts.iter_mut().for_each(|part| part.ms /= programs);
+        Ok(Figure {
+            tool: self.workload.tool,
+            run: how,
+            ids: usage.node_overhead.map(|_| self.ids),
+            node_cpus: self.cpus,
+            programs: placements.on_node,
+            programs_at_home: placements.at_home,
+            guests_ms: ms(guests),
+            node_ms: usage.node_overhead.map(ms),
+            home_ms: ms(home - placements.tool_cpu),
+            tool_ms: (how == Run::Spread).then(|| ms(placements.tool_cpu)),
+            projected_fills: build.parts.first().map(|busiest| ms(guests) / busiest.ms),
+            projected_feeds: guests / home,
+            serial_parts: build.parts,
+            seconds: build.seconds,
+            busy_cpus: guests / build.seconds,
+            native_seconds: None,
+        })
+    }
+}
+
+fn all_on_node(programs: usize) -> Placements {
+    Placements {
+        on_node: programs,
+        ..Placements::default()
+    }
+}

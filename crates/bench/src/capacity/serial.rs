@@ -1,0 +1,176 @@
+//! Measures the parts of afield that cannot run in parallel: each thread, and each lock that reports its time.
+//!
+//! Threads of one process that are named `NAME`, `NAME 1`, `NAME 2` and so on take work from one queue, so they
+//! count as one part with their mean time. Threads with equal names serve different jobs, so the busiest counts.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use afield_linux::{Pid, proc};
+use serde::Serialize;
+
+use crate::testbed::Testbed;
+
+/// A thread that ends takes its counter with it, so up to this much of its life is missed.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Side {
+    Node,
+    Home,
+}
+
+/// A thread, a group of interchangeable threads, or a lock.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Part {
+    pub side: Side,
+    pub name: String,
+    /// The number of threads that share the work, or 0 for a lock.
+    pub threads: usize,
+    /// The CPU time of each.
+    pub ms: f64,
+}
+
+impl std::fmt::Display for Part {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let side = if self.side == Side::Home { "home's " } else { "" };
+        let count = match self.threads {
+            0 => " (lock)".to_owned(),
+            1 => String::new(),
+            threads => format!(" (each of {threads})"),
+        };
+        write!(formatter, "{side}{}{count} {:.2}", self.name, self.ms)
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Thread {
+    side: Side,
+    process: Pid,
+    name: String,
+    cpu_ns: u64,
+}
+
+/// Threads by their id.
+type Threads = HashMap<Pid, Thread>;
+
+/// Calls `work`, which runs one job, and returns its result with the parts that were busy meanwhile, busiest
+/// first. These are in the daemons that were already running, and in the job's first process.
+pub fn measure<T>(testbed: &Testbed, work: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Vec<Part>)> {
+    let mut daemons = Vec::from_iter(testbed.home.processes().map(|pid| (Side::Home, pid)));
+    let on_nodes = testbed.nodes.iter().flat_map(|node| node.processes());
+    daemons.extend(on_nodes.map(|pid| (Side::Node, pid)));
+
+    let own = Pid::new(std::process::id());
+    let earlier_children = proc::children(own);
+    let sample = |threads: &mut Threads| {
+        let jobs = proc::children(own).into_iter();
+        let jobs = jobs.filter(|pid| !earlier_children.contains(pid));
+        for (side, process) in daemons.iter().copied().chain(jobs.map(|pid| (Side::Home, pid))) {
+            read_threads(side, process, threads);
+        }
+    };
+
+    let locks = &testbed.cluster.lock_times(&testbed.nodes[0].name);
+    let (mut before, locks_before) = (Threads::new(), read_locks(locks)?);
+    sample(&mut before);
+    let mut after = before.clone();
+    let result = std::thread::scope(|scope| {
+        let ((_running, ended), after) = (mpsc::channel::<()>(), &mut after);
+        std::thread::Builder::new().spawn_scoped(scope, move || {
+            while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                sample(after);
+            }
+            sample(after);
+        })?;
+        work()
+    })?;
+
+    for (tid, thread) in &mut after {
+        let earlier = before.get(tid).map_or(0, |earlier| earlier.cpu_ns);
+        thread.cpu_ns = thread.cpu_ns.saturating_sub(earlier);
+    }
+    let mut parts = group(after.into_values());
+    parts.extend(read_locks(locks)?.into_iter().map(|(name, total_ns)| Part {
+        side: Side::Node,
+        threads: 0,
+        ms: total_ns.saturating_sub(locks_before.get(&name).copied().unwrap_or(0)) as f64 / 1e6,
+        name,
+    }));
+    parts.retain(|part| part.ms > 0.0);
+    parts.sort_by(|one, other| other.ms.total_cmp(&one.ms));
+    Ok((result, parts))
+}
+
+fn read_locks(directory: &Path) -> io::Result<HashMap<String, u64>> {
+    afield_meter::read(directory).map(HashMap::from_iter)
+}
+
+/// Updates `threads` with those of `process`. Threads that have just ended keep their last sample.
+fn read_threads(side: Side, process: Pid, threads: &mut Threads) {
+    let read = |tid: Pid| {
+        let counters = proc::read(&format!("{process}/task/{tid}/schedstat")).ok()?;
+        let thread = Thread {
+            side,
+            process,
+            name: String::from_utf8_lossy(&proc::name(tid).ok()?).into_owned(),
+            cpu_ns: counters.split(' ').next()?.parse().ok()?,
+        };
+        Some((tid, thread))
+    };
+    threads.extend(proc::threads(process).into_iter().flatten().filter_map(read));
+}
+
+fn group(threads: impl Iterator<Item = Thread>) -> Vec<Part> {
+    let mut groups = BTreeMap::<_, BTreeMap<String, u64>>::new();
+    for thread in threads {
+        let stem = match thread.name.rsplit_once(' ') {
+            Some((stem, number)) if number.parse::<u32>().is_ok() => stem,
+            _ => &thread.name,
+        };
+        let members = groups
+            .entry((thread.side, thread.process, stem.to_owned()))
+            .or_default();
+        let busiest = members.entry(thread.name).or_default();
+        *busiest = thread.cpu_ns.max(*busiest);
+    }
+
+    let part = |((side, _, name), members): (_, BTreeMap<String, u64>)| Part {
+        side,
+        name,
+        threads: members.len(),
+        ms: members.values().sum::<u64>() as f64 / 1e6 / members.len() as f64,
+    };
+    groups.into_iter().map(part).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbered_threads_share_their_work_and_namesakes_do_not() {
+        let threads = [
+            ("files", 9),
+            ("files 1", 3),
+            ("notify", 2),
+            ("notify", 5),
+            ("file watch", 1),
+        ];
+        let parts = group(threads.into_iter().map(|(name, ms)| Thread {
+            side: Side::Node,
+            process: Pid::new(7),
+            name: name.to_owned(),
+            cpu_ns: ms * 1_000_000,
+        }));
+        let shown: Vec<_> = parts.iter().map(Part::to_string).collect();
+        assert_eq!(
+            shown,
+            ["file watch 1.00", "files (each of 2) 6.00", "notify 5.00"]
+        );
+    }
+}

@@ -1,0 +1,116 @@
+//! Counts the CPU time for which a lock is held, for `afield bench capacity`. Threads that share a lock
+//! together get no more done than one CPU does under it.
+//!
+//! Nothing is counted unless the variable [`VARIABLE`] names a directory. There, each lock has a file with its
+//! name, which holds the total in nanoseconds as a little-endian `u64`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::time::{ClockId, clock_gettime};
+
+/// The environment variable that enables counting.
+pub const VARIABLE: &str = "AFIELD_LOCK_TIMES";
+
+/// The file is updated whenever the total passes a multiple of this.
+const STEP_NS: u64 = 250_000;
+
+/// The total for one lock.
+#[derive(Debug)]
+pub struct LockTime {
+    name: &'static str,
+    file: OnceLock<Option<File>>,
+    total_ns: AtomicU64,
+}
+
+impl LockTime {
+    pub const fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            file: OnceLock::new(),
+            total_ns: AtomicU64::new(0),
+        }
+    }
+
+    /// Counts the calling thread's CPU time until the result is dropped. Call this after taking the lock.
+    pub fn held(&self) -> Option<Held<'_>> {
+        let file = self.file.get_or_init(|| {
+            let path = Path::new(&std::env::var_os(VARIABLE)?).join(self.name);
+            File::create(&path)
+                .inspect_err(|error| tracing::warn!("cannot create {}: {error}", path.display()))
+                .ok()
+        });
+        Some(Held {
+            file: file.as_ref()?,
+            total_ns: &self.total_ns,
+            since_ns: thread_cpu_ns(),
+        })
+    }
+}
+
+/// A period for which a lock is held.
+#[derive(Debug)]
+pub struct Held<'a> {
+    file: &'a File,
+    total_ns: &'a AtomicU64,
+    since_ns: u64,
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        let held_ns = thread_cpu_ns().saturating_sub(self.since_ns);
+        let before = self.total_ns.fetch_add(held_ns, Ordering::Relaxed);
+        let total = before + held_ns;
+        if total / STEP_NS > before / STEP_NS
+            && let Err(error) = self.file.write_all_at(&total.to_le_bytes(), 0)
+        {
+            tracing::debug!("cannot record a lock's time: {error}");
+        }
+    }
+}
+
+fn thread_cpu_ns() -> u64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+/// Returns the name and the total in nanoseconds of each lock that is recorded in `directory`.
+pub fn read(directory: &Path) -> io::Result<Vec<(String, u64)>> {
+    let total = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        // The file is empty until the first step.
+        let total_ns = fs::read(entry.path())?.try_into().map_or(0, u64::from_le_bytes);
+        Ok((entry.file_name().to_string_lossy().into_owned(), total_ns))
+    };
+    fs::read_dir(directory)?.map(total).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_time_under_the_lock_is_recorded() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = LockTime::new("table");
+        lock.file
+            .get_or_init(|| File::create(directory.path().join("table")).ok());
+        let compute = || {
+            let start = thread_cpu_ns();
+            while thread_cpu_ns() - start < STEP_NS {}
+        };
+
+        compute();
+        assert_eq!(read(directory.path()).unwrap(), [("table".to_owned(), 0)]);
+
+        let (start, held) = (thread_cpu_ns(), lock.held());
+        compute();
+        drop(held);
+        let (_, total) = read(directory.path()).unwrap()[0];
+        assert!((STEP_NS..=thread_cpu_ns() - start).contains(&total));
+    }
+}
