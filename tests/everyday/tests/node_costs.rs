@@ -216,7 +216,7 @@ import os
 def show(call, *arguments, **options):
     try: s = call(*arguments, **options); return *s[:7], s.st_mtime_ns, s.st_ctime_ns, s.st_blocks, s.st_blksize, s.st_rdev
     except OSError as error: return error.errno
-names = 'd d/ d/. d/e/.. d/e/../f d/f d/f/ d/f/. d/f/x d/g d/l d/m d/m/ d/m/../f d/p d/none d/none/x /usr/bin/env .. / .'.split()
+names = 'd d/ d/. d/e/.. d/e/../f d/f d/f/ d/f/. d/f/x d/g d/l d/m d/m/ d/m/../f d/p d/none d/none/x /usr/bin/env d/.. / .'.split()
 d, f = os.open('d', 0), os.open('d/f', 0)
 for _ in range(100):
     results = [(show(os.stat, name), show(os.lstat, name), show(os.stat, name[2:], dir_fd=d)) for name in names]
@@ -230,6 +230,8 @@ compare
 (($(hits) > 2500))
 echo more >>d/f; mv d/e d/none; chmod 700 d
 compare
+portable sh -c 'for n in 1 2 3 4 5 6; do /usr/bin/python3 -S s.py >out$n & done; wait'
+for n in {1..6}; do head -18 out$n | diff - <(/usr/bin/python3 -S s.py | sed -n 1,18p); done
 portable stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,} | diff - <(stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,})
 "#,
     );

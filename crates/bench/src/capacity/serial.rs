@@ -17,6 +17,10 @@ use crate::testbed::Testbed;
 /// A thread that ends takes its counter with it, so up to this much of its life is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(40);
 
+/// The node's threads that multiply on a large or busy machine, and their number there. Their locks are separate parts.
+const POOLS: [&str; 2] = ["files", "notify"];
+const POOL_THREADS: usize = 16;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
@@ -139,11 +143,18 @@ fn group(threads: impl Iterator<Item = Thread>) -> Vec<Part> {
         *busiest = thread.cpu_ns.max(*busiest);
     }
 
-    let part = |((side, _, name), members): (_, BTreeMap<String, u64>)| Part {
-        side,
-        name,
-        threads: members.len(),
-        ms: members.values().sum::<u64>() as f64 / 1e6 / members.len() as f64,
+    let part = |((side, _, name), members): ((_, _, String), BTreeMap<String, u64>)| {
+        let threads = match side == Side::Node && POOLS.contains(&&*name) {
+            true => POOL_THREADS,
+            false => members.len(),
+        };
+        let ms = members.values().sum::<u64>() as f64 / 1e6 / threads as f64;
+        Part {
+            side,
+            name,
+            threads,
+            ms,
+        }
     };
     groups.into_iter().map(part).collect()
 }
@@ -157,8 +168,8 @@ mod tests {
         let threads = [
             ("files", 9),
             ("files 1", 3),
-            ("notify", 2),
-            ("notify", 5),
+            ("start", 2),
+            ("start", 5),
             ("file watch", 1),
         ];
         let parts = group(threads.into_iter().map(|(name, ms)| Thread {
@@ -170,7 +181,7 @@ mod tests {
         let shown: Vec<_> = parts.iter().map(Part::to_string).collect();
         assert_eq!(
             shown,
-            ["file watch 1.00", "files (each of 2) 6.00", "notify 5.00"]
+            ["file watch 1.00", "files (each of 16) 0.75", "start 5.00"]
         );
     }
 }

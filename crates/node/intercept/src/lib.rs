@@ -1,6 +1,6 @@
 //! The syscall supervisor: handles the guests' system calls that seccomp intercepts on a node.
 //!
-//! * [`notify`]: receives the calls (`intercepted`); `handlers` dispatches them. A handler is a function that takes
+//! * [`notify`]: receives the calls (`intercepted`, `receivers`); `handlers` dispatches them. A handler is a function that takes
 //!   the call and the parts that it uses, and never calls back into these two modules.
 //! * `descriptors` and `locate`: find the file at home behind a guest's descriptor or path.
 //! * [`calls`], `forward` and `forwarded`: calls executed at home, and their replies.
@@ -46,6 +46,7 @@ pub mod process_tree;
 mod queries;
 pub mod queue_access;
 mod queues;
+mod receivers;
 mod rendezvous;
 pub mod segments;
 mod semaphores;

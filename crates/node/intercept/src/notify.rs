@@ -13,7 +13,7 @@
 //! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use afield_abi::syscalls::{
     CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
@@ -21,23 +21,41 @@ use afield_abi::syscalls::{
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
-use afield_linux::Errno;
 use afield_linux::arch::AUDIT_ARCH;
+use afield_linux::{Errno, lock};
+use afield_meter::LockTime;
 use afield_mount::fs::mapped;
 use afield_mount::session::start as start_thread;
 use afield_trace::BlockedThread;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::signal_checks;
 use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{InterceptedCall, Verdict, respond};
-use crate::{SupervisorState, control, forward, handlers, paths};
+use crate::receivers::Receivers;
+use crate::{SupervisorState, control, forward, handlers, paths, status};
+
+/// Maximum number of threads for one listener.
+const THREADS_MAX: usize = 16;
+
+/// A thread looks for a backlog after this many `stat` calls.
+const BACKLOG_INTERVAL: u32 = 4;
+
+/// The time for receiving calls and for handling all but `stat`. One job's threads do either one at a time.
+static RECEIVING_TIME: LockTime = LockTime::new("receiving calls");
+static HANDLING_TIME: LockTime = LockTime::new("ordered calls");
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
 /// uses the filter. `is_spread` is true if the job's processes are spread over several machines.
 pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
-    let syscalls = SyscallSupervisor::new(supervisor, Arc::new(listener), is_spread);
+    let syscalls = Arc::new(SyscallSupervisor {
+        supervisor: Arc::clone(supervisor),
+        listener: Arc::new(listener),
+        is_spread,
+        forwarder: Mutex::new(Forwarder::new(supervisor)),
+        receivers: Receivers::new(THREADS_MAX),
+    });
     start_thread("notify", move || syscalls.serve())
 }
 
@@ -47,37 +65,65 @@ struct SyscallSupervisor {
     listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     is_spread: bool,
-    forwarder: Forwarder,
+    /// Locked while a call is handled. Only `stat`, which changes nothing, is handled by several threads at once.
+    forwarder: Mutex<Forwarder>,
+    receivers: Receivers,
 }
 
 impl SyscallSupervisor {
-    fn new(supervisor: &Arc<SupervisorState>, listener: Arc<Listener>, is_spread: bool) -> Self {
-        Self {
-            supervisor: Arc::clone(supervisor),
-            listener,
-            is_spread,
-            forwarder: Forwarder::new(supervisor),
-        }
-    }
-
-    fn serve(mut self) {
+    fn serve(self: Arc<Self>) {
         signal_checks::begin();
+        let mut stat_calls = 0_u32;
         loop {
             let limit = signal_checks::run_due(&self.supervisor);
-            match self.listener.receive(limit) {
-                Ok(Received::Call(notification)) => self.notified(&notification),
-                Ok(Received::TimedOut) => {}
-                Ok(Received::End) => break,
-                Err(error) => {
+            let receive = || {
+                let _time = RECEIVING_TIME.held();
+                self.listener.receive(limit)
+            };
+            match self.receivers.take_turn(limit, receive) {
+                Some(Ok(Received::Call(notification))) if status::is_stat(&notification) => {
+                    stat_calls = stat_calls.wrapping_add(1);
+                    if stat_calls.is_multiple_of(BACKLOG_INTERVAL) && self.listener.has_call() {
+                        self.add_thread();
+                    }
+                    self.notified(&notification, |call| Ok(status::status(&self.supervisor, &call)));
+                }
+                Some(Ok(Received::Call(notification))) => {
+                    let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
+                    self.notified(&notification, |call| {
+                        decide(&self.supervisor, &mut forwarder, call)
+                    });
+                }
+                None | Some(Ok(Received::TimedOut)) => {}
+                Some(Ok(Received::End)) => break,
+                Some(Err(error)) => {
                     warn!("the syscall supervisor is stopping: {error}");
                     break;
                 }
             }
         }
-        self.supervisor.installer.remove_listener(self.listener.number());
+
+        if self.receivers.leave() {
+            self.supervisor.installer.remove_listener(self.listener.number());
+        }
     }
 
-    fn notified(&mut self, notification: &Notification) {
+    fn add_thread(self: &Arc<Self>) {
+        let Some(number) = self.receivers.call_for_help() else {
+            return;
+        };
+        let syscalls = Arc::clone(self);
+        if let Err(error) = start_thread(&format!("notify {number}"), move || syscalls.serve()) {
+            debug!("no further thread for system calls: {error}");
+            self.receivers.leave();
+        }
+    }
+
+    fn notified(
+        self: &Arc<Self>,
+        notification: &Notification,
+        handle: impl FnOnce(InterceptedCall) -> Result<Verdict, Errno>,
+    ) {
         let tid = notification.tid;
         let answer = |answer| respond(&self.listener, notification, answer);
         let Some(pid) = self.supervisor.mount.guests.pid_of(tid) else {
@@ -106,7 +152,7 @@ impl SyscallSupervisor {
             arguments: notification.arguments,
             context: CallContext::None,
         };
-        match decide(&self.supervisor, &mut self.forwarder, call) {
+        match handle(call) {
             Ok(Verdict::Answer(verdict)) => answer(verdict),
             Ok(Verdict::Later) => {}
             Ok(Verdict::AwaitData { handle, size }) => self.park(notification, handle, size),
@@ -116,13 +162,15 @@ impl SyscallSupervisor {
 
     /// Postpones a guest's receive call until more socket data arrives. Used when home is already sending
     /// that data. The call is then handled again from the start.
-    fn park(&self, notification: &Notification, handle: u64, size: usize) {
-        let mut syscalls = Self::new(&self.supervisor, Arc::clone(&self.listener), self.is_spread);
+    fn park(self: &Arc<Self>, notification: &Notification, handle: u64, size: usize) {
+        let (syscalls, mut forwarder) = (Arc::clone(self), Forwarder::new(&self.supervisor));
         let notification = *notification;
         let again = Box::new(move |_: &Arc<_>| {
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
-                syscalls.notified(&notification);
+                syscalls.notified(&notification, |call| {
+                    decide(&syscalls.supervisor, &mut forwarder, call)
+                });
             }
         });
         let streams = &self.supervisor.mount.files.handles.streams;

@@ -131,7 +131,8 @@ impl Client {
     /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which no writer contends for
     /// on a file that the user cannot write. [`unlock_unflushed`](Self::unlock_unflushed) releases them instead.
     fn needs_no_flush(&self, open: &RequestHeader) -> bool {
-        let is_foreign = |file: Attributes| file.uid != open.uid && file.mode & 0o022 == 0;
+        let owner = |file: &Attributes| self.real_owner(file.inode).map_or(file.uid, |(uid, _)| uid);
+        let is_foreign = |file: Attributes| owner(&file) != open.uid && file.mode & 0o022 == 0;
         self.uses(Shortcut::NoFlush)
             && open.uid != 0
             && !self.locks.has_inode(open.inode)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 pub use afield_linux::seccomp::{Answer, Notification, Received};
 use afield_linux::{Pid, pidfd, seccomp};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::stopped_calls::Calls;
 
@@ -61,6 +62,14 @@ impl Listener {
             Some(calls) => Ok(calls.receive(limit)),
             None => self.inner.receive(limit),
         }
+    }
+
+    /// Returns whether the kernel has a notification that has not been received.
+    pub fn has_call(&self) -> bool {
+        let mut polls = [PollFd::new(&self.inner.0, PollFlags::IN)];
+        poll(&mut polls, Some(&Timespec::default())).is_ok()
+            && polls[0].revents().contains(PollFlags::IN)
+            && self.stopped.is_none()
     }
 
     /// Returns whether notification `id` is still pending.

@@ -8,8 +8,8 @@ use std::num::NonZero;
 use std::sync::{Arc, Mutex};
 
 use afield_fuse::turns::{Ticket, Turns};
-use afield_meter::LockTime;
 use afield_linux::{Errno, lock};
+use afield_meter::LockTime;
 use rustix::io::Result;
 use tracing::debug;
 

@@ -10,8 +10,8 @@ use afield_fuse::turns::Ticket;
 use afield_fuse::write_coalescing::WriteCoalescer;
 use afield_link::shortcuts::Shortcut;
 use afield_link::stream::LinkError;
-use afield_meter::LockTime;
 use afield_linux::{Errno, Pid};
+use afield_meter::LockTime;
 use tracing::debug;
 use zerocopy::FromBytes;
 
