@@ -13,10 +13,13 @@ ip address add 192.0.2.1/32 dev lo
 mount -t tmpfs -o mode=755 scratch /run
 export HOME=/run/try TMPDIR=/run/try AFIELD_CONFIG=/run/try/config.toml AFIELD_RUNTIME_DIR=/run/try/agent
 unset "${!XDG_@}"
-mkdir "$HOME"
+mkdir -p "$HOME/bin"
+# The recipes call it `afield`, whatever its file is named.
+ln -s "$afield" "$HOME/bin/afield"
+PATH=$HOME/bin:$PATH
 cd "$HOME"
 trap '[ $? = 0 ] || tail -n 8 ./*.log agent/agent.log' EXIT
-trap 'echo "failed: $BASH_COMMAND"' ERR
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 trap 'exit 130' INT TERM
 
 # configure NAME: uses the documented configuration of this node.
