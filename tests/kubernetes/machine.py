@@ -65,7 +65,8 @@ def installed(program: str) -> bytes:
 
 
 def boot() -> None:
-    machine = Machine("machine", KERNEL, "Nehalem", modules="overlay veth", mebibytes=4096)
+    # Its clock counts instructions. In real time, the kubelet's periodic work would leave a busy host's pods no CPU.
+    machine = Machine("machine", KERNEL, "Nehalem", modules="overlay veth", mebibytes=4096, emulator_arguments="-icount shift=1")
     libraries = (RUNTIME / "usr/lib/x86_64-linux-gnu").glob("*.so*")
     for file in *libraries, *(RUNTIME / "usr" / program for program in PROGRAMS):
         if file.is_file():

@@ -80,6 +80,7 @@ class Machine:
     kernel_arguments: str = ""
     modules: str = ""
     mebibytes: int = 1536
+    emulator_arguments: str = ""
 
     def put(self, path: str, contents: bytes) -> None:
         file = Path(self.name + path)
@@ -106,6 +107,7 @@ class Machine:
             *["-append", f"console=ttyS0 quiet panic=-1 no_timer_check mitigations=off {self.kernel_arguments}"],
             *["-netdev", f"user,id=net,restrict=on{forward}", "-device", "virtio-net-pci,netdev=net,romfile="],
             *["-device", "virtio-gpu-pci"] * self.has_gpus,
+            *self.emulator_arguments.split(),
         ]
         console = Path(f"{self.name}.console")
         with console.open("w") as output, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as qemu:
