@@ -4,14 +4,14 @@
 //! A node's notice does not say how much time is left, so its guests never wait there: they leave as from any other
 //! node. A spread job's supervisor looks after its processes by itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
-use afield_home_sys::proc;
+use afield_home_sys::proc::{self, ProcessTree};
 use afield_home_sys::thread::spawn;
 use afield_jobs::{Freezer, Holder};
 use afield_linux::Pid;
@@ -207,13 +207,21 @@ impl Succession {
 
     /// Moves the stranded processes, and the children that they have had at home.
     fn move_all(&self, environment: &[Vec<u8>]) {
-        let mut queue: Vec<(Pid, Pid)> = self
-            .stranded()
-            .map(|process| (process.pid, process.job))
-            .collect();
-        let mut next = 0;
-        while let Some(&(pid, job)) = queue.get(next).filter(|_| next < PROCESSES_MAX) {
-            next += 1;
+        let (roots, jobs): (Vec<Pid>, Vec<Pid>) =
+            self.stranded().map(|process| (process.pid, process.job)).unzip();
+        let mut jobs: HashMap<Pid, Pid> = roots.iter().copied().zip(jobs).collect();
+        let mut visits = 0;
+
+        ProcessTree::LIVE.walk(&roots, |pid, parent| {
+            let job = jobs.get(&parent.unwrap_or(pid)).copied();
+            let Some(job) =
+                job.filter(|_| visits < PROCESSES_MAX && (parent.is_none() || self.is_at_home(pid)))
+            else {
+                return false;
+            };
+            jobs.insert(pid, job);
+            visits += 1;
+
             let to = Destination::Node(&self.place, &self.old.name, environment, Purpose::Required);
             if self.is_at_home(pid)
                 && let Err(why) =
@@ -222,13 +230,8 @@ impl Succession {
             {
                 (self.migrator).notify_job(job, &format!("process {pid} stays at home: {why}"));
             }
-
-            for child in proc::children(pid) {
-                if self.is_at_home(child) && !queue.contains(&(child, job)) {
-                    queue.push((child, job));
-                }
-            }
-        }
+            true
+        });
     }
 }
 
