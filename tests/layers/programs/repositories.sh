@@ -58,8 +58,6 @@ during_and_after_a_job() {
     afield run --spread --on node sh -c '(: < go; mkdir late; git init late; echo $? > result) & : > ready; wait' &
     : < ready; kill -KILL $!; wait $! || :
     : > go; test $(cat result) != 0 -a -d late -a ! -e late/.git
-    # The agent removes a killed job's directory, and must not be stopped before that.
-    while ls -d "$AFIELD_RUNTIME_DIR"/job-*/ > /dev/null 2>&1; do sleep 0.05; done
 }
 
 ordinary_work() {

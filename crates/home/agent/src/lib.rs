@@ -329,9 +329,14 @@ impl Agent {
         }
 
         self.save_access_history();
-        // A spread job continues without the agent, and still needs its `TMPDIR`.
-        let supervisors = migrator.supervisors.all();
-        if supervisors.values().all(|supervisor| supervisor.has_gone()) {
+        // A spread job continues without the agent, and still needs its directories. The thread that serves a killed one
+        // may not have removed them yet.
+        let (gone, running): (Vec<_>, Vec<_>) =
+            (migrator.supervisors.all().into_values()).partition(|supervisor| supervisor.has_gone());
+        for job in gone.iter().flat_map(|supervisor| &supervisor.jailed) {
+            job.jail.remove();
+        }
+        if running.is_empty() {
             connections.views.remove_directories();
         }
 
