@@ -61,6 +61,26 @@ fn a_spread_job_waits_for_nodes_if_home_must_not_compute() {
 }
 
 #[test]
+fn a_lost_build_step_waits_for_a_node_if_home_must_not_compute() {
+    check(&["gcc"], script!("clusters/lost_off_home.sh"));
+}
+
+#[test]
+fn a_job_without_a_node_fails_if_home_must_not_compute() {
+    check(&[], script!("clusters/failed_off_home.sh"));
+}
+
+#[test]
+fn a_queued_job_waits_for_a_node_if_home_must_not_compute() {
+    check(&[], script!("clusters/queued_off_home.sh"));
+}
+
+#[test]
+fn an_evicted_guest_goes_to_disk_if_home_must_not_compute() {
+    check(&["perl"], script!("clusters/evicted_off_home.sh"));
+}
+
+#[test]
 fn slurm_needs_no_configuration() {
     check(&[], script!("clusters/slurm.sh"));
 }

@@ -70,11 +70,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         profiles: settings.profiles(),
         store: settings.store(),
         pins: settings.pins(),
-        // An evicted guest then goes to disk instead of coming home.
-        reserve_bytes: match settings.scheduling.compute_at_home.value {
-            true => settings.scheduling.reserve_bytes.value,
-            false => u64::MAX,
-        },
+        reserve_bytes: settings.scheduling.reserve_bytes.value,
         computes_at_home: settings.scheduling.compute_at_home.value,
     }
 }

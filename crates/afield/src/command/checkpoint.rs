@@ -22,7 +22,7 @@ use super::links::{bytes, span};
 use super::{absolute, output, run};
 use crate::cli::ViewOptions;
 use crate::cli::checkpoint::{self as cli, Periodic};
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
 
 /// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
@@ -233,6 +233,9 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
         .into_iter()
         .take(1)
         .collect();
+    if settings.on.source == Source::Default && !choice.dry_run {
+        run::refuse_home(&settings)?;
+    }
     let checkpoint = Checkpoint::open(&choice.file).map_err(failure)?;
     if nodes.is_empty()
         && !choice.force
@@ -297,6 +300,18 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
     let mut nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
+    let avoids_home = (schedule.node.as_ref()).is_some_and(|(place, _)| *place != Place::Embedded)
+        && Settings::load(&options).is_ok_and(|settings| !settings.scheduling.compute_at_home.value);
+    if avoids_home {
+        nodes.retain(|(place, _)| *place != Place::Embedded);
+    }
+    if avoids_home && nodes.is_empty() {
+        return Err(failed(&format!(
+            "{}; `afield restore --on NODE {}` resumes it later",
+            super::retry::NO_NODE,
+            file.display()
+        )));
+    }
     if nodes.is_empty() && restore::node_needed(&checkpoint).is_some() {
         nodes.push((Place::Embedded, "embedded".to_owned()));
     }

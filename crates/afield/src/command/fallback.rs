@@ -20,7 +20,6 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     // A spread job does without absent nodes anyway, and home may lack a node's devices.
     if !settings.fallback.value
         || settings.spread.value
-        || !settings.scheduling.compute_at_home.value
         || !options.view.devices.request().is_empty()
         || view::is_nested(options)?
     {
@@ -52,6 +51,12 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     let Some(obstacles) = obstacles.filter(|_| began.elapsed() < NAMED_TIME_MAX) else {
         return Ok(());
     };
+
+    // The job's own start then says what is wrong with the node.
+    if !settings.scheduling.compute_at_home.value {
+        afield_proto::print_notice("not running at home, because `scheduling.compute_at_home` is false");
+        return Ok(());
+    }
 
     if !is_quiet {
         afield_proto::print_notice(match &obstacles[..] {

@@ -88,8 +88,9 @@ pub fn await_turn(
 ) -> Result<(Target, String), Failure> {
     let mut settings = Settings::load(options)?;
     let is_named = settings.on.source != Source::Default;
+    let computes_at_home = settings.scheduling.compute_at_home.value;
     let (places, home_helps) = if settings.spread.value {
-        (settings.spread_nodes()?, true)
+        (settings.spread_nodes()?, computes_at_home)
     } else if settings.is_any() {
         (nodes::any_places(&mut settings)?, false)
     } else {
@@ -97,8 +98,11 @@ pub fn await_turn(
             Target::Home => (Vec::new(), true),
             target if is_named => (target.places(&settings.on.value), false),
             _ => match nodes::places(&mut settings, &[])? {
-                places if places.is_empty() => (vec![(Place::Embedded, "embedded".to_owned())], false),
-                places => (places, settings.scheduling.compute_at_home.value),
+                places if places.is_empty() => {
+                    run::refuse_home(&settings)?;
+                    (vec![(Place::Embedded, "embedded".to_owned())], false)
+                }
+                places => (places, computes_at_home),
             },
         }
     };

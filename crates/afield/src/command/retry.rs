@@ -25,6 +25,9 @@ const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
 /// program starts, since `--retry` does not count those failures.
 const FAILED_STARTS_MAX: u32 = 8;
 
+/// Why a lost job does not run again, if home must not compute.
+pub const NO_NODE: &str = "no node is usable, and `scheduling.compute_at_home` is false";
+
 /// Returns the nodes on which `job` may be restarted after a failure. If the job will be sandboxed, also
 /// spawns a helper process that restarts the agent when needed.
 ///
@@ -75,7 +78,11 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings
                 }
             }
         }
-        rerun::give_up(&why, &name, "it needs a node, and none is usable");
+        let reason = match may_use_home {
+            true => "it needs a node, and none is usable",
+            false => NO_NODE,
+        };
+        rerun::give_up(&why, &name, reason);
     }
     rerun::give_up(&why, &name, "its nodes keep failing");
 }

@@ -159,7 +159,7 @@ pub fn run(
 }
 
 /// Fails if the configuration forbids a job for which the user has not chosen this machine.
-fn refuse_home(settings: &Settings) -> Result<(), Failure> {
+pub(super) fn refuse_home(settings: &Settings) -> Result<(), Failure> {
     match settings.scheduling.compute_at_home.value {
         true => Ok(()),
         false => Err(Failure::internal(

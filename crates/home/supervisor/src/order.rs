@@ -37,6 +37,8 @@ pub struct Dispatch {
     /// Maximum number of times to restart the program after losing its node (`run --retry`). These restarts
     /// may repeat side effects.
     pub retries: u32,
+    /// Whether the program waits for another node after a loss, instead of running at home.
+    pub avoids_home: bool,
     /// The store for the files that a lost run has not finished, if the program can reach it.
     pub store: Option<OsString>,
     /// The runtime directory through which to reach the agent.
@@ -58,6 +60,7 @@ impl Dispatch {
             place_name: name.clone(),
             verbose: spread.verbose,
             retries: spread.retries,
+            avoids_home: spread.avoids_home,
             // Files outside the granted paths of a jail do not outlast it.
             store: spread.jail.is_none().then(|| spread.store.clone().into()),
             runtime: spread
@@ -142,7 +145,9 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let program = text(program);
     let why = match stopped {
         Stopped::NotStarted(why) | Stopped::DeviceBusy(why) => why,
-        Stopped::Lost(why) => crate::rerun::run_again(job, &program, &arguments, back, why),
+        Stopped::Lost(why) => {
+            crate::rerun::run_again(job, (&program, &arguments), back, order.avoids_home, why)
+        }
     };
 
     let why = CString::new(why).unwrap_or_default();
@@ -166,6 +171,7 @@ mod tests {
             supervisor: Pid::new(7),
             verbose: true,
             retries: 2,
+            avoids_home: true,
             store: Some("/state".into()),
             runtime: b"/run/\xff".to_vec(),
             fallback_token: 0x0123_4567_89ab_cdef,

@@ -47,15 +47,21 @@ impl Question {
     }
 }
 
-/// Restarts a program whose node was lost, trying other nodes until the program finishes.
+/// Returns false if the program has to run again at home, because no node would do better.
+pub(crate) fn is_failure_of_node(cause: LossCause) -> bool {
+    !matches!(cause, LossCause::NeedsHome | LossCause::FailedWrite)
+}
+
+/// Restarts a program whose node was lost, trying other nodes until the program finishes. If it `avoids_home`, the
+/// supervisor delays its answer to [`Question::AnyNode`] until a node has a free CPU.
 ///
 /// Returns only if the caller should execute the program at home instead. The result is the error from the
 /// last failed start, or the reason for the loss if there was none.
 pub(crate) fn run_again(
     mut job: Job,
-    program: &CStr,
-    arguments: &[CString],
+    (program, arguments): (&CStr, &[CString]),
     token: u64,
+    avoids_home: bool,
     mut lost: Lost,
 ) -> String {
     // The supervisor counts and announces a restart when it is given the reason, so it gets that once.
@@ -78,6 +84,7 @@ pub(crate) fn run_again(
         for question in [Some(Question::Best), None, Some(Question::AnyNode)] {
             let node = match question {
                 Some(question) => ask(question, &lost, std::mem::take(&mut is_new)),
+                None if avoids_home && is_failure_of_node(lost.cause) => continue,
                 None if rerun::may_run_natively() => return failure,
                 None => Some((Place::Embedded, "embedded".to_owned())),
             };

@@ -39,3 +39,9 @@ requested() { [ "$(wc -l < $W/requests)" = "$1" ]; }
 
 # is_on PID NODE
 is_on() { afield ps | grep -q "^ *$1 $2 "; }
+
+# kill_node: ends the launcher's node without notice, as the failure of its machine would.
+kill_node() {
+    local daemons=$(cut -d ' ' -f 2 $W/account/afield/node-*/daemon)
+    kill -KILL $(pgrep -P "$(echo $daemons | tr ' ' ,)") $daemons
+}

@@ -54,6 +54,8 @@ pub(crate) enum MoveError {
     NoFeatures,
     #[error("neither home nor another node has enough free memory")]
     NoMemory,
+    #[error("no other node has enough free memory, and `scheduling.compute_at_home` is false")]
+    NoNode,
     #[error("node {0} is restricted")]
     RestrictedTarget(String),
     #[error("its node is restricted")]

@@ -126,7 +126,7 @@ impl<'a> Refuges<'a> {
 
     /// Migrates guest `pid`, which uses `bytes` of memory, off its node. Returns the destination's name.
     ///
-    /// Other nodes are tried first. Home is the fallback, provided that it has enough free memory or `force`
+    /// Other nodes are tried first. Home is the fallback if it may compute and has enough free memory, or if `force`
     /// is set. `arrived` is passed to [`move_home`](Self::move_home).
     pub(super) fn move_anywhere(
         &self,
@@ -138,8 +138,13 @@ impl<'a> Refuges<'a> {
         if let Some(node) = self.move_to_node(pid, bytes, RetryPolicy::for_each) {
             return Ok(node);
         }
+        let options = self.migrator.connections.configuration.current();
+        if !force && !options.computes_at_home {
+            return Err(MoveError::NoNode);
+        }
+
         let (total, free) = afield_linux::machine::memory();
-        let reserve = match self.migrator.connections.configuration.current().reserve_bytes {
+        let reserve = match options.reserve_bytes {
             0 => reserve_bytes(total),
             configured => configured,
         };

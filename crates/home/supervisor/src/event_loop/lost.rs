@@ -13,7 +13,7 @@ use super::Supervisor;
 use crate::agent::Connection;
 use crate::caller;
 use crate::report::Reason;
-use crate::rerun::{ANSWER_BYTES, Question};
+use crate::rerun::{ANSWER_BYTES, Question, is_failure_of_node};
 
 impl Supervisor {
     /// Returns the wait status to report for the job. Its first process may have ignored lost or terminated ones.
@@ -77,14 +77,18 @@ impl Supervisor {
                 self.without_agent("the agent died");
             }
         } else if let (Some(node), Some(_)) = (lost, &self.agent)
-            && !matches!(cause, LossCause::NeedsHome | LossCause::FailedWrite)
+            && is_failure_of_node(cause)
         {
             self.placing.refused(node);
             if let Some(node) = self.nodes.get_mut(node)
                 && !std::mem::replace(&mut node.warned, true)
                 && is_routine
             {
-                self.print(&format!("{why}; running its build steps again elsewhere"));
+                let place = match self.spread.avoids_home {
+                    true => "when a node has a free CPU",
+                    false => "elsewhere",
+                };
+                self.print(&format!("{why}; running its build steps again {place}"));
             }
         }
 

@@ -12,6 +12,7 @@ use afield_linux::{Pid, proc};
 use afield_programs::Role;
 
 use super::Supervisor;
+use crate::rerun::Question;
 use crate::{caller, filter};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,9 +55,11 @@ impl Supervisor {
         }
         let may_compute = caller::program(call, |_| false).is_some_and(|(_, program, file, _)| {
             !self.context.is_own_program(&file)
-                && match self.spread.avoids_home {
-                    true => self.needs_node(&program),
-                    false => !self.placing.is_short(&program),
+                && match (self.spread.avoids_home, self.question_in(call)) {
+                    // The first question releases the program's CPU on the lost node.
+                    (true, Some((question, ..))) => question == Question::AnyNode,
+                    (true, None) => self.needs_node(&program),
+                    (false, _) => !self.placing.is_short(&program),
                 }
         });
         if !may_compute {

@@ -66,6 +66,7 @@ impl Supervisor {
         if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
             self.print(&match self.running.any_remote() {
                 true => "the agent is gone; the programs that were on nodes run again if they can".to_owned(),
+                false if self.spread.avoids_home => format!("agent: {why}; programs wait for a node"),
                 false => format!("agent: {why}; programs run here meanwhile"),
             });
         }
