@@ -196,10 +196,10 @@ impl Poller {
         }
 
         let mut times = lock(&self.rounds.times);
+        times.wanted = times.wanted.max(Some(since));
         if times.reached >= Some(since) {
             return;
         }
-        times.wanted = times.wanted.max(Some(since));
         self.rounds.changed.notify_all();
         let is_behind = |times: &mut RoundTimes| times.reached < Some(since);
         let waited = self
@@ -215,6 +215,11 @@ impl Poller {
                 .extract_if(|_, record| record.checked < since)
                 .for_each(|(id, _)| cache.invalidate(id));
         }
+    }
+
+    /// Returns the start of the latest job before which the node has known shared files.
+    pub(super) fn job_start(&self) -> Option<Instant> {
+        lock(&self.rounds.times).wanted
     }
 
     /// Revalidates the inodes that have not been checked `since` then, and returns their number.

@@ -141,7 +141,8 @@ impl OpenFiles {
                 Ok(closed) => drop((closed, inode.take_descriptor())),
                 Err(errno) => tracing::debug!(inode.id, "a shared file stays open: {errno}"),
             }
-            if let Some(session) = self.cache.coherence() {
+            // Invalidating a directory would drop everything below it, and its open delays no removal.
+            if let Some(session) = self.cache.coherence().filter(|_| !inode.is_directory()) {
                 session.notify_other(&*self.tree.inodes, Change::Attributes { inode: inode.id });
             }
         }

@@ -40,6 +40,10 @@ impl Prefetcher {
         program: &Program,
         send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
+        // An open of a shared file is used only once, so each job needs new ones.
+        if let Some(job_start) = self.files.cache.poller.job_start() {
+            lock(&self.recent_programs).retain(|_, when| *when >= job_start);
+        }
         if self.is_off() || !is_due(&self.recent_programs, Arc::clone(program)) {
             return Ok(());
         }
