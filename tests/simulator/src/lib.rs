@@ -5,11 +5,15 @@
 //! every request, frame, task and invalidation at random. It also kills guests and cuts links, and each run switches a
 //! random set of shortcuts off. The [`oracle`] then checks what the guests have seen.
 //!
+//! In three runs of ten, home takes the tree for a shared file system. A second real process is then its other client,
+//! whose events are discarded.
+//!
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
 //! Not covered are mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
 
+mod freshness;
 mod guest;
 mod home;
 mod kernel;
@@ -58,12 +62,13 @@ pub struct Coverage {
     pub hits: Vec<u64>,
 }
 
-/// Simulates a run for each of `seeds`. `process` is the executable of the process at home.
+/// Simulates a run for each of `seeds`. `process` is the executable of the real processes.
 ///
 /// # Errors
 /// Describes the first run that fails, with its seed and a shortened history.
 pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Coverage, String> {
-    let (mut trees, mut process) = (Trees::default(), home::Process::start(process));
+    let mut trees = Trees::default();
+    let mut processes = [process; 2].map(home::Process::start);
     let mut coverage = Coverage {
         runs: 0,
         observations: 0,
@@ -71,8 +76,9 @@ pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Cove
     };
 
     for seed in seeds {
-        let mut run =
-            |plan: &Plan, coverage: &mut Coverage| World::new(plan, trees.take(), &mut process).run(coverage);
+        let mut run = |plan: &Plan, coverage: &mut Coverage| {
+            World::new(plan, trees.take(), &mut processes).run(coverage)
+        };
         let plan = Plan::new(seed);
         if let Err(failure) = run(&plan, &mut coverage) {
             let (plan, failure) = shrink(plan, failure, |plan| run(plan, &mut coverage).err());

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_abi::fuse::{EntryReply, ForgetOne, ReplyHeader, RequestHeader, init_flag};
+use afield_abi::fuse::{EntryReply, ForgetOne, Opcode, ReplyHeader, RequestHeader, init_flag};
 use afield_files::contents::Found;
 use afield_files::request::{Request, error_reply, header_of};
 use afield_files::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
@@ -19,9 +19,10 @@ use afield_link::shortcuts::Shortcuts;
 use afield_linux::Errno;
 use zerocopy::FromBytes;
 
+use crate::freshness::{Bounds, Freshness};
 use crate::home::{Upward, describe};
 use crate::kernel::{Kernel, NEW_FILE, Queued, Result, Submitted, Thread, pid_of};
-use crate::oracle::{Acknowledged, Change, Number, Observation};
+use crate::oracle::{Acknowledged, Change, Fact, Number, Observation};
 use crate::script::{Call, GUESTS};
 use crate::tasks::{preempt, until};
 
@@ -39,6 +40,10 @@ struct Activity {
     learned: usize,
     /// The files that other calls were changing then, and what the node knew when those began.
     unsettled: Vec<(Number, usize)>,
+    bounds: Bounds,
+    is_locking: bool,
+    /// The file that the call opens or locks, and the time that this has to show.
+    validates: Option<(Number, usize)>,
     is_stopped: bool,
     has_message: bool,
     /// The indices of the requests that the node has acknowledged.
@@ -58,6 +63,7 @@ pub struct State {
     disk: HashMap<Hash, Arc<[u8]>>,
     guests: [Activity; GUESTS],
     known: usize,
+    pub freshness: Freshness,
     pub upward: Vec<Upward>,
     pub is_connected: bool,
 
@@ -94,6 +100,7 @@ impl Node {
             disk: HashMap::new(),
             guests: Default::default(),
             known: 1,
+            freshness: Freshness::default(),
             upward: Vec::new(),
             is_connected: true,
             log: Vec::new(),
@@ -118,6 +125,8 @@ impl Node {
             begun: self.kernel.event.get(),
             known: state.known,
             unsettled,
+            bounds: state.freshness.bounds(state.known),
+            is_locking: *call == Call::Lock,
             lock: state.guests[thread.guest].lock,
             ..Activity::default()
         };
@@ -152,8 +161,15 @@ impl Node {
                 .replace(Some(format!("a call fails with {result:?}")));
         }
 
+        let validates = activity.validates.filter(|_| result.is_ok());
         for (file, fact, seen) in seen.into_iter().filter(|_| state.is_connected) {
             let unsettled = activity.unsettled.iter().filter(|(other, _)| *other == file);
+            let validated = match (validates, &fact) {
+                _ if unsettled.clone().next().is_some() => 0,
+                // A listing is one call here.
+                (Some((_, time)), Fact::IsListed(..)) => time,
+                _ => activity.bounds.of(file),
+            };
             let known = unsettled
                 .map(|(_, known)| *known)
                 .fold(activity.known, usize::min);
@@ -162,6 +178,7 @@ impl Node {
                 file,
                 fact,
                 known,
+                validated,
                 begun,
                 seen,
             });
@@ -170,6 +187,7 @@ impl Node {
             state.acknowledged[*index].returned = self.kernel.event.get();
         }
         state.known = state.known.max(activity.learned);
+        validates.inspect(|(file, time)| state.freshness.validate(*file, *time));
     }
 
     pub fn lock(&self, thread: &Thread, file: Number) {
@@ -213,6 +231,7 @@ impl Node {
         let (mut bytes, text) = (submitted.bytes.clone(), describe(&submitted.bytes));
         let mut request = Request::parse(&mut bytes).expect("a request");
         let (unique, thread) = (request.header.unique, submitted.thread.as_deref());
+        let (opcode, inode) = (request.opcode, request.header.inode);
         if !state.is_connected {
             self.kernel
                 .replies
@@ -245,6 +264,16 @@ impl Node {
         let first = state.upward.len();
         state.collect(&self.kernel, 0);
         let reply = self.kernel.replies.borrow().get(&unique).cloned();
+        if let Some((thread, file)) = thread.zip(self.kernel.find(inode)) {
+            let activity = &mut state.guests[thread.guest];
+            let time = match opcode {
+                Opcode::Open | Opcode::OpenDirectory => Some(state.freshness.open(inode, reply.is_some())),
+                // The node grants only a lock that home has held since the file's creation.
+                Opcode::SetLock if activity.is_locking && reply.is_none() => Some(state.freshness.now),
+                _ => None,
+            };
+            activity.validates = time.map(|time| (file.number, time)).or(activity.validates);
+        }
         if let Some(reply) = reply.filter(|_| !submitted.changes.is_empty()) {
             state.acknowledge(&self.kernel, &submitted, &reply, first);
         }
@@ -383,10 +412,12 @@ impl State {
             Kind::Invalidate => self
                 .client
                 .handle_changes(invalidation::decode(&frame.payload).expect("changes")),
-            Kind::Prefetch => self
-                .client
-                .handle_prefetch(frame.id, &frame.payload)
-                .expect("valid replies"),
+            Kind::Prefetch => {
+                self.freshness.prefetched(&frame.payload, sent_at);
+                self.client
+                    .handle_prefetch(frame.id, &frame.payload)
+                    .expect("valid replies");
+            }
             _ => {
                 let guest = &mut self.guests[frame.id as usize];
                 (guest.has_message, guest.learned) = (true, sent_at);

@@ -5,9 +5,12 @@
 //! guest there may see anything older. An observation is correct if it matches some later state, with the changes on
 //! top that the node had acknowledged and home had not yet executed.
 //!
+//! On a shared file system, the other client's changes are *silent*. A guest may miss them, back to the time at which
+//! its node has [validated](crate::freshness) the file, but no change of this machine that the node knows.
+//!
 //! Each name, page and attribute is an observation of its own, since no system call reads several atomically.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -79,6 +82,8 @@ pub struct Observation {
     pub file: Number,
     pub fact: Fact,
     pub known: usize,
+    /// The time before which even silent changes must be visible.
+    pub validated: usize,
     /// The events at which the system call has begun, and has seen this.
     pub begun: usize,
     pub seen: usize,
@@ -96,6 +101,20 @@ impl Fact {
             Self::Size(min, max) => (min..=max).contains(&state.pages.len()),
             Self::Page(index, tag) => state.pages.get(index).copied().unwrap_or(0) == tag,
             Self::Target(ref target) => state.target == *target,
+        }
+    }
+
+    /// Returns whether two states differ in the property that this fact is about.
+    fn differs(&self, [one, other]: [&State; 2]) -> bool {
+        match *self {
+            Self::Entry(ref name, _) => one.entries.get(name) != other.entries.get(name),
+            Self::IsListed(name, _) => one.entries.get(name) != other.entries.get(name),
+            Self::Mode(_) | Self::IsExecutable(_) => one.mode != other.mode,
+            Self::Links(_) => one.links != other.links,
+            Self::Mtime(_) => one.mtime != other.mtime,
+            Self::Size(..) => one.pages.len() != other.pages.len(),
+            Self::Page(index, _) => one.pages.get(index) != other.pages.get(index),
+            Self::Target(_) => one.target != other.target,
         }
     }
 }
@@ -131,6 +150,8 @@ impl Change {
 pub struct History {
     pub now: usize,
     pub root: Number,
+    /// The times that silent changes have led to.
+    silent: HashSet<usize>,
     /// Each file is held, so that its number is not reused and it can be read after its removal.
     files: BTreeMap<Number, (OwnedFd, Vec<(usize, State)>)>,
 }
@@ -142,6 +163,7 @@ impl History {
         let mut history = Self {
             now: 0,
             root: number,
+            silent: HashSet::new(),
             files: BTreeMap::from([(number, (root, Vec::new()))]),
         };
         history.record(true);
@@ -174,6 +196,31 @@ impl History {
         }
     }
 
+    /// Like [`record`](Self::record), after a change that has raised no event.
+    pub fn record_silent(&mut self, is_written: bool) {
+        self.record(is_written);
+        self.silent.insert(self.now);
+    }
+
+    /// Returns the earliest time whose state may explain an observation of `file`.
+    fn earliest(&self, file: Number, observation: &Observation) -> usize {
+        if self.silent.is_empty() {
+            return observation.known;
+        }
+
+        let states = self.files.get(&file).map_or(&[][..], |(_, states)| states);
+        let is_announced = |pair: &&[(usize, State)]| {
+            let [(_, before), (time, after)] = pair else {
+                return false;
+            };
+            *time <= observation.known
+                && !self.silent.contains(time)
+                && observation.fact.differs([before, after])
+        };
+        let announced = states.windows(2).rfind(is_announced).map_or(0, |pair| pair[1].0);
+        announced.max(observation.validated)
+    }
+
     fn at(&self, file: Number, time: usize) -> Option<&State> {
         let mut states = self.files.get(&file)?.1.iter().rev();
         states.find(|(since, _)| *since <= time).map(|(_, state)| state)
@@ -197,13 +244,11 @@ impl History {
                 .map_err(|text| (request.answered, text))?;
         }
         for observation in observations.iter().filter(|observation| observation.seen < end) {
-            if !(observation.known..=self.now)
-                .any(|time| self.explains(time, observation, acknowledged, resolve))
-            {
-                let Observation {
-                    file, fact, known, ..
-                } = observation;
-                let mut text = format!("saw {fact:?} of file {file} after time {known}, whose states were");
+            let earliest = self.earliest(resolve(observation.file), observation);
+            if !(earliest..=self.now).any(|time| self.explains(time, observation, acknowledged, resolve)) {
+                let Observation { file, fact, .. } = observation;
+                let mut text =
+                    format!("saw {fact:?} of file {file} after time {earliest}, whose states were");
                 for (time, state) in self
                     .files
                     .get(&resolve(*file))

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use afield_export::coherence::mounts::Client;
 use afield_link::deferred::Scope;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use fastrand::Rng;
@@ -59,8 +60,10 @@ impl Call {
 /// Everything about a run that is decided before it starts.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The scripts of each node's guests in turn, and last that of the process at home.
+    /// The scripts of each node's guests in turn, of the process at home, and of a shared file system's other client.
     pub scripts: Vec<Vec<Call>>,
+    /// How home's client behaves, if the tree is on a shared file system.
+    pub shared: Option<Client>,
     pub scopes: [Scope; NODES],
     pub has_content_cache: [bool; NODES],
     pub disabled: Shortcuts,
@@ -94,7 +97,14 @@ impl Plan {
             let episodes = *random.choice(&[0, 4, 12, 12]).unwrap_or(&0);
             (0..episodes).flat_map(|_| author.episode()).collect()
         };
-        let scripts = (0..=NODES * GUESTS).map(&mut script).collect();
+        let mut scripts: Vec<_> = (0..=NODES * GUESTS).map(&mut script).collect();
+
+        let shared = match seed % 10 {
+            3 | 4 => Some(Client::Strict),
+            9 => Some(Client::Loose),
+            _ => None,
+        };
+        scripts.extend(shared.map(|_| (0..12).flat_map(|_| author.episode()).collect()));
 
         let share_off = *random.choice(&[0, 0, 1, 4]).unwrap_or(&0);
         let scopes = [
@@ -104,8 +114,9 @@ impl Plan {
             Scope::OwnNames,
             Scope::OwnNames,
         ];
-        Self {
+        let mut plan = Self {
             scripts,
+            shared,
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
             has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
             disabled: Shortcut::ALL
@@ -114,7 +125,17 @@ impl Plan {
                 .filter(|_| random.u8(..10) < share_off)
                 .collect(),
             schedule: random.u64(..),
+        };
+
+        // Home allows these only on the types of local file systems, which the tree really has.
+        if shared.is_some() {
+            let off = Shortcut::ALL.iter().copied();
+            plan.disabled = off
+                .filter(|it| *it == Shortcut::WriteBehind || plan.disabled.contains(*it))
+                .collect();
+            plan.scopes = [Scope::Nothing; NODES];
         }
+        plan
     }
 
     /// Returns a copy without some calls of one script.
@@ -274,8 +295,8 @@ impl fmt::Display for Plan {
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
         writeln!(
             f,
-            "  scopes {:?}, content caches {:?}, off {off:?}",
-            self.scopes, self.has_content_cache
+            "  scopes {:?}, content caches {:?}, shared {:?}, off {off:?}",
+            self.scopes, self.has_content_cache, self.shared
         )?;
 
         for (index, script) in self
@@ -285,6 +306,7 @@ impl fmt::Display for Plan {
             .filter(|(_, script)| !script.is_empty())
         {
             match index / GUESTS {
+                NODES if index > NODES * GUESTS => writeln!(f, "  other client: {script:?}")?,
                 NODES => writeln!(f, "  home: {script:?}")?,
                 node => writeln!(f, "  node {node} guest {}: {script:?}", index % GUESTS)?,
             }

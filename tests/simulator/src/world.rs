@@ -42,6 +42,9 @@ enum Action {
     Reply,
     CallAtHome,
     // A run is complete without the following ones.
+    CallElsewhere,
+    /// Home checks the shared files that the node knows, as periodically and when a job starts.
+    Poll,
     Flush,
     Evict,
     Tick,
@@ -61,14 +64,14 @@ pub struct World<'a> {
     /// The actions of each node, each repeated as often as it is likely. A rare action is a long delay.
     actions: Vec<(usize, Action)>,
     machines: Vec<Machine>,
-    process: &'a mut Process,
-    /// The remaining calls of the process at home, last first.
-    script: Vec<Call>,
+    /// The process at home and the other client, each with its remaining calls, last first.
+    processes: [(&'a mut Process, Vec<Call>); 2],
+    is_shared: bool,
     history: History,
     now: Instant,
     events: usize,
     log: Vec<(usize, String)>,
-    _coherence: Arc<Coherence>,
+    coherence: Arc<Coherence>,
     _tree: TempDir,
 }
 
@@ -80,7 +83,7 @@ fn required_actions() -> impl Iterator<Item = Action> {
 }
 
 impl<'a> World<'a> {
-    pub fn new(plan: &Plan, tree: TempDir, process: &'a mut Process) -> Self {
+    pub fn new(plan: &Plan, tree: TempDir, processes: &'a mut [Process; 2]) -> Self {
         let (history, now) = (History::new(tree.path()), Instant::now());
         let coherence = Coherence::without_thread().expect("fanotify or inotify");
         let machine = |index: usize| {
@@ -103,27 +106,36 @@ impl<'a> World<'a> {
                     Task::new(guest::run(Rc::clone(&node), thread, script)),
                 )
             };
+            let session = Session::new(tree.path(), &coherence, has_cache, plan.disabled);
+            plan.shared.inspect(|client| session.files.assume_shared(*client));
             Machine {
                 threads: (0..GUESTS).map(thread).collect(),
                 notifier: Task::DONE,
-                session: Session::new(tree.path(), &coherence, has_cache, plan.disabled),
+                session,
                 node,
             }
         };
         let machines = (0..NODES).map(machine).collect();
-        process.enter(tree.path());
+        let mut scripts = plan.scripts[NODES * GUESTS..].iter();
+        let processes = processes.each_mut().map(|process| {
+            process.enter(tree.path());
+            (
+                process,
+                scripts.next().into_iter().flatten().rev().cloned().collect(),
+            )
+        });
 
         let mut world = Self {
             random: Rng::with_seed(plan.schedule),
             actions: Vec::new(),
             machines,
-            process,
-            script: plan.scripts[NODES * GUESTS].iter().rev().cloned().collect(),
+            processes,
+            is_shared: plan.shared.is_some(),
             history,
             now,
             events: 0,
             log: Vec::new(),
-            _coherence: coherence,
+            coherence,
             _tree: tree,
         };
         world.choose_speeds();
@@ -133,16 +145,21 @@ impl<'a> World<'a> {
     fn choose_speeds(&mut self) {
         self.actions.clear();
         for node in 0..NODES {
-            for action in required_actions().chain([
-                Action::Flush,
-                Action::Evict,
-                Action::Tick,
-                Action::Kill,
-                Action::Cut,
-            ]) {
+            let shared = [Action::CallElsewhere, Action::Poll].into_iter();
+            for action in required_actions()
+                .chain(shared.filter(|_| self.is_shared))
+                .chain([
+                    Action::Flush,
+                    Action::Evict,
+                    Action::Tick,
+                    Action::Kill,
+                    Action::Cut,
+                ])
+            {
                 let weights = match action {
                     Action::CallAtHome | Action::Flush | Action::Evict => [0, 1, 2, 4],
-                    Action::Tick | Action::Kill | Action::Cut => [0, 0, 0, 1],
+                    Action::CallElsewhere => [1, 1, 2, 4],
+                    Action::Poll | Action::Tick | Action::Kill | Action::Cut => [0, 0, 0, 1],
                     _ => [1, 8, 40, 40],
                 };
                 self.actions.extend(std::iter::repeat_n(
@@ -175,6 +192,7 @@ impl<'a> World<'a> {
             let matters = |line: &str| {
                 line.contains("executes")
                     || line.contains("at home")
+                    || line.contains("other client")
                     || !others.iter().any(|node| line.contains(node))
             };
             let lines = self
@@ -233,6 +251,8 @@ impl<'a> World<'a> {
         let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
         node.kernel.event.set(self.events + 1);
         node.state.borrow_mut().client.set_time(self.now);
+        node.state.borrow_mut().freshness.now = history.now;
+        let [(at_home_process, at_home_script), (other_process, other_script)] = &mut self.processes;
         let is_connected = node.state.borrow().is_connected;
 
         let silent = |has_happened: bool| has_happened.then(String::new);
@@ -243,14 +263,23 @@ impl<'a> World<'a> {
             Action::Invalidate => silent(machine.notifier.step()),
             Action::Work => node.work(choice),
             Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
-            Action::CallAtHome => self.script.pop().map(|call| {
-                if !self.process.execute(&call) {
+            Action::CallAtHome => at_home_script.pop().map(|call| {
+                if !at_home_process.execute(&call) {
                     return String::new();
                 }
                 history.record(matches!(call, Call::Write(..)));
                 format!("process at home calls {call:?}")
             }),
+            Action::CallElsewhere => other_script.pop().map(|call| {
+                let has_succeeded = self.coherence.unobserved(|| other_process.execute(&call));
+                if !has_succeeded.expect("the events") {
+                    return String::new();
+                }
+                history.record_silent(matches!(call, Call::Write(..)));
+                format!("other client calls {call:?}")
+            }),
             Action::Tick => {
+                node.state.borrow_mut().freshness.tick();
                 self.now += Duration::from_secs(1);
                 node.step(Client::handle_timeout);
                 node.step(Client::handle_tick);
@@ -269,6 +298,12 @@ impl<'a> World<'a> {
             Action::Receive => at_home(session.receive(history)),
             Action::Execute => at_home(session.start(choice, history)),
             Action::Reply => at_home(session.finish(choice, history.now)),
+            Action::Poll => {
+                session.files.cache.revalidate_shared(Instant::now());
+                history.now += 1;
+                node.state.borrow_mut().freshness.polled(history.now);
+                Some("home polls".to_owned())
+            }
             Action::Flush => silent(session.flush(None, history.now)),
             Action::Cut if choice % 64 == 0 => {
                 Some(session.failure.insert("the link is lost".to_owned()).clone())

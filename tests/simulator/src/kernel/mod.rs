@@ -286,7 +286,7 @@ impl Kernel {
         }
     }
 
-    fn find(&self, id: u64) -> Option<Rc<Inode>> {
+    pub fn find(&self, id: u64) -> Option<Rc<Inode>> {
         let root = (id == ROOT_INODE).then(|| Rc::clone(&self.root));
         root.or_else(|| self.inodes.borrow().get(&id).cloned())
     }

@@ -306,6 +306,18 @@ impl Coherence {
         Self::new(Interface::from_environment())
     }
 
+    /// Discards the events that `change` raises, to simulate another client of a shared file system.
+    ///
+    /// # Errors
+    /// Fails if the events cannot be read.
+    pub fn unobserved<T>(&self, change: impl FnOnce() -> T) -> io::Result<T> {
+        let mut state = self.lock();
+        self.drain(&mut state);
+        let result = change();
+        state.sources.read()?;
+        Ok(result)
+    }
+
     fn new(interface: Interface) -> io::Result<Arc<Self>> {
         sys::ignore_lease_signals();
         Ok(Arc::new(Self {

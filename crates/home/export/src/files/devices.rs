@@ -105,6 +105,12 @@ impl Devices {
         Ok(file_system)
     }
 
+    /// Takes the root file system for one of another kind.
+    pub fn assume(&self, file_system: FileSystem) {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        table.entry(self.root_device).or_default().file_system = Some(file_system);
+    }
+
     fn device(&self, device: u64) -> Device {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(&found) = table.get(&device) {

@@ -82,7 +82,8 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::chain::{Chain, Level};
-use crate::coherence::Coherence;
+use crate::coherence::mounts::Client;
+use crate::coherence::{Coherence, FileSystem};
 pub use aliases::Aliases;
 pub use attributes::file_system_of;
 use cache_policy::may_change;
@@ -249,6 +250,11 @@ impl FileService {
             cache,
             open_files,
         }
+    }
+
+    /// Treats the root's file system as a shared one, for a simulation. Call before the first request.
+    pub fn assume_shared(&self, client: Client) {
+        self.tree.devices.assume(FileSystem::Shared(client));
     }
 
     /// Executes a node's FUSE request on home's files, and appends the FUSE reply, if any, to `reply`.

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
     AccessRequest, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest, Rename2Request,
-    RenameRequest, ReplyHeader, SetAttributesRequest, set_flag,
+    RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
 use afield_link::deferred::DEFERRED;
 use afield_link::post_op::{
@@ -223,7 +223,11 @@ impl PostOp<'_> {
             Err(Errno::NODATA) => NO_CAPABILITIES,
             _ => 0,
         };
+
+        // The node would keep its own copy of an empty file, and answer later opens without revalidation.
+        let is_shared = open.open_flags & open_reply_flag::SINGLE_USE != 0;
         self.post_op_attributes(inode, flags)
+            .filter(|after| !is_shared || after.attributes.size > 0)
     }
 
     /// Returns the attributes that the node may cache after a rename: those of the source directory, the
