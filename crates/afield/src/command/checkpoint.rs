@@ -22,7 +22,7 @@ use super::links::{bytes, span};
 use super::{absolute, output, run};
 use crate::cli::ViewOptions;
 use crate::cli::checkpoint::{self as cli, Periodic};
-use crate::config::{Options, Settings, Source};
+use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
 /// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
@@ -233,9 +233,6 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
         .into_iter()
         .take(1)
         .collect();
-    if settings.on.source == Source::Default && !choice.dry_run {
-        run::refuse_home(&settings)?;
-    }
     let checkpoint = Checkpoint::open(&choice.file).map_err(failure)?;
     if nodes.is_empty()
         && !choice.force

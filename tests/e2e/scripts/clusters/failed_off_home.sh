@@ -10,9 +10,7 @@ kill_node
 wait $retried && exit 1
 grep 'cannot run again.*compute_at_home' retry
 wait $resumed && exit 1
-grep 'cannot resume the job' resume
-afield restore saved 2> refusal && exit 1
-grep compute_at_home refusal
+grep 'cannot restore .*saved: node cluster' resume
 
 afield run --on cluster --fallback -- touch ran 2> fallback && exit 1
 grep 'not running at home.*compute_at_home' fallback

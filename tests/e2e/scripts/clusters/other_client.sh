@@ -2,11 +2,9 @@
 share -o attr_timeout=0,entry_timeout=0,negative_timeout=0
 launcher
 job() { afield run --stay --on cluster -- bash -ec "$1"; }
-# The accesses far outnumber the waits for starting bash, which depend on what else the machine does.
-lookups='for i in {1..400}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done'
-imports='for i in {1..200}; do read a < shared/packages/$((i * 77 % 200))/module; done'
+# The lookups far outnumber the waits for starting bash, which depend on what else the machine does.
 trips() {
-    pid=$(job 'echo $$;'"$1")
+    pid=$(job 'echo $$; for i in {1..400}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done')
     afield explain $pid | sed -n 's/^The job has waited for home \([0-9]*\) time.*/\1/p'
 }
 mkdir -p server/tree server/packages/{0..199}
@@ -32,10 +30,17 @@ job '[ ! -e shared/tree/late ]; : > server/tree/late; until [ -e shared/tree/lat
 # Home distrusts a ctime that is younger than two seconds.
 has_aged() { [ $(($(date +%s) - $(stat -c %Z server))) -gt 2 ]; }
 await has_aged
-trips "$lookups; $imports"
-[ "$(trips "$lookups")" -lt 400 ]
+trips
+[ "$(trips)" -lt 400 ]
+
 # Each open is used once, so it has to be prefetched again for each job.
-[ "$(trips "$imports")" -lt 150 ]
+imports='echo $$; for i in {1..200}; do read a < shared/packages/$((i * 77 % 200))/module; done'
+job "$imports"
+afield explain $(job "$imports") > waits
+cat waits
+awk '/^    open / { opens += $2 } END { exit opens >= 100 }' waits
+
 afield agent stop
 export AFIELD_FILES_CACHE_SHARED=0
-[ "$(trips "$lookups")" -ge 1600 ]
+trips
+[ "$(trips)" -ge 1600 ]

@@ -182,6 +182,8 @@ pub struct Prefetcher {
     siblings: bool,
     /// Time of the last prefetch for each program.
     recent_programs: Mutex<HashMap<Program, Instant>>,
+    /// The same for shared file systems.
+    shared_programs: Mutex<HashMap<Program, Instant>>,
     /// The parts of those programs' traces that exceeded the budget.
     replays: Mutex<HashMap<Program, replay::Replay>>,
     /// Maps a directory's inode ID to the time at which home prefetched its listing to the node.
@@ -232,6 +234,7 @@ impl Prefetcher {
             },
             siblings: !budget.is_zero() && !files.tree.inodes.chain.has(Level::Observe),
             recent_programs: Mutex::default(),
+            shared_programs: Mutex::default(),
             replays: Mutex::default(),
             listed: Mutex::default(),
             made: Mutex::default(),
@@ -332,7 +335,7 @@ impl Prefetcher {
         program: Option<&Program>,
         request: &[u8],
         reply: &[u8],
-        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         if self.is_off() {
             return Ok(());
@@ -355,6 +358,7 @@ impl Prefetcher {
             opened.insert(inode, Arc::clone(program));
         }
         trace!("{} asks {ask:?}", String::from_utf8_lossy(program));
+        self.replay_shared(program, inode, &mut send)?;
         self.resume_replay(program, &ask.path, send)?;
 
         // Record each chunk separately, so that trace entries do not depend on read sizes.

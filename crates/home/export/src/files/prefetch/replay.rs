@@ -4,13 +4,16 @@
 //! A miss on a later path sends a window of what followed it. The window doubles while the misses follow the trace.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use afield_link::shortcuts::Shortcut;
 use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
 use super::traces::{Program, TraceEntry};
-use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due, lock, program};
+use super::{
+    DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due, lock, program,
+};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
 /// what the node has already costs no reply.
@@ -27,6 +30,8 @@ pub(super) struct Replay {
     /// The index of the request after the last window.
     position: usize,
     window: usize,
+    /// See [`Round::shared_mount`].
+    shared_mount: Option<u64>,
 }
 
 impl Prefetcher {
@@ -40,10 +45,6 @@ impl Prefetcher {
         program: &Program,
         send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        // An open of a shared file is used only once, so each job needs new ones.
-        if let Some(job_start) = self.files.cache.poller.job_start() {
-            lock(&self.recent_programs).retain(|_, when| *when >= job_start);
-        }
         if self.is_off() || !is_due(&self.recent_programs, Arc::clone(program)) {
             return Ok(());
         }
@@ -61,6 +62,38 @@ impl Prefetcher {
             asks,
             position: 0,
             window: WINDOW_MAX,
+            shared_mount: None,
+        };
+        self.replay(program, replay, send)
+    }
+
+    /// Replays the trace of `program` when it first misses on a shared file system in a job, since an open there is used
+    /// only once. The replay at its start leaves that file system out, whose server might be down.
+    pub(super) fn replay_shared<E>(
+        &self,
+        program: &Program,
+        missed: u64,
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let missed = self.files.tree.inodes.get(missed).ok();
+        let Some(missed) = missed.filter(|inode| inode.is_shared()) else {
+            return Ok(());
+        };
+
+        let job_start = self.files.cache.poller.job_start();
+        let mut replayed = lock(&self.shared_programs);
+        if replayed.get(program).is_some_and(|when| Some(*when) >= job_start) {
+            return Ok(());
+        }
+        evict_expired(&mut replayed);
+        replayed.insert(Arc::clone(program), Instant::now());
+        drop(replayed);
+
+        let replay = Replay {
+            asks: lock(&TRACES).of(program),
+            position: 0,
+            window: WINDOW_MAX,
+            shared_mount: Some(missed.identity.mount),
         };
         self.replay(program, replay, send)
     }
@@ -104,6 +137,9 @@ impl Prefetcher {
         let window = replay.asks.iter().skip(replay.position).take(replay.window);
         let (mut asks, mut count) = (window.cloned().peekable(), 0);
         let mut round = Round::new(self, Shortcut::Programs);
+        if let Some(round) = &mut round {
+            round.shared_mount = replay.shared_mount;
+        }
         while let Some(round) = round.as_mut().filter(|round| !round.is_exhausted())
             && let Some(mut ask) = asks.next()
         {

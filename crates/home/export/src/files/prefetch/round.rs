@@ -64,6 +64,8 @@ pub(super) struct Round<'a> {
     resolved: HashMap<Box<[u8]>, Option<u64>>,
     /// The inode ID of the executable, if a guest's `execve` triggered this prefetch.
     pub(super) program: Option<u64>,
+    /// The ID of a shared mount that has just served a guest. Paths into other such mounts are not followed.
+    pub(super) shared_mount: Option<u64>,
     /// The predicted file accesses that could not be prefetched, for example because the file is gone. Home
     /// removes them from its record of the program's past accesses, so that they are not predicted again.
     pub(super) obsolete: HashSet<Arc<TraceEntry>>,
@@ -84,6 +86,7 @@ impl<'a> Round<'a> {
             bytes: 0,
             resolved: HashMap::new(),
             program: None,
+            shared_mount: None,
             obsolete: HashSet::new(),
             reply: Vec::new(),
         })
@@ -182,8 +185,15 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn look_up(&mut self, directory: u64, name: &[u8]) -> Option<u64> {
-        if self.files.tree.may_hang(name) || self.files.names.starts.differs(directory) {
+        if self.files.names.starts.differs(directory) {
             return None;
+        }
+        if self.files.tree.may_hang(name) {
+            let mount = self.shared_mount?;
+            let known = self.files.tree.inodes.children(directory, WALK_ENTRIES_MAX);
+            let mut roots = known.iter().filter(|inode| inode.identity.mount == mount);
+            let root = roots.find(|inode| inode.name().is_some_and(|own| own.to_bytes() == name))?;
+            return Some(root.id);
         }
 
         let body = self.execute(Opcode::Lookup, directory, [name, &[0], &[]]).ok()?;
@@ -215,7 +225,10 @@ impl<'a> Round<'a> {
     pub(super) fn answer(&mut self, ask: &Arc<TraceEntry>) {
         let found = self.resolve(&ask.path, DEPTH_MAX);
         let Some(inode) = found else {
-            if ask.operation != Operation::Name {
+            let may_hang = |name: &[u8]| self.files.tree.may_hang(name);
+            let is_skipped =
+                self.shared_mount.is_none() && ask.path.split(|byte| *byte == b'/').any(may_hang);
+            if ask.operation != Operation::Name && !is_skipped {
                 self.obsolete.insert(Arc::clone(ask));
             }
             return;
