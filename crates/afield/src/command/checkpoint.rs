@@ -297,6 +297,18 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
     let mut nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
+    let avoids_home = (schedule.node.as_ref()).is_some_and(|(place, _)| *place != Place::Embedded)
+        && Settings::load(&options).is_ok_and(|settings| !settings.scheduling.compute_at_home.value);
+    if avoids_home {
+        nodes.retain(|(place, _)| *place != Place::Embedded);
+    }
+    if avoids_home && nodes.is_empty() {
+        return Err(failed(&format!(
+            "{}; `afield restore --on NODE {}` resumes it later",
+            super::retry::NO_NODE,
+            file.display()
+        )));
+    }
     if nodes.is_empty() && restore::node_needed(&checkpoint).is_some() {
         nodes.push((Place::Embedded, "embedded".to_owned()));
     }

@@ -7,7 +7,8 @@ trips() {
     pid=$(job 'echo $$; for i in {1..400}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done')
     afield explain $pid | sed -n 's/^The job has waited for home \([0-9]*\) time.*/\1/p'
 }
-mkdir server/tree
+mkdir -p server/tree server/packages/{0..199}
+echo code | tee server/packages/{0..199}/module
 echo old > server/tree/a
 
 # A change within the resolution of the timestamps leaves the size and the mtime as they were.
@@ -31,6 +32,14 @@ has_aged() { [ $(($(date +%s) - $(stat -c %Z server))) -gt 2 ]; }
 await has_aged
 trips
 [ "$(trips)" -lt 400 ]
+
+# Each open is used once, so it has to be prefetched again for each job.
+imports='echo $$; for i in {1..200}; do read a < shared/packages/$((i * 77 % 200))/module; done'
+job "$imports"
+afield explain $(job "$imports") > waits
+cat waits
+awk '/^    open / { opens += $2 } END { exit opens >= 100 }' waits
+
 afield agent stop
 export AFIELD_FILES_CACHE_SHARED=0
 trips
