@@ -67,6 +67,7 @@ pub enum Tool {
     Ls,
     Tar,
     Untar,
+    Unzip,
     Bash,
     Pytorch,
     Julia,

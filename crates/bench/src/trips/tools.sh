@@ -179,6 +179,10 @@ case $1 in
         tree
         tar cf a.tar d*
         names_made_by tar xf a.tar -C scratch ;;
+    unzip)
+        need unzip
+        wheel
+        names_made_by unzip -q ./*.whl -d scratch ;;
     bash)
         need bash
         words bash -c 'for n in $(seq 20); do bash -c "echo $n"; done' ;;

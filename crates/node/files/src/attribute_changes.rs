@@ -1,4 +1,9 @@
-//! Predicts the result of a change to a file's mode, owner or times, so that the change can be deferred.
+//! Lets guests change file attributes without waiting for home, when success is certain.
+//!
+//! A program that writes a new file often sets its mode, owner and times at the end. The node sends these
+//! changes to home after the file's writes ([`write_behind`](crate::write_behind)), and gives the kernel
+//! the predicted attributes at once. This saves three of the six round trips per file when unpacking an
+//! archive.
 //!
 //! The caller must be the file's owner or root, and no set-ID bits may be involved. A change of owner also
 //! requires an earlier successful `chown` to that owner.

@@ -17,7 +17,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{RequestHeader, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{
+    RequestHeader, SetAttributesRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, set_flag, write_flag,
+};
 use afield_link::deferred::ASSIGNED;
 use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -355,6 +357,35 @@ impl WriteBehind {
             unique,
             &[reply.as_bytes()],
         ))))
+    }
+
+    /// Tries to make a FUSE `SETATTR` asynchronous. Returns true if the guest can be answered without waiting
+    /// for home. This requires that home currently permits write-behind for the file.
+    ///
+    /// Call this only for an attribute change that is certain to succeed.
+    pub fn set(&mut self, request: &mut Request<'_>, now: Instant) -> bool {
+        let inode = request.header.inode;
+        if !self.inodes.contains_key(&inode) || self.is_full(0) {
+            return false;
+        }
+        let mut files = self.files.iter().filter(|(_, file)| file.inode == inode);
+        let Some((&handle, _)) = files.find(|(_, file)| file.lease_until.is_some_and(|until| now < until))
+        else {
+            return false;
+        };
+
+        let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
+        let Some(Ok((record, _))) = body.map(SetAttributesRequest::mut_from_prefix) else {
+            return false;
+        };
+        record.valid |= set_flag::BEHIND;
+        self.send(UnconfirmedWrite {
+            unique: request.header.unique,
+            inode,
+            handle,
+            bytes: 0,
+        });
+        true
     }
 
     /// Returns a record of how many asynchronous writes have been sent to home. Call this just before sending

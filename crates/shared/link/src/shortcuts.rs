@@ -55,6 +55,8 @@ shortcuts! {
     DeferredAttributes "deferred-attributes",
     /// Defers removing or renaming a build step's new file.
     DeferredNames "deferred-names",
+    /// Sends a change to the attributes of an open file like its writes.
+    AttributesBehind "attributes-behind",
     /// Reads temporary files whose data stays on the node.
     RetainedFiles "retained-files",
     /// Looks up the paths to the node's own files in `/proc` and `/sys`.

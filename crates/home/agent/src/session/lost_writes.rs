@@ -12,7 +12,9 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader, WriteRequest, write_flag};
+use afield_abi::fuse::{
+    Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+};
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::Scope;
@@ -91,8 +93,15 @@ pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest)
 
 /// Returns whether the node has answered a FUSE request by itself, under a write-behind lease.
 pub(crate) fn is_behind(opcode: Opcode, request: &[u8]) -> bool {
-    opcode == Opcode::Write
-        && body(request).is_some_and(|write: WriteRequest| write.write_flags & write_flag::BEHIND != 0)
+    match opcode {
+        Opcode::Write => {
+            body(request).is_some_and(|write: WriteRequest| write.write_flags & write_flag::BEHIND != 0)
+        }
+        Opcode::SetAttributes => {
+            body(request).is_some_and(|set: SetAttributesRequest| set.valid & set_flag::BEHIND != 0)
+        }
+        _ => false,
+    }
 }
 
 /// Examines an executed FUSE request for a lost write, or a close after one. Call before sending the reply.

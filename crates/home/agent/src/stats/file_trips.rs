@@ -2,7 +2,8 @@
 
 use afield_abi::fuse::{
     ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
-    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, WriteRequest, write_flag,
+    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
+    WriteRequest, set_flag, write_flag,
 };
 use afield_export::files::FileService;
 use afield_link::deferred::DEFERRED;
@@ -31,6 +32,10 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
             let (access, _) = AccessRequest::read_from_prefix(body).ok()?;
             facts.moves = access.mask & ACCESS_CHDIR != 0;
             facts.unawaited = access.mask & ACCESS_JOB_START != 0;
+        }
+        Opcode::SetAttributes => {
+            let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+            facts.unawaited = set.valid & set_flag::BEHIND != 0;
         }
         Opcode::Flush => {
             let (flush, _) = FlushRequest::read_from_prefix(body).ok()?;

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::cache_policy::{Cacheability, cache_timeout};
 use super::decode::{Reply, Request};
-use super::{CachePolicy, OpenFiles, Result, Tree};
+use super::{CachePolicy, OpenFiles, Outcome, Result, Tree};
 use crate::chain::Attribute;
 
 /// The `statx` flags that a request may pass through: the `AT_STATX_*` synchronization mode.
@@ -168,7 +168,7 @@ pub(super) fn set_attributes(
     open_files: &OpenFiles,
     request: &mut Request<'_>,
     reply: &mut Reply<'_>,
-) -> Result<()> {
+) -> Result<Outcome> {
     let record: SetAttributesRequest = request.record()?;
     let inode = request.header.inode;
     let has = |flag| record.valid & flag != 0;
@@ -233,10 +233,13 @@ pub(super) fn set_attributes(
     }
 
     cache.notify_peers(inode, None);
+    if has(set_flag::BEHIND) {
+        return Ok(Outcome::NoReply);
+    }
     let cacheability = cache.cacheability_by_id(inode);
     let stat = layers.stat(&descriptor.file)?;
     attributes_reply(cache, &stat, cacheability, reply);
-    Ok(())
+    Ok(Outcome::Reply)
 }
 
 pub(super) fn file_system(tree: &Tree, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {

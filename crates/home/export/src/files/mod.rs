@@ -73,7 +73,7 @@ use std::sync::Arc;
 
 use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest, OPEN_ASYNC, Opcode,
-    OpenRequest, WriteRequest, write_flag,
+    OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::DEFERRED;
 use afield_linux::Pid;
@@ -338,6 +338,9 @@ impl FileService {
             Some(Opcode::Write) => request.record::<WriteRequest>().is_ok_and(|record| {
                 record.write_flags & (write_flag::BEHIND | write_flag::RETAINED | write_flag::SPILL) != 0
             }),
+            Some(Opcode::SetAttributes) => request
+                .record::<SetAttributesRequest>()
+                .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),
             Some(Opcode::SetLock | Opcode::SetLockWait) => request
                 .record::<LockRequest>()
                 .is_ok_and(|record| record.flags & LOCK_ASYNC != 0),
@@ -381,7 +384,9 @@ impl FileService {
             Opcode::Forget => self.names.forget(request)?,
             Opcode::BatchForget => self.names.batch_forget(request)?,
             Opcode::GetAttributes => attributes::get_attributes(tree, cache, open_files, request, reply)?,
-            Opcode::SetAttributes => attributes::set_attributes(tree, cache, open_files, request, reply)?,
+            Opcode::SetAttributes => {
+                return attributes::set_attributes(tree, cache, open_files, request, reply);
+            }
             Opcode::Statx => attributes::statx(tree, cache, open_files, request, reply)?,
             Opcode::ReadLink => self.names.read_link(request, reply)?,
             Opcode::SymbolicLink => self.names.symbolic_link(request, reply)?,

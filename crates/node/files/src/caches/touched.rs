@@ -97,6 +97,15 @@ impl Modifications {
         touched
     }
 
+    /// Returns the modifications made by a FUSE `SETATTR`, which affects only `inode`.
+    pub fn set(inode: u64) -> Self {
+        Self {
+            own: vec![inode],
+            adds_only_zeros: true,
+            ..Self::default()
+        }
+    }
+
     /// Records that a FUSE request modifies the entry `name` in `directory`. If the node has the entry
     /// cached, its inode is recorded too.
     ///

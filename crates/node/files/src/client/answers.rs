@@ -177,7 +177,7 @@ impl Client {
 }
 
 /// Answers with attributes that the kernel may cache for `valid` seconds.
-fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
+pub fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
     let reply = AttributesReply {
         valid,
         attributes,

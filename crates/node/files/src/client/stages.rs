@@ -104,6 +104,7 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredCreations, &[Create], Client::defer),
         shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename], Client::defer),
+        shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
 
         // Home's earlier replies.

@@ -6,8 +6,11 @@ use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::Client;
+use super::answers::answer_attributes;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
+use crate::attribute_changes::attributes_after;
+use crate::caches::touched::Modifications;
 use crate::request::{Request, encode};
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
@@ -86,6 +89,32 @@ impl Client {
             padding: 0,
         };
         exchange.answer(reply.as_bytes())
+    }
+
+    /// Answers a `SETATTR` that is certain to succeed, and sends it like a write. The predicted attributes are
+    /// uncacheable, so the kernel fetches the real ones when needed.
+    pub(super) fn set_behind(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (request, inode) = (&exchange.request, exchange.inode());
+        // The kernel takes the size from the reply, so it has to be right.
+        let before = self.caches.attributes.for_page_cache(inode, self.now);
+        let before = before.filter(|_| self.has_service_credentials(&request.header))?;
+        let after = attributes_after(
+            &request.header,
+            &before,
+            &request.record().ok()?,
+            &self.caches.accepted_owners,
+        )?;
+        if !self.write_behind.set(&mut exchange.request, self.now) {
+            return None;
+        }
+
+        self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
+        self.drop_handles(inode);
+        self.caches.answers.invalidate_for(exchange.request.opcode, inode);
+        self.touch(&Modifications::set(inode));
+        self.caches.attributes.set(inode, &after, self.now);
+        self.caches.kernel_cache.set_watched(inode, false);
+        answer_attributes(exchange, after, 0)
     }
 }
 

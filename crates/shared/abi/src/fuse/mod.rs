@@ -328,6 +328,9 @@ pub mod set_flag {
     pub const CHANGE_TIME: u32 = 1 << 10;
     /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 11;
+    /// The node has already reported this `SETATTR` to the guest as successful, so home replies only on
+    /// failure. This flag is an afield extension.
+    pub const BEHIND: u32 = 1 << 31;
 }
 
 /// Bit of [`GetAttributesRequest::flags`] and [`StatxRequest::flags`]: `handle` is valid.
