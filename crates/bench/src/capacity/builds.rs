@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread::sleep;
+use std::time::Duration;
 
 use afield_linux::proc;
 
@@ -16,6 +17,9 @@ use crate::spread::{Contender, ICECC_PAUSE, Tree, peers};
 use crate::testbed::{Testbed, Usage, User, run};
 use crate::trips::SETTLING_TIME;
 use crate::{Bench, Failure, LinkProfile, repeat};
+
+/// Time limit for distcc and icecream, per program. icecream waits for as long as the host looks busy.
+const PEER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A project and the machines that build it.
 pub struct Setup<'a> {
@@ -38,9 +42,13 @@ struct Build {
 impl Setup<'_> {
     /// Fills the caches, and returns the number of programs in a build.
     pub fn warm_up(&self) -> Result<usize, Failure> {
-        // Programs would run at home while the node connects.
+        // Programs would run at home while the node connects. The build tool is not part of a spread build.
         let node = &self.testbed.nodes[0];
-        let mut connect = self.testbed.afield(&["run", "--on", &node.name, "true"])?;
+        let mut connect = self
+            .testbed
+            .afield(&["run", "--on", &node.name, self.tree.build_tool()])?;
+        let is_go = matches!(self.tree, Tree::Go { .. });
+        connect.arg(if is_go { "version" } else { "--version" });
         run(connect.current_dir("/"), None)?;
 
         // The sandbox's init is the only process that has a user namespace of its own.
@@ -106,7 +114,8 @@ impl Setup<'_> {
                 sleep(ICECC_PAUSE);
             }
 
-            let (seconds, mut usage) = testbed.account(|| run(&mut command, None))?;
+            let limit = PEER_TIME_MAX * programs as u32;
+            let (seconds, mut usage) = testbed.account(|| run(&mut command, Some(limit)))?;
             usage.node_overhead = None;
             Ok(Build {
                 seconds,

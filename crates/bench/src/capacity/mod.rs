@@ -227,10 +227,11 @@ impl Plan<'_> {
                 // The peers' cost per program depends on neither the ids nor the node's size.
                 if round == 0 && position + 1 == options.capacity.ids.len() {
                     for &peer in &self.peers {
-                        setup
-                            .peer(peer, programs, self.line)?
-                            .map(&mut report)
-                            .transpose()?;
+                        match setup.peer(peer, programs, self.line) {
+                            Ok(figure) => figure.map_or(Ok(()), &mut report)?,
+                            Err(error) if sys::termination_requested() => return Err(error),
+                            Err(error) => eprintln!("afield: {} is left out: {error}", name(peer)),
+                        }
                     }
                 }
             }
