@@ -175,7 +175,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
     }
 }
 
-/// What is measured for each tool.
+/// The settings that all tools share.
 struct Plan<'a> {
     options: &'a Bench,
     user: Option<User>,
