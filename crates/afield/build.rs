@@ -16,6 +16,25 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     record_commit();
     link_statically();
+    pack_relocations();
+}
+
+/// Stores the relocations in 1% of their usual space. The program applies them all whenever it starts, which
+/// in a spread build is once per compilation. Before version 2.36, glibc would ignore them and crash.
+fn pack_relocations() {
+    // Only then is `cc` known to use the C library that gets linked.
+    let is_native = std::env::var("HOST").is_ok_and(|host| std::env::var("TARGET") == Ok(host));
+    let macros = Command::new("cc")
+        .args(["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"])
+        .output();
+    let minor_version = macros.ok().and_then(|macros| {
+        let text = String::from_utf8(macros.stdout).ok()?;
+        text.lines()
+            .find_map(|line| line.strip_prefix("#define __GLIBC_MINOR__ ")?.parse::<u32>().ok())
+    });
+    if is_native && std::env::var_os("RUSTC_LINKER").is_none() && minor_version >= Some(36) {
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
 }
 
 /// Sets `SOURCE_COMMIT` if the source is a Git checkout.
