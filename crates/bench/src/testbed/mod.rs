@@ -25,7 +25,6 @@ use crate::{Failure, LinkProfile, own_program};
 pub use accounts::{Accounts, User};
 use cgroup::Cgroup;
 pub use jobs::{Jobs, run, wait_until};
-pub use sys::cpu_seconds;
 use wire::Wire;
 
 /// The simulated home's IP address, from the range reserved for benchmarks. Node N has this address plus N.
@@ -169,6 +168,12 @@ impl Machine {
     pub fn cpu_seconds(&self) -> io::Result<f64> {
         self.cgroup.cpu_seconds()
     }
+}
+
+/// Returns the CPU time of a process without its children, or `None` if it has exited.
+pub fn cpu_seconds(pid: Pid) -> Option<f64> {
+    let time = afield_home_sys::process::cpu_time(afield_linux::Pid::from_raw(pid.as_raw_pid()));
+    time.map(|time| time.as_secs_f64())
 }
 
 fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {

@@ -1,4 +1,4 @@
-//! System calls for simulated machines: network namespaces, TUN devices and CPU clocks.
+//! System calls for simulated machines: network namespaces and TUN devices.
 
 use std::fs::File;
 use std::io;
@@ -7,7 +7,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use rustix::process::Pid;
 use rustix::thread::move_into_link_name_space;
 
 use super::User;
@@ -73,21 +72,4 @@ pub fn set_real_time() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 1 };
     // SAFETY: `parameters` outlives the call.
     check(unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &parameters) })
-}
-
-/// Returns the CPU time of a process without its children, or `None` if it has exited.
-pub fn cpu_seconds(pid: Pid) -> Option<f64> {
-    let (mut clock, mut time) = (
-        0,
-        libc::timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        },
-    );
-    // SAFETY: `clock` and `time` outlive the calls.
-    let exists = unsafe {
-        libc::clock_getcpuclockid(pid.as_raw_nonzero().get(), &mut clock) == 0
-            && libc::clock_gettime(clock, &mut time) == 0
-    };
-    exists.then_some(time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9)
 }

@@ -92,6 +92,19 @@ pub fn end(pid: Pid) {
     while reap(pid).is_some_and(|status| libc::WIFSTOPPED(status)) {}
 }
 
+/// Returns the CPU time of a process without its children, or `None` if it has been reaped.
+pub fn cpu_time(pid: Pid) -> Option<Duration> {
+    // The kernel's `make_process_cpuclock(pid, CPUCLOCK_SCHED)`. `clock_getcpuclockid` would cost a system call.
+    let clock = !pid.as_raw() << 3 | 2;
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: `time` outlives the call.
+    let exists = unsafe { libc::clock_gettime(clock, &mut time) } == 0;
+    exists.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
 /// Thread id of the caller.
 pub fn thread_id() -> Pid {
     Pid::current_thread()

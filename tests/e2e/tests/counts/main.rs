@@ -4,6 +4,7 @@
 //! changing `/tmp` or opening the same system files, it invalidates what the node has cached.
 
 mod between_guests;
+mod idle_agent;
 mod known;
 mod prefetch;
 mod round_trips;

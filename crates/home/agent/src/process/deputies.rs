@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use afield_home_sys::proc::Status;
 use afield_home_sys::thread::lock;
@@ -66,6 +67,8 @@ pub struct DeputyEntry {
     pub tally: Mutex<Tally>,
     /// `/proc/PID/stat`, kept open to guard against pid reuse.
     stat: Option<File>,
+    /// The deputy's CPU time and nice value when `stat` last showed that it was not stopped.
+    last_running: Mutex<Option<(Duration, i8)>>,
     /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
     wchan: Option<File>,
     /// An eventfd that the deputy increments when it dequeues signals or readiness events for its guest. The
@@ -102,6 +105,7 @@ impl DeputyEntry {
             status: Mutex::default(),
             tally: Mutex::default(),
             stat: File::open(format!("/proc/{pid}/stat")).ok(),
+            last_running: Mutex::default(),
             wchan: File::open(format!("/proc/{pid}/wchan")).ok(),
             announced: OnceLock::new(),
             watching: OnceLock::new(),
@@ -348,10 +352,22 @@ impl DeputyEntry {
 
     /// Reads from `/proc` whether the deputy is stopped, and its nice value.
     pub fn read_state(&self) -> Option<(bool, i8)> {
+        // A process has to run in order to stop. Most deputies sleep, and `stat` costs far more than these calls.
+        let cpu = afield_home_sys::process::cpu_time(self.pid);
+        let mut last_running = lock(&self.last_running);
+        if let Some((last_cpu, nice)) = *last_running
+            && cpu == Some(last_cpu)
+            && rustix::process::getpriority_process(self.pid.to_rustix()) == Ok(nice.into())
+        {
+            return Some((false, nice));
+        }
+
         let mut bytes = [0u8; 512];
         let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
         let stat = afield_home_sys::proc::Stat::parse(&bytes[..count])?;
-        Some((stat.is_in("T"), stat.field(19)?))
+        let (is_stopped, nice) = (stat.is_in("T"), stat.field(19)?);
+        *last_running = cpu.filter(|_| !is_stopped).map(|cpu| (cpu, nice));
+        Some((is_stopped, nice))
     }
 }
 

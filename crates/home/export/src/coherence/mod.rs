@@ -13,8 +13,8 @@
 //!
 //! **Writers.** A store to a shared mapping raises no event. A file's contents and attributes are therefore
 //! cacheable only while no other process has it open for writing. Home probes for writers by briefly taking a
-//! lease (`F_SETLEASE`), and probes again on each open event. Probes that must open the file are
-//! rate-limited, because they raise open events for other afield daemons.
+//! lease (`F_SETLEASE`), and probes again on each open event. Opens of other users' files, which allow no lease, are
+//! not watched. Probes that must open the file are rate-limited, because they raise open events for other afield daemons.
 //!
 //! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
 //! reply that races with an invalidation. Home therefore sends the new attributes with each change

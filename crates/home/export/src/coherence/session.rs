@@ -165,9 +165,12 @@ impl Session {
         if on.is_shared() && !self.coherence.watches_shared.load(Ordering::Relaxed) {
             return Err(WatchError::Disabled);
         }
+        let askable = self.coherence.root
+            || rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
         let mask = match kind {
             libc::S_IFDIR => DIRECTORY_MASK,
-            libc::S_IFREG if on.is_shared() => FILE_MASK & !libc::FAN_OPEN,
+            // An open matters only if a lease can then test for writers. Every native program opens system files.
+            libc::S_IFREG if on.is_shared() || !askable => FILE_MASK & !libc::FAN_OPEN,
             libc::S_IFREG => FILE_MASK,
             libc::S_IFLNK => LINK_MASK,
             _ => return Err(WatchError::Unreported),
@@ -175,8 +178,6 @@ impl Session {
 
         let directory = kind == libc::S_IFDIR;
         let folds = directory && !on.is_shared() && folds_case(file);
-        let askable = self.coherence.root
-            || rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
 
         let coherence = &*self.coherence;
         let mut state = coherence.lock();
