@@ -12,14 +12,26 @@ use rustix::event::{EventfdFlags, eventfd};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Kind, pid and description.
-type Event = (Kind, u32, String);
+/// Number of queued events at which the thread is woken even if it has no clients.
+const BATCH: usize = 1024;
+
+/// Time in milliseconds since the Unix epoch, kind, pid and description.
+type Event = (u64, Kind, u32, String);
+
+#[derive(Debug, Default)]
+struct Queue {
+    events: Vec<Event>,
+    /// Whether a client may be waiting for events. Otherwise they can stay here until one connects.
+    is_awaited: bool,
+    /// Whether the eventfd is readable.
+    is_due: bool,
+}
 
 /// The input queue of the thread that runs home's lock and message-queue service. Includes an eventfd that is
-/// readable while the queue is not empty.
+/// readable when the thread should take the events.
 #[derive(Debug)]
 pub struct Journal {
-    queue: Mutex<Vec<Event>>,
+    queue: Mutex<Queue>,
     wake: OwnedFd,
 }
 
@@ -35,21 +47,33 @@ impl Journal {
     /// Queues a process event for the log, or drops it if the queue is full.
     pub fn record(&self, kind: Kind, pid: Pid, text: String) {
         let mut queue = lock(&self.queue);
-        if queue.is_empty() {
-            let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+        if queue.events.len() < EVENTS_MAX {
+            queue.events.push((super::wall_ms(), kind, pid.get(), text));
         }
-        if queue.len() < EVENTS_MAX {
-            queue.push((kind, pid.get(), text));
+        self.wake_if_due(&mut queue);
+    }
+
+    /// Sets whether each event wakes the thread.
+    pub(super) fn set_awaited(&self, is_awaited: bool) {
+        let mut queue = lock(&self.queue);
+        queue.is_awaited = is_awaited;
+        self.wake_if_due(&mut queue);
+    }
+
+    fn wake_if_due(&self, queue: &mut Queue) {
+        let events_min = if queue.is_awaited { 1 } else { BATCH };
+        if !queue.is_due && queue.events.len() >= events_min {
+            queue.is_due = rustix::io::write(&self.wake, &1u64.to_ne_bytes()).is_ok();
         }
     }
 
     /// Removes and returns all queued events, oldest first.
     pub(super) fn take(&self) -> Vec<Event> {
         let mut queue = lock(&self.queue);
-        if !queue.is_empty() {
+        if std::mem::take(&mut queue.is_due) {
             let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         }
-        std::mem::take(&mut *queue)
+        std::mem::take(&mut queue.events)
     }
 }
 
@@ -65,6 +89,22 @@ mod tests {
     use rustix::event::PollFlags;
 
     use super::*;
+
+    #[test]
+    fn without_clients_only_a_batch_wakes_the_thread() {
+        let journal = Journal::new().unwrap();
+        let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
+        let record = || journal.record(Kind::Start, Pid::new(1), String::new());
+        (1..BATCH).for_each(|_| record());
+        assert!(!is_readable());
+
+        journal.set_awaited(true);
+        assert!(is_readable());
+        assert_eq!(journal.take().len(), BATCH - 1);
+        assert!(!is_readable());
+        record();
+        assert!(is_readable());
+    }
 
     #[test]
     fn the_queue_is_bounded_and_readable_until_taken() {

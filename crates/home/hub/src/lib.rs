@@ -134,6 +134,10 @@ fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
     }
 }
 
+fn wall_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
+
 /// Creates a listening `SOCK_SEQPACKET` socket at `path`.
 fn listen(path: &Path) -> io::Result<OwnedFd> {
     let _ = std::fs::remove_file(path);
@@ -199,6 +203,7 @@ impl Service {
 
     fn serve_once(&mut self) -> io::Result<()> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
+        self.journal.set_awaited(!self.clients.is_empty());
         let timeout = self.timeout().map(|left| Timespec {
             tv_sec: left.as_secs() as i64,
             tv_nsec: i64::from(left.subsec_nanos()),
@@ -210,8 +215,8 @@ impl Service {
         };
         let now = self.now();
         // Record process events before handling those processes' requests.
-        for (kind, pid, text) in self.journal.take() {
-            self.hub.record(now, kind, pid, text);
+        for (wall_ms, kind, pid, text) in self.journal.take() {
+            self.hub.record(Now { wall_ms, ..now }, kind, pid, text);
         }
         let mut accepted = Ok(());
         for event in events.iter() {
@@ -245,7 +250,7 @@ impl Service {
     fn now(&self) -> Now {
         Now {
             time: self.started.elapsed(),
-            wall_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
+            wall_ms: wall_ms(),
         }
     }
 

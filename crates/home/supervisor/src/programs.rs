@@ -252,7 +252,12 @@ impl Programs {
                 Role::Worker => WORKER_INTERVAL_MAX,
                 Role::Program | Role::Child => SAMPLE_INTERVAL_MAX,
             };
-            running.next_sample = now + running.started.elapsed().clamp(SAMPLE_INTERVAL_MIN, interval_max);
+            // A node reports on its guests. Their samples here only begin again when they come home.
+            let interval_min = match running.node {
+                Some(_) if running.role == Role::Program => WORKER_INTERVAL_MAX,
+                _ => SAMPLE_INTERVAL_MIN,
+            };
+            running.next_sample = now + running.started.elapsed().clamp(interval_min, interval_max);
             self.schedule.insert((running.next_sample, process));
         }
         Some(process)
