@@ -35,6 +35,8 @@ fn check(script: &str) {
 fn written_files_are_not_fetched() {
     check(
         r"
+# The programs' own files are not counted.
+there sh -ec 'head -c 1 /dev/zero | tee x | md5sum >sum; mv x y; ln y z; md5sum <z | cmp - sum'
 fetches_little 'head -c 6000000 /dev/urandom | tee a | md5sum >sum; mv a b; ln b c; md5sum <c | cmp - sum'
 mv c d; cp d e
 fetches_little 'md5sum <d | cmp - sum; md5sum <e | cmp - sum'
