@@ -19,6 +19,11 @@ fn has_compiler_name(path: &Path) -> bool {
 
 /// Returns whether the program at `path` is a compiler that is about to translate source files.
 pub fn is_compilation(path: &Path, arguments: &[Vec<u8>]) -> bool {
+    // Go's compiler has a name that other programs have too.
+    if path.ends_with("compile") {
+        return arguments.iter().any(|word| word.ends_with(b".go"));
+    }
+
     has_compiler_name(path)
         && arguments.iter().any(|word| matches!(&word[..], b"-c" | b"-S") || word.ends_with(b".rs"))
         // ccache and distcc are installed as links with a compiler's name.
@@ -59,6 +64,17 @@ pub fn named_files(directory: &Path, arguments: &[Vec<u8>]) -> FileUse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compile_is_a_compiler_only_with_go_files() {
+        let compiles = |line: &str| {
+            let words: Vec<Vec<u8>> = line.split(' ').map(Vec::from).collect();
+            is_compilation(Path::new("/usr/lib/go/pkg/tool/linux_amd64/compile"), &words)
+        };
+        assert!(compiles("compile -o b1/_pkg_.a -p fmt print.go"));
+        assert!(!compiles("compile -V=full"));
+        assert!(!compiles("compile gcc -c a.c"));
+    }
 
     #[test]
     fn inputs_and_outputs_are_found() {

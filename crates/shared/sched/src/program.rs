@@ -85,7 +85,10 @@ impl Program {
         let kind = by_name.number(options).number(suffixes);
         let mut letters = subject.unwrap_or_default().to_vec();
         letters.retain(|byte| !byte.is_ascii_digit());
-        let subject = kind.word(subject.unwrap_or_default());
+        // Go's compiler always has the same first operand, `_pkg_.a`, and gets the package's name with `-p`.
+        let mut words = arguments.iter().map(AsRef::as_ref);
+        let package = (name == b"compile" && words.any(|word| word == b"-p")).then(|| words.next());
+        let subject = kind.word(package.flatten().or(subject).unwrap_or_default());
         Self {
             name: String::from_utf8_lossy(name).into_owned(),
             keys: [subject.0, kind.0, by_name.0],

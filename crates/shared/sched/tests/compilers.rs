@@ -67,6 +67,25 @@ fn train(planner: &mut Planner, parent: &str, children: &[&str], width: usize) {
 }
 
 #[test]
+fn each_go_package_has_its_own_history() {
+    let compile = |package| {
+        Program::new(
+            b"compile",
+            &["compile", "-o", "b1/_pkg_.a", "-p", package, "a.go"],
+        )
+    };
+    let packages =
+        [("runtime", 3000), ("unsafe", 10)].map(|(name, ms)| (compile(name), Duration::from_millis(ms)));
+    let mut profiles = Profiles::default();
+    for (program, cpu) in &packages {
+        profiles.learn(program, &RunUsage { cpu: *cpu, ..SECOND });
+    }
+    for (program, cpu) in &packages {
+        assert!(profiles.estimate(program).cpu.abs_diff(*cpu) < Duration::from_millis(1));
+    }
+}
+
+#[test]
 fn only_small_sequential_trees_leave_home_as_a_whole() {
     for (parent, children, width, stay, leaves) in [
         ("cc", &["cc1", "as"][..], 1, "", true),
