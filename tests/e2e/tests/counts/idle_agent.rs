@@ -30,6 +30,17 @@ fn with_node(name: &str, test: fn(&Arena)) {
     }
 }
 
+/// Returns the directory of the session's event loop in `/proc`.
+fn event_loop(arena: &Arena) -> String {
+    let agent = arena.agent().expect("the agent").pid;
+    fs::read_dir(format!("/proc/{agent}/task"))
+        .expect("the agent's threads")
+        .flatten()
+        .map(|entry| entry.path().display().to_string())
+        .find(|path| fs::read(format!("{path}/comm")).is_ok_and(|name| name == b"event loop\n"))
+        .expect("the event loop")
+}
+
 fn field(path: &str, name: &str) -> u64 {
     let text = fs::read_to_string(path).expect("a file in /proc");
     let value = text.lines().find_map(|line| line.strip_prefix(name));
@@ -40,13 +51,7 @@ fn field(path: &str, name: &str) -> u64 {
 fn sleeping_deputies_are_not_read() {
     with_node("sleeping_deputies_are_not_read", |arena| {
         let _job = start(arena, &format!("for n in $(seq {GUESTS}); do sleep 60 & done; :"));
-        let agent = arena.agent().expect("the agent").pid;
-        let thread = fs::read_dir(format!("/proc/{agent}/task"))
-            .expect("the agent's threads")
-            .flatten()
-            .map(|entry| entry.path().display().to_string())
-            .find(|path| fs::read(format!("{path}/comm")).is_ok_and(|name| name == b"event loop\n"))
-            .expect("the event loop");
+        let thread = event_loop(arena);
 
         // Once the guests have started, three timeouts of the event loop pass with fewer reads than deputies.
         let wakeups = || field(&format!("{thread}/status"), "voluntary_ctxt_switches:");
@@ -68,8 +73,8 @@ fn opens_are_watched_only_for_own_files() {
     with_node("opens_are_watched_only_for_own_files", |arena| {
         arena.prepare("echo text > own");
         let _job = start(arena, "cat own");
-        let agent = arena.agent().expect("the agent").pid;
-        let descriptors = fs::read_dir(format!("/proc/{agent}/fdinfo")).expect("the agent's descriptors");
+        // The agent's main thread has its own table of descriptors.
+        let descriptors = fs::read_dir(event_loop(arena) + "/fdinfo").expect("the agent's descriptors");
         let marks: String = descriptors
             .flatten()
             .flat_map(|entry| fs::read_to_string(entry.path()))
