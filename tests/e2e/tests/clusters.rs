@@ -34,6 +34,11 @@ fn a_node_keeps_its_files_off_a_shared_home() {
 }
 
 #[test]
+fn a_purge_removes_only_the_nodes_files_from_a_shared_home() {
+    check(&["bindfs"], script!("clusters/shared_purge.sh"));
+}
+
+#[test]
 fn a_shared_file_system_shows_local_changes_at_once() {
     let caching = script!("file_systems/caching.sh");
     let start = "share; launcher; cd shared; AF='afield run --stay --on cluster --'; set +ux";

@@ -14,7 +14,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_text::counted;
 
 use super::invite::{self, AddressMarker};
-use super::node_storage::{cache_policy, state_directory};
+use super::node_storage::{cache_policy, host_name, state_directory};
 use super::{apparmor, become_daemon, output};
 use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::{ConfigError, Options, Settings};
@@ -65,7 +65,7 @@ pub fn listen(
         let directory = settings.runtime_dir.value.display();
         Failure::internal(format!("{directory}: {}", error_text(&error)))
     })?;
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let name = host_name();
     let bound = listener.local_addr().map_err(failed)?;
     let marker = AddressMarker::create(runtime, bound).map_err(failed)?;
     let hub = RuntimeDir::at(runtime.join("shared"));
@@ -170,7 +170,7 @@ fn connect_bridge(
 ) -> Result<(Fingerprint, bridge::DaemonConnection), Box<dyn std::error::Error>> {
     let home: Fingerprint = home.parse()?;
     let identity = Identity::load_or_make(&settings.key())?;
-    let mut name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let mut name = host_name();
     if let Some(word) = apart {
         name = format!("{name}-{word}");
     }

@@ -1,6 +1,6 @@
 //! Manages what this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove --purge`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
 use afield_daemon::bridge;
@@ -82,8 +82,32 @@ fn clear_one(runtime: &RuntimeDir, node: &Node, options: &Options) -> Result<(),
 /// The result of a purge, as the node reports it.
 #[derive(Serialize, Deserialize)]
 struct Purged {
-    /// The files that could not be removed.
-    kept: Vec<String>,
+    kept: Vec<(String, Reason)>,
+}
+
+/// Why a purge leaves a file.
+#[derive(Serialize, Deserialize)]
+enum Reason {
+    InUse,
+    OtherMachines,
+    OtherFiles,
+    HomesKey,
+    UsedKey,
+}
+
+impl Reason {
+    fn text(&self) -> &'static str {
+        match self {
+            Self::InUse => "it is in use there",
+            Self::OtherMachines => {
+                "other machines with that home directory may be running it; purge them too, or delete it and its \
+                 `.shared` files once they have no jobs"
+            }
+            Self::OtherFiles => "it has files that are not this node's, such as home's own",
+            Self::HomesKey => "it is also home's key",
+            Self::UsedKey => "the account has other files of afield, which may need this key",
+        }
+    }
 }
 
 /// Removes what this home has stored on `nodes`.
@@ -110,8 +134,8 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
 
         let Purged { kept } = serde_json::from_slice(&report).map_err(|error| failed(error.to_string()))?;
         output(&format!("purged node {name}\n"))?;
-        for path in kept {
-            output(&format!("{} is in use there, and remains\n", printable(&path)))?;
+        for (path, reason) in kept {
+            output(&format!("{} remains: {}\n", printable(&path), reason.text()))?;
         }
     }
     Ok(())
@@ -121,7 +145,8 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
 pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
     let home: Fingerprint = home.parse().map_err(Failure::internal)?;
     let program = apparmor::original_program().map_err(|error| Failure::internal(error_text(&error)))?;
-    let kept = bridge::uninstall(&program);
+    let local = node_storage::substitute_for(&program);
+    let mut kept = uninstall(&program, local.as_deref())?;
 
     let cache = HomeCache {
         policy: node_storage::cache_policy(settings),
@@ -129,31 +154,66 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
         most_bytes: None,
     };
     cache.remove().map_err(Failure::internal)?;
-    // Anything else in that directory shows that the account uses afield for other purposes.
-    if let Some(folder) = program.parent()
-        && remove_if_empty(folder)?
-    {
-        remove_login_key(&settings.key(), home)?;
-    }
 
-    let kept = kept.iter().map(|path| path.display().to_string()).collect();
-    let report = serde_json::to_string_pretty(&Purged { kept }).map_err(Failure::internal)?;
+    let mut is_unused = true;
+    for folder in local.as_deref().into_iter().chain(program.parent()) {
+        if !remove_if_empty(folder)? {
+            is_unused = false;
+            if !kept.iter().any(|(path, _)| path.starts_with(folder)) {
+                kept.push((folder.to_owned(), Reason::OtherFiles));
+            }
+        }
+    }
+    let key = settings.key();
+    kept.extend(remove_login_key(&key, home, is_unused)?.map(|reason| (key, reason)));
+
+    let kept = kept
+        .into_iter()
+        .map(|(path, reason)| (path.display().to_string(), reason));
+    let report = serde_json::to_string_pretty(&Purged { kept: kept.collect() }).map_err(Failure::internal)?;
     output(&(report + "\n")).map(|()| 0)
 }
 
-/// Removes the key that the first login has created. No machine has pinned such a key, because each login tells it
-/// anew. A key is kept if the account has any other configuration, or shares its files with `home`.
-fn remove_login_key(key: &Path, home: Fingerprint) -> Result<(), Failure> {
-    let Some(folder) = key.parent().filter(|_| key.exists()) else {
-        return Ok(());
+/// Removes the copies of afield next to `program` with their state, and returns what remains. `local` has the state if
+/// the copies are on a shared file system.
+fn uninstall(program: &Path, local: Option<&Path>) -> Result<Vec<(PathBuf, Reason)>, Failure> {
+    let mut paths = match local {
+        Some(local) => {
+            bridge::uninstall_local(program, local, &node_storage::host_name()).map_err(Failure::internal)?
+        }
+        None => Vec::new(),
     };
+    paths.extend(bridge::uninstall(program));
+
+    // A state directory shows a daemon on this machine, or one whose lock this machine can see.
+    let (marks, paths): (Vec<PathBuf>, Vec<PathBuf>) =
+        paths.into_iter().partition(|path| bridge::is_mark(path));
+    let reason = |path: &PathBuf| {
+        let is_related = |other: &PathBuf| bridge::copy_of(other) == bridge::copy_of(path);
+        match marks.iter().any(is_related) && !paths.iter().any(|other| is_related(other) && other.is_dir()) {
+            true => Reason::OtherMachines,
+            false => Reason::InUse,
+        }
+    };
+    Ok(paths.iter().map(|path| (path.clone(), reason(path))).collect())
+}
+
+/// Removes the key that the first login has created, or returns why it stays. No machine has pinned such a key, because
+/// each login reports it again. `is_unused` says that the account has nothing else in its cache directory.
+fn remove_login_key(key: &Path, home: Fingerprint, is_unused: bool) -> Result<Option<Reason>, Failure> {
+    let Some(folder) = key.parent().filter(|_| key.exists()) else {
+        return Ok(None);
+    };
+    if Identity::load_or_make(key)?.fingerprint() == home {
+        return Ok(Some(Reason::HomesKey));
+    }
     let entries = fs::read_dir(folder).map_err(|error| failure(folder, &error))?;
-    if entries.count() > 1 || Identity::load_or_make(key)?.fingerprint() == home {
-        return Ok(());
+    if !is_unused || entries.count() > 1 {
+        return Ok(Some(Reason::UsedKey));
     }
 
     fs::remove_file(key).map_err(|error| failure(key, &error))?;
-    remove_if_empty(folder).map(drop)
+    remove_if_empty(folder).map(|_| None)
 }
 
 fn remove_if_empty(folder: &Path) -> Result<bool, Failure> {

@@ -44,7 +44,9 @@ pub fn cache_policy(settings: &Settings) -> Policy {
 pub fn state_directory(program: &Path, machine: &str) -> Result<PathBuf, BridgeError> {
     let mut directory = bridge::directory_of(program, machine);
     if let Some(local) = substitute_for(program) {
-        bridge::mark_shared(program)?;
+        // A mark for each machine of a cluster would count against the quota.
+        let is_named = BatchJob::current().is_none() && machine == host_name();
+        bridge::mark_shared(program, is_named.then_some(machine))?;
         directory = local.join(directory.file_name().unwrap_or_default());
     }
     let Some(job) = BatchJob::current() else {
@@ -61,8 +63,12 @@ pub fn state_directory(program: &Path, machine: &str) -> Result<PathBuf, BridgeE
     Ok(directory)
 }
 
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 /// Returns a private directory on this machine if `path` is on a shared file system. A disk is preferred to memory.
-fn substitute_for(path: &Path) -> Option<PathBuf> {
+pub fn substitute_for(path: &Path) -> Option<PathBuf> {
     // A container's root may be FUSE or virtiofs, but is not shared.
     let device = |path: &Path| {
         path.ancestors()

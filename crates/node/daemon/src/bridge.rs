@@ -51,6 +51,8 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long [`uninstall`] waits for daemons to exit. One that serves another home does not.
 const UNINSTALL_TIME_MAX: Duration = Duration::from_secs(10);
 
+const MARK_EXTENSION: &str = "shared";
+
 /// Size of the buffer for copying data between a home's ssh connection and the node daemon.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -362,10 +364,51 @@ pub fn remove_other_versions(program: &Path) {
 /// Removes the installed copy `program` too, as soon as its daemons have noticed that they are idle. Returns the
 /// copies that remain.
 pub fn uninstall(program: &Path) -> Vec<PathBuf> {
+    remove_when_idle(|| remove_unused_copies(program, false))
+}
+
+/// Removes the state directories in `local` as soon as their daemons are idle, and then the [marks](mark_shared) of
+/// `machine` on their copies next to `program`. Returns the directories that remain.
+pub fn uninstall_local(program: &Path, local: &Path, machine: &str) -> Result<Vec<PathBuf>, BridgeError> {
+    let failed = |path: &Path, source| BridgeError::File {
+        path: path.to_owned(),
+        source,
+    };
+    let mut states = Vec::new();
+    for entry in std::fs::read_dir(local).map_err(|source| failed(local, source))? {
+        let path = entry.map_err(|source| failed(local, source))?.path();
+        states.extend(copy_of(&path).map(|copy| (program.with_file_name(copy), path.clone())));
+    }
+
+    let kept = remove_when_idle(|| {
+        let paths = states.iter().map(|(_, path)| path.clone());
+        paths
+            .inspect(|path| remove_unused(path))
+            .filter(|path| path.exists())
+            .collect()
+    });
+
+    for (copy, _) in &states {
+        let (mark, is_used) = (
+            mark_of(copy, Some(machine)),
+            kept.iter().any(|path| copy_of(path) == copy_of(copy)),
+        );
+        if !is_used
+            && let Err(source) = std::fs::remove_file(&mark)
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(failed(&mark, source));
+        }
+    }
+    Ok(kept)
+}
+
+/// Repeats `remove`, which returns what remains, while that includes a state directory.
+fn remove_when_idle(remove: impl Fn() -> Vec<PathBuf>) -> Vec<PathBuf> {
     let deadline = Instant::now() + UNINSTALL_TIME_MAX;
     loop {
-        let kept = remove_unused_copies(program, false);
-        if kept.is_empty() || Instant::now() >= deadline {
+        let kept = remove();
+        if !kept.iter().any(|path| path.is_dir()) || Instant::now() >= deadline {
             return kept;
         }
         std::thread::sleep(IDLE_TIME_MAX / 10);
@@ -420,14 +463,38 @@ fn remove_unused_copies(program: &Path, spares_own: bool) -> Vec<PathBuf> {
 }
 
 /// Keeps [`remove_other_versions`] from removing `program`. Call if its daemons have their state elsewhere, so that
-/// other machines cannot tell whether it is running.
-pub fn mark_shared(program: &Path) -> Result<(), BridgeError> {
+/// other machines cannot tell whether it is running. Only a mark that names its `machine` is ever removed.
+pub fn mark_shared(program: &Path, machine: Option<&str>) -> Result<(), BridgeError> {
     // The file passes for a state directory that cannot be locked.
-    let path = program.with_extension("shared");
+    let path = mark_of(program, machine);
     let created = File::options().append(true).create(true).open(&path);
     created
         .map(drop)
         .map_err(|source| BridgeError::File { path, source })
+}
+
+fn mark_of(program: &Path, machine: Option<&str>) -> PathBuf {
+    match machine {
+        Some(machine) => program.with_extension(format!("{}.{MARK_EXTENSION}", file_name_of(machine))),
+        None => program.with_extension(MARK_EXTENSION),
+    }
+}
+
+/// Returns whether `path` is a file from [`mark_shared`].
+pub fn is_mark(path: &Path) -> bool {
+    path.extension()
+        .is_some_and(|extension| extension == MARK_EXTENSION)
+        && path.is_file()
+}
+
+/// Returns the name of the copy of afield that `path` is, or belongs to.
+pub fn copy_of(path: &Path) -> Option<&str> {
+    let name = path.file_name()?.to_str()?;
+    name.split('.').next().filter(|name| is_copy(name))
+}
+
+fn file_name_of(machine: &str) -> String {
+    machine.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-")
 }
 
 /// Removes the state directory `bridge` unless a daemon is running or starting there.
@@ -462,17 +529,7 @@ fn lock_unused(bridge: &Path) -> Option<File> {
 /// `program`, and is named after `program` and `machine`.
 pub fn directory_of(program: &Path, machine: &str) -> PathBuf {
     let mut name = program.file_name().unwrap_or_default().to_owned();
-    let machine: String = machine
-        .chars()
-        .map(|letter| {
-            if letter.is_ascii_alphanumeric() {
-                letter
-            } else {
-                '-'
-            }
-        })
-        .collect();
-    name.push(format!(".{machine}"));
+    name.push(format!(".{}", file_name_of(machine)));
 
     // A daemon lends the GPUs of the login that started it, so it cannot serve another allocation.
     let allocation = Allocation::inherited();
