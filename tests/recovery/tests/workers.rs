@@ -37,6 +37,7 @@ scenarios! {
     #[ignore = "long run"]
     r_workers_use_three_nodes: "Rscript";
     drained_workers_send_a_common_heap_once: "python3";
+    siblings_share_their_heap_on_a_node: "python3";
     workers_of_a_lost_node_are_reported: "bash";
     a_spread_job_fails_without_a_program: "bash";
     a_spread_job_fails_without_the_agent: "bash";
@@ -61,6 +62,8 @@ scenarios! {
     pandas_groups_use_three_nodes: "/usr/lib/python3/dist-packages/pandas";
     #[ignore = "long run"]
     forked_futures_use_three_nodes: "/usr/lib/R/site-library/future";
+    #[ignore = "long run"]
+    sessions_of_futures_use_three_nodes: "/usr/lib/R/site-library/future";
     #[ignore = "long run"]
     psutil_shows_the_memory_of_workers_on_nodes: "/usr/lib/python3/dist-packages/psutil";
     #[ignore = "long run"]

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
-use afield_image::affinity;
+use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, lock, pidfd};
@@ -29,6 +29,8 @@ pub enum Task {
     /// Creates the process that receives a migrating guest's memory while the guest still runs on another
     /// machine.
     Prepare(Box<PrecopySpawn>),
+    /// Creates that process as a fork of a template, without descriptors.
+    Fork(Box<Spawn>, Arc<Template>),
     /// Send a migrating guest's descriptors to the process that holds its pre-copied memory.
     SendDescriptors(DescriptorTransfer),
     /// Recreates home's mounts in the sandbox. The mutex holds home's latest mount table, so a newer table
@@ -102,6 +104,13 @@ impl Spawner {
             }
             Task::Prepare(prepared) => {
                 self.spawn(&prepared.spawn, &prepared.seekable, Some(prepared.channel));
+            }
+            Task::Fork(spawn, template) => {
+                let result = self.fork(&spawn, template);
+                if result.is_err() {
+                    self.supervisor.tracer.send(Order::Unexpect { pid: spawn.pid });
+                }
+                self.supervisor.tracer.started(spawn.pid, result);
             }
             Task::SendDescriptors(DescriptorTransfer {
                 descriptors,
@@ -237,13 +246,7 @@ impl Spawner {
         {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
-        if !spawn.cpus.is_empty() {
-            let guests = self.supervisor.mount.guests.leaders().into_iter();
-            let occupied: Vec<u16> = guests
-                .flat_map(|(_, leader)| affinity::restriction(leader))
-                .collect();
-            affinity::restrict(tid, &spawn.cpus, &occupied).map_err(step("sched_setaffinity"))?;
-        }
+        self.pin(spawn, tid)?;
         self.note_inherited(spawn);
         match channel {
             Some(channel) => sockets::send_with(&ours, b"s", channel.as_fd()),
@@ -274,6 +277,34 @@ impl Spawner {
             Ok(_) => Err(read_failure(&mut ours, tag[0] == b'E')),
             Err(error) => Err(failed(SpawnStep::Execute, &error)),
         }
+    }
+
+    fn fork(&self, spawn: &Spawn, template: Arc<Template>) -> Result<(), SpawnError> {
+        let guest = (spawn.pid, self.admit()?);
+        let forked = self.supervisor.tracer.run(move |tracer| {
+            tracer
+                .migrations
+                .fork_arriving(&mut tracer.tracees, guest, &template)
+        });
+        let tid = forked
+            .and_then(|tid| tid)
+            .map_err(|refusal| failure(refusal.why, Errno::EAGAIN))?;
+
+        self.note_inherited(spawn);
+        self.pin(spawn, tid)
+    }
+
+    /// Gives a new guest as many CPUs as it has at home, if it is restricted there.
+    fn pin(&self, spawn: &Spawn, tid: Pid) -> Result<(), SpawnError> {
+        if spawn.cpus.is_empty() {
+            return Ok(());
+        }
+
+        let guests = self.supervisor.mount.guests.leaders().into_iter();
+        let occupied: Vec<u16> = guests
+            .flat_map(|(_, leader)| affinity::restriction(leader))
+            .collect();
+        affinity::restrict(tid, &spawn.cpus, &occupied).map_err(|error| failed("sched_setaffinity", &error))
     }
 
     fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), SpawnError> {

@@ -3,12 +3,15 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use afield_abi::state::process as rows;
+use afield_guests::quota::QuotaPermit;
 use afield_guests::read_inner;
 use afield_image::{
-    Image, NodePriorities, OwnPriorities, Restore, Signal, SleepSamples, Swap, ThreadId, Tracking,
+    Image, NodePriorities, OwnPriorities, Restore, Signal, SleepSamples, Swap, Template, ThreadId, Tracking,
 };
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
@@ -21,7 +24,7 @@ use crate::filters::Watch;
 use crate::signals::Signals;
 use crate::tracees::{Keep, MigrationState, Operation, Thread, Tracees, has_ended, interrupt};
 use crate::usage::EarlierUsage;
-use crate::{Handle, PrecopyState, log_failure, siginfo, signalfd, watches};
+use crate::{Handle, PrecopyState, log_failure, precopy, siginfo, signalfd, watches};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,6 +224,70 @@ impl Migrations {
         })
     }
 
+    /// Forks a template from the process that is being prepared for guest `pid`. The template is no guest, so the tracer
+    /// ignores its exit.
+    pub fn fork_template(&self, pid: Pid, restore: &mut Restore) -> Result<Template, Refusal> {
+        self.mount
+            .guests
+            .inject(pid, || restore.fork_template())
+            .map_err(refusal)
+    }
+
+    /// Creates the process of the arriving guest `pid` as a fork of `template`, and returns its thread.
+    pub fn fork_arriving(
+        &self,
+        tracees: &mut Tracees,
+        (pid, seat): (Pid, QuotaPermit),
+        template: &Template,
+    ) -> Result<Pid, Refusal> {
+        let tid = template.fork(pid).map_err(refusal)?;
+        self.mount.guests.lock().add_process(pid, tid, false, 0);
+        tracees.add_thread(pid, tid);
+        tracees.add_process(pid, None, seat);
+
+        if let Some(process) = tracees.process_mut(pid) {
+            process.migration = MigrationState::Restoring;
+        }
+        tracees.park(tid, false);
+        Ok(tid)
+    }
+
+    /// Starts restoring a guest in a fork of `template`. The process gets a socket at descriptor `channel` and at the
+    /// next one, whose other end is returned.
+    pub fn begin_forked(
+        &self,
+        (pid, image): (Pid, Image),
+        template: &Template,
+        channel: u32,
+    ) -> Result<(Restore, OwnedFd), Refusal> {
+        let leader = self.leader(pid).ok_or("it was killed")?;
+        self.mount.guests.inject(pid, || {
+            let mut restore = Restore::begin_forked(leader, image, template).map_err(refusal)?;
+            let ours = precopy::open_channel(&mut restore, leader.outer, channel)?;
+            Ok((restore, ours))
+        })
+    }
+
+    /// Creates the remaining mappings of a forked process. It receives its mapped files from the socket `channel`, and
+    /// keeps them at the descriptors `files`.
+    pub fn map_forked(
+        &self,
+        pid: Pid,
+        mut restore: Restore,
+        channel: u32,
+        files: Range<u32>,
+    ) -> Result<Restore, Refusal> {
+        let leader = self.leader(pid).ok_or("it was killed")?;
+        self.mount.guests.inject(pid, || {
+            precopy::receive_files(&mut restore, leader.outer, channel, files.clone())
+                .map_err(|error| format!("its mapped files: {error}"))?;
+            restore
+                .map_rest(files.map(|number| number as i32).collect())
+                .map_err(refusal)?;
+            Ok(restore)
+        })
+    }
+
     /// Applies a guest's final state to the target process of a pre-copy migration. Page contents and threads
     /// are restored separately.
     pub fn finish_precopy(
@@ -281,8 +348,7 @@ impl Migrations {
         leader: ThreadId,
         restore: &mut Restore,
     ) -> io::Result<()> {
-        let ThreadId { outer, inner: pid } = leader;
-        let has_signalfd = links(outer)?
+        let has_signalfd = links(leader.outer)?
             .iter()
             .any(|(_, link)| link == signalfd::LINK.as_bytes());
 
@@ -291,11 +357,24 @@ impl Migrations {
             .into_iter()
             .chain([Watch::Usage])
         {
-            let call = watch.prepare(outer, |_| restore.scratch())?;
-            let result = self.mount.guests.inject(pid, || restore.call(call));
-            succeeded(result.map_err(io::Error::other)?)?;
-            tracees.add_filter(pid, watch);
+            self.install_filter(tracees, leader.inner, restore, watch)?;
         }
+        Ok(())
+    }
+
+    /// Installs one additional filter in an arriving guest that has only its main thread.
+    pub fn install_filter(
+        &self,
+        tracees: &mut Tracees,
+        pid: Pid,
+        restore: &mut Restore,
+        watch: Watch,
+    ) -> io::Result<()> {
+        let leader = self.leader(pid).ok_or(io::ErrorKind::NotFound)?;
+        let call = watch.prepare(leader.outer, |_| restore.scratch())?;
+        let result = self.mount.guests.inject(pid, || restore.call(call));
+        succeeded(result.map_err(io::Error::other)?)?;
+        tracees.add_filter(pid, watch);
         Ok(())
     }
 

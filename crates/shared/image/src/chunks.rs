@@ -1,5 +1,8 @@
 //! Operations on stored chunks of memory, as produced by [`crate::Pages`].
 
+use std::io;
+
+use afield_linux::arch::PAGE_BYTES;
 use afield_linux::memory::Span;
 
 use crate::{pages, reuse};
@@ -11,6 +14,16 @@ fn parts(chunk: &[u8]) -> impl Iterator<Item = (Span, &[u8])> {
     spans
         .into_iter()
         .map_while(move |span| Some((span, bytes.split_off(..span.length() as usize)?)))
+}
+
+/// Returns the address of each page in a chunk of captured process memory.
+///
+/// # Errors
+/// Fails if the chunk is malformed.
+pub fn addresses(chunk: &[u8]) -> io::Result<impl Iterator<Item = u64>> {
+    let (spans, _) = pages::parse(chunk).ok_or(io::ErrorKind::InvalidData)?;
+    let pages = |span: Span| (span.start..span.end).step_by(PAGE_BYTES as usize);
+    Ok(spans.into_iter().flat_map(pages))
 }
 
 /// Reduces a chunk of captured process memory to the pages that lie in the sorted address ranges `within`.

@@ -300,6 +300,29 @@ impl Image {
         Ok(image)
     }
 
+    /// Removes the placeholders of semaphores, with their mappings.
+    pub fn remove_semaphores(&mut self) {
+        let mut count = 0;
+        let renumber = |file: &MappedFile| {
+            let index = file.semaphore().is_none().then_some(count);
+            count += u32::from(index.is_some());
+            index
+        };
+        let indexes: Vec<Option<u32>> = self.files.iter().map(renumber).collect();
+        let update = |file: &mut u32| {
+            let index = indexes.get(*file as usize).copied().flatten();
+            index.map(|index| *file = index).is_some()
+        };
+
+        if update(&mut self.executable) {
+            self.files.retain(|file| file.semaphore().is_none());
+            self.mappings.retain_mut(|mapping| match &mut mapping.content {
+                Content::File { file, .. } => update(file),
+                _ => true,
+            });
+        }
+    }
+
     /// Validates this process image. Call this after deserializing an image directly with serde, which does
     /// not validate it.
     ///

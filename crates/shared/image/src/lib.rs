@@ -71,7 +71,7 @@ pub use origin::Origin;
 pub use page_buffer::PageBuffer;
 pub use pages::Pages;
 pub use replace::{Program, replace};
-pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON};
+pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON, Template};
 pub use search::{Stacks, find_words};
 pub use settings::{NodePriorities, OwnPriorities};
 pub use swap::Swap;

@@ -113,6 +113,8 @@ pub mod flags {
     /// The mapping holds a copy of a deleted file's contents. The target machine cannot open that file, so
     /// all of the pages are transferred.
     pub const COPIED: u32 = 1 << 16;
+    /// Anonymous memory with pages that another process maps too, as after a `fork`.
+    pub const INHERITED: u32 = 1 << 17;
 }
 
 /// The two-letter `VmFlags` names in `/proc/PID/smaps` that are saved in a process image, each with its flag
@@ -294,6 +296,11 @@ pub fn read(tid: Pid) -> Result<Maps, Error> {
             {
                 match name {
                     "ProtectionKey" => mapping.key = value.trim().parse().unwrap_or_default(),
+                    "Shared_Clean" | "Shared_Dirty"
+                        if value.trim() != "0 kB" && matches!(mapping.content, Content::Anonymous { .. }) =>
+                    {
+                        mapping.flags |= flags::INHERITED;
+                    }
                     "Anonymous" | "Swap" => mapping.written |= value.trim() != "0 kB",
                     _ => {}
                 }
@@ -349,7 +356,7 @@ impl Maps {
 
         let has = |wanted: &str| names.split_ascii_whitespace().any(|name| name == wanted);
         let kept = NAMES.iter().filter(|(name, _)| has(name));
-        mapping.flags = kept.fold(0, |flags, (_, flag)| flags | flag);
+        mapping.flags |= kept.fold(0, |flags, (_, flag)| flags | flag);
         if mapping.is_private() && (has("gu") || !*FLAGS_GUARDS) {
             mapping.guards = vec![mapping.span];
         }

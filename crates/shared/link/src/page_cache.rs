@@ -101,11 +101,25 @@ pub enum PageError {
     Full,
 }
 
+/// Identifies the contents of a stored page. An id is never used again, even after the store is cleared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageId(u64);
+
+/// A chunk of memory that a node has received.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Chunk {
+    pub bytes: Vec<u8>,
+    /// The id of each page that is in the store. Empty for a chunk that was sent without using the store.
+    pub ids: Vec<Option<PageId>>,
+}
+
 /// The pages that a node has received.
 #[derive(Debug)]
 pub struct PageStore {
     /// One allocation, so that clearing it returns the memory to the kernel.
     pages: Vec<[u8; PAGE_BYTES]>,
+    /// The number of pages that have been cleared.
+    cleared: u64,
     pages_max: usize,
 }
 
@@ -113,14 +127,15 @@ impl PageStore {
     pub fn new(bytes_max: u64) -> Self {
         Self {
             pages: Vec::new(),
+            cleared: 0,
             pages_max: pages_in(bytes_max),
         }
     }
 
     /// Returns the chunk in a payload, or `None` if the payload only clears the store.
-    pub fn decode(&mut self, payload: &[u8]) -> Result<Option<Vec<u8>>, PageError> {
+    pub fn decode(&mut self, payload: &[u8]) -> Result<Option<Chunk>, PageError> {
         if payload.is_empty() {
-            self.pages = Vec::new();
+            self.cleared += std::mem::take(&mut self.pages).len() as u64;
             return Ok(None);
         }
 
@@ -132,7 +147,13 @@ impl PageStore {
         let (codes, mut rest) = rest.split_at_checked(4 * count).ok_or(PageError::Length)?;
 
         let mut chunk = Vec::with_capacity((count + 1) * PAGE_BYTES);
+        let mut ids = Vec::with_capacity(count);
         for code in codes.as_chunks().0.iter().copied().map(u32::from_le_bytes) {
+            ids.push(match code {
+                LITERAL => None,
+                NEW => Some(PageId(self.cleared + self.pages.len() as u64)),
+                number => Some(PageId(self.cleared + u64::from(number))),
+            });
             if code < NEW {
                 chunk.extend_from_slice(self.pages.get(code as usize).ok_or(PageError::Unknown(code))?);
                 continue;
@@ -150,7 +171,7 @@ impl PageStore {
         }
 
         chunk.extend_from_slice(rest);
-        Ok(Some(chunk))
+        Ok(Some(Chunk { bytes: chunk, ids }))
     }
 }
 
@@ -175,7 +196,11 @@ mod tests {
                     .collect();
                 let chunk = [pages.as_flattened(), &vec![7; random.usize(..99)]].concat();
                 let mut payload = index.encode(&HashedChunk::new(&chunk));
-                assert_eq!(store.decode(&payload), Ok(Some(chunk)), "seed {seed}");
+                assert_eq!(
+                    store.decode(&payload).unwrap().unwrap().bytes,
+                    chunk,
+                    "seed {seed}"
+                );
 
                 let place = random.usize(..payload.len().min(32));
                 payload[place] = random.u8(..);
@@ -194,10 +219,12 @@ mod tests {
         let (mut index, mut store) = (PageIndex::new(1 << 20), PageStore::new(1 << 20));
         let [first, second] = [(); 2].map(|()| index.encode(&HashedChunk::new(&[1; PAGE_BYTES])));
         assert_eq!((first.len(), second.len()), (8 + PAGE_BYTES, 8));
-        assert_eq!(store.decode(&first), store.decode(&second));
+        let before = store.decode(&first);
+        assert_eq!(before, store.decode(&second));
 
         assert_eq!(store.decode(&[]), Ok(None));
         assert_eq!(store.decode(&second), Err(PageError::Unknown(0)));
+        assert_ne!(before, store.decode(&first), "an id was used again");
         assert_eq!(PageStore::new(0).decode(&first), Err(PageError::Full));
     }
 }

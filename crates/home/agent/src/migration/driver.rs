@@ -242,7 +242,13 @@ impl<'a> Driver<'a, '_> {
             }
         };
 
+        let transferred = begun.elapsed();
         self.commit(source, target, &members)?;
+        debug!(
+            "process {} was paused for {pause:?} before its final stop, and then for {:?}, of which the transfer took {transferred:?}",
+            self.pid,
+            begun.elapsed()
+        );
         pause += begun.elapsed();
         let mut named = None;
         for (deputy, bytes) in &members {

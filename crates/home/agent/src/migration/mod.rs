@@ -40,6 +40,7 @@ use afield_jobs::FrozenJobs;
 use afield_link::migration::Refusal;
 use afield_link::wire::presentable;
 use afield_linux::Pid;
+use afield_linux::proc::Status;
 use afield_proto::place::Place;
 use afield_proto::reports::{Moved, Progress};
 use afield_rpc::CallError;
@@ -73,6 +74,10 @@ pub(super) use retry::RetryPolicy;
 
 /// The machine name used for home in a migration report ([`Moved`]).
 pub(crate) const HOME: &str = "home";
+
+/// Size from which a process that leaves home to balance its load is pre-copied. A smaller one reaches its free CPU
+/// sooner if it is captured only once, and other processes use home's CPU during its pause.
+const PRECOPY_BYTES_MIN: u64 = 16 << 20;
 
 /// Progress callback for a migration. Returning an error aborts the migration.
 pub(crate) type Watcher<'a> = dyn FnMut(Progress) -> Result<(), MoveError> + 'a;
@@ -324,10 +329,13 @@ impl Migrator {
             Some((deputy, source)) => {
                 driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
             }
-            None => driver.run(
-                &mut Natives::new(self, &session, (place, name, environment), purpose),
-                &mut target,
-            ),
+            None => {
+                if purpose == Purpose::Balancing && is_small(pid) {
+                    driver.retry_policy.may_precopy = false;
+                }
+                let mut source = Natives::new(self, &session, (place, name, environment), purpose);
+                driver.run(&mut source, &mut target)
+            }
         }
     }
 
@@ -437,6 +445,10 @@ impl Migrator {
         let mut jobs = first.map(|deputy| deputy.pid).chain(self.returned.pids());
         jobs.find(|&job| parent(job) == Some(pid)).unwrap_or(pid)
     }
+}
+
+fn is_small(pid: Pid) -> bool {
+    Status::of(pid).is_ok_and(|status| status.total_bytes(&["RssAnon", "VmSwap"]) < PRECOPY_BYTES_MIN)
 }
 
 /// Unwraps the reply to an RPC to `node`. Both a failure of the RPC and an error returned by the node become

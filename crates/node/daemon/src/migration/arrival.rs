@@ -58,19 +58,26 @@ pub(super) fn arrive(
         match step {
             Step::Fill(piece) => {
                 if filled.is_ok() {
-                    filled = filler
-                        .fill(&piece)
-                        .map_err(|error| format!("writing its memory: {error}"));
+                    let written = match precopy.as_mut().and_then(|precopy| precopy.heap.as_mut()) {
+                        Some(heap) => heap.fill(filler, &piece),
+                        None => filler.fill(&piece.bytes),
+                    };
+                    filled = written.map_err(|error| format!("writing its memory: {error}"));
                 }
             }
             Step::Filled(answer) => reply(answer, &filled),
             Step::Renew(guest, answer) => {
                 let renewed = match (restore.take(), precopy.take()) {
-                    (Some(restore), Some(precopy)) => precopy.renew(moves, *guest, restore),
+                    // A template must have all the pages that were received.
+                    (Some(restore), Some(precopy)) if filled.is_ok() => precopy.renew(moves, *guest, restore),
                     _ => Err(Refusal::new("no process was prepared for it")),
                 };
                 let renewed = renewed.map(|renewed| restore = Some(renewed));
                 reply(answer, &renewed.map_err(|refusal| refusal.to_string()));
+            }
+            // A fork of a template still has another process's pages.
+            Step::Complete(answer) if precopy.is_some() => {
+                reply(answer, &Err("its final state has not arrived".to_owned()));
             }
             Step::Complete(answer) => {
                 // Refuse now, while the guest is still intact at the source, instead of killing it later.

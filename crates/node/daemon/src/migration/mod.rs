@@ -6,6 +6,7 @@
 //!
 //! To shorten the pause, most memory is copied while the guest still runs ([`precopy`]). The target then
 //! creates the new process early, and applies the remaining state once the guest has stopped ([`renewal`]).
+//! The workers of a pool are forked from the first one to arrive ([`siblings`]).
 
 mod arrival;
 mod common;
@@ -14,6 +15,7 @@ mod descriptors;
 mod precopy;
 mod renewal;
 mod sharing;
+mod siblings;
 mod swap;
 
 use std::collections::HashMap;
@@ -23,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_intercept::SupervisorState;
 use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
-use afield_link::page_cache::PageStore;
+use afield_link::page_cache::{Chunk, PageStore};
 use afield_link::sharing::SharedDescriptors;
 use afield_linux::{Pid, lock};
 use afield_rpc::Answer;
@@ -60,7 +62,7 @@ pub enum Step {
     Departed,
     /// Gives a migration's target node a chunk of the guest's memory to write into the process being
     /// restored.
-    Fill(Vec<u8>),
+    Fill(Chunk),
     /// Asks the node to reply once all received pages are in the guest's memory.
     Filled(Answer<Result<(), String>>),
     /// Gives a migration's target node the guest's final state, once the guest has stopped. The node applies
@@ -110,6 +112,7 @@ pub struct Moves {
     memory_bytes: Option<u64>,
     state: Mutex<State>,
     pages: Mutex<PageStore>,
+    siblings: siblings::Siblings,
 }
 
 #[derive(Debug, Default)]
@@ -142,6 +145,7 @@ impl Moves {
         let store_bytes = memory_bytes.map_or(total_bytes, |limit| limit.min(total_bytes)) / 2;
         Self {
             pages: Mutex::new(PageStore::new(store_bytes)),
+            siblings: siblings::Siblings::new(store_bytes / 2),
             supervisor,
             spawner,
             booster,
@@ -215,7 +219,12 @@ impl Moves {
     ///
     /// Fails if the chunk is too large or home has sent too many unacknowledged chunks.
     pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
-        let bytes = piece.len();
+        let (bytes, ids) = (piece, Vec::new());
+        self.queue_chunk(pid, Chunk { bytes, ids })
+    }
+
+    fn queue_chunk(&self, pid: u64, piece: Chunk) -> Result<(), SessionError> {
+        let bytes = piece.bytes.len();
         let given = match u32::try_from(pid).map(Pid::new) {
             Ok(pid) if bytes <= FRAME_BYTES_MAX => self.queue_step(pid, Step::Fill(piece)),
             _ => Err(TrySendError::Full(Step::Fill(piece))),
@@ -232,8 +241,13 @@ impl Moves {
     /// Like [`Self::fill`], for a chunk that refers to stored pages. Its new pages are stored even if the move was aborted.
     pub fn fill_cached(&self, pid: u64, payload: &[u8]) -> Result<(), SessionError> {
         let chunk = afield_linux::lock(&self.pages).decode(payload);
-        let chunk = chunk.map_err(|error| SessionError::Violation(error.to_string()))?;
-        chunk.map_or(Ok(()), |chunk| self.fill(pid, chunk))
+        match chunk.map_err(|error| SessionError::Violation(error.to_string()))? {
+            Some(chunk) => self.queue_chunk(pid, chunk),
+            None => {
+                self.siblings.clear();
+                Ok(())
+            }
+        }
     }
 
     /// Starts migrating guest `pid` off this node, stopping the guest before any of its memory is copied.

@@ -6,14 +6,16 @@
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::channel;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use afield_image::Restore;
+use afield_image::{Clocks, Image, Restore};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
-use afield_trace::PrecopyState;
+use afield_trace::{PrecopyState, Watch};
+use tracing::debug;
 
+use super::siblings::{Heap, Sibling};
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
@@ -22,12 +24,15 @@ use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 /// guest's own descriptors.
 const FIRST_MAX: u64 = 8192;
 
+/// Number of descriptors that a forked process must have room for, besides two for each mapped file.
+const FORK_SPARE_MIN: usize = 16;
+
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A migrating guest's new process on the target node. It receives the guest's memory while the guest still
 /// runs on the source machine.
-pub(super) struct Precopy {
+pub(super) struct Precopy<'a> {
     /// The guest's working directory, IDs, resource limits and other process settings when pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
@@ -39,11 +44,14 @@ pub(super) struct Precopy {
     /// end at descriptor `number`.
     channel: OwnedFd,
     number: u32,
+    /// Set if the guest has much memory in common with other processes at its source.
+    pub(super) heap: Option<Heap<'a>>,
+    is_forked: bool,
 }
 
 /// Creates the process and memory mappings for a guest that is migrating to this node. They receive the
 /// guest's pages while the guest still runs on the source machine (pre-copy).
-pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
+pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy<'_>), Refusal> {
     let supervisor = &moves.supervisor;
     let MovedGuest {
         mut spawn,
@@ -52,8 +60,9 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         ..
     } = guest;
     let pid = spawn.pid;
-    let image = arrival::decode(&image, mapped.len())?;
-    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
+    let mut image = arrival::decode(&image, mapped.len())?;
+    // They have no pages to pre-copy, and their descriptors would take numbers that the guest needs.
+    image.remove_semaphores();
     if mapped.iter().any(|file| matches!(file, Inherited::Handle { .. })) {
         return Err(Refusal::new("it has mapped a descriptor from home"));
     }
@@ -65,6 +74,25 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         .get(libc::RLIMIT_NOFILE as usize)
         .map_or(0, |limit| limit.0);
     let first = limit.clamp(3, FIRST_MAX) as u32;
+
+    // The guest's clocks keep running while it waits for a sibling.
+    let offsets = image.clocks.later(Clocks(spawn.clocks_ns)).minus(Clocks::now());
+    let (heap, sibling) = moves.siblings.join(&image).unzip();
+    spawn.clocks_ns = offsets.plus(Clocks::now()).0;
+
+    // A fork already has its limit on descriptors, so the temporary ones must be below it.
+    let has_room = first as usize >= 2 * mapped.len() + FORK_SPARE_MIN;
+    if let Some(sibling) = sibling
+        .flatten()
+        .filter(|sibling| has_room && sibling.fits(&spawn, &image))
+    {
+        let task = Task::Fork(Box::new(spawn.clone()), Arc::clone(&sibling.template));
+        match arrival::start(moves, pid, task) {
+            Ok(()) => return prepare_forked(moves, (spawn, image, &mapped), first, (heap, sibling)),
+            Err(refusal) => debug!("{pid} is not forked from its sibling: {refusal}"),
+        }
+    }
+
     let mut files = Vec::with_capacity(image.files.len());
     let mut objects = mapped.iter().cloned();
     let mut number = first;
@@ -97,16 +125,73 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         first,
         channel: ours.into(),
         number,
+        heap,
+        is_forked: false,
     };
     Ok((restore?, precopy))
 }
 
-impl Precopy {
+/// Gives a fork of a sibling's template the guest's mappings. Its descriptors stay below `limit`.
+fn prepare_forked<'a>(
+    moves: &Moves,
+    (spawn, image, mapped): (Spawn, Image, &[Inherited]),
+    limit: u32,
+    (mut heap, sibling): (Option<Heap<'a>>, Arc<Sibling>),
+) -> Result<(Restore, Precopy<'a>), Refusal> {
+    let (tracer, pid) = (&moves.supervisor.tracer, spawn.pid);
+    let number = limit - 2;
+    let first = number - mapped.len() as u32;
+    let template = Arc::clone(&sibling.template);
+    let (restore, channel) =
+        tracer.run(move |tracer| tracer.migrations.begin_forked((pid, image), &template, number))??;
+
+    let files = (3..).zip(mapped.iter().cloned());
+    let files = files.map(|(number, object)| Descriptor { number, object });
+    send_descriptors(moves, files.collect(), channel.try_clone()?)?;
+    sharing::note_mapped(&moves.supervisor, pid, mapped);
+    let restore = tracer.run(move |tracer| {
+        tracer
+            .migrations
+            .map_forked(pid, restore, number + 1, first..number)
+    })??;
+
+    let seekable = sibling.seekable.clone();
+    if let Some(heap) = &mut heap {
+        heap.inherit(sibling, restore.inherited().to_vec());
+    }
+    let precopy = Precopy {
+        spawn,
+        seekable,
+        first,
+        channel,
+        number,
+        heap,
+        is_forked: true,
+    };
+    Ok((restore, precopy))
+}
+
+/// Opens `descriptors` in the sandbox, and sends them to the process at the other end of `channel`.
+fn send_descriptors(moves: &Moves, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), Refusal> {
+    let (answer, sent) = mpsc::channel();
+    let transfer = DescriptorTransfer {
+        descriptors,
+        channel,
+        answer,
+    };
+    // The spawner lives as long as the session.
+    let _ = moves.spawner.send(Task::SendDescriptors(transfer));
+    sent.recv_timeout(REOPEN_TIMEOUT)
+        .map_err(|_| Refusal::new("timed out reopening its files"))?
+        .map_err(|error| Refusal::new(error.to_string()))
+}
+
+impl Precopy<'_> {
     /// Applies a migrating guest's final state to its new process. That process has received most of the
     /// guest's memory in advance; the remaining pages follow separately. After an error, the process is
     /// unusable.
     pub(super) fn renew(
-        self,
+        mut self,
         moves: &Moves,
         guest: MovedGuest,
         restore: Restore,
@@ -123,8 +208,13 @@ impl Precopy {
             image,
         } = guest;
         let pid = spawn.pid;
+        let restore = self.end_heap(moves, restore)?;
         self.refuse_changes(&spawn)?;
         let image = arrival::decode(&image, mapped.len())?;
+        let restore = match self.is_forked {
+            true => self.adapt_fork(moves, (&spawn, &image), restore)?,
+            false => restore,
+        };
         arrival::note(supervisor, pid, &image, (of_children, death_signal));
 
         // Files mapped since the pre-copy started are opened along with the guest's descriptors.
@@ -158,23 +248,78 @@ impl Precopy {
             umask: spawn.umask,
             files,
         };
-        let (answer, sent) = channel();
-        let furnishing = DescriptorTransfer {
-            descriptors,
-            channel: self.channel,
-            answer,
-        };
-        // The spawner lives as long as the session.
-        let _ = moves.spawner.send(Task::SendDescriptors(furnishing));
-        sent.recv_timeout(REOPEN_TIMEOUT)
-            .map_err(|_| Refusal::new("timed out reopening its files"))?
-            .map_err(|error| Refusal::new(error.to_string()))?;
+        send_descriptors(moves, descriptors, self.channel)?;
         sharing::note_mapped(supervisor, pid, &mapped);
         let renewed = supervisor
             .tracer
             .run(move |tracer| tracer.migrations.finish_precopy(pid, restore, image, &renewal))?;
         arrival::note_locks(supervisor, pid, &locked);
         renewed
+    }
+
+    /// Discards the inherited pages that are not the guest's, and leaves a template for its siblings if that helps.
+    fn end_heap(&mut self, moves: &Moves, mut restore: Restore) -> Result<Restore, Refusal> {
+        let Some(heap) = self.heap.take() else {
+            return Ok(restore);
+        };
+        let (tracer, pid) = (&moves.supervisor.tracer, self.spawn.pid);
+
+        if let Some(received) = heap.received() {
+            let discarded = tracer.run(move |_| restore.discard_except(&received).map(|()| restore))?;
+            restore = discarded.map_err(|error| error.to_string())?;
+        }
+
+        let Some(pages) = heap.template_pages() else {
+            return Ok(restore);
+        };
+        let (template, restore) =
+            tracer.run(move |tracer| (tracer.migrations.fork_template(pid, &mut restore), restore))?;
+        match template {
+            Ok(template) => heap.leave(template, pages, (&self.spawn, &self.seekable)),
+            Err(refusal) => debug!("{pid} leaves no template: {refusal}"),
+        }
+        Ok(restore)
+    }
+
+    /// Makes up for the time namespace and the seccomp filter of a fork, which were made for its sibling.
+    fn adapt_fork(
+        &self,
+        moves: &Moves,
+        (spawn, image): (&Spawn, &Image),
+        mut restore: Restore,
+    ) -> Result<Restore, Refusal> {
+        let pid = spawn.pid;
+        let leader = moves
+            .supervisor
+            .mount
+            .guests
+            .leader_of(pid)
+            .ok_or("it was killed")?;
+        let lag = Clocks::of(leader).lag_behind(image.clocks);
+        if lag > Clocks::TOLERANCE {
+            return Err(Refusal::new("its clocks are ahead of its sibling's"));
+        }
+        std::thread::sleep(lag);
+
+        if !self.misses_seeks(spawn) {
+            return Ok(restore);
+        }
+        let installed = moves.supervisor.tracer.run(move |tracer| {
+            let installed =
+                tracer
+                    .migrations
+                    .install_filter(&mut tracer.tracees, pid, &mut restore, Watch::Seeks);
+            installed.map(|()| restore)
+        });
+        Ok(installed??)
+    }
+
+    /// Returns whether the guest has a file whose offset home keeps, and whose `lseek` the filter would not intercept.
+    fn misses_seeks(&self, now: &Spawn) -> bool {
+        now.descriptors.iter().any(|descriptor| {
+            matches!(descriptor.object, Inherited::Handle { stream: false, .. })
+                && !self.seekable.contains(&descriptor.number)
+        })
     }
 
     /// Checks that the process prepared for a migrating guest still matches the guest. The guest kept running
@@ -202,11 +347,7 @@ impl Precopy {
         if now.limits != then.limits {
             return changed("its limits");
         }
-        let seekable = |descriptor: &Descriptor| {
-            matches!(descriptor.object, Inherited::Handle { stream: false, .. })
-                && !self.seekable.contains(&descriptor.number)
-        };
-        match now.descriptors.iter().any(seekable) {
+        match !self.is_forked && self.misses_seeks(now) {
             true => changed("files whose offset home keeps"),
             false => Ok(()),
         }

@@ -74,7 +74,7 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
 /// Returns whether a restored process needs a new [page of migration data](crate::origin) for its CPU
 /// description or its clocks. The page records which CPU the program started on. It also holds offsets that
 /// keep the CPU-time clocks from restarting at zero.
-fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
+pub(super) fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
     // The clocks alone are no reason to fail a move.
     let continues_clocks = image.cpu_time_ns > 0
         && may_add_code
@@ -164,6 +164,16 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         },
         foreign: code(&wanted).filter(|_| !is_known).map(|code| (to, code.start)),
     })
+}
+
+/// Prepares to inject calls into the stopped fork `tid` of a process that has `layout`.
+pub(super) fn inherit(tid: Pid, layout: &Layout) -> Result<(Injector, Caller), Error> {
+    let (mut injector, caller) = (Injector::new(tid)?, Caller::prepare(tid)?);
+    let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+    let call = Call::new(nr::MPROTECT, [layout.scratch.start, STUB_PAGE_BYTES, access]);
+    injector.call_checked(&caller, "memory for calls", call)?;
+    injector.place_stub(&caller, layout.scratch.start, RECORDS)?;
+    Ok((injector, caller))
 }
 
 /// The layout of a vDSO. The slice holds the name and address range of each code or data mapping. The final

@@ -169,10 +169,12 @@ impl Restore {
         Ok(())
     }
 
-    /// Creates the image's mappings.
+    /// Creates those of the image's mappings that the process has not inherited.
     pub(super) fn map(&mut self) -> Result<(), Error> {
         let mappings = self.image.mappings.iter().enumerate();
-        let parts = mappings.filter(|(_, mapping)| !mapping.is_kernel());
+        let parts = mappings.filter(|(_, mapping)| {
+            !mapping.is_kernel() && !crate::reuse::contains(&self.inherited, mapping.span)
+        });
         let parts: Vec<(usize, Span)> = parts.map(|(index, mapping)| (index, mapping.span)).collect();
         self.map_parts(&parts)?;
         self.advise()

@@ -12,6 +12,7 @@ mod files;
 mod memory;
 mod process;
 mod renew;
+mod template;
 mod threads;
 mod vdso;
 
@@ -34,6 +35,7 @@ use layout::Layout;
 
 pub use bindings::Binding;
 pub use skeleton::SKELETON;
+pub use template::Template;
 
 mod layout;
 mod skeleton;
@@ -50,6 +52,8 @@ pub struct Restore {
     files: Vec<i32>,
     /// Descriptors of mapped files that stay open after the restore.
     kept_files: Vec<i32>,
+    /// The ranges that the process has inherited from a [`Template`], in ascending order.
+    inherited: Vec<Span>,
     may_unshare_time: bool,
     is_adapted: bool,
 }
@@ -84,6 +88,7 @@ impl Restore {
             image,
             files: files.to_vec(),
             kept_files: Vec::new(),
+            inherited: Vec::new(),
             may_unshare_time: false,
             is_adapted: false,
         };

@@ -90,7 +90,12 @@ impl Restore {
         let close = unused.iter().filter(|file| !self.files.contains(file));
         let close: Vec<Call> = close.map(|&file| Call::new(nr::CLOSE, [file as u64])).collect();
         self.injector.run(&self.caller, &close)?;
-        self.drop_absent()
+
+        self.check_inherited()?;
+        match self.image.present.take() {
+            Some(present) => self.discard_except(&present),
+            None => Ok(()),
+        }
     }
 
     /// Returns the address ranges whose mappings have changed since the earlier image `former`, in ascending
@@ -156,20 +161,19 @@ impl Restore {
         changes
     }
 
-    /// Discards pre-copied pages that the program has since released.
-    fn drop_absent(&mut self) -> Result<(), Error> {
+    /// Discards the process's private pages outside the sorted ranges `present`.
+    ///
+    /// # Errors
+    /// After an error the process is unusable.
+    pub fn discard_except(&mut self, present: &[Span]) -> Result<(), Error> {
         const STEP: &str = "scanning pages";
-        let Some(present) = self.image.present.take() else {
-            return Ok(());
-        };
-
         let pagemap = File::open(format!("/proc/{}/pagemap", self.leader.outer)).step(STEP)?;
         let mut here = Vec::new();
         for mapping in self.image.mappings.iter().filter(|mapping| mapping.is_private()) {
             pages::find_present(&pagemap, mapping.span, &mut here).step(STEP)?;
         }
 
-        let calls: Vec<Call> = without(&here, &present)
+        let calls: Vec<Call> = without(&here, present)
             .iter()
             .map(|span| {
                 Call::new(
@@ -187,7 +191,7 @@ impl Restore {
 
 /// Returns whether two images of a process have the same vDSO at the same address. They differ if the process
 /// has called `execve` in between.
-fn has_same_kernel(one: &Image, other: &Image) -> bool {
+pub(super) fn has_same_kernel(one: &Image, other: &Image) -> bool {
     let parts = |image: &Image| -> Vec<(Span, Content)> {
         let parts = image.mappings.iter().filter(|mapping| mapping.is_kernel());
         parts
@@ -228,7 +232,7 @@ fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) 
 
 /// Returns the parts of the address ranges `spans` that lie outside `others`. Both inputs and the result are
 /// in ascending order.
-fn without(spans: &[Span], others: &[Span]) -> Vec<Span> {
+pub(super) fn without(spans: &[Span], others: &[Span]) -> Vec<Span> {
     let mut rest = Vec::new();
     let mut others = others.iter().peekable();
 
