@@ -45,8 +45,7 @@ pub fn state_directory(program: &Path, machine: &str) -> Result<PathBuf, BridgeE
     let mut directory = bridge::directory_of(program, machine);
     if let Some(local) = substitute_for(program) {
         // A mark for each machine of a cluster would count against the quota.
-        let is_named = BatchJob::current().is_none() && machine == host_name();
-        bridge::mark_shared(program, is_named.then_some(machine))?;
+        bridge::mark_shared(program, BatchJob::current().is_none().then(host_name).as_deref())?;
         directory = local.join(directory.file_name().unwrap_or_default());
     }
     let Some(job) = BatchJob::current() else {
