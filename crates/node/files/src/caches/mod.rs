@@ -80,6 +80,15 @@ impl LastEvents {
         }
     }
 
+    /// Like [`note`](Self::note) for an event that is not the latest, and that concerns all inodes if `inode` is `None`.
+    fn note_late(&mut self, inode: Option<u64>, then: u64, now: u64) {
+        match inode {
+            Some(inode) if self.is_after(inode, then) => {}
+            Some(inode) if self.by_inode.len() < CHANGED_MAX => self.note(inode, then),
+            _ => self.note_all(now),
+        }
+    }
+
     fn note_all(&mut self, now: u64) {
         self.by_inode.clear();
         self.others = now;
@@ -108,6 +117,8 @@ pub struct Caches {
     /// When guests last modified each inode, according to the logical clock `changes`. Attributes requested
     /// from home before that time may be stale.
     changed: LastEvents,
+    /// The inodes that home has invalidated with the previous frame and with the latest, and when.
+    reported: [Vec<(Option<u64>, u64)>; 2],
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
     /// Whether the node derives entries of `prefetched` from guests' changes.
@@ -138,6 +149,17 @@ impl Caches {
         }
         self.fixed_entries.touch(touched);
         touched.invalidate(&mut self.prefetched, &mut self.attributes)
+    }
+
+    /// Records that another frame from home is about to be handled.
+    ///
+    /// A reply can be older than an invalidation that precedes it, and home then repeats that after the reply. This is too
+    /// late if a frame between the two has told guests of the change, so such a reply must not be cached at all.
+    pub fn begin_frame(&mut self) {
+        for (inode, then) in self.reported[0].drain(..) {
+            self.changed.note_late(inode, then, self.changes);
+        }
+        self.reported.swap(0, 1);
     }
 
     /// Returns whether guests have left `inode` unmodified since logical time `changes`. A modification
@@ -281,6 +303,14 @@ impl Caches {
     pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
         self.creations.changed(&change, &self.kernel_cache);
         self.fixed_entries.changed(&change);
+        let inode = match change {
+            Change::Everything => None,
+            Change::Name { directory: inode, .. }
+            | Change::Attributes { inode }
+            | Change::Contents { inode } => Some(inode),
+        };
+        self.changes += 1;
+        self.reported[1].push((inode, self.changes));
 
         match change {
             Change::Everything => {

@@ -180,6 +180,7 @@ impl Client {
     /// Fails if too many frames wait.
     pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
         self.read_ahead.invalidate();
+        self.caches.begin_frame();
         if is_paging {
             return Ok(Some(frame));
         }
@@ -211,6 +212,7 @@ impl Client {
     pub fn poll_frame(&mut self) -> Option<Frame> {
         let frame = self.gate.next_frame()?;
         self.read_ahead.invalidate();
+        self.caches.begin_frame();
         Some(frame)
     }
 
