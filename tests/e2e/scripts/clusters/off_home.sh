@@ -4,6 +4,10 @@ grep compute_at_home refusal
 
 touch queued
 echo 'int a;' > a.c
+# A signal ends a program that waits for a node, although its shell had a handler.
+afield run --spread -- sh -c 'trap : TERM; (until grep -q seccomp /proc/$$/wchan; do sleep 0.05; done; kill $$) & exec gcc -c a.c' ||
+    [ $? = 143 ]
+
 afield run --spread -- bash -c '(until [ -e end ]; do :; done) & echo $! > worker; gcc -c a.c; wait $!' &
 job=$!
 await eval 'afield log | grep -q "frozen until a node"'

@@ -26,6 +26,26 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum time without a start while compilers run, which end by themselves.
 const COMPILER_STALL_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// Maximum number of delayed threads that are checked for signals in one interval.
+const SIGNAL_CHECKS_MAX: usize = 8;
+
+/// Returns whether a thread has a pending signal that ends a new program.
+fn is_terminated(tid: Pid) -> bool {
+    let fatal = [
+        libc::SIGHUP,
+        libc::SIGINT,
+        libc::SIGQUIT,
+        libc::SIGALRM,
+        libc::SIGTERM,
+    ];
+    let Ok(status) = proc::Status::of(tid) else {
+        return false;
+    };
+    let set = |name| status.mask(name).unwrap_or(0);
+    let deliverable = (set("SigPnd") | set("ShdPnd")) & !set("SigBlk") & !set("SigIgn");
+    fatal.iter().any(|signal| deliverable & 1 << (signal - 1) != 0)
+}
+
 #[derive(Debug)]
 struct Delayed {
     call: Notification,
@@ -39,6 +59,8 @@ pub struct Throttle {
     delayed: VecDeque<Delayed>,
     last_start: Option<Instant>,
     pub next_check: Option<Instant>,
+    /// The index in `delayed` of the next thread to check for signals.
+    next_signal_check: usize,
 }
 
 impl Supervisor {
@@ -100,6 +122,7 @@ impl Supervisor {
 
         let stalled = now.saturating_duration_since(*self.throttle.last_start.get_or_insert(now));
         if !self.has_room(stalled) {
+            self.release_terminated();
             self.throttle.next_check = Some(now + CHECK_INTERVAL);
             return;
         }
@@ -116,6 +139,28 @@ impl Supervisor {
         }
         self.throttle.next_check = self.throttle.delayed.front().map(|_| now);
         self.throttle.last_start = self.throttle.next_check;
+    }
+
+    /// Lets the delayed programs start that a pending signal will end at once. Until then their parent's handler is still
+    /// installed, so the kernel does not end the wait.
+    fn release_terminated(&mut self) {
+        let listeners = &self.listeners;
+        let mut checks = SIGNAL_CHECKS_MAX;
+        let (queue, next) = (&mut self.throttle.delayed, &mut self.throttle.next_signal_check);
+        while checks > 0 && *next < queue.len() {
+            checks -= 1;
+            let Delayed { call, listener, .. } = queue[*next];
+            match listeners.iter().find(|one| one.file.as_raw_fd() == listener) {
+                Some(listener) if is_terminated(call.tid) => {
+                    filter::continue_call(&listener.file, call.id);
+                    queue.remove(*next);
+                }
+                _ => *next += 1,
+            }
+        }
+        if *next >= queue.len() {
+            *next = 0;
+        }
     }
 
     /// Lets all delayed programs start at home.
