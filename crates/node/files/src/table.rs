@@ -95,6 +95,7 @@ pub enum Purpose {
 #[derive(Debug, Clone, Copy)]
 pub struct PendingOpen {
     pub is_read_only: bool,
+    pub is_exclusive: bool,
     /// The file is opened read-write, which allows shared writable mappings.
     pub is_mappable: bool,
     /// The file must bypass the page cache even if home declares it cacheable.
@@ -111,6 +112,7 @@ impl PendingOpen {
     pub fn new(opcode: Opcode, flags: u32, requested_at: Instant) -> Self {
         let access = flags as i32 & libc::O_ACCMODE;
         Self {
+            is_exclusive: opcode == Opcode::Create && flags & libc::O_EXCL as u32 != 0,
             is_read_only: opcode == Opcode::OpenDirectory
                 || opcode == Opcode::Open && access == libc::O_RDONLY,
             is_mappable: access == libc::O_RDWR,

@@ -193,7 +193,10 @@ fn by_handler(
         }
 
         Handler::Accept => return home_objects::accept(supervisor, call),
-        Handler::Receive => sockets::receive(supervisor, call)?,
+        Handler::Receive => {
+            afield_mount::fs::home::note_receive(&supervisor.mount);
+            sockets::receive(supervisor, call)?
+        }
         Handler::Send => sockets::send(supervisor, call)?,
         Handler::SocketOption => return sockets::set_option(supervisor, forwarder, call),
     }))

@@ -40,6 +40,16 @@ afield explain $(job "$imports") > waits
 cat waits
 awk '/^    open / { opens += $2 } END { exit opens >= 100 }' waits
 
+# A prefetched open does not outlast a lock, after which the job would overwrite another client's update, or a message.
+mkfifo pipe
+declare -A syncs=([31]='exec 9< shared/tree/a; flock 9' [108]='exec 9<> pipe; echo >&9; read <&9')
+for n in ${!syncs[@]}; do
+    job "$imports"
+    job "read a < shared/packages/77/module; read a < shared/packages/154/module
+         echo more >> server/packages/$n/module; ${syncs[$n]}; cat shared/packages/$n/module" > seen
+    cmp server/packages/$n/module seen
+done
+
 afield agent stop
 export AFIELD_FILES_CACHE_SHARED=0
 trips

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
+use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenReply, open_reply_flag};
 use afield_link::control::OPENED_REPORTED_MAX;
 use afield_link::invalidation::Change;
 use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Errno;
-use zerocopy::IntoBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::listing::Listing;
 use super::opens::OpenKey;
@@ -193,6 +193,14 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
+    fn is_single_use(&self) -> bool {
+        let (HomeResource::Open { .. }, Payload::Answer(Ok(body))) = (self.resource, &self.payload) else {
+            return false;
+        };
+        OpenReply::read_from_prefix(body)
+            .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::SINGLE_USE != 0)
+    }
+
     /// Returns the inodes under which the cache indexes this prefetched FUSE reply. A lookup reply is indexed
     /// only under the inode that was found. The parent directory is left out because it may have very many
     /// cached lookups.
@@ -233,6 +241,8 @@ pub struct PrefetchCache {
     by_inode: HashMap<u64, BTreeSet<u64>>,
     /// An index of the prefetched FUSE lookup replies by parent directory. The values are keys into `held`.
     names: HashMap<u64, BTreeSet<u64>>,
+    /// The entries that are opens on shared file systems.
+    single_use: BTreeSet<u64>,
     bytes: usize,
     /// The inodes that guests have modified. Prefetched replies about them are rejected, because home may
     /// have sent those replies before seeing the change. An inode leaves the set when home confirms the
@@ -328,6 +338,9 @@ impl PrefetchCache {
     fn insert(&mut self, held: CacheEntry) {
         self.next += 1;
         let number = self.next;
+        if held.is_single_use() {
+            self.single_use.insert(number);
+        }
         self.numbers.insert(held.question.clone(), number);
         for inode in held.inodes() {
             self.by_inode.entry(inode).or_default().insert(number);
@@ -341,6 +354,7 @@ impl PrefetchCache {
 
     fn remove(&mut self, number: u64) -> Option<CacheEntry> {
         let held = self.held.remove(&number)?;
+        self.single_use.remove(&number);
         self.bytes -= held.bytes();
         self.numbers.remove(&held.question);
         for inode in held.inodes() {
@@ -355,6 +369,15 @@ impl PrefetchCache {
             }
         }
         Some(held)
+    }
+
+    /// Drops the opens of files that can change unreported. Returns what home must release.
+    pub fn drop_single_use(&mut self) -> Vec<HomeResource> {
+        let numbers = std::mem::take(&mut self.single_use);
+        numbers
+            .into_iter()
+            .flat_map(|number| self.evict(number))
+            .collect()
     }
 
     fn evict(&mut self, number: u64) -> Vec<HomeResource> {

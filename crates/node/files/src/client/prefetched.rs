@@ -32,6 +32,13 @@ use crate::request::{data_reply, error_reply, is_special};
 const LINK_BYTES_MAX: usize = 4096;
 
 impl Client {
+    /// Records that a guest takes a lock or reads a message, from which it may learn of another client's change to a shared
+    /// file system. Its next `open` must show that change, so the prefetched opens there are dropped.
+    pub fn handle_synchronization(&mut self) {
+        let opens = self.caches.prefetched.drop_single_use();
+        self.release(opens);
+    }
+
     /// Handles a [`Prefetch`](afield_link::frame::Kind::Prefetch) frame with ID `id`.
     ///
     /// # Errors

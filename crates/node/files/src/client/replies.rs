@@ -114,6 +114,16 @@ impl Client {
             self.check_body(&request, reply.body())?;
         }
 
+        // A new name can serve as a lock.
+        use Opcode::{Link, MakeDirectory, SetLock, SetLockWait, SymbolicLink};
+        if matches!(
+            request.opcode,
+            SetLock | SetLockWait | MakeDirectory | Link | SymbolicLink
+        ) || matches!(&request.purpose, Purpose::Open(how) if how.is_exclusive)
+        {
+            self.handle_synchronization();
+        }
+
         let (thread, error) = (request.thread, reply.error);
         let mut treatment = Treatment::Plain;
         match std::mem::take(&mut request.purpose) {

@@ -343,6 +343,9 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Errn
         return Ok(Outcome::Reply(data_reply(request.header.unique, &[&body?])));
     }
 
+    if request.opcode == Opcode::Read && request.header.inode & (HANDLE | SPECIAL) != 0 {
+        home::note_receive(shared);
+    }
     match request.opcode {
         Opcode::Init => initialise(files, &request),
         Opcode::Interrupt => {

@@ -275,6 +275,11 @@ pub fn status(shared: &Arc<Shared>, call: StatCall<'_>) -> Option<Result<(Statx,
     )
 }
 
+/// Records that a guest reads from a pipe, socket or terminal at home.
+pub fn note_receive(shared: &Arc<Shared>) {
+    step(shared, Sending::Later, Client::handle_synchronization);
+}
+
 /// Closes idle files, drops expired prefetched replies and wakes pollers. Call once per second.
 pub fn tick(shared: &Arc<Shared>) {
     step(shared, Sending::Now, Client::handle_tick);
