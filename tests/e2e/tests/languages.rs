@@ -80,7 +80,7 @@ cases! {
 
 cases! {
     python_threads: python(PYTHON_THREADS);
-    python_multiprocessing: python(PYTHON_MULTIPROCESSING);
+    python_multiprocessing [long]: python(PYTHON_MULTIPROCESSING);
     python_signals: python(PYTHON_SIGNALS).killed_by(libc::SIGKILL);
     python_files: python(PYTHON_FILES);
     python_modules: Case::guest(script!("languages/python_modules.sh")).tools(&["python3"]);

@@ -68,6 +68,7 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
 }
 
 #[test]
+#[ignore = "long run"]
 fn programs_on_one_node_exchange_messages() {
     let Some(mut arena) = begin("programs_on_one_node_exchange_messages", 0) else {
         return;

@@ -51,7 +51,7 @@ modes! {
     build_tool_on_a_node in a_build_tool_is_recognized_on_a_node [remote];
     node_killed in a_killed_node_is_named [remote];
     interrupted in ctrl_c_ends_all_programs [remote];
-    cmake in a_project_with_cmake_and_ninja [remote];
+    cmake in a_project_with_cmake_and_ninja [long_remote];
 }
 
 const BOUND: Duration = Duration::from_secs(60);

@@ -55,7 +55,7 @@ const BATCH_WORKERS: &[(Site, Channel)] = &[
 modes! {
     in_turn [remote]: |mode| check(mode, 0, Runs::new("in_turn", rounds(8, 60)), take_turns);
     in_turn_far [remote]: |mode| check(mode, 1_000, Runs::new("in_turn_far", rounds(2, 15)), take_turns);
-    together [remote]: |mode| check(mode, 0, Runs::new("together", rounds(15, 100)), run_together);
+    together [long_remote]: |mode| check(mode, 0, Runs::new("together", rounds(15, 100)), run_together);
     together_far [remote]: |mode| check(mode, 1_000, Runs::new("together_far", rounds(4, 50)), run_together);
 }
 

@@ -144,15 +144,15 @@ fn random_changes() -> Workload {
 afield_e2e::cases! {
     make_install_scratch: make_install().scratch();
     make_install_encrypted: make_install().encrypted("");
-    make_install_combined: make_install().encrypted("--scratch");
+    make_install_combined [long]: make_install().encrypted("--scratch");
     pip_install_scratch [long]: pip_install().scratch();
     pip_install_encrypted [long]: pip_install().encrypted("");
     pip_install_combined [long]: pip_install().encrypted("--scratch");
     git_scratch: git().scratch();
-    git_encrypted: git().encrypted("");
+    git_encrypted [long]: git().encrypted("");
     git_combined [long]: git().encrypted("--scratch");
     sqlite_scratch: sqlite().scratch();
-    sqlite_encrypted: sqlite().encrypted("");
+    sqlite_encrypted [long]: sqlite().encrypted("");
     sqlite_combined: sqlite().encrypted("--scratch");
     first_changes_scratch: first_changes().scratch();
     first_changes_combined: first_changes().encrypted("--scratch");
