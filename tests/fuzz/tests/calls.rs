@@ -426,7 +426,7 @@ impl Home for StubPeer {
         Ok(())
     }
 
-    fn stop(&self, _: Pid, _: u32) -> Result<(), ()> {
+    fn stop(&self, _: Pid, _: u32, _: bool) -> Result<(), ()> {
         Ok(())
     }
 
@@ -532,7 +532,7 @@ fn control_calls() {
         .unwrap();
     home.exit(Pid::new(5), 256, Usage::default()).unwrap();
     home.reap(Pid::new(4), Pid::new(5)).unwrap();
-    home.stop(Pid::new(5), 19).unwrap();
+    home.stop(Pid::new(5), 19, true).unwrap();
     let held = [
         DescriptorTarget::File(9),
         DescriptorTarget::Object(8),

@@ -442,7 +442,7 @@ fn call_every_procedure(s: &mut Scene) {
             "name" => home.name(afield_linux::Pid::new(pid), Vec::new()),
             "title" => home.title(afield_linux::Pid::new(pid), Vec::new()),
             "exit" => home.exit(afield_linux::Pid::new(pid), libc::SIGKILL, Default::default()),
-            "stop" => home.stop(afield_linux::Pid::new(pid), libc::SIGSTOP as u32),
+            "stop" => home.stop(afield_linux::Pid::new(pid), libc::SIGSTOP as u32, false),
             "ignores" => home.ignores(afield_linux::Pid::new(pid), libc::SIGTSTP as u32, true),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
             "starves" => home.starves(afield_linux::Pid::new(pid)),

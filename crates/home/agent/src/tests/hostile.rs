@@ -109,7 +109,7 @@ fn a_hostile_node_loses_its_session() {
             "descriptors beyond 4096",
         ),
         (
-            |node, pid| node.home.stop(pid, libc::SIGKILL as u32).unwrap(),
+            |node, pid| node.home.stop(pid, libc::SIGKILL as u32, false).unwrap(),
             "signal 9 is not a stop signal",
         ),
         (
