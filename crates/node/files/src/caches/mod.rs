@@ -55,6 +55,9 @@ use self::query_cache::{InodeQuery, QueryCache};
 use self::touched::Modifications;
 use crate::attribute_changes::AcceptedOwners;
 
+/// Maximum total size of cached symbolic link targets.
+const LINKS_BYTES_MAX: usize = 8 << 20;
+
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
 /// are treated as just changed or read.
 const CHANGED_MAX: usize = 1 << 14;
@@ -121,6 +124,9 @@ pub struct Caches {
     reported: [Vec<(Option<u64>, u64)>; 2],
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
+    /// Cached symbolic link targets by inode; `links_bytes` is their total length.
+    pub links: HashMap<u64, Box<[u8]>>,
+    links_bytes: usize,
     /// Whether the node derives entries of `prefetched` from guests' changes.
     pub ignores_own_changes: bool,
 }
@@ -299,6 +305,20 @@ impl Caches {
         }
     }
 
+    pub fn learn_link(&mut self, inode: u64, target: &[u8]) {
+        if self.kernel_cache.is_watched(inode) && self.links_bytes + target.len() <= LINKS_BYTES_MAX {
+            self.forget_link(inode);
+            self.links_bytes += target.len();
+            self.links.insert(inode, target.into());
+        }
+    }
+
+    fn forget_link(&mut self, inode: u64) {
+        if let Some(target) = self.links.remove(&inode) {
+            self.links_bytes -= target.len();
+        }
+    }
+
     /// Drops what another process's `change` makes stale, except prefetched replies. Returns the handles to close.
     pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
         self.creations.changed(&change, &self.kernel_cache);
@@ -317,6 +337,8 @@ impl Caches {
                 self.answers.forget_all();
                 self.attributes.forget_all();
                 self.new_files.forget_all();
+                self.links.clear();
+                self.links_bytes = 0;
                 self.opens.invalidate_all()
             }
             Change::Name { directory, .. } => {
@@ -337,6 +359,7 @@ impl Caches {
     }
 
     fn drop_inode(&mut self, inode: u64) -> Vec<HandleToClose> {
+        self.forget_link(inode);
         self.answers.forget(inode);
         self.forget_data(inode);
         self.opens.invalidate(inode)

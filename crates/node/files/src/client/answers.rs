@@ -163,6 +163,11 @@ impl Client {
         )
     }
 
+    /// The kernel itself caches the targets of links only on the root file system.
+    pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        exchange.answer(self.caches.links.get(&exchange.inode())?)
+    }
+
     pub(super) fn answer_query(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let query = InodeQuery::of(&exchange.request);
         let query = query.filter(|_| self.has_service_credentials(&exchange.request.header))?;

@@ -147,6 +147,7 @@ impl Success<'_> {
                     caches.cache_negative_entry(directory, old.clone());
                 }
             }
+            ReplyEffect::Link => caches.learn_link(sent.inode, body),
             ReplyEffect::Listing => {
                 let place = (directory, self.connection);
                 caches.learn_listing(place, body, passing, (sent.sent_at, self.now));

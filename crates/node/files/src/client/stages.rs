@@ -116,6 +116,7 @@ const STAGES: &[Stage] = {
         always(&[Release, ReleaseDirectory], Client::release_shared),
         shortcut(S::Attributes, &[GetAttributes], Client::get_attributes),
         shortcut(S::BirthTimes, &[Statx], Client::statx),
+        shortcut(S::Queries, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
         shortcut(S::NewFiles, &[Read], Client::read_new_file),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
