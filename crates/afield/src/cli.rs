@@ -201,6 +201,9 @@ pub struct Run {
     /// Never move home automatically; system calls that require a move fail
     #[arg(long, conflicts_with = "spread")]
     pub stay: bool,
+    /// Nothing else changes DIR meanwhile, so changes there need not wait for home
+    #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
+    pub own: Vec<String>,
     /// Run at home if the node is down when the job starts
     #[arg(long, hide_short_help = true)]
     pub fallback: bool,

@@ -1,10 +1,12 @@
 // Writes files in the directory d, and lets the test make one creation fail after the node has reported its success.
 //
 // The test steps the program through two pipes of the node's kernel, which work while home is stopped. It opens
-// them as descriptors 10 and 11 in /proc. The file "raced" exists in a second run.
+// them as descriptors 10 and 11 in /proc. The file "raced" exists in a second run. With the argument `exclusive`,
+// the creations are exclusive.
 #include "check.h"
 
 static bool is_rerun;
+static int mode = O_TRUNC;
 
 static void step(void) {
     char byte = 0;
@@ -14,14 +16,15 @@ static void step(void) {
 }
 
 static int create(const char *name) {
-    int file = open(name, O_WRONLY | O_CREAT | O_TRUNC, 0644);
+    int file = open(name, O_WRONLY | O_CREAT | mode, 0644);
     if (file != -1) return file;
     fprintf(stderr, "%s: Cannot create: %s\n", name, strerror(errno));
     exit(2);
 }
 
-int main(void) {
+int main(int count, char **arguments) {
     int in[2], out[2];
+    if (count > 1 && strcmp(arguments[1], "exclusive") == 0) mode = O_EXCL;
     is_rerun = access("raced", F_OK) == 0;
     // A page fault would wait for home.
     MUST(mlockall(MCL_CURRENT));
@@ -37,8 +40,8 @@ int main(void) {
     step();
 
     int file = create("d/contested");
-    MUST(write(11, "", 1));
     MUST(write(file, "result", 6));
+    MUST(write(11, "", 1));
     MUST(unlink("original"));
     puts("done");
 }

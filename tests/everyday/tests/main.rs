@@ -2,6 +2,7 @@
 
 mod compilers;
 mod devices;
+mod holding;
 mod node_costs;
 mod nodes;
 mod reports;

@@ -1,4 +1,4 @@
-//! Tests guests that create and remove files. A remote node defers the changes that cannot lose a race.
+//! Tests guests that create and remove files. A remote node defers most of these changes.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -9,7 +9,7 @@ use afield_e2e::{Arena, Case, Job, Mode, Outcome, Process, Random, cases, need, 
 use serde_json::Value;
 
 /// Number of regular files that `TREE` creates.
-const FILES: u64 = 120;
+pub const FILES: u64 = 120;
 
 /// Creates the tree `src`, whose contents do not compress, and an archive of it.
 const TREE: &str = r#"mkdir -p src/a/b src/c
@@ -19,7 +19,7 @@ const TREE: &str = r#"mkdir -p src/a/b src/c
     find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
 
 /// Python prelude that creates the directory `d` and 16 files in it. The node then creates the program's further
-/// files without waiting for home, unless that is exclusive.
+/// files without waiting for home.
 const UNPACKER: &str = r#"
 import mmap, os, sys
 def create(name, mode=0o644, flag=os.O_TRUNC):
@@ -93,7 +93,7 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
         script!("unpacking/moved_with_new_files_open.sh"));
 }
 
-fn arena() -> Option<Arena> {
+pub fn arena() -> Option<Arena> {
     let mode = Mode::TCP;
     let has_tools = ["git", "perl", "python3", "unzip"]
         .iter()
@@ -108,7 +108,7 @@ fn arena() -> Option<Arena> {
     })
 }
 
-fn job(arena: &Arena, options: &str, script: &str) -> Job {
+pub fn job(arena: &Arena, options: &str, script: &str) -> Job {
     let mut job = arena.afield_script(script);
     // With the option `cc`, the shell has the name of a build step.
     if options == "cc" {
@@ -127,7 +127,7 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
 
 /// Runs a script on the node, and returns its round trips to home in the categories `causes` of the `afield
 /// explain` report, and all categories.
-fn trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str]) -> (u64, Value) {
+pub fn trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str]) -> (u64, Value) {
     let mut running = arena.start(&job(
         arena,
         options,
@@ -144,32 +144,9 @@ fn trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str]) -> (u6
     (trips, all.clone())
 }
 
-fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max: u64) {
+pub fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max: u64) {
     let (trips, all) = trips(arena, job, causes);
     assert!(trips <= trips_max, "{job:?}: {all:#}");
-}
-
-#[test]
-fn unpacking_waits_once_or_twice_per_file() {
-    let Some(mut arena) = arena() else { return };
-    arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree)");
-    // Each creation is exclusive. The second wait is for a copy or a `stat`.
-    for (command, waits) in [
-        ("tar xf src.tar -C out", 1),
-        ("cp -r src out", 2),
-        ("unzip -q src.zip -d out", 2),
-        ("git checkout-index -a --prefix=out/", 2),
-    ] {
-        arena.prepare("rm -rf out; mkdir out");
-        expect_trips(
-            &arena,
-            ("", command),
-            &["change", "revalidation"],
-            waits * FILES + FILES / 2,
-        );
-        arena.prepare("diff -r src out/src");
-    }
-    arena.expect_clean();
 }
 
 #[test]
@@ -205,12 +182,12 @@ for number in range(20):
 "#;
 
 #[test]
-fn only_a_build_step_defers_changes_to_names() {
+fn changes_to_names_are_deferred_without_layers() {
     let Some(mut arena) = arena() else { return };
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
 
     // Each round has one `mkdir`, a creation in the new directory, and five other changes to names.
-    for (options, waits) in [("cc", 1), ("", 6)] {
+    for (options, waits) in [("cc", 1), ("", 2), ("--read-only src", 6)] {
         let (awaited, all) = trips(
             &arena,
             (options, "echo output; python3 -S temporary.py"),
@@ -252,9 +229,11 @@ fn races_for_names_have_one_winner() {
     arena.start_more_nodes(1);
     fs::write(arena.work().join("race.py"), script!("unpacking/race.py")).unwrap();
 
-    for (round, options) in ["", "--retry 1"].into_iter().enumerate() {
+    // A process at home cannot be made to wait, so its rival has a layer, with which a job holds no names.
+    let rounds = [("afield run --stay --on node2", ""), ("", "--read-only src")];
+    for (round, (third, options)) in rounds.into_iter().enumerate() {
         arena.prepare(&format!(
-            "PATH={}:$PATH; set -- {round} {} --on {} {options}; exec 2> messages\n{}",
+            "PATH={}:$PATH; third='{third}'; set -- {round} {} --on {} {options}; exec 2> messages\n{}",
             arena.bin().display(),
             random.number(),
             arena.node_address(),
@@ -279,7 +258,7 @@ fn a_new_file_is_copied_at_once() {
 
 /// Runs `deferred_failure` as `job`. While the agent is stopped, runs the script `interference` at home, and lets the
 /// guest create a file. So the node reports success before it learns of the conflict.
-fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
+pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
     arena.prepare("chmod -f u+w d || :; rm -rf d raced; echo datum > original");
     let running = arena.start(job);
     let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));

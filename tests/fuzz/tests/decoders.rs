@@ -245,9 +245,11 @@ fn post_op_attributes() {
         |list: &[PostOpAttributes]| list.iter().flat_map(|after| after.as_bytes().to_vec()).collect();
     let good: Vec<Vec<u8>> = lists.iter().map(|list| encode(list)).collect();
     run(&good, |_, bytes| {
-        if let Ok(list) = post_op::decode(bytes) {
-            assert!(list.len() <= RECORDS_MAX);
-            assert_eq!(encode(&list), bytes);
+        if let Ok(all) = post_op::decode(bytes) {
+            assert!(all.inodes.len() <= RECORDS_MAX);
+            if all.spares.is_empty() && all.names.is_empty() {
+                assert_eq!(encode(&all.inodes), bytes);
+            }
         }
     });
 }

@@ -3,12 +3,13 @@
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
-use afield_export::coherence::Coherence;
+use afield_export::coherence::{Coherence, Grant};
 use afield_export::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
 use afield_export::files::{FileService, Options, Outcome, Validity};
 use afield_files::request::header_of;
@@ -56,6 +57,9 @@ pub struct Session {
     pub confirmed: Vec<(usize, usize)>,
     /// The failure that has ended the job.
     pub failure: Option<String>,
+    /// Set when there are invalidations or recalls that must not wait for the next frame.
+    is_notified: Arc<AtomicBool>,
+    owned: Arc<[PathBuf]>,
 }
 
 pub fn describe(request: &[u8]) -> String {
@@ -78,7 +82,16 @@ impl Session {
             bytes_max: 1 << 20,
             disabled,
         };
+        let is_notified = Arc::<AtomicBool>::default();
+        let flag = Arc::clone(&is_notified);
+        files
+            .cache
+            .coherence()
+            .expect("caching")
+            .set_notifier(move || flag.store(true, Ordering::Relaxed));
         Self {
+            is_notified,
+            owned: Arc::new([root.to_owned()]),
             prefetcher: Prefetcher::new(&files, budget),
             files,
             upward: VecDeque::new(),
@@ -89,6 +102,16 @@ impl Session {
             confirmed: Vec::new(),
             failure: None,
         }
+    }
+
+    /// Lets the node's job hold the whole tree.
+    pub fn own_tree(&self) {
+        self.files.delegations.own(&self.owned);
+    }
+
+    /// Recalls all locks, as an `open` at home would. Returns false if the node holds none.
+    pub fn recall_locks(&self) -> bool {
+        must_wait(&self.files.cache.coherence().expect("caching").holder.leases())
     }
 
     /// Takes the next frame from the node.
@@ -134,7 +157,10 @@ impl Session {
 
     /// Executes one of the requests that need no order.
     pub fn start(&mut self, choice: usize, history: &mut History) -> Option<String> {
-        let request = self.unstarted.remove(choice.checked_rem(self.unstarted.len())?);
+        let count = self.unstarted.len();
+        let mut indices = (0..count).map(|step| (choice % count + step) % count);
+        let index = indices.find(|index| !must_wait(&self.files.conflicts(&self.unstarted[*index])))?;
+        let request = self.unstarted.remove(index);
         let mut executed = self.execute(request, history);
         executed.validity = self
             .files
@@ -174,7 +200,8 @@ impl Session {
             history.record(opcode == Opcode::Write);
         }
         let body = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
-        if let (Opcode::Create, Ok((entry, _))) = (opcode, EntryReply::read_from_prefix(body))
+        if let (Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink, Ok((entry, _))) =
+            (opcode, EntryReply::read_from_prefix(body))
             && entry.inode & ASSIGNED != 0
         {
             self.numbers.insert(entry.inode, entry.attributes.inode);
@@ -247,12 +274,21 @@ impl Session {
     }
 
     /// Takes the next frame for the node, or with `overtakes` the first one behind bulk data.
-    pub fn transmit(&mut self, overtakes: bool) -> Option<(Frame, usize)> {
+    pub fn transmit(&mut self, overtakes: bool, now: usize) -> Option<(Frame, usize)> {
+        if self.downward.is_empty() && self.is_notified.swap(false, Ordering::Relaxed) {
+            self.flush(None, now);
+        }
+
         let is_bulk = |frame: &Frame| frame.kind == Kind::FileReply && frame.payload.len() > BULK_BYTES;
         let first = self.downward.iter().position(|(frame, _)| !is_bulk(frame));
         let first = first.filter(|first| overtakes && self.downward[*first].0.kind != Kind::Invalidate);
         self.downward.remove(first.unwrap_or(0))
     }
+}
+
+/// Recalls delegations, and returns whether any has yet to be returned.
+fn must_wait(grants: &[Grant]) -> bool {
+    grants.iter().filter_map(Grant::recall).count() > 0
 }
 
 fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Result<(), Infallible> {

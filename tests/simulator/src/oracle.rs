@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
-use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags};
@@ -56,8 +56,10 @@ pub enum Change {
     Entry(String, Option<Number>),
     Mode(u32),
     Mtime(u64),
+    Link,
     Unlink,
-    Empty,
+    /// The number of pages.
+    Size(usize),
     /// Without a start, the pages are appended.
     Write {
         start: Option<usize>,
@@ -135,7 +137,11 @@ impl Change {
             Self::Mode(mode) => state.mode = state.mode & libc::S_IFMT | mode,
             Self::Mtime(mtime) => state.mtime = Some(mtime),
             Self::Unlink => state.links = state.links.saturating_sub(1),
-            Self::Empty => state.pages.clear(),
+            Self::Link => state.links += 1,
+            Self::Size(count) => {
+                state.pages.resize(count, 0);
+                state.mtime = None;
+            }
             Self::Write { start, count, tag } => {
                 let start = start.unwrap_or(state.pages.len());
                 state.pages.resize(state.pages.len().max(start + count), 0);
@@ -273,7 +279,7 @@ impl History {
             let mut again = after.cloned().unwrap_or_default();
             match *change {
                 // These depend on the previous state.
-                Change::Unlink | Change::Entry(_, Some(_)) => continue,
+                Change::Link | Change::Unlink | Change::Entry(_, Some(_)) => continue,
                 Change::Write {
                     start: None, count, ..
                 } => again.pages.truncate(again.pages.len().saturating_sub(count)),
@@ -328,6 +334,27 @@ impl History {
     }
 }
 
+/// Duplicates the descriptor on which the file service holds a lease. No other can be opened.
+fn leased_descriptor(status: &rustix::fs::Stat) -> OwnedFd {
+    use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
+    let process = pidfd_open(getpid(), PidfdFlags::empty()).expect("this process");
+    let numbers = std::fs::read_dir("/proc/self/fd")
+        .expect("the descriptors")
+        .flatten();
+    let numbers: Vec<i32> = numbers
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+
+    let is_it = |copy: &OwnedFd| {
+        rustix::fs::fstat(copy).is_ok_and(|it| (it.st_dev, it.st_ino) == (status.st_dev, status.st_ino))
+            && rustix::fs::fcntl_getfl(copy).is_ok_and(|flags| !flags.contains(OFlags::PATH))
+    };
+    let mut copies = numbers
+        .into_iter()
+        .flat_map(|number| pidfd_getfd(&process, number, PidfdGetfdFlags::empty()));
+    copies.find(is_it).expect("an open file")
+}
+
 /// Reads a file's state without changing its atime.
 fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     let status = rustix::fs::fstat(file).expect("a held file");
@@ -339,7 +366,14 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     };
     let open = || {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        rustix::fs::open(path, OFlags::RDONLY | OFlags::NOATIME, Mode::empty()).expect("a readable file")
+        match rustix::fs::open(
+            path,
+            OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK,
+            Mode::empty(),
+        ) {
+            Err(rustix::io::Errno::AGAIN) => leased_descriptor(&status),
+            result => result.expect("a readable file"),
+        }
     };
 
     match (FileType::from_raw_mode(status.st_mode), last) {
@@ -359,9 +393,9 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
             state.pages.clone_from(&last.pages);
         }
         _ => {
-            let mut data = Vec::with_capacity(status.st_size as usize);
+            let mut data = vec![0; status.st_size as usize];
             File::from(open())
-                .read_to_end(&mut data)
+                .read_exact_at(&mut data, 0)
                 .expect("a readable file");
             state.pages = tags(&data);
         }

@@ -65,6 +65,8 @@ pub struct Plan {
     /// How home's client behaves, if the tree is on a shared file system.
     pub shared: Option<Client>,
     pub scopes: [Scope; NODES],
+    /// Whether the user has named the tree, so that jobs hold its directories.
+    pub is_owned: bool,
     pub has_content_cache: [bool; NODES],
     pub disabled: Shortcuts,
     /// The seed of the order of events.
@@ -110,14 +112,16 @@ impl Plan {
         let scopes = [
             Scope::Nothing,
             Scope::Files,
-            Scope::Files,
             Scope::OwnNames,
-            Scope::OwnNames,
+            Scope::Delegation,
+            Scope::Delegation,
+            Scope::Delegation,
         ];
         let mut plan = Self {
             scripts,
             shared,
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
+            is_owned: random.bool(),
             has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
             disabled: Shortcut::ALL
                 .iter()
@@ -136,6 +140,16 @@ impl Plan {
             plan.scopes = [Scope::Nothing; NODES];
         }
         plan
+    }
+
+    /// Returns whether home recalls everything before anyone could make a deferred request of `node` fail.
+    pub fn is_exact(&self, node: usize) -> bool {
+        self.scopes[node] == Scope::Delegation
+            && self
+                .scopes
+                .iter()
+                .all(|scope| matches!(scope, Scope::Nothing | Scope::Delegation))
+            && self.scripts[NODES * GUESTS].is_empty()
     }
 
     /// Returns a copy without some calls of one script.
@@ -159,7 +173,7 @@ impl Plan {
     }
 }
 
-const EPISODES: u32 = 20;
+const EPISODES: u32 = 23;
 
 impl Author {
     fn directory(&mut self) -> &'static str {
@@ -268,6 +282,35 @@ impl Author {
                 };
                 vec![open(flags), Lock, self.read(), self.write(), Unlock]
             }
+            19 => {
+                let mut calls = vec![open(O_RDWR | O_CREAT)];
+                for _ in 0..9 {
+                    calls.extend([Lock, Read(0, 2), Write(1, 1, self.tag()), Unlock]);
+                }
+                calls
+            }
+            20 | 21 => {
+                // What an installer does, in a directory that it has made.
+                let [first, second, third] = NAMES.map(|name| format!("{new}/{name}"));
+                let mut calls = vec![Mkdir(new.into())];
+                for name in [&first, &second, &third] {
+                    calls.extend([Open(name.clone(), O_RDWR | O_CREAT | O_EXCL), Fstat, self.write()]);
+                }
+                let mut rest = vec![
+                    vec![Unlink(first.clone()), Link(second.clone(), first.clone())],
+                    vec![Rename(second.clone(), third.clone()), Mkdir(second.clone())],
+                    vec![Open(third.clone(), O_RDWR | O_TRUNC), self.write(), self.read()],
+                    vec![
+                        Unlink(third.clone()),
+                        Symlink(third.clone(), self.tag()),
+                        ReadLink(third),
+                    ],
+                    vec![Access(first.clone()), Rename(first, path)],
+                    vec![Close, Rmdir(second), Rmdir(new.into())],
+                ];
+                self.random.shuffle(&mut rest);
+                [calls, rest.concat()].concat()
+            }
             _ => {
                 let create = open(O_WRONLY | O_CREAT | O_TRUNC);
                 vec![
@@ -295,8 +338,8 @@ impl fmt::Display for Plan {
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
         writeln!(
             f,
-            "  scopes {:?}, content caches {:?}, shared {:?}, off {off:?}",
-            self.scopes, self.has_content_cache, self.shared
+            "  scopes {:?}, owned {}, content caches {:?}, shared {:?}, off {off:?}",
+            self.scopes, self.is_owned, self.has_content_cache, self.shared
         )?;
 
         for (index, script) in self

@@ -57,6 +57,8 @@ struct Machine {
     threads: Vec<(Rc<Thread>, Task)>,
     notifier: Task,
     session: Session,
+    /// Whether no deferred request may fail.
+    is_exact: bool,
 }
 
 pub struct World<'a> {
@@ -108,7 +110,9 @@ impl<'a> World<'a> {
             };
             let session = Session::new(tree.path(), &coherence, has_cache, plan.disabled);
             plan.shared.inspect(|client| session.files.assume_shared(*client));
+            plan.is_owned.then(|| session.own_tree());
             Machine {
+                is_exact: plan.is_exact(index),
                 threads: (0..GUESTS).map(thread).collect(),
                 notifier: Task::DONE,
                 session,
@@ -241,12 +245,27 @@ impl<'a> World<'a> {
 
     /// Takes the first action that is possible. Returns false if there is none.
     fn sweep(&mut self) -> bool {
-        (0..NODES).any(|node| required_actions().any(|action| self.act(node, action)))
+        // An action that is not possible may have begun a recall.
+        let mut nodes = (0..NODES).chain(0..NODES);
+        nodes.any(|node| required_actions().any(|action| self.act(node, action)))
     }
 
     /// Returns whether anything has happened.
     fn act(&mut self, index: usize, action: Action) -> bool {
         self.now += Duration::from_micros(20);
+        let opens_at_home =
+            action == Action::CallAtHome && matches!(self.processes[0].1.last(), Some(Call::Open(..)));
+        if opens_at_home
+            && self
+                .machines
+                .iter()
+                .filter(|it| it.session.recall_locks())
+                .count()
+                > 0
+        {
+            return false;
+        }
+
         let (machine, choice) = (&mut self.machines[index], self.random.usize(..));
         let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
         node.kernel.event.set(self.events + 1);
@@ -293,7 +312,7 @@ impl<'a> World<'a> {
 
             _ if !is_connected => None,
             Action::Deliver => session
-                .transmit(choice % 2 == 0)
+                .transmit(choice % 2 == 0, history.now)
                 .map(|(frame, sent_at)| node.receive(frame, sent_at)),
             Action::Receive => at_home(session.receive(history)),
             Action::Execute => at_home(session.start(choice, history)),
@@ -320,6 +339,12 @@ impl<'a> World<'a> {
                 .iter()
                 .for_each(|(thread, _)| thread.is_killed.set(true));
             node.disconnect();
+            session.files.open_files.close_all();
+            if machine.is_exact && action != Action::Cut {
+                node.kernel
+                    .violation
+                    .replace(Some(format!("nothing was recalled before: {text}")));
+            }
         }
         let state = &mut *node.state.borrow_mut();
         session.upward.extend(state.upward.drain(..));

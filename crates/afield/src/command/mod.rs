@@ -172,6 +172,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.jobs = run.jobs;
             options.portable = run.portable;
             options.fallback = run.fallback;
+            options.own = run.own;
             options.retry = run.retry.unwrap_or(0);
             options.allows_lost_workers = run.allow_lost_workers;
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));

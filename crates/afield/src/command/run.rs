@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
+use afield_proto::messages::Holdings;
 use afield_proto::place::Place;
 use afield_sched::Program;
 use afield_supervisor::{HomeStart, Jobs, Reporting, Spread, SpreadError};
@@ -124,6 +125,7 @@ pub fn run(
         verbose: settings.verbose.value,
         stay,
         allows_lost_workers: options.allows_lost_workers,
+        holdings: Some(holdings(&settings)?),
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
@@ -179,6 +181,29 @@ fn note_local(reports: &ReportOptions, settings: &Settings, remark: &str) {
 }
 
 /// Starts `job` on its node, or wherever the agent or a failure sends it instead.
+/// Returns the settings with which a job that is not spread holds files.
+fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
+    let mut directories = Vec::new();
+    for name in &settings.own.value {
+        match std::fs::canonicalize(name) {
+            Ok(path) if path.is_dir() => directories.push(path.into()),
+            // If the job creates it, it holds it anyway.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            // The setting applies in every working directory.
+            _ if !matches!(settings.own.source, Source::Option(_)) => {}
+            Ok(_) => {
+                return Err(Failure::internal(format!(
+                    "--own {name}: not a directory; name one that only this job changes"
+                )));
+            }
+            Err(error) => return Err(Failure::internal(format!("--own {name}: {error}"))),
+        }
+    }
+
+    let store = settings.store().into();
+    Ok(Holdings { directories, store })
+}
+
 fn start(
     mut job: Job,
     queue: Option<i32>,

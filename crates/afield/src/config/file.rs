@@ -30,6 +30,7 @@ pub struct File {
     pub fallback: Entry<bool>,
     pub stay: Entry<Vec<String>>,
     pub go: Entry<Vec<String>>,
+    pub own: Entry<Vec<String>>,
     pub verbose: Entry<bool>,
     pub log: Entry<String>,
     pub runtime_dir: Entry<PathBuf>,

@@ -158,6 +158,7 @@ pub struct Options {
     pub jobs: Option<afield_supervisor::Jobs>,
     pub portable: bool,
     pub fallback: bool,
+    pub own: Vec<String>,
     pub retry: u32,
     pub allows_lost_workers: bool,
     /// Whether `--checkpoint-every` is given. If so, a node failure before the first checkpoint restarts the
@@ -198,6 +199,8 @@ pub struct Settings {
     pub stay: Setting<Vec<String>>,
     /// Names of programs that `--spread` sends to a node whenever one has capacity.
     pub go: Setting<Vec<String>>,
+    /// The directories that a job holds, relative to its working directory.
+    pub own: Setting<Vec<String>>,
     /// Whether to report system calls that are unsupported on a node.
     pub verbose: Setting<bool>,
     /// The daemons' log filter.
@@ -351,6 +354,12 @@ impl Settings {
                 ("", None),
                 ("AFIELD_GO", names(environment, "AFIELD_GO")?),
                 with_line(&source, file.go),
+                Vec::new(),
+            ),
+            own: choose(
+                ("--own", Some(options.own.clone()).filter(|own| !own.is_empty())),
+                ("AFIELD_OWN", names(environment, "AFIELD_OWN")?),
+                with_line(&source, file.own),
                 Vec::new(),
             ),
             verbose: choose(
@@ -682,7 +691,7 @@ impl fmt::Display for Settings {
         ] {
             line(f, key, &flag.value.to_string(), &flag.source)?;
         }
-        for (key, names) in [("stay", &self.stay), ("go", &self.go)] {
+        for (key, names) in [("stay", &self.stay), ("go", &self.go), ("own", &self.own)] {
             let value = toml::Value::from(names.value.clone());
             line(f, key, &value.to_string(), &names.source)?;
         }

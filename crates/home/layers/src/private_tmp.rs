@@ -217,6 +217,7 @@ impl Layer for Redirect {
             (None, _) if !self.is_mount_point(next, entry)? => Ok(Entry {
                 directory: self.lower(next, &entry.directory, Intent::Inspect)?,
                 name: Cow::Borrowed(&entry.name),
+                spare: None,
             }),
             (_, EntryIntent::Add) => Err(Errno::EXIST),
             _ => Err(Errno::BUSY),

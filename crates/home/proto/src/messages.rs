@@ -5,6 +5,7 @@
 //! client becomes the deputy of the job's first process. The connection then carries [`ToDeputy`] and
 //! [`FromDeputy`] messages, and forwarded calls and operations in the format used between home and nodes.
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 33;
+pub const PROTOCOL: u32 = 34;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,6 +234,8 @@ pub struct RunRequest {
     pub stay: bool,
     /// The job may exit with status 0 although it has lost a process with its node.
     pub allows_lost_workers: bool,
+    /// `None` for a program whose job has processes at home that may race with it for names.
+    pub holdings: Option<Holdings>,
     /// Whether the agent may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,
@@ -253,6 +256,15 @@ pub struct RunRequest {
     pub spawn: Spawn,
     /// The current state of the job's standard descriptors.
     pub states: Vec<afield_link::wire::InitialState>,
+}
+
+/// The settings with which a job [holds files](afield_link::deferred).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Holdings {
+    /// The canonical paths of the directories that it holds besides those that it creates.
+    pub directories: Vec<OsString>,
+    /// Where its data is saved if another process takes one of its names.
+    pub store: OsString,
 }
 
 /// A reply from the agent to a client's request.

@@ -13,6 +13,7 @@
 //! Only a return to a checkpoint takes changes to files back ([`files`]).
 //!
 //! A node that was presumed lost may reconnect. [`fence`] stops its late requests from reaching home's files.
+//! [`salvage`] saves the data that it stops after a deferred change has failed.
 
 pub mod calls;
 pub mod fence;
@@ -20,6 +21,7 @@ pub mod files;
 pub mod jobserver;
 mod journal;
 pub mod outputs;
+pub mod salvage;
 pub mod streams;
 mod sys;
 #[cfg(test)]

@@ -83,6 +83,7 @@ impl Program {
         Ok(Entry {
             directory: std::borrow::Cow::Owned(self.chain.top().root(directory)?),
             name: CString::new(name).unwrap().into(),
+            spare: None,
         })
     }
 

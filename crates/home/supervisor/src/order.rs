@@ -125,6 +125,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         verbose: order.verbose,
         stay: false,
         allows_lost_workers: false,
+        holdings: None,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

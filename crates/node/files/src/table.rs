@@ -10,7 +10,6 @@ use std::time::Instant;
 use afield_abi::fuse::Opcode;
 use afield_linux::Pid;
 
-use crate::caches::creations::Unconfirmed;
 use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::OpenKey;
 use crate::caches::touched::Modifications;
@@ -18,6 +17,7 @@ use crate::contents::{CachedRead, Fetch};
 use crate::early_locks::PendingCreate;
 use crate::page_snapshots::PageFill;
 use crate::read_ahead::EnlargedRead;
+use crate::spares::Order;
 use crate::write_behind::SyncPoint;
 
 /// The bit that marks the IDs of the client's own requests.
@@ -43,6 +43,22 @@ pub enum Entry {
     Suspend(u64),
     /// A read for the content cache.
     Fetch(Fetch),
+    /// A request for the right to grant the locks of the file with this inode and handle.
+    Lease((u64, u64)),
+}
+
+/// A request that the node has reported to the guest as successful, but that home has not answered yet.
+#[derive(Debug)]
+pub struct Unconfirmed {
+    /// The inodes that the request changes, including the directories whose entries it changes.
+    pub changed: Vec<u64>,
+    pub changes_names: bool,
+    /// The inode that the request creates, if any, and the directory in which it adds a name.
+    pub created: Option<u64>,
+    pub parent: Option<u64>,
+    pub order: Order,
+    /// The logical time of the request. If a guest modifies a file later, its attributes in home's reply are stale.
+    pub changes: u64,
 }
 
 #[derive(Debug)]
@@ -61,8 +77,8 @@ pub struct Forwarded {
     /// The logical time of the request, by which a stale reply is recognized.
     pub sent_at: u64,
     pub purpose: Purpose,
-    /// The data that home will omit if the file has it.
-    pub expected: Option<Vec<u8>>,
+    /// The offset and data of a write, to be kept once home has executed it.
+    pub written: Option<(u64, Vec<u8>)>,
     pub note: Option<Note>,
 }
 

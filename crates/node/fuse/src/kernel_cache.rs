@@ -200,6 +200,19 @@ impl KernelCache {
         true
     }
 
+    /// Records a hard link to a cached inode, which the node has answered itself. Returns false if the kernel must not
+    /// cache the entry.
+    #[must_use]
+    pub fn linked(&mut self, (directory, name): (u64, &[u8]), inode: u64, connection: usize) -> bool {
+        self.count(inode, Some(directory), self.is_watched(inode));
+        if let Some(known) = self.inodes.get_mut(&inode) {
+            known.own_lookups += 1;
+            known.connections.add(connection);
+        }
+        self.removed(directory, name);
+        self.cache_entry(directory, name, inode)
+    }
+
     /// Records that the kernel will cache `name` in `directory` as `inode`. A `inode` of zero means that
     /// the name does not exist. Returns false if the kernel must not cache the entry.
     #[must_use]

@@ -123,7 +123,8 @@ impl Assembler {
 
     /// Reads up to `size` bytes at `offset` from the node's in-memory copy of a newly written file. Returns
     /// `None` if there is no such copy, or if part of the range was evicted.
-    pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
+    #[cfg(test)]
+    fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
         let file = self.files.get(&inode)?;
         let end = offset.saturating_add(size as u64).min(file.size);
         let mut data = Vec::new();

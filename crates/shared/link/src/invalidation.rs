@@ -3,13 +3,14 @@
 //! handles any later frame.
 //!
 //! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
-//! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format. Inode ids are
-//! those that home uses in its FUSE replies to this node.
+//! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format, and a recall a
+//! [`DelegationRecord`]. Inode ids are those that home uses in its FUSE replies to this node.
 
 use afield_abi::fuse::Attributes;
 use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::deferred::{Delegation, DelegationRecord};
 use crate::wire::WireError;
 
 /// Maximum payload size of a cache invalidation frame. If the invalidations do not fit, home sends
@@ -69,6 +70,8 @@ pub struct Invalidations<'a> {
     /// Whether the node must discard the parent pids, resource limits and host name that it has cached from
     /// home.
     pub process_info_stale: bool,
+    /// The delegations that the node must return.
+    pub recalls: Vec<Delegation>,
 }
 
 /// Wire tag of a [`FreshAttributes`] entry.
@@ -77,6 +80,9 @@ const TAG_FRESH_ATTRIBUTES: u8 = 4;
 /// Wire tag that invalidates a node's cached parent pids, resource limits and host name. It is decoded as
 /// [`Invalidations::process_info_stale`].
 const TAG_PROCESS_INFO: u8 = 5;
+
+/// Wire tag of an entry in [`Invalidations::recalls`].
+const TAG_RECALL: u8 = 6;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -153,6 +159,21 @@ pub fn append_process_info_stale(payload: &mut Vec<u8>) -> Result<(), WireError>
     Ok(())
 }
 
+/// Appends the recall of a delegation to the payload of a cache invalidation frame.
+///
+/// # Errors
+///
+/// The payload would be too long; it is left unchanged.
+pub fn append_recall(payload: &mut Vec<u8>, delegation: Delegation) -> Result<(), WireError> {
+    if payload.len() + size_of::<Head>() + size_of::<DelegationRecord>() > BYTES_MAX {
+        return Err(WireError::Malformed("list of changes"));
+    }
+    let (tag, inode) = (TAG_RECALL, U64::ZERO);
+    payload.extend_from_slice(Head { tag, inode }.as_bytes());
+    payload.extend_from_slice(delegation.to_wire().as_bytes());
+    Ok(())
+}
+
 /// Decodes an invalidation payload.
 ///
 /// # Errors
@@ -194,6 +215,13 @@ pub fn decode(payload: &[u8]) -> Result<Invalidations<'_>, WireError> {
                     inode: node,
                     attributes,
                 });
+                continue;
+            }
+            TAG_RECALL => {
+                let (record, after) = DelegationRecord::read_from_prefix(rest).map_err(|_| malformed())?;
+                rest = after;
+                news.recalls
+                    .push(Delegation::from_wire(record).ok_or_else(malformed)?);
                 continue;
             }
             TAG_PROCESS_INFO => {

@@ -9,14 +9,20 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | inode | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
+//!
+//! Up to [`SPARES_MAX`] further records describe spare inodes. A record with [`HELD`] is the last, and the rest of the frame
+//! has the directory's names, each followed by a NUL.
+
+use std::ffi::CStr;
 
 use afield_abi::fuse::Attributes;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::deferred::{NAMES_MAX, SPARES_MAX};
 use crate::wire::WireError;
 
 /// Maximum number of attribute records in one FUSE reply. After a request that modifies files, home appends
@@ -44,14 +50,33 @@ pub const WRITABLE: u32 = 16;
 /// space. The node may then [report success without waiting for home](crate::deferred).
 pub const DEFERRABLE: u32 = 1 << 8;
 
+/// Inode flag: the record describes a [spare inode](crate::deferred::Spares) in the directory `inode`.
+pub const SPARE: u32 = 1 << 9;
+
+/// Inode flag: the user has named this directory, or one above it, so the caller's job holds it.
+pub const HELD: u32 = 1 << 10;
+
+const ALL_FLAGS: u32 =
+    ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE | DEFERRABLE | SPARE | HELD;
+
+/// Everything that follows a FUSE reply.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PostOp {
+    /// The inodes that the request has changed.
+    pub inodes: Vec<PostOpAttributes>,
+    /// The records with [`SPARE`].
+    pub spares: Vec<PostOpAttributes>,
+    /// The entries of the directory with [`HELD`].
+    pub names: Vec<Box<[u8]>>,
+}
+
 /// An inode's attributes just after a modifying FUSE request. Home appends them to its reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct PostOpAttributes {
     /// Home's inode id.
     pub inode: u64,
-    /// Any of [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`] and
-    /// [`DEFERRABLE`].
+    /// Any of this module's inode flags.
     pub flags: u32,
     /// The nanoseconds part of the file's creation time, or zero if that time is unknown.
     pub birth_nanoseconds: u32,
@@ -77,29 +102,31 @@ pub struct RetainableFile {
 ///
 /// # Errors
 /// The records are malformed or too many.
-pub fn decode(bytes: &[u8]) -> Result<Vec<PostOpAttributes>, WireError> {
+pub fn decode(mut bytes: &[u8]) -> Result<PostOp, WireError> {
     const MALFORMED: WireError = WireError::Malformed("aftermath");
-    if !bytes.len().is_multiple_of(size_of::<PostOpAttributes>())
-        || bytes.len() > RECORDS_MAX * size_of::<PostOpAttributes>()
-    {
-        return Err(MALFORMED);
-    }
-    let mut list = Vec::new();
-    for record in bytes.chunks_exact(size_of::<PostOpAttributes>()) {
-        let after = PostOpAttributes::read_from_bytes(record).map_err(|_| MALFORMED)?;
+    let mut all = PostOp::default();
+    while !bytes.is_empty() {
+        let (after, rest) = PostOpAttributes::read_from_prefix(bytes).map_err(|_| MALFORMED)?;
         let is_born = after.flags & HAS_BIRTH_TIME != 0;
         let has_birth = (after.birth, after.birth_nanoseconds) != (0, 0);
-        if after.inode == 0
-            || after.flags
-                & !(ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE | DEFERRABLE)
-                != 0
-            || has_birth && !is_born
-        {
+        let (list, most) = match after.flags & SPARE {
+            0 => (&mut all.inodes, RECORDS_MAX),
+            _ => (&mut all.spares, SPARES_MAX),
+        };
+        if after.inode == 0 || after.flags & !ALL_FLAGS != 0 || has_birth && !is_born || list.len() == most {
             return Err(MALFORMED);
         }
         list.push(after);
+
+        bytes = rest;
+        while after.flags & HELD != 0 && !bytes.is_empty() {
+            let name = CStr::from_bytes_until_nul(bytes).ok();
+            let name = name.filter(|_| all.names.len() < NAMES_MAX).ok_or(MALFORMED)?;
+            bytes = &bytes[name.count_bytes() + 1..];
+            all.names.push(name.to_bytes().into());
+        }
     }
-    Ok(list)
+    Ok(all)
 }
 
 #[cfg(test)]
@@ -123,8 +150,12 @@ mod tests {
             ..one
         };
         let bytes = [one.as_bytes(), two.as_bytes()].concat();
-        assert_eq!(decode(&bytes).unwrap(), [one, two]);
-        assert_eq!(decode(&[]).unwrap(), []);
+        assert_eq!(decode(&bytes).unwrap().inodes, [one, two]);
+        assert_eq!(decode(&[]).unwrap(), PostOp::default());
+        let held = PostOpAttributes { flags: HELD, ..one };
+        let names = |names: &[u8]| decode(&[held.as_bytes(), names].concat()).map(|all| all.names.concat());
+        assert_eq!(names(b"a\0bc\0").unwrap(), b"abc");
+        assert!(names(b"a\0bc").is_err());
         for length in 1..bytes.len() {
             assert_eq!(decode(&bytes[..length]).is_ok(), length == bytes.len() / 2);
         }

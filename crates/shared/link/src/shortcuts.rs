@@ -45,16 +45,22 @@ shortcuts! {
     LocalClose "local-close",
     /// Completes a `close` whose writes are unconfirmed.
     CloseBehind "close-behind",
-    /// Looks up names in a job's new directories, and its new files.
+    /// Looks up names in the directories that a job holds, and its new files.
     NewNames "new-names",
     /// Answers the lookup with which `mkdir` of an existing directory begins.
     ExistingDirectories "existing-directories",
-    /// Defers a creation.
+    /// Defers the creation of a file, directory or link.
     DeferredCreations "deferred-creations",
     /// Defers a change to the attributes of a job's new file.
     DeferredAttributes "deferred-attributes",
-    /// Defers removing or renaming a build step's new file.
+    /// Defers removing or renaming a file that a job holds.
     DeferredNames "deferred-names",
+    /// Lets a job hold files and directories. It counts the opens and `access` calls that this saves.
+    Delegation "delegation",
+    /// Answers `fstat` of a new file, whose inode home has made in advance.
+    SpareInodes "spare-inodes",
+    /// Grants the locks of a file that nobody else has open.
+    LockLeases "lock-leases",
     /// Sends a change to the attributes of an open file like its writes.
     AttributesBehind "attributes-behind",
     /// Reads temporary files whose data stays on the node.
@@ -75,7 +81,7 @@ shortcuts! {
     BirthTimes "birth-times",
     /// Answers `access`, and queries for absent extended attributes.
     Queries "queries",
-    /// Reads what guests have written to a small new file.
+    /// Reads what guests have written to a file.
     NewFiles "new-files",
     /// Skips `ftruncate` of a removed, empty file.
     IdleTruncation "idle-truncation",
@@ -115,8 +121,6 @@ shortcuts! {
     Contents "contents",
     /// Fetches the chunks that follow a read into the content cache.
     ChunksAhead "chunks-ahead",
-    /// Lets home omit data that guests have written.
-    ConditionalReads "conditional-reads",
 }
 
 impl Shortcut {

@@ -175,7 +175,6 @@ fn the_stat_of_a_new_directory_brings_its_listing() {
 for name in map(str, range(40)):
     os.mkdir(name); os.close(os.open(name + '/a', os.O_WRONLY | os.O_CREAT | os.O_TRUNC)); os.unlink(name + '/a')
     os.lstat(name); assert os.listdir(name) == []; os.rmdir(name)";
-    // Only a build step defers its `unlink`.
     arena.prepare("ln -s /usr/bin/python3 rustc");
     let causes = explain(&arena, &["./rustc", "-Sc", script]);
     let listed = causes["miss"]["operations"]["opendir"]["trips"].as_u64();

@@ -1,8 +1,9 @@
-# Races a job that defers its changes against home and a second node. Usage: race.sh ROUND SEED OPTION...
+# Races a job that defers its changes against a second node, and a process that $third starts.
+# Usage: race.sh ROUND SEED OPTION...
 round=d$1 seed=$2
 shift 2
 worker="python3 -S race.py $round $seed"
-$worker home > $round.won.home &
+$third $worker home > $round.won.home &
 home=$!
 afield run --stay --on node2 $worker second > $round.won.second &
 second=$!

@@ -78,7 +78,7 @@ impl Kernel {
         let request = Submitted {
             changes: vec![
                 (directory.number, Change::Entry(name.to_owned(), Some(NEW_FILE))),
-                (NEW_FILE, Change::Empty),
+                (NEW_FILE, Change::Size(0)),
             ],
             ..self.prepare(
                 Some(thread),
@@ -113,7 +113,11 @@ impl Kernel {
             flags: flags as u32,
             open_flags: 0,
         };
-        let reply = self.ask(thread, opcode, &inode, &[request.as_bytes()]).await?;
+        let request = Submitted {
+            changes: Vec::from_iter((flags & libc::O_TRUNC != 0).then_some((inode.number, Change::Size(0)))),
+            ..self.prepare(Some(thread), opcode, &inode, &[request.as_bytes()])
+        };
+        let reply = self.submit(request).await?;
         Ok(self.finish_open(inode, &record(&reply), flags).await)
     }
 
@@ -332,7 +336,7 @@ impl Kernel {
         thread: &Rc<Thread>,
         inode: &Rc<Inode>,
         request: SetAttributesRequest,
-        change: Option<Change>,
+        change: Change,
     ) -> Result<()> {
         if inode.kind() != libc::S_IFREG {
             return Err(Errno::EINVAL);
@@ -340,7 +344,7 @@ impl Kernel {
         let _lock = inode.lock.exclusive().await;
         self.begin_change(thread, &[inode]);
         let submitted = Submitted {
-            changes: change.map(|change| (inode.number, change)).into_iter().collect(),
+            changes: vec![(inode.number, change)],
             ..self.prepare(Some(thread), Opcode::SetAttributes, inode, &[request.as_bytes()])
         };
 
@@ -358,7 +362,8 @@ impl Kernel {
             size: (size * PAGE_BYTES) as u64,
             ..SetAttributesRequest::default()
         };
-        self.set_attributes(thread, &file.inode, request, None).await
+        self.set_attributes(thread, &file.inode, request, Change::Size(size))
+            .await
     }
 
     pub async fn chmod(&self, thread: &Rc<Thread>, inode: &Rc<Inode>, mode: u32) -> Result<()> {
@@ -367,7 +372,7 @@ impl Kernel {
             mode: libc::S_IFREG | mode,
             ..SetAttributesRequest::default()
         };
-        self.set_attributes(thread, inode, request, Some(Change::Mode(mode)))
+        self.set_attributes(thread, inode, request, Change::Mode(mode))
             .await
     }
 
@@ -377,7 +382,7 @@ impl Kernel {
             mtime,
             ..SetAttributesRequest::default()
         };
-        self.set_attributes(thread, inode, request, Some(Change::Mtime(mtime)))
+        self.set_attributes(thread, inode, request, Change::Mtime(mtime))
             .await
     }
 

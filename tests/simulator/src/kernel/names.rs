@@ -11,7 +11,7 @@ use zerocopy::IntoBytes;
 
 use afield_linux::Errno;
 
-use super::{Dentry, Inode, Kernel, Result, Submitted, Thread, record};
+use super::{Dentry, Inode, Kernel, NEW_FILE, Result, Submitted, Thread, record};
 use crate::oracle::{Change, Fact};
 
 /// How a name is looked up.
@@ -201,14 +201,23 @@ impl Kernel {
             Some(source) => Some(source.lock.exclusive().await),
             None => None,
         };
-        let reply = self
-            .ask(
-                thread,
+        let entry = Change::Entry(
+            name.to_owned(),
+            Some(source.map_or(NEW_FILE, |source| source.number)),
+        );
+        let request = Submitted {
+            changes: [(directory.number, entry)]
+                .into_iter()
+                .chain(source.map(|source| (source.number, Change::Link)))
+                .collect(),
+            ..self.prepare(
+                Some(thread),
                 opcode,
                 &directory,
                 &[around[0], name.as_bytes(), &[0], around[1]],
             )
-            .await?;
+        };
+        let reply = self.submit(request).await?;
         self.instantiate(&directory, name, &record(&reply)).await;
         source.inspect(|source| source.is_valid.set(false));
         Ok(())
@@ -242,6 +251,9 @@ impl Kernel {
 
     pub async fn link(&self, thread: &Rc<Thread>, from: &str, to: &str) -> Result<()> {
         let source = self.walk(thread, from).await?;
+        if source.kind() == libc::S_IFDIR {
+            return Err(Errno::EPERM);
+        }
         let request = LinkRequest { old_inode: source.id };
         self.make(thread, to, Opcode::Link, [request.as_bytes(), &[]], Some(&source))
             .await
@@ -260,6 +272,11 @@ impl Kernel {
             .look_up(thread, &directory, name, Intent::Locked)
             .await?
             .ok_or(Errno::ENOENT)?;
+        match (opcode, inode.kind() == libc::S_IFDIR) {
+            (Opcode::Unlink, true) => return Err(Errno::EISDIR),
+            (Opcode::RemoveDirectory, false) => return Err(Errno::ENOTDIR),
+            _ => {}
+        }
         let _victim = inode.lock.exclusive().await;
 
         self.begin_change(thread, &[&directory, &inode]);
@@ -305,6 +322,14 @@ impl Kernel {
         if replaced.as_ref().is_some_and(|replaced| replaced.id == moved.id) {
             return Ok(());
         }
+        // Nor does the model move directories, whose locks have an order of their own.
+        if [Some(&moved), replaced.as_ref()]
+            .iter()
+            .flatten()
+            .any(|inode| inode.kind() == libc::S_IFDIR)
+        {
+            return Err(Errno::EISDIR);
+        }
 
         self.begin_change(
             thread,
@@ -314,11 +339,17 @@ impl Kernel {
             new_directory: target.id,
         };
         let parts = [record.as_bytes(), old.as_bytes(), &[0], new.as_bytes(), &[0]];
+        let mut changes = vec![
+            (source.number, Change::Entry(old.to_owned(), None)),
+            (target.number, Change::Entry(new.to_owned(), Some(moved.number))),
+        ];
+        changes.extend(
+            replaced
+                .as_ref()
+                .map(|replaced| (replaced.number, Change::Unlink)),
+        );
         let request = Submitted {
-            changes: vec![
-                (source.number, Change::Entry(old.to_owned(), None)),
-                (target.number, Change::Entry(new.to_owned(), Some(moved.number))),
-            ],
+            changes,
             ..self.prepare(Some(thread), Opcode::Rename, &source, &parts)
         };
         let result = self.submit(request).await;

@@ -1,6 +1,7 @@
 //! The state that all processes of a job share.
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
@@ -41,6 +42,8 @@ pub struct Job {
     pub(crate) monitor: OnceLock<Thread>,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
+    /// If the job holds files: the directories that the user has named, and the store for what it cannot write.
+    pub(crate) holdings: OnceLock<(Arc<[PathBuf]>, PathBuf)>,
 }
 
 /// Accumulated statistics of a job's exited processes.
@@ -72,6 +75,7 @@ impl Job {
             executes: AtomicBool::new(false),
             monitor: OnceLock::new(),
             lost_with: OnceLock::new(),
+            holdings: OnceLock::new(),
         })
     }
 

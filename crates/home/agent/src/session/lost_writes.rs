@@ -6,9 +6,9 @@
 //! follows them takes effect. Lost stores to a mapping end the job at once, as `SIGBUS` would, and so does a
 //! [deferred request](afield_link::deferred) that fails.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::RunRequest;
 use afield_proto::text::strip_os_error_codes;
+use afield_rerun::salvage::Salvage;
 use zerocopy::FromBytes;
 
 use super::{Session, SessionError, fencing};
@@ -28,6 +29,9 @@ use crate::process::job::Job;
 
 /// Maximum number of errors that wait for delivery in one session. Any further one ends its job at once.
 const UNDELIVERED_MAX: usize = 4096;
+
+/// Maximum number of failed jobs whose late writes are still saved.
+const SALVAGES_MAX: usize = 16;
 
 /// Maximum time that an exit or a move waits for deputies to write back mapped pages.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,6 +52,8 @@ pub(crate) struct LostWrites {
     undelivered: Mutex<HashMap<(Pid, Target), (Errno, String)>>,
     /// The job and request id of each writeback of mapped pages that a deputy may still be executing.
     writebacks: Mutex<Vec<(Pid, u64)>>,
+    /// The data of the jobs whose deferred request has failed, each with the job's guests.
+    salvages: Mutex<VecDeque<(HashSet<Pid>, Salvage)>>,
 }
 
 impl LostWrites {
@@ -81,11 +87,19 @@ pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest)
     let has_other_state = view.scratch.is_some() || !view.encrypt.is_empty() || !view.devices.is_empty();
     // A build step whose deferred request has failed must get the error itself.
     let is_repeated_step = (job.recovery.journal()).is_some_and(|it| it.is_build_step() && it.reruns() > 0);
+    let is_alone = job.supervisor.is_none() && session.confinement.view().is_plain();
 
     if !session.files.deferral.is_enabled() || has_other_state || is_repeated_step {
         Scope::Nothing
     } else if afield_programs::runs_build_step(&request.spawn.program, &request.spawn.arguments) {
         Scope::OwnNames
+    } else if let Some(holdings) = request.holdings.as_ref().filter(|_| is_alone) {
+        let directories = holdings.directories.iter().map(PathBuf::from).collect();
+        let (directories, _) = job
+            .holdings
+            .get_or_init(|| (directories, holdings.store.clone().into()));
+        session.files.delegations.own(directories);
+        Scope::Delegation
     } else {
         Scope::Files
     }
@@ -110,13 +124,16 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
         return Ok(());
     };
 
-    if let Some(text) = session.files.deferral.failure(request, reply) {
-        end_job(session, header.pid, &text);
-        return Ok(());
-    }
-
     let errno = ReplyHeader::read_from_prefix(reply)
         .map_or(Errno::SUCCESS, |(reply, _)| Errno::from_raw(-reply.error));
+    if let Some(text) = session.files.deferral.failure(request, reply) {
+        deferred_request_failed(session, header.pid, &text);
+        salvage(session, header.pid, request);
+        return Ok(());
+    }
+    if errno != Errno::SUCCESS {
+        salvage(session, header.pid, request);
+    }
     let (target, path) = (Target::Inode(header.inode), || {
         session.files.tree.shown_path(header.inode, None)
     });
@@ -137,6 +154,51 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
         _ => {}
     }
     Ok(())
+}
+
+/// Ends the job of guest `pid`. If it holds files, begins to save what the node has yet to send of them.
+pub(crate) fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
+    let deputy = session.deputy(pid).filter(|_| !fencing::is_fenced(session, pid));
+    let Some((job, (_, store))) = deputy
+        .as_ref()
+        .and_then(|it| Some((it.job, it.job_record.holdings.get()?)))
+    else {
+        return end_job(session, pid, text);
+    };
+
+    let saved = match Salvage::new(store.clone()) {
+        Ok(salvage) => {
+            let saved = format!("is saved in {:?}", salvage.directory().unwrap_or(store));
+            let guests = session
+                .all_deputies()
+                .into_iter()
+                .filter(|deputy| deputy.job == job);
+            let mut all = lock(&session.guests.lost_writes.salvages);
+            all.truncate(SALVAGES_MAX - 1);
+            all.push_front((guests.map(|deputy| deputy.pid).collect(), salvage));
+            saved
+        }
+        Err(error) => strip_os_error_codes(&format!("is lost: {error}")),
+    };
+    let advice = format!(
+        ". What it has written since {saved}. If other processes change the same files at the same time, \
+         add \"delegation\" to the setting files.shortcuts_off"
+    );
+    end_job_with(session, pid, text, &advice);
+}
+
+/// Saves the data in a request that home has not executed, if the job of guest `pid` has failed for a deferred one.
+fn salvage(session: &Session, pid: Pid, request: &[u8]) {
+    let mut all = lock(&session.guests.lost_writes.salvages);
+    // A child that was forked after the failure is in no list.
+    let is_late_child = || fencing::is_fenced(session, pid) && session.deputy(pid).is_none();
+    let index = all.iter().position(|(guests, _)| guests.contains(&pid));
+    let index = index.or_else(|| (!all.is_empty() && is_late_child()).then_some(0));
+    if let Some((_, salvage)) = index.and_then(|index| all.get_mut(index))
+        && let Err(error) = salvage.add(&session.files.tree, request)
+    {
+        tracing::warn!("a write of process {pid} is not saved: {error}");
+    }
 }
 
 /// Records that a write of guest `pid` has failed.
@@ -208,9 +270,13 @@ pub(crate) fn await_writebacks(session: &Session, pid: Pid) {
 
 /// Ends the job of guest `pid`, unless home has refused the write on purpose.
 pub(crate) fn end_job(session: &Session, pid: Pid, text: &str) {
+    end_job_with(session, pid, text, "");
+}
+
+fn end_job_with(session: &Session, pid: Pid, text: &str, advice: &str) {
     if !fencing::is_fenced(session, pid) {
         let why = format!(
-            "{}; the program was ended, because it could no longer get this error",
+            "{}; the program was ended, because it could no longer get this error{advice}",
             strip_os_error_codes(text)
         );
         // The first deputy prints the reason. If that has left, only a supervisor can.

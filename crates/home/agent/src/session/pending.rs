@@ -141,7 +141,7 @@ impl PendingRequests {
                     waiting.interrupt();
                     None
                 }
-                PendingLock::Flush { .. } | PendingLock::Unlock(_) => None,
+                PendingLock::Flush { .. } | PendingLock::Unlock { .. } => None,
             },
             Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
         })

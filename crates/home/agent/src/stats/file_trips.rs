@@ -2,11 +2,11 @@
 
 use afield_abi::fuse::{
     ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
-    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
-    WriteRequest, set_flag, write_flag,
+    LOCK_LEASE, LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader,
+    SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_export::files::FileService;
-use afield_link::deferred::DEFERRED;
+use afield_link::deferred::is_deferred;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
@@ -14,7 +14,7 @@ use zerocopy::FromBytes;
 /// which operation. Returns `None` if no guest waits for the reply.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
-    let opcode = Opcode::from_wire(header.opcode).filter(|_| header.padding != DEFERRED)?;
+    let opcode = Opcode::from_wire(header.opcode).filter(|_| !is_deferred(header))?;
     let mut facts = RequestDetails::default();
     match opcode {
         Opcode::Lookup => {
@@ -43,12 +43,13 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         }
         Opcode::SetLock | Opcode::SetLockWait => {
             let (lock, _) = LockRequest::read_from_prefix(body).ok()?;
-            facts.unawaited = lock.flags & LOCK_ASYNC != 0;
+            facts.unawaited = lock.flags & (LOCK_ASYNC | LOCK_LEASE) != 0;
         }
         Opcode::Write => {
             let (write, _) = WriteRequest::read_from_prefix(body).ok()?;
             facts.unawaited = write.write_flags & write_flag::BEHIND != 0;
         }
+        Opcode::NotifyReply => return None,
         _ => {}
     }
 

@@ -212,6 +212,7 @@ fn request(program: &str) -> RunRequest {
         verbose: true,
         stay: false,
         allows_lost_workers: false,
+        holdings: None,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

@@ -66,6 +66,8 @@ pub struct Job {
     pub stay: bool,
     /// The job may exit with status 0 although it has lost a process with its node.
     pub allows_lost_workers: bool,
+    /// `None` for a program whose job has processes at home that may race with it for names.
+    pub holdings: Option<afield_proto::messages::Holdings>,
     /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
     /// Allows `run` to return `AlternativeStart::Supervised`, which asks the caller to start the job as the
@@ -435,6 +437,7 @@ impl Attempt<'_> {
             verbose: self.job.verbose,
             stay: self.job.stay,
             allows_lost_workers: self.job.allows_lost_workers,
+            holdings: self.job.holdings.clone(),
             may_start_at_home: self.job.may_start_at_home,
             may_have_parent: self.job.may_have_parent,
             parent: self.job.parent.as_ref().map(|parent| parent.supervisor),

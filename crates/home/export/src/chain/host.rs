@@ -42,6 +42,34 @@ fn create_at(directory: &File, name: &CStr, flags: OFlags, mode: Mode) -> Result
     Ok((host_file(reopen(&open, OFlags::PATH)?), Box::new(open)))
 }
 
+/// Gives the unnamed file `spare` the name `entry`, as if it had just been created there.
+fn create_from(
+    spare: &File,
+    entry: &Entry<'_>,
+    flags: OFlags,
+    mode: Mode,
+) -> Result<(File, Box<dyn Handle>)> {
+    let now = fs::Timespec {
+        tv_sec: 0,
+        tv_nsec: fs::UTIME_NOW,
+    };
+    let times = fs::Timestamps {
+        last_access: now,
+        last_modification: now,
+    };
+    fs::chmodat(CWD, &*proc_path(spare), mode, AtFlags::empty())?;
+    fs::utimensat(CWD, &*proc_path(spare), &times, AtFlags::empty())?;
+    Next::HOST.link(spare, entry)?;
+
+    // The spare's own descriptor would have no name in `/proc` and in inotify events.
+    let named = open_path(&*entry.directory, &entry.name)?;
+    if Identity::of(&stat_descriptor(&named)?) != Identity::of(&stat_descriptor(spare)?) {
+        return Err(rustix::io::Errno::STALE);
+    }
+    let open = reopen(&named, flags - OFlags::TRUNC)?;
+    Ok((host_file(named), Box::new(open)))
+}
+
 impl Layer for Host {
     fn root(&self, _: Next<'_>, exported: OwnedFd) -> Result<File> {
         Ok(host_file(exported))
@@ -107,6 +135,9 @@ impl Layer for Host {
         flags: OFlags,
         mode: Mode,
     ) -> Result<(File, Box<dyn Handle>)> {
+        if let Some(spare) = entry.spare {
+            return create_from(spare, entry, flags, mode);
+        }
         let flags = flags | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW;
         create_at(&entry.directory, &entry.name, flags, mode)
     }

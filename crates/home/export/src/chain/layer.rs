@@ -47,6 +47,7 @@ macro_rules! operations {
                 Ok(Entry {
                     directory: self.lower(next, &entry.directory, intent)?,
                     name: Cow::Borrowed(&entry.name),
+                    spare: entry.spare,
                 })
             }
 

@@ -120,6 +120,8 @@ pub struct Entry<'a> {
     pub directory: Cow<'a, File>,
     /// The file's name within `directory`.
     pub name: Cow<'a, CStr>,
+    /// An empty, unnamed file that [`create`](super::Layer::create) is to use instead of making one.
+    pub spare: Option<&'a File>,
 }
 
 impl<'a> Entry<'a> {
@@ -128,6 +130,7 @@ impl<'a> Entry<'a> {
         Self {
             directory: Cow::Borrowed(directory),
             name: Cow::Borrowed(name),
+            spare: None,
         }
     }
 }

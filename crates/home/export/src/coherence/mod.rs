@@ -36,6 +36,7 @@
 //! | `watch` | state of a watched inode |
 //! | `log` | change log for one node connection |
 //! | `session` | interface for one node connection |
+//! | `recalls` | what nodes hold, and how others get it back |
 //! | `remounts` | invalidation after mount changes |
 //! | `foreign_files` | files that cannot be probed for writers |
 //! | [`mounts`] | file systems that can be watched |
@@ -44,6 +45,7 @@ mod event;
 mod foreign_files;
 mod log;
 pub mod mounts;
+mod recalls;
 mod remounts;
 mod session;
 mod sources;
@@ -53,7 +55,7 @@ mod tests;
 mod watch;
 mod writable_directories;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::io;
@@ -63,6 +65,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Attributes;
+use afield_link::deferred::Delegation;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -75,6 +78,7 @@ use crate::mounts::MOUNTS;
 use event::{Event, Key};
 use log::{Log, NextSequence};
 pub use mounts::{FileSystem, WatchError};
+pub use recalls::{Grant, Holder};
 use remounts::Remounts;
 pub use session::{ChangeGuard, LogPosition, Session};
 pub(crate) use session::{has_no_writers, has_writer};
@@ -194,6 +198,8 @@ struct Listener {
     /// resending.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
+    /// The recalls that have not been sent.
+    recalls: BTreeSet<Delegation>,
     /// A callback that sends the pending file cache invalidations to this node.
     notifier: Option<Notifier>,
 }
@@ -249,6 +255,7 @@ struct State {
 pub struct Coherence {
     /// Whether files on shared file systems may be watched.
     watches_shared: AtomicBool,
+    has_thread: AtomicBool,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
     /// The pid of the agent, used to recognize the fanotify events that the agent itself caused.
@@ -294,7 +301,12 @@ impl Coherence {
             .name("file watch".to_owned())
             .stack_size(256 << 10)
             .spawn(move || watch(&ready, &mounts, &weak))?;
+        coherence.has_thread.store(true, Ordering::Relaxed);
         Ok(coherence)
+    }
+
+    fn has_thread(&self) -> bool {
+        self.has_thread.load(Ordering::Relaxed)
     }
 
     /// Like [`start`](Self::start), without the thread that notifies idle nodes. Changes are then noticed only
@@ -326,6 +338,7 @@ impl Coherence {
             root: rustix::process::geteuid().is_root(),
             stamp: AtomicU64::new(1),
             watches_shared: AtomicBool::new(true),
+            has_thread: AtomicBool::new(false),
             marks: AtomicUsize::new(0),
             resets: AtomicU64::new(0),
             state: Mutex::new(State {
@@ -768,7 +781,7 @@ fn watch(ready: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
             let mut state = coherence.lock();
             coherence.drain(&mut state);
             let all = state.listeners.values();
-            all.filter(|listener| listener.log.has_pending(&listener.end))
+            all.filter(|listener| listener.log.has_pending(&listener.end) || !listener.recalls.is_empty())
                 .filter_map(|listener| listener.notifier.clone())
                 .collect()
         };

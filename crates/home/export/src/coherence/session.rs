@@ -14,9 +14,9 @@ use super::log::{Log, NextSequence};
 use super::mounts::Client;
 use super::writable_directories::WritableDirectories;
 use super::{
-    Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess, LINK_MASK, Listener,
-    Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, WatchError, Watcher, WriteActivity, Writers,
-    folds_case, notify_watchers, sys,
+    Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, LINK_MASK,
+    Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, WatchError, Watcher, WriteActivity,
+    Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -38,10 +38,12 @@ impl Coherence {
                 hot: HashMap::new(),
                 hot_from: 0,
                 writable_directories: WritableDirectories::default(),
+                recalls: Default::default(),
                 notifier: None,
             },
         );
         Session {
+            holder: Holder::new(self, number),
             coherence: Arc::clone(self),
             number,
             end,
@@ -54,6 +56,8 @@ impl Coherence {
 /// A node's subscription to changes in the files that it caches. Dropping this value unsubscribes.
 #[derive(Debug)]
 pub struct Session {
+    /// The node's delegations.
+    pub holder: Arc<Holder>,
     pub(super) coherence: Arc<Coherence>,
     number: u32,
     end: Arc<NextSequence>,
@@ -91,6 +95,30 @@ impl Session {
     pub fn changing(&self) -> ChangeGuard<'_> {
         self.author.active.fetch_add(1, Ordering::SeqCst);
         ChangeGuard(&self.author)
+    }
+
+    /// Returns whether home is executing a change for any other node.
+    pub(crate) fn are_others_changing(&self) -> bool {
+        let state = self.coherence.lock();
+        let mut others = state
+            .listeners
+            .iter()
+            .filter(|(number, _)| **number != self.number);
+        others.any(|(_, listener)| listener.author.active.load(Ordering::SeqCst) > 0)
+    }
+
+    /// Returns whether any other node may hold a file.
+    pub(crate) fn has_others(&self) -> bool {
+        self.coherence.lock().listeners.len() > 1
+    }
+
+    /// Returns whether a watched inode has only one ID on one node.
+    pub(crate) fn has_one_watcher(&self, mark: &Mark) -> bool {
+        let state = self.coherence.lock();
+        state
+            .records
+            .get(&mark.key)
+            .is_some_and(|record| record.watchers.len() == 1)
     }
 
     /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. They cover
@@ -270,7 +298,8 @@ impl Session {
 
     fn resolve_writers(&self, mark: &Mark, ask: impl FnOnce() -> Writers) -> Writers {
         let known = mark.writers();
-        if known != Writers::Unknown {
+        // A test could end a lease on the file's locks.
+        if known != Writers::Unknown || mark.lock_grant().is_some() {
             return known;
         }
         let doubts = mark.writers_generation();
@@ -291,7 +320,7 @@ impl Session {
     /// The test tries to take a write lease (`F_SETLEASE`), so it cannot tell other readers from writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
-        if known == Writers::None {
+        if known == Writers::None || mark.lock_grant().is_some() {
             return known;
         }
         let doubts = mark.writers_generation();
@@ -372,6 +401,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.holder.take_all_back();
         let mut state = self.coherence.lock();
         state.listeners.remove(&self.number);
         if state.listeners.is_empty() {
@@ -433,6 +463,9 @@ impl Piggyback for InvalidationSource {
             listener.log.take_pending(&listener.end, &mut news.changes);
             append_current_attributes(&listener.inodes, &mut news.changes, start);
         }
+        listener
+            .recalls
+            .retain(|recall| invalidation::append_recall(&mut news.changes, *recall).is_err());
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::Grant;
 use super::event::Key;
 
 /// Maximum number of times per `PROBE_WINDOW` that home retests a file for writers. Home retests when an
@@ -42,6 +43,8 @@ pub struct Mark {
     /// Whether all guests may search the directory, as a cached [`Search`] value.
     search: AtomicU8,
     search_generation: AtomicU64,
+    /// The latest delegations of the inode and of its locks.
+    pub(super) grants: Mutex<[Option<Grant>; 2]>,
 }
 
 /// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.
@@ -80,7 +83,20 @@ impl Mark {
             writers_generation: AtomicU64::new(0),
             search: AtomicU8::new(0),
             search_generation: AtomicU64::new(0),
+            grants: Mutex::default(),
         }
+    }
+
+    /// Returns the delegation of the inode, if a node has it.
+    pub(crate) fn file_grant(&self) -> Option<Grant> {
+        let grant = afield_linux::lock(&self.grants)[0].clone();
+        grant.filter(Grant::is_held)
+    }
+
+    /// Returns the delegation of the inode's locks, if a node has it.
+    pub(crate) fn lock_grant(&self) -> Option<Grant> {
+        let grant = afield_linux::lock(&self.grants)[1].clone();
+        grant.filter(Grant::is_held)
     }
 
     /// Returns true if fanotify still watches the inode.

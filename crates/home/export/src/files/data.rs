@@ -4,10 +4,9 @@ use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
     AllocateRequest, CopyRange64Reply, CopyRangeRequest, FileIoctl, IoctlReply, IoctlRequest, PollReply,
-    PollRequest, READ_IF_DIFFERENT, READ_LOCK_OWNER, READ_MATCHES, ReadRequest, SYNC_DATA_ONLY, SeekReply,
-    SeekRequest, SyncRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag,
+    PollRequest, READ_LOCK_OWNER, ReadRequest, SYNC_DATA_ONLY, SeekReply, SeekRequest, SyncRequest,
+    WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag,
 };
-use afield_link::contents::{Hash, hash};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, IoSlice, ReadWriteFlags};
@@ -31,7 +30,6 @@ pub(super) fn read(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mu
     file.inode.0.check_complete()?;
 
     let translated = file.translated(false)?;
-    let start = reply.buffer().len();
     read_all(&record, |left, offset| {
         let Some(contents) = translated else {
             return sys::read_append(file.as_fd(), reply.buffer(), left, offset);
@@ -40,12 +38,6 @@ pub(super) fn read(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mu
         reply.bytes(&data);
         Ok(data.len())
     })?;
-
-    if record.read_flags & READ_IF_DIFFERENT != 0
-        && request.record::<Hash>()? == hash(&reply.buffer()[start..])
-    {
-        return Err(Errno::from_raw_os_error(READ_MATCHES));
-    }
     Ok(())
 }
 

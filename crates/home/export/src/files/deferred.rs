@@ -11,9 +11,9 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    CreateRequest, EntryReply, Opcode, OpenReply, RenameRequest, ReplyHeader, RequestHeader, open_reply_flag,
+    EntryReply, LinkRequest, Opcode, OpenReply, ReplyHeader, RequestHeader, open_reply_flag,
 };
-use afield_link::deferred::{DEFERRED, assigned_id};
+use afield_link::deferred::{assigned_id, is_deferred};
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
@@ -97,42 +97,70 @@ impl Deferral {
     /// reply or reading the node's next frame.
     pub fn failure(&self, request: &[u8], reply: &[u8]) -> Option<String> {
         let mut request = Request::new(request).ok()?;
-        let header = request.header;
-        let (status, _) = ReplyHeader::read_from_prefix(reply).ok()?;
-        let opcode = Opcode::from_wire(header.opcode).filter(|_| header.padding == DEFERRED)?;
-
+        let (header, name) = (request.header, request.clone().entry_name());
+        let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        let opcode = Opcode::from_wire(header.opcode).filter(|_| is_deferred(&header))?;
         let errno = afield_linux::Errno::from_raw(-status.error);
 
-        match opcode {
-            Opcode::Create => self.check_creation(request, reply),
-            _ if status.error == 0 => None,
-            Opcode::Unlink | Opcode::RemoveDirectory => {
-                Some(self.fail("remove", header.inode, request.name().ok(), errno))
+        let (action, other) = match opcode {
+            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink => {
+                let errno = self.check_creation(opcode, request, errno, body)?;
+                return Some(self.fail("create", header.inode, name, errno));
             }
-            Opcode::Rename => {
-                self.cache
-                    .invalidate(request.record::<RenameRequest>().ok()?.new_directory);
-                Some(self.fail("rename", header.inode, request.name().ok(), errno))
+            _ if status.error == 0 => {
+                self.check_success(opcode, request, body);
+                return None;
             }
-            _ => Some(self.fail("change", header.inode, None, errno)),
+            Opcode::Link => (
+                "create",
+                request.record().ok().map(|link: LinkRequest| link.old_inode),
+            ),
+            Opcode::Unlink | Opcode::RemoveDirectory => ("remove", None),
+            // Both records begin with the new directory.
+            Opcode::Rename | Opcode::Rename2 => ("rename", request.record::<u64>().ok()),
+            Opcode::Open => ("open", None),
+            Opcode::SetLock => ("lock", None),
+            _ => ("change", None),
+        };
+        other.inspect(|inode| self.cache.invalidate(*inode));
+        Some(self.fail(action, header.inode, name, errno))
+    }
+
+    /// Corrects what the node has assumed about a request that has succeeded.
+    fn check_success(&self, opcode: Opcode, request: Request<'_>, body: &[u8]) {
+        match (opcode, EntryReply::read_from_prefix(body)) {
+            (Opcode::Link, Ok((entry, _))) => {
+                // The node counts this lookup as one of its own.
+                self.cache.forget_inode(entry.inode, 1);
+                if entry.entry_valid == 0 {
+                    self.cache.invalidate(request.header.inode);
+                }
+            }
+            (Opcode::Open, _) if !is_as_assumed(request.clone(), body) => {
+                self.cache.invalidate(request.header.inode)
+            }
+            _ => {}
         }
     }
 
-    fn check_creation(&self, mut request: Request<'_>, reply: &[u8]) -> Option<String> {
+    /// Returns the error of a creation, unless it has made the inode that the node assumes.
+    fn check_creation(
+        &self,
+        opcode: Opcode,
+        request: Request<'_>,
+        errno: afield_linux::Errno,
+        body: &[u8],
+    ) -> Option<afield_linux::Errno> {
         let (parent, inode) = (request.header.inode, assigned_id(&request.header));
-        request.record::<CreateRequest>().ok()?;
-        let name = request.name().ok()?;
-        let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
 
         // From here on, the reply's own lookup count keeps the inode.
         self.cache.forget_inode(inode, 1);
         match EntryReply::read_from_prefix(body) {
             Ok((entry, rest)) if entry.inode == inode => {
-                let is_cacheable = OpenReply::read_from_prefix(rest)
-                    .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0);
                 if entry.entry_valid == 0 {
                     self.cache.invalidate(parent);
                 }
+                let is_cacheable = opcode != Opcode::Create || is_as_assumed(request, rest);
                 if !is_cacheable || entry.entry_valid == 0 || entry.attributes_valid == 0 {
                     self.cache.invalidate(inode);
                 }
@@ -141,16 +169,12 @@ impl Deferral {
             // Another process has removed or replaced the new entry at once.
             Ok((entry, _)) => {
                 self.cache.forget_inode(entry.inode, 1);
-                Some(self.fail("create", parent, Some(name), afield_linux::Errno::ESTALE))
+                self.cache.invalidate(inode);
+                Some(afield_linux::Errno::ESTALE)
             }
             Err(_) => {
                 self.cache.invalidate(inode);
-                Some(self.fail(
-                    "create",
-                    parent,
-                    Some(name),
-                    afield_linux::Errno::from_raw(-status.error),
-                ))
+                Some(errno)
             }
         }
     }
@@ -164,10 +188,20 @@ impl Deferral {
     }
 }
 
+/// Returns whether home's reply to an `OPEN` or `CREATE` allows the caching that the node has begun.
+fn is_as_assumed(mut request: Request<'_>, open: &[u8]) -> bool {
+    // Both records begin with the flags. The node caches nothing of a file that is open for appending.
+    request
+        .record::<u32>()
+        .is_ok_and(|flags| flags & libc::O_APPEND as u32 != 0)
+        || OpenReply::read_from_prefix(open)
+            .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0)
+}
+
 /// Registers a newly created file under the FUSE inode ID that the node chose, if any. The node chooses
 /// the ID when it reports a creation as successful without waiting for home.
 pub(super) fn assign_inode(tree: &Tree, header: &RequestHeader, stat: impl FnOnce() -> Result<Statx>) {
-    if header.padding == DEFERRED
+    if is_deferred(header)
         && let Ok(stat) = stat()
     {
         tree.inodes.assign(assigned_id(header), Identity::of(&stat));

@@ -7,7 +7,9 @@
 
 use std::sync::atomic::Ordering;
 
-use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
+use afield_abi::fuse::{
+    FileLock, LOCK_ASYNC, LOCK_FLOCK, LOCK_LEASE, LockReply, LockRequest, Opcode, ReplyHeader,
+};
 use afield_linux::Pid;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -15,7 +17,7 @@ use zerocopy::IntoBytes;
 
 use super::decode::{Reply, Request};
 use super::open::Open;
-use super::{OpenFiles, Outcome, Result, sys};
+use super::{FileService, OpenFiles, Outcome, Result, sys};
 pub use afield_abi::fuse::LOCK_OFD;
 
 /// Size in bytes of a FUSE reply that consists only of its header.
@@ -32,6 +34,8 @@ pub enum LockKind {
     SetWait,
     /// Release a record lock. The node does not wait for the result, so no FUSE reply is sent.
     Unlock,
+    /// Take a lock that the node has granted. No FUSE reply is sent, and a failure must end the job.
+    Granted,
 }
 
 /// A file-lock request that has to wait for a conflicting lock to be released.
@@ -78,18 +82,38 @@ pub fn is_record_lock(request: &[u8]) -> bool {
     is_lock
         && request
             .record::<LockRequest>()
-            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD) == 0)
+            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD | LOCK_LEASE) == 0)
 }
 
 pub(super) fn lock(
-    open_files: &OpenFiles,
+    files: &FileService,
     request: &mut Request<'_>,
     opcode: Opcode,
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let record: LockRequest = request.record()?;
-    match lock_now(open_files, request, record, opcode, reply) {
-        Err(errno) if record.flags & LOCK_ASYNC != 0 => {
+    let inode = request.header.inode;
+    if record.flags & LOCK_LEASE != 0 {
+        files
+            .delegations
+            .lease(files.open_files.open_file(record.handle, inode)?)?;
+        return Ok(Outcome::Reply);
+    }
+
+    // Without its lease, another process may have had the lock since the node granted it.
+    let is_granted = record.flags & LOCK_ASYNC != 0 && record.lock.kind as i32 != libc::F_UNLCK;
+    let has_lease = || {
+        files
+            .cache
+            .coherence()
+            .is_some_and(|session| session.holder.has_lease(inode))
+    };
+    if is_granted && (opcode != Opcode::SetLock || !has_lease()) {
+        return Err(Errno::TIMEDOUT);
+    }
+
+    match lock_now(&files.open_files, request, record, opcode, reply) {
+        Err(errno) if record.flags & LOCK_ASYNC != 0 && !is_granted => {
             tracing::debug!("an unlock that the node has acknowledged failed: {errno}");
             Ok(Outcome::NoReply)
         }
@@ -108,9 +132,6 @@ fn lock_now(
     let inode = request.header.inode;
     let wait = opcode == Opcode::SetLockWait;
     let behind = record.flags & LOCK_ASYNC != 0;
-    if behind && record.lock.kind as i32 != libc::F_UNLCK {
-        return Err(Errno::INVAL);
-    }
 
     if record.flags & LOCK_FLOCK != 0 {
         let open = open_files.open_any(record.handle, inode)?;
@@ -131,7 +152,8 @@ fn lock_now(
             inode,
             descriptor: rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)?,
             kind: match opcode {
-                _ if behind => LockKind::Unlock,
+                _ if behind && record.lock.kind as i32 == libc::F_UNLCK => LockKind::Unlock,
+                _ if behind => LockKind::Granted,
                 Opcode::GetLock => LockKind::Get,
                 Opcode::SetLock => LockKind::Set,
                 _ => LockKind::SetWait,

@@ -20,6 +20,7 @@
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind` | writes acknowledged before they are executed |
 //! | `deferred` | changes acknowledged before they are executed |
+//! | `delegation`, `spares` | the files and locks that a node holds; inodes for the files that it will create |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | `cache_policy` | what nodes may cache |
 //! | `shared` | changes by other clients of a shared file system |
@@ -40,6 +41,7 @@ pub(crate) mod credentials;
 mod data;
 mod decode;
 mod deferred;
+mod delegation;
 mod descriptor_budget;
 mod devices;
 mod directory;
@@ -56,6 +58,7 @@ pub(crate) mod quiet;
 mod retained;
 pub mod rights;
 mod shared;
+mod spares;
 pub(crate) mod sys;
 #[cfg(test)]
 mod tests;
@@ -72,10 +75,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest, OPEN_ASYNC, Opcode,
-    OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LOCK_LEASE, LockRequest,
+    OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
-use afield_link::deferred::DEFERRED;
+use afield_link::deferred::{Delegation, is_deferred};
 use afield_linux::Pid;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -83,7 +86,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::chain::{Chain, Level};
 use crate::coherence::mounts::Client;
-use crate::coherence::{Coherence, FileSystem};
+use crate::coherence::{Coherence, FileSystem, Grant};
 pub use aliases::Aliases;
 pub use attributes::file_system_of;
 use cache_policy::may_change;
@@ -92,6 +95,7 @@ pub use callers::Callers;
 use changes::Changes;
 use decode::{Reply, Request};
 pub use deferred::Deferral;
+pub use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
@@ -113,6 +117,9 @@ pub const DATA_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of bytes that home copies for one `copy_file_range` call, to bound how long a thread is
 /// busy. After a short copy, the guest calls again for the rest.
 const COPY_BYTES_MAX: u64 = 128 << 20;
+
+/// The ID of every request that the prefetcher makes. The kernel's IDs are even.
+const PREFETCH_ID: u64 = 1;
 
 /// Linux's maximum size of an xattr value or list.
 const EXTENDED_BYTES_MAX: usize = 64 << 10;
@@ -211,6 +218,8 @@ pub struct FileService {
     pub names: Names,
     /// Requests that the node has already acknowledged.
     pub deferral: Deferral,
+    /// The files and locks that the node holds.
+    pub delegations: Delegations,
     changes: Changes,
 }
 
@@ -245,6 +254,7 @@ impl FileService {
             callers: Callers::new(&tree, &cache),
             names: Names::new(&tree, &cache, &open_files),
             deferral: Deferral::new(&tree, &cache, options.speculates),
+            delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
             tree,
             cache,
@@ -293,6 +303,8 @@ impl FileService {
                         cache: &self.cache,
                         open_files: &self.open_files,
                         deferral: &self.deferral,
+                        delegations: &self.delegations,
+                        spares: &self.names.spares,
                     };
                     post_op.append(opcode, whole, reply, start);
                 }
@@ -321,14 +333,17 @@ impl FileService {
     /// Returns true for asynchronous FUSE requests that must be executed in arrival order:
     ///
     /// * writes, attribute changes, unlocks and opens that the node has already acknowledged to the guest;
+    /// * requests for a delegation, and its return;
     /// * closes that other processes may be waiting for;
     /// * the request that sets a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
-        let Ok(mut request) = Request::new(request) else {
-            return false;
-        };
+        Request::new(request).is_ok_and(|request| self.needs_order(request))
+    }
+
+    fn needs_order(&self, mut request: Request<'_>) -> bool {
         match Opcode::from_wire(request.header.opcode) {
-            _ if request.header.padding == DEFERRED => true,
+            _ if is_deferred(&request.header) => true,
+            Some(Opcode::NotifyReply) => true,
             // An unlinked file's blocks are freed when its last descriptor is closed.
             Some(Opcode::Release | Opcode::Forget | Opcode::BatchForget)
                 if self.names.frees_in_order() && !self.cache.is_uncacheable(request.header.inode) =>
@@ -343,7 +358,7 @@ impl FileService {
                 .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),
             Some(Opcode::SetLock | Opcode::SetLockWait) => request
                 .record::<LockRequest>()
-                .is_ok_and(|record| record.flags & LOCK_ASYNC != 0),
+                .is_ok_and(|record| record.flags & (LOCK_ASYNC | LOCK_LEASE) != 0),
             Some(Opcode::Flush) => request
                 .record::<FlushRequest>()
                 .is_ok_and(|record| record.flags & FLUSH_ASYNC != 0),
@@ -360,6 +375,45 @@ impl FileService {
         }
     }
 
+    /// Returns the delegations for whose return [`handle`](Self::handle) would wait.
+    pub fn conflicts(&self, request: &[u8]) -> Vec<Grant> {
+        let request = Request::new(request).ok();
+        let opcode = request
+            .as_ref()
+            .and_then(|request| Opcode::from_wire(request.header.opcode));
+        opcode.zip(request).map_or_else(Vec::new, |(opcode, request)| {
+            self.delegations.conflicts(opcode, &request)
+        })
+    }
+
+    /// Waits until other nodes have returned what stands in the way of a request.
+    fn recall_for(&self, opcode: Opcode, request: &Request<'_>) -> Result<()> {
+        // Such a request would hold up the node's own returns. It can meet no delegation that was not recalled before.
+        if !may_change(opcode) || opcode == Opcode::Release || self.needs_order(request.clone()) {
+            return Ok(());
+        }
+
+        for grant in self.delegations.conflicts(opcode, request) {
+            // No guest needs a prefetched open.
+            if opcode == Opcode::Open && request.header.unique == PREFETCH_ID {
+                return Err(Errno::AGAIN);
+            }
+            grant.await_return();
+        }
+        Ok(())
+    }
+
+    fn take_back(&self, request: &mut Request<'_>) -> Result<()> {
+        let delegation = Delegation::from_wire(request.record()?).ok_or(Errno::INVAL)?;
+        if delegation == Delegation::Spares {
+            self.names.spares.clear();
+        }
+        self.cache
+            .coherence()
+            .inspect(|session| session.holder.take_back(delegation));
+        Ok(())
+    }
+
     fn execute(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
         let (tree, cache, open_files) = (&*self.tree, &*self.cache, &*self.open_files);
         let header = request.header;
@@ -367,6 +421,7 @@ impl FileService {
             Some(session) if may_change(opcode) => Some(session.changing()),
             _ => None,
         };
+        self.recall_for(opcode, request)?;
         let _counted = self
             .deferral
             .is_enabled
@@ -427,9 +482,10 @@ impl FileService {
             Opcode::Flush => return self.open_files.flush(request),
             Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
                 cache.prepare_lock(header.inode);
-                return locks::lock(open_files, request, opcode, reply);
+                return locks::lock(self, request, opcode, reply);
             }
-            Opcode::Interrupt | Opcode::NotifyReply | Opcode::Destroy => {}
+            Opcode::NotifyReply => self.take_back(request)?,
+            Opcode::Interrupt | Opcode::Destroy => {}
             // The session handles `INIT` itself; the others do not apply here.
             Opcode::Init | Opcode::BlockMap | Opcode::SetupMapping | Opcode::RemoveMapping => {
                 return Err(Errno::NOSYS);

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    BatchForgetRequest, CREATE_LOCKED, CreateRequest, EntryReply, ForgetOne, ForgetRequest, LinkRequest,
-    MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest, device_parts,
+    BatchForgetRequest, CREATE_LOCKED, CREATE_SPARES, CreateRequest, EntryReply, ForgetOne, ForgetRequest,
+    LinkRequest, MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest,
+    device_parts,
 };
+use afield_link::deferred::Spares;
 use afield_linux::Pid;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
@@ -19,10 +21,11 @@ use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
 use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor};
 use super::open::OPEN_FLAGS;
+use super::spares::SpareInodes;
 use super::{
     Aliases, CachePolicy, OpenFiles, Result, StartPaths, Tree, cgroup, deferred, overlay_links, retained,
 };
-use crate::chain::{NewFile, Next, host_file};
+use crate::chain::{Entry, NewFile, Next, host_file};
 
 /// Maximum number of create-or-open attempts while other processes concurrently create and remove the file.
 const CREATE_ATTEMPTS_MAX: usize = 100;
@@ -40,6 +43,7 @@ pub struct Names {
     pub starts: StartPaths,
     /// Temporary names of unlinked files.
     pub aliases: Aliases,
+    pub(super) spares: SpareInodes,
     placeholders: cgroup::Placeholders,
     /// A counter for dummy inode numbers. One is needed when a guest creates a file and another process
     /// removes it before home can build the FUSE reply.
@@ -58,6 +62,7 @@ impl Names {
             open_files: Arc::clone(open_files),
             starts: StartPaths::new(tree, cache),
             aliases: Aliases::new(tree, cache),
+            spares: SpareInodes::default(),
             placeholders: cgroup::Placeholders::default(),
             placeholder_count: AtomicU64::new(0),
             frees_in_order: AtomicBool::new(false),
@@ -313,12 +318,21 @@ impl Names {
         let asked = OFlags::from_bits_retain(record.flags);
         let flags = asked & OPEN_FLAGS;
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
+        let spare = match record.open_flags & CREATE_SPARES {
+            0 => 0,
+            _ => request.record::<Spares>()?.used,
+        };
+        let spare = (spare != 0).then(|| self.spares.take(spare)).transpose()?;
+        let entry = Entry {
+            spare: spare.as_ref(),
+            ..directory.entry(name)
+        };
 
         // Always create with `O_EXCL`. An entry that appeared concurrently is then handled like any existing
         // file, so a FIFO or symlink does no harm.
         let layers = self.tree.layers_for(request.header.pid);
         for _ in 0..CREATE_ATTEMPTS_MAX {
-            match layers.create(&directory.entry(name), flags, mode) {
+            match layers.create(&entry, flags, mode) {
                 Ok((file, handle)) => {
                     deferred::assign_inode(&self.tree, &request.header, || layers.stat(&file));
                     self.cache.notify_peers(parent, Some(name));
@@ -336,9 +350,7 @@ impl Names {
                 Err(Errno::EXIST) if !asked.contains(OFlags::EXCL) => {}
                 Err(errno) => return Err(errno),
             }
-            deferred::assign_inode(&self.tree, &request.header, || {
-                layers.stat_entry(&directory.entry(name))
-            });
+            self.assign_entry(request, &directory, name);
             let (inode, stat, cacheability) = match self.find(layers, parent, &directory, name) {
                 Ok(found) => found,
                 // Removed concurrently; retry.
@@ -366,6 +378,16 @@ impl Names {
         Err(Errno::STALE)
     }
 
+    /// Gives the file at `name` the ID that the node has chosen, if it has deferred `request`.
+    fn assign_entry(&self, request: &Request<'_>, directory: &PathDescriptor, name: &CStr) {
+        let stat = || {
+            self.tree
+                .layers_for(request.header.pid)
+                .stat_entry(&directory.entry(name))
+        };
+        deferred::assign_inode(&self.tree, &request.header, stat);
+    }
+
     pub(super) fn symbolic_link(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let (name, target) = (request.name()?, request.text()?);
         let parent = request.header.inode;
@@ -373,6 +395,7 @@ impl Names {
         self.tree
             .layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Symlink(target))?;
+        self.assign_entry(request, &directory, name);
         self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
@@ -403,6 +426,7 @@ impl Names {
         self.tree
             .layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Directory(mode))?;
+        self.assign_entry(request, &directory, name);
         self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 

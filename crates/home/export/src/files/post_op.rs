@@ -4,20 +4,22 @@ use std::ffi::CStr;
 use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
-    AccessRequest, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest, Rename2Request,
-    RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
+    AccessRequest, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest,
+    Rename2Request, RenameRequest, ReplyHeader, SetAttributesRequest, open_reply_flag, set_flag,
 };
-use afield_link::deferred::DEFERRED;
+use afield_link::deferred::{HOLDS, Spares, WANTS_DIRECTORY, is_deferred};
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes, WRITABLE,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE,
+    WRITABLE,
 };
-use rustix::fs::{OFlags, StatxFlags};
+use rustix::fs::{OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::Request;
 use super::inodes::Identity;
-use super::{CachePolicy, Deferral, OpenFiles, Result, Tree};
+use super::spares::SpareInodes;
+use super::{CachePolicy, Deferral, Delegations, OpenFiles, Result, Tree};
 
 /// Name of the xattr that stores file capabilities.
 const CAPABILITIES: &str = "security.capability";
@@ -28,6 +30,8 @@ pub(super) struct PostOp<'a> {
     pub cache: &'a CachePolicy,
     pub open_files: &'a OpenFiles,
     pub deferral: &'a Deferral,
+    pub delegations: &'a Delegations,
+    pub spares: &'a SpareInodes,
 }
 
 impl PostOp<'_> {
@@ -38,8 +42,18 @@ impl PostOp<'_> {
             return;
         }
 
-        let inode = request.header.inode;
+        let (inode, flags) = (request.header.inode, request.header.padding);
         let body = reply.get(start + size_of::<ReplyHeader>()..).unwrap_or_default();
+        if flags & HOLDS != 0
+            && matches!(
+                opcode,
+                Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
+            )
+            && let Ok((entry, _)) = EntryReply::read_from_prefix(body)
+        {
+            self.delegations.hold(entry.inode);
+        }
+
         let mut after = Vec::new();
         match opcode {
             Opcode::Create => {
@@ -49,6 +63,9 @@ impl PostOp<'_> {
                     request.record::<CreateRequest>(),
                 ) {
                     after.extend(self.after_open(entry.inode, create.flags, rest));
+                    if create.open_flags & CREATE_SPARES != 0 {
+                        after.extend(self.make_spares(&mut request));
+                    }
                 }
             }
             Opcode::Open => {
@@ -62,11 +79,15 @@ impl PostOp<'_> {
                     after.extend(self.after_new_directory(entry.inode));
                 }
             }
-            Opcode::MakeNode | Opcode::SymbolicLink => {
+            Opcode::MakeNode => after.extend(self.after_creation(inode)),
+            Opcode::SymbolicLink => {
                 after.extend(self.after_creation(inode));
+                if let Ok((entry, _)) = EntryReply::read_from_prefix(body) {
+                    after.extend(self.post_op_attributes(entry.inode, 0));
+                }
             }
             Opcode::Link => {
-                after.extend(self.after_directory(inode));
+                after.extend(self.after_creation(inode));
                 if let Ok(link) = request.record::<LinkRequest>() {
                     after.extend(self.post_op_attributes(link.old_inode, 0));
                 }
@@ -101,7 +122,7 @@ impl PostOp<'_> {
             }
             Opcode::SetAttributes => {
                 let resizes = |set: SetAttributesRequest| set.valid & set_flag::SIZE != 0;
-                if request.header.padding == DEFERRED || request.record().is_ok_and(resizes) {
+                if is_deferred(&request.header) || request.record().is_ok_and(resizes) {
                     after.extend(self.post_op_attributes(inode, 0));
                 }
             }
@@ -115,9 +136,38 @@ impl PostOp<'_> {
             _ => {}
         }
 
-        for record in &after {
-            reply.extend_from_slice(record.as_bytes());
-        }
+        let names = (flags & WANTS_DIRECTORY != 0).then(|| self.hold_directory(inode, &mut after));
+        reply.extend_from_slice(after.as_bytes());
+        reply.extend(names.into_iter().flatten().flatten());
+    }
+
+    /// Gives the node a directory if the user has named it. Moves its record to the end of `after`, and returns its names.
+    fn hold_directory(&self, inode: u64, after: &mut [PostOpAttributes]) -> Option<Vec<u8>> {
+        let index = after.iter().position(|record| record.inode == inode)?;
+        let may_defer =
+            || after[index].flags & ENTRIES_WATCHED != 0 && self.deferral.allows_deferral(inode) == Ok(true);
+        let names = self.delegations.hold_owned(inode, may_defer)?;
+
+        after[index].flags |= HELD | DEFERRABLE;
+        after[index..].rotate_left(1);
+        Some(names)
+    }
+
+    /// Makes the spare inodes that a `CREATE` asks for. `request` must have been parsed up to the name.
+    fn make_spares(&self, request: &mut Request<'_>) -> Vec<PostOpAttributes> {
+        let directory = request.header.inode;
+        let wanted = request.name().and_then(|_| request.record::<Spares>());
+        // A watch would report them.
+        let wanted = wanted
+            .ok()
+            .filter(|_| !self.cache.guests_watch(libc::IN_OPEN | libc::IN_CLOSE_WRITE));
+        let spares = (0..wanted.map_or(0, |spares| spares.wanted)).map_while(|_| {
+            let spare = self.spares.make(self.tree, directory);
+            spare
+                .inspect_err(|errno| tracing::debug!(directory, "no spare inode: {errno}"))
+                .ok()
+        });
+        spares.map(|stat| self.record(directory, &stat, SPARE)).collect()
     }
 
     /// Returns an inode's attributes after a modifying request, if the node may cache them. The fanotify
@@ -127,19 +177,22 @@ impl PostOp<'_> {
         if !self.cache.cacheability(&inode, None).is_cacheable() {
             return None;
         }
-        let stat = self.tree.stat(&inode).ok()?;
+        Some(self.record(inode.id, &self.tree.stat(&inode).ok()?, flags))
+    }
+
+    fn record(&self, inode: u64, stat: &Statx, flags: u32) -> PostOpAttributes {
         let is_born = stat.stx_mask & StatxFlags::BTIME.bits() != 0;
         let (birth, birth_nanoseconds) = match is_born {
             true => (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec),
             false => (0, 0),
         };
-        Some(PostOpAttributes {
-            inode: inode.id,
+        PostOpAttributes {
+            inode,
             flags: flags | if is_born { HAS_BIRTH_TIME } else { 0 },
             birth_nanoseconds,
             birth,
-            attributes: self.cache.attributes(&stat),
-        })
+            attributes: self.cache.attributes(stat),
+        }
     }
 
     fn after_directory(&self, inode: u64) -> Option<PostOpAttributes> {

@@ -233,6 +233,7 @@ impl Layer for Encrypt {
             Some(parent) => Entry {
                 name: Cow::Owned(parent.stored_name(next, &entry.name)?.entry),
                 directory: Cow::Owned(parent.stored.clone()),
+                spare: None,
             },
             None => Entry::new(&entry.directory, &entry.name),
         })

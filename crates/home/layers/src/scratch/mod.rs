@@ -169,6 +169,7 @@ impl Layer for Scratch {
         Ok(Entry {
             directory: Cow::Owned(self.copy_up(next, &parent, true)?),
             name: Cow::Borrowed(&entry.name),
+            spare: None,
         })
     }
 

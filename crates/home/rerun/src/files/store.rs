@@ -67,19 +67,20 @@ impl Store {
         io::Error::other(format!("saving its contents in {}: {error}", shown(&self.root)))
     }
 
-    /// Returns an unused path for the file `original`, or for its parts from `offset` on.
-    pub(super) fn reserve(&mut self, original: &Path, offset: Option<u64>) -> io::Result<PathBuf> {
-        let open = self
-            .open
-            .take()
-            .map_or_else(|| self.create(), Ok)
-            .map_err(|error| self.failed(error))?;
-        let (directory, index) = self.open.insert(open);
+    /// Creates the directory if necessary, and returns it with its index.
+    pub(crate) fn open(&mut self) -> io::Result<&mut (PathBuf, File)> {
+        let open = self.open.take().map_or_else(|| self.create(), Ok);
+        let open = open.map_err(|error| self.failed(error))?;
+        Ok(self.open.insert(open))
+    }
 
+    /// Returns an unused path for the file `original`, or for its parts from `offset` on.
+    pub(crate) fn reserve(&mut self, original: &Path, offset: Option<u64>) -> io::Result<PathBuf> {
         self.count += 1;
         let stem = shown(original.file_name().unwrap_or_default().as_ref());
         let suffix = offset.map(|offset| format!(".from-{offset}")).unwrap_or_default();
         let name = format!("{}-{stem:.50}{suffix}", self.count);
+        let (directory, index) = self.open()?;
         writeln!(index, "{name}\t{}", shown(original))?;
         Ok(directory.join(name))
     }

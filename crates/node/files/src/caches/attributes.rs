@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `UntilInvalidated` | The entry survives reads, since they will not change the access time ([`ATTRIBUTES_ATIME_STABLE`]). |
 //! | `UntilRead` | The entry is dropped when a read is sent to home. |
+//! | `Provisional` | The file is new and empty, and only its times are estimates. |
 //! | `Size` | Only the size is accurate, for example after a guest's write. The kernel needs no more to validate its page cache. |
 //!
 //! Attributes that arrive during a guest's read may predate that read, so only their size is used.
@@ -34,6 +35,7 @@ const LIFETIME: Duration = Duration::from_secs(50 * 60);
 enum Validity {
     UntilInvalidated,
     UntilRead,
+    Provisional,
     Size,
 }
 
@@ -84,7 +86,8 @@ impl AttributeCache {
     /// Returns an inode's attributes if they are cached and fully valid.
     pub fn get(&self, inode: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&inode)?;
-        let holds = known.validity != Validity::Size && now.saturating_duration_since(known.since) < LIFETIME;
+        let holds = !matches!(known.validity, Validity::Size | Validity::Provisional)
+            && now.saturating_duration_since(known.since) < LIFETIME;
         holds.then_some(known.attributes)
     }
 
@@ -120,6 +123,17 @@ impl AttributeCache {
     /// attributes, such as timestamps, may differ at home.
     pub fn set(&mut self, inode: u64, attributes: &Attributes, now: Instant) {
         self.insert(inode, attributes, Validity::Size, now);
+    }
+
+    /// Caches the attributes of a file that the node has just created from a spare inode.
+    pub fn set_provisional(&mut self, inode: u64, attributes: &Attributes, now: Instant) {
+        self.insert(inode, attributes, Validity::Provisional, now);
+    }
+
+    /// Returns those attributes, unless the file has changed or home has sent its own.
+    pub fn provisional(&self, inode: u64) -> Option<Attributes> {
+        let known = self.of.get(&inode)?;
+        (known.validity == Validity::Provisional).then_some(known.attributes)
     }
 
     /// Invalidates the cached attributes of an inode.

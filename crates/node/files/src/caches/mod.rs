@@ -9,50 +9,47 @@
 //! | [`query_cache`] | access checks and absent extended attributes |
 //! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
 //! | [`attributes`], [`births`] | attributes and birth times |
-//! | [`new_files`] | the data of small files that guests have written |
+//! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
-//! | [`new_tree`], [`creations`] | the files that jobs have created, and their deferred changes |
+//! | [`holdings`] | the files and directories that jobs hold |
 //! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
 
 pub mod attributes;
 pub mod births;
-pub mod creations;
 pub mod effects;
 mod eviction;
 pub mod fixed_entries;
+pub mod holdings;
 pub mod listing;
-pub mod new_files;
-pub mod new_tree;
 pub mod opens;
 pub mod prefetch;
 pub mod query_cache;
 pub mod touched;
+pub mod written;
 
-use std::borrow::Cow;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::Instant;
 
-use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, OpenReply, edit_entries, open_reply_flag,
-};
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, edit_entries};
 use afield_fuse::TRANSFER_BYTES_MAX;
 use afield_fuse::kernel_cache::KernelCache;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::Errno;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
 
 use self::attributes::AttributeCache;
 use self::births::BirthTimes;
-use self::creations::Creations;
 use self::effects::note_entry;
 use self::fixed_entries::FixedEntries;
+use self::holdings::Holdings;
 use self::listing::Listing;
-use self::new_files::NewFileCache;
 use self::opens::{HandleToClose, OpenFileCache};
 use self::prefetch::{HomeResource, PrefetchCache};
 use self::query_cache::{InodeQuery, QueryCache};
-use self::touched::Modifications;
+use self::touched::{DataChange, Modifications};
+use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
 
 /// Maximum total size of cached symbolic link targets.
@@ -110,9 +107,11 @@ pub struct Caches {
     pub answers: QueryCache,
     pub prefetched: PrefetchCache,
     pub attributes: AttributeCache,
-    pub new_files: NewFileCache,
+    pub written: WrittenData,
     pub births: BirthTimes,
-    pub creations: Creations,
+    pub holdings: Holdings,
+    /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
+    pub confirmed: Vec<u64>,
     pub accepted_owners: AcceptedOwners,
     /// A logical clock for detecting stale file attributes in home's replies. It advances when a guest's file
     /// modification or read is sent to home, and again when home replies.
@@ -143,14 +142,14 @@ impl Caches {
         self.changes += 1;
         for inode in touched.inodes() {
             self.changed.note(inode, self.changes);
-            if touched.adds_only_zeros {
-                self.new_files.resize(inode);
-            } else if touched.replaces_contents(inode) {
-                self.new_files.forget(inode);
+            match touched.data_change(inode) {
+                DataChange::None => {}
+                DataChange::Size(size) => self.written.resize(inode, size),
+                DataChange::Unknown => self.written.forget(inode),
             }
         }
         if touched.is_all() {
-            self.new_files.forget_all();
+            self.written.forget_all();
             self.changed.note_all(self.changes);
         }
         self.fixed_entries.touch(touched);
@@ -160,7 +159,7 @@ impl Caches {
     /// Records that another frame from home is about to be handled.
     ///
     /// A reply can be older than an invalidation that precedes it, and home then repeats that after the reply. This is too
-    /// late if a frame between the two has told guests of the change, so such a reply must not be cached at all.
+    /// late if a frame between the two has revealed the change to guests, so such a reply must not be cached at all.
     pub fn begin_frame(&mut self) {
         for (inode, then) in self.reported[0].drain(..) {
             self.changed.note_late(inode, then, self.changes);
@@ -232,33 +231,39 @@ impl Caches {
         }
     }
 
-    /// Starts caching the data that guests write to a newly opened file. The file must be empty, and home's
-    /// `reply` to the open must allow caching. `fresh` holds the up-to-date file attributes that came with
-    /// the reply.
-    pub fn cache_new_file(&mut self, inode: u64, reply: &[u8], fresh: &[&PostOpAttributes]) {
-        let Ok((open, _)) = OpenReply::read_from_prefix(reply) else {
-            return;
-        };
-        if open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
-            self.new_files.forget(inode);
-        } else if fresh.iter().any(|after| {
-            let Attributes { mode, size, .. } = after.attributes;
-            after.inode == inode && mode & libc::S_IFMT == libc::S_IFREG && size == 0
-        }) {
-            self.new_files.begin(inode);
+    /// Replaces the placeholder for a new file's inode number, whatever guests have done to the file since.
+    pub fn identify(&mut self, after: &PostOpAttributes, now: Instant) {
+        let (inode, number) = (after.inode, after.attributes.inode);
+        self.holdings.edit(inode, |attributes| attributes.inode = number);
+        if let Some(predicted) = self
+            .attributes
+            .for_page_cache(inode, now)
+            .filter(|it| it.inode != number)
+        {
+            self.attributes.set(
+                inode,
+                &Attributes {
+                    inode: number,
+                    ..predicted
+                },
+                now,
+            );
+        }
+        if self.kernel_cache.is_known(inode) {
+            self.births.learn_after(after);
         }
     }
 
-    /// Reads up to `size` bytes of a new file, if the node knows them.
-    pub fn read_new_file(&self, inode: u64, offset: u64, size: usize, now: Instant) -> Option<Cow<'_, [u8]>> {
-        if !self.new_files.is_blank(inode) {
-            return self.new_files.read(inode, offset, size).map(Cow::Borrowed);
-        }
-        let end = self.attributes.for_page_cache(inode, now)?.size;
-        let count = end
-            .saturating_sub(offset)
-            .min(size.min(TRANSFER_BYTES_MAX) as u64);
-        Some(vec![0; count as usize].into())
+    /// Returns the range that a `READ` of `inode` returns, if guests have written all of it.
+    pub fn written_range(&self, inode: u64, read: &ReadRequest, now: Instant) -> Option<Range<u64>> {
+        let end = read
+            .offset
+            .checked_add(u64::from(read.size).min(TRANSFER_BYTES_MAX as u64))?;
+        let size = self
+            .attributes
+            .for_page_cache(inode, now)
+            .map(|attributes| attributes.size);
+        self.written.known_part(inode, read.offset..end, size)
     }
 
     /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be
@@ -306,7 +311,13 @@ impl Caches {
     }
 
     pub fn learn_link(&mut self, inode: u64, target: &[u8]) {
-        if self.kernel_cache.is_watched(inode) && self.links_bytes + target.len() <= LINKS_BYTES_MAX {
+        if self.kernel_cache.is_watched(inode) {
+            self.insert_link(inode, target);
+        }
+    }
+
+    pub fn insert_link(&mut self, inode: u64, target: &[u8]) {
+        if self.links_bytes + target.len() <= LINKS_BYTES_MAX {
             self.forget_link(inode);
             self.links_bytes += target.len();
             self.links.insert(inode, target.into());
@@ -321,7 +332,7 @@ impl Caches {
 
     /// Drops what another process's `change` makes stale, except prefetched replies. Returns the handles to close.
     pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
-        self.creations.changed(&change, &self.kernel_cache);
+        self.holdings.changed(&change, &self.kernel_cache);
         self.fixed_entries.changed(&change);
         let inode = match change {
             Change::Everything => None,
@@ -336,7 +347,7 @@ impl Caches {
             Change::Everything => {
                 self.answers.forget_all();
                 self.attributes.forget_all();
-                self.new_files.forget_all();
+                self.written.forget_all();
                 self.links.clear();
                 self.links_bytes = 0;
                 self.opens.invalidate_all()
@@ -353,7 +364,7 @@ impl Caches {
     pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.prefetched.forgotten(inode);
         self.births.forget(inode);
-        self.creations.tree.remove(inode);
+        self.holdings.remove(inode);
         self.fixed_entries.forget(inode);
         self.drop_inode(inode)
     }
@@ -368,14 +379,14 @@ impl Caches {
     /// Drops a file's attributes, and the data that guests have written to it.
     pub fn forget_data(&mut self, inode: u64) {
         self.attributes.forget(inode);
-        self.new_files.forget(inode);
+        self.written.forget(inode);
     }
 
     /// Call for each reply from home. `passing` is true if it has overtaken an invalidation.
     pub fn note_order(&mut self, passing: bool) {
-        self.creations.is_out_of_order = passing;
+        self.holdings.is_out_of_order = passing;
         if !passing {
-            for inode in self.creations.confirmed.drain(..) {
+            for inode in self.confirmed.drain(..) {
                 self.prefetched.end_change(inode);
             }
         }

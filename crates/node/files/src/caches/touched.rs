@@ -1,13 +1,49 @@
 //! Determines what a guest's request modifies, in order to invalidate prefetched replies and cached
 //! attributes.
 
-use afield_abi::fuse::{CopyRangeRequest, LinkRequest, Opcode, OpenRequest, WriteRequest, write_flag};
+use afield_abi::fuse::{
+    AllocateRequest, CopyRangeRequest, LinkRequest, Opcode, OpenRequest, SetAttributesRequest, WriteRequest,
+    set_flag, write_flag,
+};
+use afield_linux::Errno;
 
 use super::attributes::AttributeCache;
 use super::effects::ReplyEffect;
 use super::prefetch::{HomeResource, PrefetchCache};
 use crate::request::Request;
 use afield_fuse::kernel_cache::KernelCache;
+
+/// The effect of a request on the data that guests have written earlier.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DataChange {
+    /// None, apart from the request's own data at its offset.
+    #[default]
+    None,
+    /// The file gets this size.
+    Size(u64),
+    Unknown,
+}
+
+impl DataChange {
+    fn of(request: &Request<'_>) -> Result<Self, Errno> {
+        let unless = |is_harmless| if is_harmless { Self::None } else { Self::Unknown };
+        Ok(match request.opcode {
+            Opcode::SetAttributes => match request.record()? {
+                SetAttributesRequest { valid, size, .. } if valid & set_flag::SIZE != 0 => Self::Size(size),
+                _ => Self::None,
+            },
+            Opcode::Allocate => {
+                unless(request.record::<AllocateRequest>()?.mode as i32 & !libc::FALLOC_FL_KEEP_SIZE == 0)
+            }
+            Opcode::Open => unless(request.record::<OpenRequest>()?.flags as i32 & libc::O_TRUNC == 0),
+            Opcode::Write => unless(request.record::<WriteRequest>()?.flags as i32 & libc::O_APPEND == 0),
+            opcode => unless(!matches!(
+                opcode,
+                Opcode::Ioctl | Opcode::CopyRange | Opcode::CopyRange64
+            )),
+        })
+    }
+}
 
 /// The names and inodes that a request modifies.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,8 +58,8 @@ pub struct Modifications {
     /// If the FUSE request is a write at a known file offset, the file's inode and the offset at which the
     /// write ends.
     written: Option<(u64, u64)>,
-    /// Whether the FUSE request adds nothing but zeros to a file, as `ftruncate` does.
-    pub adds_only_zeros: bool,
+    /// The effect on the data of the inodes in `own`.
+    data: DataChange,
     /// True if the node cannot tell which inodes the FUSE request modifies. All inodes must be treated as
     /// modified.
     all: bool,
@@ -35,7 +71,7 @@ impl Modifications {
     pub fn by(request: &Request<'_>, means: &ReplyEffect, kept: &KernelCache) -> Self {
         let inode = request.header.inode;
         let mut touched = Self {
-            adds_only_zeros: matches!(request.opcode, Opcode::SetAttributes | Opcode::Allocate),
+            data: DataChange::of(request).unwrap_or(DataChange::Unknown),
             ..Self::default()
         };
 
@@ -101,7 +137,6 @@ impl Modifications {
     pub fn set(inode: u64) -> Self {
         Self {
             own: vec![inode],
-            adds_only_zeros: true,
             ..Self::default()
         }
     }
@@ -143,10 +178,13 @@ impl Modifications {
         self.inodes.iter().chain(&self.own).copied()
     }
 
-    /// Returns whether the FUSE request may change the contents of `inode`, other than by writing at a known
-    /// offset. Linking, renaming and unlinking do not.
-    pub fn replaces_contents(&self, inode: u64) -> bool {
-        self.own.contains(&inode) && self.written.is_none_or(|(written, _)| written != inode)
+    /// Returns the effect on the data of `inode`. Linking, renaming and unlinking have none.
+    pub fn data_change(&self, inode: u64) -> DataChange {
+        if self.own.contains(&inode) {
+            self.data
+        } else {
+            DataChange::None
+        }
     }
 
     /// Returns true if the node cannot tell which inodes the FUSE request modifies. All inodes must be

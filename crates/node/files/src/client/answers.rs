@@ -14,8 +14,8 @@ use super::stages::{Exchange, Step};
 use super::{CallKind, Client, Question};
 use crate::attribute_changes::is_idle_truncation;
 use crate::caches::births;
-use crate::caches::creations::is_ordinary;
 use crate::caches::effects::note_entry;
+use crate::caches::holdings::{Record, is_ordinary};
 use crate::caches::query_cache::InodeQuery;
 use crate::request::data_reply;
 
@@ -34,7 +34,7 @@ impl Client {
         exchange.answer(&[])
     }
 
-    /// Answers a lookup of a job's new file, or in its new directory.
+    /// Answers a lookup of a file that a job holds, or in a directory whose changes may be deferred.
     ///
     /// A new file has a placeholder for its inode number until home reports the real one. That may be used if the
     /// guest's system call neither reports the number nor opens the file.
@@ -50,27 +50,32 @@ impl Client {
             entry_valid: FOREVER_SECONDS,
             ..EntryReply::default()
         };
-        if caches
-            .creations
-            .tree
-            .recent(directory, now)
-            .is_some_and(|new| new.lacks(name))
-        {
+        let (parent, known) = (
+            caches.holdings.recent(directory, now),
+            caches.kernel_cache.lasting_entry(directory, name),
+        );
+        if parent.is_some_and(|parent| parent.lacks(name) || known == Some(0)) {
             note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
             return exchange.answer(entry.as_bytes());
         }
 
-        entry.inode = caches.kernel_cache.cached_entry(directory, name)?;
-        let new = caches.creations.tree.recent(entry.inode, now)?;
-        if new.creator.is_none() || is_directory(&new.attributes) {
+        entry.inode = known?;
+        let is_held = |record: Option<&Record>| record.is_some_and(|record| record.holder.is_some());
+        if !is_held(parent) && !is_held(caches.holdings.recent(entry.inode, now)) {
             return None;
         }
-        entry.attributes = caches.attributes.for_page_cache(entry.inode, now)?;
+        entry.attributes = caches
+            .attributes
+            .for_page_cache(entry.inode, now)
+            .filter(|it| !is_directory(it))?;
         if entry.attributes.inode & ASSIGNED != 0 {
             match exchange.context.call {
                 None => return Some(Step::Ask(Question::Call)),
                 Some(CallKind::ChangesByPath) => entry.entry_valid = 0,
-                Some(_) => return None,
+                Some(_) => {
+                    self.spares.missed();
+                    return None;
+                }
             }
         }
         self.entry_reply(&exchange.request.header, &entry)
@@ -85,7 +90,7 @@ impl Client {
         let (caches, now) = (&mut self.caches, self.now);
         let inode = caches.kernel_cache.cached_entry(directory, name)?;
         let cached = caches.attributes.for_page_cache(inode, now);
-        let attributes = cached.or_else(|| Some(caches.creations.tree.recent(inode, now)?.attributes))?;
+        let attributes = cached.or_else(|| Some(caches.holdings.recent(inode, now)?.attributes))?;
         if !is_directory(&attributes)
             || self.is_anchored(directory, name)
             || !self.has_service_credentials(&exchange.request.header)

@@ -1,107 +1,141 @@
-//! Decides whether to defer a request, builds the reply, and updates the node's caches as if home had replied.
+//! Answers a job's changes to files without waiting for home ([`afield_link::deferred`]), and updates the caches as if home
+//! had replied.
+//!
+//! | request | deferred if the job | from the scope |
+//! |---|---|---|
+//! | create with `O_TRUNC` | holds the directory, or is a build step | `Files` |
+//! | mode, owner, times | holds the file | `Files` |
+//! | `unlink`, `rmdir`, `rename` of a file to a free name | holds the file or its directory | `OwnNames` |
+//! | any other creation or `rename` | holds the directory that gets the name | `Delegation` |
+//! | `open` for writing, `ftruncate` | holds the file | `Delegation` |
+//!
+//! Only home's kernel can choose inode numbers and timestamps. The node's replies contain uncacheable
+//! placeholders, so `stat` waits for the real values. Without a [spare inode](crate::spares), a new file's dentry is not
+//! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
 
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, CreateRequest, EntryReply, Opcode, OpenReply, RequestHeader,
-    SetAttributesRequest, open_reply_flag, set_flag,
+    Attributes, AttributesReply, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, MakeDirectoryRequest,
+    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, Rename2Request, RequestHeader, SetAttributesRequest,
+    open_reply_flag, set_flag,
 };
 use afield_abi::repositories::is_marker;
 use afield_fuse::connections::connection_of;
 use afield_fuse::kernel_cache::Contents;
-use afield_link::deferred::{DEFERRED, Scope, assigned_id};
+use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, Scope, assigned_id};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_link::post_op::PostOpAttributes;
-use afield_linux::{Errno, Pid};
+use afield_link::post_op::{EMPTY, PostOpAttributes};
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
-use super::Client;
 use super::stages::{Exchange, Step};
+use super::{Caller, Client, HomeReply};
 use crate::attribute_changes::attributes_after;
-use crate::caches::creations::{Unconfirmed, is_ordinary, keeps_access};
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
-use crate::caches::opens::HandleToClose;
-use crate::caches::prefetch::HomeResource;
+use crate::caches::holdings::{Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::caches::{CAPABILITIES, Caches};
 use crate::request::{Request, encode};
-use crate::table::{Entry, PendingOpen, Table};
-use crate::write_behind::WriteBehind;
+use crate::spares::Order;
+use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
 
 /// Maximum number of deferred requests that home has not confirmed yet. At this limit, guests wait for home's reply.
-const UNCONFIRMED_MAX: usize = 1024;
+const UNCONFIRMED_MAX: usize = 4096;
 
-/// Maximum number of open files that were created without waiting for home. Each takes descriptors at home,
+/// Maximum number of files that are open without home having been asked. Each takes descriptors at home,
 /// and a program that keeps all its files open must be able to get `EMFILE`.
 const OPEN_MAX: usize = 32;
 
-/// Returns the name and mode of the file that a `CREATE` request makes, if it has the same result whether or not
-/// another process takes the name first.
-fn replacing_creation<'a>(request: &'a Request<'_>) -> Option<(&'a [u8], u32)> {
-    let create: CreateRequest = request.record().ok()?;
-    let name = request
-        .body()
-        .get(size_of::<CreateRequest>()..)?
-        .split(|byte| *byte == 0)
-        .next()?;
-    let (flags, mode) = (create.flags as i32, libc::S_IFREG | create.mode & !create.umask);
+/// The limits that every supported file system allows: a file's size, its links, and the length of a link's target.
+const SIZE_MAX: u64 = 1 << 40;
+const LINKS_MAX: u32 = 1000;
+const TARGET_BYTES_MAX: usize = 1000;
 
-    let replaces = flags & (libc::O_EXCL | libc::O_TRUNC) == libc::O_TRUNC;
-    let writes_behind = flags & libc::O_ACCMODE != libc::O_RDONLY
-        && flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_SYNC) == 0;
-    // The loser of a race could not open a file that its owner may not write.
-    let is_plain = mode & 0o7600 == 0o600;
-    (replaces && writes_behind && is_plain && is_ordinary(name) && !is_marker(name)).then_some((name, mode))
+/// Returns whether a file that is opened with these flags can have write-behind.
+fn writes_behind(flags: i32) -> bool {
+    flags & libc::O_ACCMODE != libc::O_RDONLY && flags & (libc::O_DIRECT | libc::O_SYNC) == 0
 }
 
-/// The state for answering one FUSE request before home has executed it.
+/// One request, and what is needed to answer it before home has executed it.
 ///
-/// The methods return the body of the FUSE reply, or `None` if the guest must wait for home.
-struct Deferral<'a> {
-    caches: &'a mut Caches,
-    table: &'a mut Table,
-    /// The first process of the requester's job.
-    job: Pid,
+/// The methods for the opcodes return the body of the reply, or `None`, having done nothing, if the guest must wait.
+struct Deferral<'a, 'b> {
+    client: &'a mut Client,
+    request: &'a Request<'b>,
+    caller: Caller,
     /// The names and inodes that the request modifies.
-    touched: &'a Modifications,
-    /// The header to put on this FUSE request when it is sent to home.
+    touched: Modifications,
+    /// The request as home gets it.
     header: RequestHeader,
+    body: Vec<u8>,
+    order: Order,
     now: Instant,
-    /// The inode references and file handles of the cache entries that the request has invalidated.
-    resources: Vec<HomeResource>,
-    handles: Vec<HandleToClose>,
 }
 
-impl Deferral<'_> {
-    fn create(&mut self, request: &Request<'_>, scope: Scope) -> Option<Vec<u8>> {
-        let (name, mode) = replacing_creation(request)?;
-        let (directory, inode) = (self.header.inode, assigned_id(&self.header));
-        // Home can report the removal of a directory only while the node has cached its name.
-        let is_named = !self.caches.kernel_cache.parents(directory).is_empty();
-        let parent = self.caches.creations.tree.recent(directory, self.now)?;
-        let lease_until = parent.lease_until;
-        // In any other directory, a process at home may be about to take the name for a link, or to clean up.
-        let is_private = parent.creator == Some(self.job) || scope == Scope::OwnNames;
-        if self.now >= lease_until || !is_named || !is_private {
-            return None;
-        }
+impl Deferral<'_, '_> {
+    fn is_delegated(&self) -> bool {
+        self.caller.scope == Scope::Delegation
+    }
 
-        let attributes = Attributes {
-            inode,
+    fn held(&self, inode: u64) -> Option<&Record> {
+        self.client.caches.holdings.own(inode, self.caller.job, self.now)
+    }
+
+    fn known(&self, inode: u64) -> Option<Attributes> {
+        self.client.caches.attributes.for_page_cache(inode, self.now)
+    }
+
+    /// Returns the record of `directory`, if home will accept `name` in it.
+    fn accepts(&self, directory: u64, name: &[u8]) -> Option<&Record> {
+        let caches = &self.client.caches;
+        // Home can report the removal of a directory only while the node has cached its name.
+        let is_named = !caches.kernel_cache.parents(directory).is_empty();
+        // A restricted node may not make a repository.
+        let is_allowed = is_ordinary(name) && (self.is_delegated() || !is_marker(name));
+        caches
+            .holdings
+            .leased(directory, self.now)
+            .filter(|_| is_named && is_allowed)
+    }
+
+    /// Returns the record of the request's directory if the job holds that, and `name` is free there.
+    fn owns_name(&self, name: &[u8]) -> Option<&Record> {
+        let directory = self.header.inode;
+        let is_absent = self.client.caches.kernel_cache.lasting_entry(directory, name) == Some(0);
+        let record = self.held(directory).and(self.accepts(directory, name))?;
+        (self.is_delegated() && (is_absent || record.lacks(name))).then_some(record)
+    }
+
+    /// Returns the attributes of a new inode with this mode in the directory `parent`.
+    fn new_attributes(&self, parent: &Record, mode: u32) -> Attributes {
+        Attributes {
+            inode: assigned_id(&self.header),
             mode,
             size: 0,
-            links: 1,
+            blocks: 0,
+            links: if mode & libc::S_IFMT == libc::S_IFDIR {
+                2
+            } else {
+                1
+            },
             uid: self.header.uid,
             gid: self.header.gid,
             ..parent.attributes
-        };
-        self.commit(request, Some(inode))?;
+        }
+    }
 
-        let caches = &mut *self.caches;
-        let tree = &mut caches.creations.tree;
-        tree.set_name(directory, name, true);
-        tree.insert_new((directory, inode), self.job, attributes, lease_until);
+    /// Records the inode that the request has created as `name`.
+    fn enter(&mut self, name: &[u8], attributes: Attributes) -> EntryReply {
+        let (directory, inode) = (self.header.inode, assigned_id(&self.header));
+        let caches = &mut self.client.caches;
+        caches.holdings.set_name(directory, name, true);
+        caches
+            .holdings
+            .insert_new((directory, inode), self.caller.job, attributes);
+        caches.attributes.set(inode, &attributes, self.now);
 
         let mut entry = EntryReply {
             inode,
@@ -110,134 +144,336 @@ impl Deferral<'_> {
             ..EntryReply::default()
         };
         note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
-        entry.entry_valid = 0;
         caches
             .kernel_cache
-            .add_connection(inode, connection_of(request.header.unique));
+            .add_connection(inode, connection_of(self.request.header.unique));
+        entry
+    }
 
-        caches.attributes.set(inode, &attributes, self.now);
+    fn create(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let (mut create, directory) = (self.request.record::<CreateRequest>().ok()?, self.header.inode);
+        let (flags, mode) = (create.flags as i32, libc::S_IFREG | create.mode & !create.umask);
+        let is_open_to_owner = mode & 0o600 == 0o600;
+        // With these, the result is the same if another process creates the file first.
+        let is_idempotent =
+            flags & (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) == libc::O_TRUNC && is_open_to_owner;
+
+        let owns_name = self.owns_name(name).is_some();
+        let parent = self.accepts(directory, name)?;
+        // In any other directory, a process at home may be about to take the name for a link, or to clean up.
+        let is_private = parent.holder == Some(self.caller.job) || self.caller.scope == Scope::OwnNames;
+        if !(owns_name || is_idempotent && is_private) || !writes_behind(flags) || mode & 0o7000 != 0 {
+            return None;
+        }
+        let (mut attributes, origin) = (self.new_attributes(parent, mode), parent.origin);
+        self.check_unread()?;
+
+        let mut spare = None;
+        if owns_name
+            && is_open_to_owner
+            && self.header.extension_length == 0
+            && self.client.uses(Shortcut::SpareInodes)
+        {
+            let record;
+            (record, spare, self.order) = self.client.spares.take(origin, self.now);
+            create.open_flags |= CREATE_SPARES;
+            self.body.extend_from_slice(record.as_bytes());
+        }
+        if spare.is_some() || !is_idempotent {
+            create.flags |= libc::O_EXCL as u32;
+        }
+        self.body[..size_of::<CreateRequest>()].copy_from_slice(create.as_bytes());
+
+        let inode = assigned_id(&self.header);
+        self.commit(Some(inode))?;
+        spare.inspect(|spare| {
+            attributes = Attributes {
+                mode,
+                flags: 0,
+                ..spare.attributes
+            }
+        });
+        let mut entry = self.enter(name, attributes);
+        let caches = &mut self.client.caches;
+        match spare {
+            Some(spare) => {
+                caches.attributes.set_provisional(inode, &attributes, self.now);
+                caches.births.learn_after(&PostOpAttributes { inode, ..spare });
+            }
+            None => entry.entry_valid = 0,
+        }
+
         let (query, generation) = (InodeQuery::Extended(CAPABILITIES.into()), caches.answers.now());
         caches.answers.learn(inode, query, Errno::ENODATA, generation);
-        caches.kernel_cache.opened(inode, Contents::Pages);
-        caches.new_files.begin(inode);
-
-        let open = OpenReply {
-            handle: inode,
-            open_flags: open_reply_flag::KEEP_CACHE | open_reply_flag::BEHIND,
-            backing: 0,
-        };
-        Some([entry.as_bytes(), open.as_bytes()].concat())
+        Some([entry.as_bytes(), self.open_reply(inode, flags, true).as_bytes()].concat())
     }
 
-    /// Returns the inode of the entry `name` in the request's directory, if the job has created it.
-    fn own_entry(&mut self, name: &[u8]) -> Option<u64> {
-        let (directory, tree) = (self.header.inode, &mut self.caches.creations.tree);
-        let inode = self.caches.kernel_cache.cached_entry(directory, name)?;
-        tree.recent(directory, self.now)?;
-        tree.own(inode, self.job, self.now).map(|_| inode)
-    }
-
-    fn remove(&mut self, write_behind: &WriteBehind, request: &Request<'_>) -> Option<Vec<u8>> {
-        let (directory, name) = (self.header.inode, request.name().ok()?);
-        let inode = self.own_entry(name)?;
-        let new = self.caches.creations.tree.recent(inode, self.now)?;
-        // Home's reply may allow the node to keep the data of a file that is about to be mapped.
-        if new.names.values().any(|may_exist| *may_exist) || write_behind.is_mappable(inode) {
+    fn open(&mut self) -> Option<Vec<u8>> {
+        let (inode, flags) = (
+            self.header.inode,
+            self.request.record::<OpenRequest>().ok()?.flags,
+        );
+        let (is_executed, flags) = (flags & OPEN_FOR_EXECUTION != 0, flags as i32);
+        let Attributes { mode, uid, .. } = self
+            .held(inode)
+            .and(self.client.caches.holdings.leased(inode, self.now))?
+            .attributes;
+        let is_allowed = mode & (libc::S_IFMT | 0o7600) == libc::S_IFREG | 0o600 && uid == self.header.uid;
+        if !self.is_delegated() || !is_allowed || is_executed || !writes_behind(flags) {
             return None;
         }
 
-        self.commit(request, None)?;
-        self.handles = self.caches.opens.invalidate(inode);
-        self.caches.kernel_cache.removed(directory, name);
-        self.caches.creations.tree.set_name(directory, name, false);
-        self.caches.creations.tree.remove(inode);
+        let (mut known, truncates) = (self.known(inode), flags & libc::O_TRUNC != 0);
+        self.commit(None)?;
+        if let Some(attributes) = &mut known {
+            attributes.size = if truncates { 0 } else { attributes.size };
+            self.client.caches.attributes.set(inode, attributes, self.now);
+        }
+        Some(self.open_reply(inode, flags, truncates).as_bytes().to_vec())
+    }
+
+    fn open_reply(&mut self, inode: u64, flags: i32, is_empty: bool) -> OpenReply {
+        let caches = &mut self.client.caches;
+        caches.kernel_cache.opened(inode, Contents::Pages);
+        let caching = if flags & libc::O_APPEND == 0 {
+            caches.written.begin(inode, is_empty);
+            open_reply_flag::KEEP_CACHE
+        } else if flags & libc::O_ACCMODE == libc::O_WRONLY {
+            open_reply_flag::DIRECT_IO
+        } else {
+            0
+        };
+
+        OpenReply {
+            handle: assigned_id(&self.header),
+            open_flags: open_reply_flag::BEHIND | caching,
+            backing: 0,
+        }
+    }
+
+    fn make_directory(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let MakeDirectoryRequest { mode, umask } = self.request.record().ok()?;
+        let mode = Some(mode & !umask & 0o7777).filter(|mode| mode & 0o7700 == 0o700)?;
+        let attributes = self.new_attributes(self.owns_name(name)?, libc::S_IFDIR | mode);
+
+        self.commit(Some(attributes.inode))?;
+        Some(self.enter(name, attributes).as_bytes().to_vec())
+    }
+
+    fn make_symlink(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let target = self.request.body().get(name.len() + 1..)?.strip_suffix(&[0])?;
+        let attributes = Attributes {
+            size: Some(target.len()).filter(|length| *length <= TARGET_BYTES_MAX)? as u64,
+            ..self.new_attributes(self.owns_name(name)?, libc::S_IFLNK | 0o777)
+        };
+
+        self.commit(Some(attributes.inode))?;
+        let entry = self.enter(name, attributes);
+        self.client.caches.insert_link(entry.inode, target);
+        Some(entry.as_bytes().to_vec())
+    }
+
+    fn link(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let (directory, LinkRequest { old_inode: inode }) = (self.header.inode, self.request.record().ok()?);
+        let mut attributes = self
+            .known(inode)
+            .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
+        if self.owns_name(name)?.origin != self.held(inode)?.origin || attributes.uid != self.header.uid {
+            return None;
+        }
+
+        self.commit(None)?;
+        let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
+        attributes.links += 1;
+        caches.attributes.set(inode, &attributes, self.now);
+        caches.holdings.set_name(directory, name, true);
+        let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);
+        let entry = EntryReply {
+            inode,
+            entry_valid: if is_cached && attributes.inode & ASSIGNED == 0 {
+                FOREVER_SECONDS
+            } else {
+                0
+            },
+            attributes,
+            ..EntryReply::default()
+        };
+        Some(entry.as_bytes().to_vec())
+    }
+
+    /// Returns the inode of the entry `name` in `directory`, and whether it is a directory, if the job may take its name away.
+    fn own_entry(&self, directory: u64, name: &[u8]) -> Option<(u64, bool)> {
+        let caches = &self.client.caches;
+        let inode = caches.kernel_cache.lasting_entry(directory, name)?;
+        let holds_directory = caches.holdings.recent(directory, self.now)?.holder == Some(self.caller.job);
+        let mode = match self.held(inode) {
+            Some(record) => record.attributes.mode,
+            None => {
+                self.known(inode)
+                    .filter(|_| holds_directory && self.is_delegated())?
+                    .mode
+            }
+        };
+        (!self.client.is_anchored(directory, name)).then_some((inode, mode & libc::S_IFMT == libc::S_IFDIR))
+    }
+
+    /// Like [`own_entry`](Self::own_entry), if the inode may also lose that link.
+    fn removable(&self, directory: u64, name: &[u8]) -> Option<u64> {
+        let (inode, is_directory) = self.own_entry(directory, name)?;
+        let is_empty = !is_directory || self.held(inode)?.is_empty();
+        // Home's reply may allow the node to keep the data of a file that is about to be mapped.
+        (is_empty && !self.client.write_behind.is_mappable(inode)).then_some(inode)
+    }
+
+    /// Records that `inode`, which had the attributes `before`, has lost a link.
+    fn unlinked(&mut self, inode: u64, before: Option<Attributes>) {
+        self.client.drop_handles(inode);
+        let caches = &mut self.client.caches;
+        match before.filter(|it| it.links > 1 && it.mode & libc::S_IFMT != libc::S_IFDIR) {
+            Some(before) => {
+                let links = before.links - 1;
+                caches
+                    .attributes
+                    .set(inode, &Attributes { links, ..before }, self.now);
+            }
+            None => caches.holdings.remove(inode),
+        }
+    }
+
+    fn set_absent(&mut self, directory: u64, name: &[u8]) {
+        let caches = &mut self.client.caches;
+        caches.holdings.set_name(directory, name, false);
+        if !caches.kernel_cache.cache_entry(directory, name, 0) {
+            caches.kernel_cache.removed(directory, name);
+        }
+    }
+
+    fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let directory = self.header.inode;
+        let inode = self.removable(directory, name)?;
+        let before = self.known(inode);
+
+        self.commit(None)?;
+        self.unlinked(inode, before);
+        self.set_absent(directory, name);
         Some(Vec::new())
     }
 
-    fn rename(&mut self, request: &Request<'_>) -> Option<Vec<u8>> {
-        let ReplyEffect::Moved { old, to, new, .. } = reply_effect(request) else {
-            return None;
+    fn rename(&mut self, old: &[u8], (to, new): (u64, &[u8])) -> Option<Vec<u8>> {
+        let (from, caches) = (self.header.inode, &self.client.caches);
+        let flags = match self.request.opcode {
+            Opcode::Rename2 => self.request.record::<Rename2Request>().ok()?.flags,
+            _ => 0,
         };
-        let (from, inode) = (self.header.inode, self.own_entry(&old)?);
-        let tree = &mut self.caches.creations.tree;
-        let is_same_mount = tree.recent(from, self.now)?.origin == tree.recent(to, self.now)?.origin;
-        let is_directory = tree.recent(inode, self.now)?.attributes.mode & libc::S_IFMT == libc::S_IFDIR;
-        // Replacing a file can fail, as in a sticky directory.
-        let is_free = self.caches.kernel_cache.cached_entry(to, &new) == Some(0);
-        if is_directory || !is_same_mount || !is_free || !is_ordinary(&new) || is_marker(&new) {
+        let (inode, is_directory) = self.own_entry(from, old)?;
+        let replaced = match caches.kernel_cache.lasting_entry(to, new)? {
+            0 => None,
+            _ => Some(
+                self.removable(to, new)
+                    .filter(|other| *other != inode && self.is_delegated())?,
+            ),
+        };
+
+        // A directory or a flag makes the result depend on whether another process takes the name first.
+        let owns_target = self.is_delegated() && self.held(to).is_some();
+        let is_certain = flags & !libc::RENAME_NOREPLACE == 0 && (owns_target || flags == 0 && !is_directory);
+        let is_same_mount = caches.holdings.recent(from, self.now)?.origin == self.accepts(to, new)?.origin;
+        // A directory's `..` changes too, which needs write permission.
+        let may_move = !is_directory || from == to || self.held(inode).is_some();
+        if !is_certain || !is_same_mount || !may_move {
             return None;
         }
 
-        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
-        self.commit(request, None)?;
-        let caches = &mut *self.caches;
-        caches.kernel_cache.moved((from, &old), (to, &new), false);
-        caches.creations.tree.set_name(from, &old, false);
-        caches.creations.tree.set_name(to, &new, true);
-        if let Some(attributes) = attributes {
+        let (moved, before) = (self.known(inode), replaced.and_then(|other| self.known(other)));
+        self.commit(None)?;
+        replaced.inspect(|other| self.unlinked(*other, before));
+        let caches = &mut self.client.caches;
+        caches.kernel_cache.moved((from, old), (to, new), false);
+        caches.holdings.set_name(to, new, true);
+        moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
+        self.set_absent(from, old);
+        Some(Vec::new())
+    }
+
+    fn set_attributes(&mut self) -> Option<Vec<u8>> {
+        let (inode, mut set) = (
+            self.header.inode,
+            self.request.record::<SetAttributesRequest>().ok()?,
+        );
+        let (record, has) = (self.held(inode)?, |flag: u32| set.valid & flag != 0);
+        let resizes =
+            has(set_flag::SIZE) && has(set_flag::HANDLE) && self.is_delegated() && set.size <= SIZE_MAX;
+        let mut before = match record.kind() {
+            libc::S_IFREG if resizes => self.known(inode).filter(|it| it.mode & 0o7000 == 0)?,
+            // Other changes to an open file are sent like its writes, which need no reply.
+            _ if has(set_flag::HANDLE) || self.client.write_behind.knows(inode, inode) => return None,
+            // The owner must remain able to create files as before.
+            libc::S_IFDIR if has(set_flag::MODE) && set.mode & 0o7700 != 0o700 => return None,
+            libc::S_IFDIR => record.attributes,
+            libc::S_IFLNK if has(set_flag::MODE) => return None,
+            _ => self.known(inode)?,
+        };
+        if resizes {
+            before.size = set.size;
+            set.valid &= !(set_flag::SIZE | set_flag::LOCK_OWNER);
+        }
+        let attributes = attributes_after(&self.header, &before, &set, &self.client.caches.accepted_owners)?;
+
+        self.commit(None)?;
+        self.client.drop_handles(inode);
+        let caches = &mut self.client.caches;
+        caches.holdings.edit(inode, |held| *held = attributes);
+        caches.answers.invalidate_for(Opcode::SetAttributes, inode);
+        if attributes.mode & libc::S_IFMT != libc::S_IFDIR {
             caches.attributes.set(inode, &attributes, self.now);
         }
-        Some(Vec::new())
-    }
 
-    fn set_attributes(&mut self, request: &Request<'_>) -> Option<Vec<u8>> {
-        let (inode, set) = (self.header.inode, request.record::<SetAttributesRequest>().ok()?);
-        let new = self.caches.creations.tree.own(inode, self.job, self.now)?;
-        let kind = new.attributes.mode & libc::S_IFMT;
-        let before = match kind {
-            _ if set.valid & set_flag::HANDLE != 0 => return None,
-            libc::S_IFDIR => keeps_access(&set).then_some(new.attributes)?,
-            libc::S_IFLNK if set.valid & set_flag::MODE != 0 => return None,
-            _ => self.caches.attributes.for_page_cache(inode, self.now)?,
+        let reply = AttributesReply {
+            attributes,
+            ..AttributesReply::default()
         };
-        let attributes = attributes_after(&self.header, &before, &set, &self.caches.accepted_owners)?;
-
-        new.attributes = attributes;
-        self.commit(request, None)?;
-        self.handles = self.caches.opens.invalidate(inode);
-        self.caches.answers.invalidate_for(Opcode::SetAttributes, inode);
-        if kind != libc::S_IFDIR {
-            self.caches.attributes.set(inode, &attributes, self.now);
-        }
-
-        Some(
-            AttributesReply {
-                attributes,
-                ..AttributesReply::default()
-            }
-            .as_bytes()
-            .to_vec(),
-        )
+        Some(reply.as_bytes().to_vec())
     }
 
-    /// Records a FUSE request as answered by the node but not yet confirmed by home. Also invalidates the
-    /// cache entries for the names and inodes that the request modifies. Returns `None`, having done nothing, if
-    /// the request must wait for home after all.
-    fn commit(&mut self, request: &Request<'_>, created: Option<u64>) -> Option<()> {
-        let caches = &mut *self.caches;
-        let touched = self.touched;
-        let changes_names = request.opcode.changes_names();
-        if changes_names && is_being_read(self.table, caches, touched) {
-            return None;
-        }
+    fn check_unread(&self) -> Option<()> {
+        let Client { table, caches, .. } = &*self.client;
+        (!self.request.opcode.changes_names() || !is_being_read(table, caches, &self.touched)).then_some(())
+    }
 
-        self.resources = caches.touch(touched);
+    /// Sends the request home, and drops the cached state of the names and inodes that it modifies. Returns `None`, having
+    /// done nothing, if the request must wait for home after all.
+    fn commit(&mut self, created: Option<u64>) -> Option<()> {
+        self.check_unread()?;
+        let (client, touched) = (&mut *self.client, &self.touched);
+        let changes_names = self.request.opcode.changes_names();
+
+        client.touch(touched);
         // Prefetched replies that are on their way do not reflect this request.
         for inode in touched.inodes() {
             match changes_names {
-                true => caches.prefetched.begin_change(inode),
-                false => self.resources.extend(caches.prefetched.mark_modified(inode)),
+                true => client.caches.prefetched.begin_change(inode),
+                false => {
+                    let resources = client.caches.prefetched.mark_modified(inode);
+                    client.release(resources);
+                }
             }
         }
 
+        let adds_name = created.is_some() || self.request.opcode == Opcode::Link;
         let unconfirmed = Unconfirmed {
             changed: touched.inodes().collect(),
             changes_names,
             created,
-            changes: caches.changes,
+            parent: adds_name.then_some(self.header.inode),
+            order: self.order,
+            changes: client.caches.changes,
         };
-        self.table
+        client
+            .table
             .insert(self.header.unique, Entry::Deferred(unconfirmed));
+        client.outbox.push_back(encode(self.header, &[&self.body]));
+        // A new name can serve as a lock.
+        adds_name.then(|| client.handle_synchronization());
         Some(())
     }
 }
@@ -262,15 +498,16 @@ fn is_being_read(table: &Table, caches: &Caches, touched: &Modifications) -> boo
 impl Client {
     /// Answers a change, and sends it home without waiting.
     pub(super) fn defer(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let caller = exchange
-            .context
-            .caller
-            .filter(|caller| caller.scope != Scope::Nothing)?;
-        let (request, inode) = (&exchange.request, exchange.inode());
-        let must_wait = !self.has_service_credentials(&request.header)
-            || exchange.context.is_retained
-            || self.caches.creations.is_out_of_order
-            || self.table.deferred_count() >= UNCONFIRMED_MAX;
+        let (caller, request) = (self.deferring_caller(exchange)?, &exchange.request);
+        let opens = matches!(request.opcode, Opcode::Create | Opcode::Open);
+        let effect = reply_effect(request);
+        let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
+        let must_wait = exchange.context.is_retained
+            || !touched.modifies_anything()
+            || touched.is_all()
+            || self.caches.holdings.is_out_of_order
+            || self.table.deferred_count() >= UNCONFIRMED_MAX
+            || opens && self.write_behind.deferred_count() >= OPEN_MAX;
         if must_wait {
             return None;
         }
@@ -278,57 +515,57 @@ impl Client {
         let header = RequestHeader {
             unique: self.table.new_id(),
             pid: caller.pid,
-            padding: DEFERRED,
+            padding: DEFERRED
+                | if caller.scope == Scope::Delegation {
+                    HOLDS
+                } else {
+                    0
+                },
             ..request.header
         };
-        let touched = Modifications::by(request, &reply_effect(request), &self.caches.kernel_cache);
         let mut deferral = Deferral {
-            caches: &mut self.caches,
-            table: &mut self.table,
-            job: caller.job,
-            touched: &touched,
-            header,
             now: self.now,
-            resources: Vec::new(),
-            handles: Vec::new(),
+            client: self,
+            request,
+            caller,
+            touched,
+            header,
+            body: request.body().to_vec(),
+            order: Order::default(),
         };
-        let mut body = match request.opcode {
-            Opcode::Create if self.write_behind.deferred_count() < OPEN_MAX => {
-                deferral.create(request, caller.scope)
-            }
-            // Changes to an open file are sent like its writes, which need no reply.
-            Opcode::SetAttributes if !self.write_behind.knows(inode, inode) => {
-                deferral.set_attributes(request)
-            }
-            _ if caller.scope < Scope::OwnNames => None,
-            Opcode::Unlink | Opcode::RemoveDirectory => deferral.remove(&self.write_behind, request),
-            Opcode::Rename => deferral.rename(request),
+        let mut body = match (request.opcode, effect) {
+            (Opcode::Create, ReplyEffect::Entry(Some(name))) => deferral.create(&name),
+            (Opcode::MakeDirectory, ReplyEffect::Entry(Some(name))) => deferral.make_directory(&name),
+            (Opcode::SymbolicLink, ReplyEffect::Entry(Some(name))) => deferral.make_symlink(&name),
+            (Opcode::Link, ReplyEffect::Entry(Some(name))) => deferral.link(&name),
+            (Opcode::Open, _) => deferral.open(),
+            (Opcode::SetAttributes, _) => deferral.set_attributes(),
+            _ if caller.scope == Scope::Files => None,
+            (_, ReplyEffect::Removed(name)) => deferral.remove(&name),
+            (_, ReplyEffect::Moved { old, to, new, .. }) => deferral.rename(&old, (to, &new)),
             _ => None,
         }?;
 
-        let Deferral {
-            resources, handles, ..
-        } = deferral;
-        self.close(handles);
-        self.release(resources);
-        self.outbox.push_back(encode(header, &[request.body()]));
-        if let (Opcode::Create, Ok(CreateRequest { flags, .. })) = (request.opcode, request.record()) {
-            let how = PendingOpen::new(Opcode::Create, flags, self.now);
-            self.opened((Opcode::Create, inode), &how, &mut body);
+        // Both records begin with the flags.
+        if let (true, Ok(flags)) = (opens, request.record()) {
+            let how = PendingOpen::new(request.opcode, flags, self.now);
+            self.opened((request.opcode, exchange.inode()), &how, &mut body);
         }
         exchange.answer(&body)
     }
 
-    /// Handles home's reply to a deferred request, with the real attributes in `all`. Failures and unexpected results
-    /// need no handling here, because home sends invalidations for them.
-    pub(super) fn confirm_deferred(
-        &mut self,
-        request: &Unconfirmed,
-        all: &[PostOpAttributes],
-        passing: bool,
-    ) {
+    /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures
+    /// and unexpected results.
+    pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
+        self.spares.received(request.order, &reply.after.spares, self.now);
+        if reply.error != 0 {
+            request
+                .changed
+                .iter()
+                .for_each(|inode| self.caches.forget_data(*inode));
+        }
         if request.changes_names {
-            self.caches.creations.confirmed.extend(&request.changed);
+            self.caches.confirmed.extend(&request.changed);
             self.caches.note_order(passing);
         } else if !passing {
             for &inode in &request.changed {
@@ -337,22 +574,20 @@ impl Client {
         }
 
         let (caches, now) = (&mut self.caches, self.now);
-        for after in all {
-            let (inode, number) = (after.inode, after.attributes.inode);
+        for after in &reply.after.inodes {
+            let (inode, mut after) = (after.inode, *after);
             if request.created == Some(inode) {
-                if let Some(new) = caches.creations.tree.recent(inode, now) {
-                    new.attributes.inode = number;
+                caches.identify(&after, now);
+                if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {
+                    caches.holdings.remove(inode);
                 }
-                if let Some(mut predicted) = caches.attributes.for_page_cache(inode, now) {
-                    predicted.inode = number;
-                    caches.attributes.set(inode, &predicted, now);
-                    caches.births.learn_after(after);
-                }
-            } else if request.created.is_some() {
-                caches.creations.update_lease(after, now);
+                // Guests may have filled it since.
+                after.flags &= !EMPTY;
+            } else if request.parent == Some(inode) {
+                caches.holdings.update_lease(&after, now);
             }
             if !passing && caches.is_fresh(inode, request.changes) {
-                caches.cache_post_op(after, (request.changes, now));
+                caches.cache_post_op(&after, (request.changes, now));
             }
         }
     }

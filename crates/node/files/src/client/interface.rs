@@ -3,7 +3,7 @@
 use afield_abi::fuse::{Opcode, ReplyHeader};
 use afield_fuse::RESERVED_BITS;
 use afield_link::deferred::Scope;
-use afield_link::post_op::{self, PostOpAttributes};
+use afield_link::post_op::{self, PostOp};
 use afield_link::wire::WireError;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
@@ -125,7 +125,7 @@ pub struct HomeReply {
     pub error: i32,
     /// The reply for the kernel, with its header.
     pub bytes: Vec<u8>,
-    pub(super) after: Vec<PostOpAttributes>,
+    pub(super) after: PostOp,
 }
 
 impl HomeReply {
@@ -142,7 +142,7 @@ impl HomeReply {
         }
 
         let after = post_op::decode(&bytes[length..])?;
-        if after.iter().any(|after| after.inode & RESERVED_BITS != 0) {
+        if after.inodes.iter().any(|after| after.inode & RESERVED_BITS != 0) {
             return Err(malformed());
         }
         bytes.truncate(length);

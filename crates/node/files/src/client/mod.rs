@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
 //! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`prefetched`] | the stages |
+//! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outbox`] | the requests to home |
 //! | [`queries`], [`status`] | what the rest of the node asks |
@@ -11,6 +12,7 @@
 mod answers;
 mod changes;
 mod deferral;
+mod delegation;
 mod interface;
 mod locking;
 mod opens;
@@ -31,6 +33,7 @@ use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
 use afield_fuse::kernel_cache::Invalidation;
 use afield_fuse::owners::{IdMap, Owner, Owners};
 use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::WireError;
 use afield_linux::Errno;
@@ -41,11 +44,13 @@ use crate::caches::Caches;
 use crate::contents::Contents;
 use crate::early_locks::EarlyLocks;
 use crate::gate::Gate;
+use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
 use crate::page_snapshots::PageSnapshots;
 use crate::read_ahead::ReadAhead;
 use crate::request::error_reply;
+use crate::spares::SpareInodes;
 use crate::table::{Entry, Purpose, Table, is_from_kernel};
 use crate::write_behind::WriteBehind;
 
@@ -87,6 +92,8 @@ pub struct Client {
     own_sizes: OwnSizes,
     read_ahead: ReadAhead,
     early_locks: EarlyLocks,
+    lock_leases: LockLeases,
+    spares: SpareInodes,
     pub locks: Locks,
     pub snapshots: PageSnapshots,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
@@ -120,6 +127,8 @@ impl Client {
             own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
             early_locks: EarlyLocks::default(),
+            lock_leases: LockLeases::default(),
+            spares: SpareInodes::default(),
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
             readers: HashSet::new(),
@@ -177,8 +186,15 @@ impl Client {
     /// `is_paging` a mapped descriptor never waits, because the invalidation may need it.
     ///
     /// # Errors
-    /// Fails if too many frames wait.
+    /// Fails if too many frames wait, or if an invalidation is malformed.
     pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
+        // An invalidation may wait for a guest, whose request waits for another node, which waits for this recall.
+        if frame.kind == Kind::Invalidate {
+            for delegation in invalidation::decode(&frame.payload)?.recalls {
+                self.handle_recall(delegation);
+            }
+        }
+
         self.read_ahead.invalidate();
         self.caches.begin_frame();
         if is_paging {

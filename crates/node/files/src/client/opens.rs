@@ -146,9 +146,10 @@ impl Client {
     /// Answers a read-only open of a file that the node still has whole, and that the guest owns and may read.
     pub(super) fn open_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (key, header) = (self.open_key(&exchange.request)?, exchange.request.header);
-        let Attributes { mode, uid, .. } = self.caches.attributes.get(key.inode, self.now)?;
+        let held = || Some(self.caches.holdings.recent(key.inode, self.now)?.attributes);
+        let Attributes { mode, uid, .. } = self.caches.attributes.get(key.inode, self.now).or_else(held)?;
         let may_read = mode & libc::S_IFMT == libc::S_IFREG && mode & libc::S_IRUSR != 0 && uid == header.uid;
-        if !may_read || !self.caches.new_files.has(key.inode) {
+        if !may_read || !self.caches.written.is_whole(key.inode) {
             return None;
         }
         answer_cached(
@@ -181,6 +182,7 @@ impl Client {
             flags: key.flags,
             open_flags,
         };
+        self.end_lock_lease(key.inode);
         let opcode = match key.directory {
             true => Opcode::OpenDirectory,
             false => Opcode::Open,
@@ -195,7 +197,10 @@ impl Client {
             local_handle(&exchange.request).filter(|handle| self.caches.opens.is_promised(*handle))?;
         let inode = exchange.inode();
         let is_known = match exchange.request.opcode {
-            Opcode::Read => self.uses(Shortcut::NewFiles) && self.caches.new_files.has(inode),
+            Opcode::Read => {
+                let read = exchange.request.record().ok()?;
+                self.uses(Shortcut::NewFiles) && self.caches.written_range(inode, &read, self.now).is_some()
+            }
             Opcode::GetAttributes => {
                 self.uses(Shortcut::Attributes)
                     && self.caches.attributes.for_page_cache(inode, self.now).is_some()
@@ -423,5 +428,7 @@ impl Client {
 
         let expired = self.caches.prefetched.trim();
         self.release(expired);
+        self.caches.written.trim();
+        self.return_unused();
     }
 }

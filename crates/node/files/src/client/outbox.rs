@@ -1,7 +1,6 @@
 //! Queues requests for home: those of the kernel, and the client's own that release what home holds for the node.
 
 use afield_abi::fuse::{BatchForgetRequest, ForgetOne, Opcode, ReleaseRequest, RequestHeader, release_flag};
-use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
@@ -12,9 +11,6 @@ use crate::caches::prefetch::HomeResource;
 use crate::caches::touched::Modifications;
 use crate::request::{Request, encode};
 use crate::table::{Entry, Forwarded};
-
-/// Maximum number of conditional reads in flight. Each holds its expected data.
-const CONDITIONAL_READS_MAX: usize = 64;
 
 /// Copies a request for home, which knows the caller by `pid`.
 pub fn for_home(request: &Request<'_>, pid: Pid) -> Vec<u8> {
@@ -44,24 +40,9 @@ impl Client {
         Some(Step::Taken)
     }
 
-    pub(super) fn send(&mut self, unique: u64, mut forwarded: Box<Forwarded>, mut request: Vec<u8>) {
+    pub(super) fn send(&mut self, unique: u64, forwarded: Box<Forwarded>, request: Vec<u8>) {
         if is_reading(forwarded.opcode) {
             self.caches.read(forwarded.inode);
-        }
-        if forwarded.opcode == Opcode::Read
-            && self.uses(Shortcut::ConditionalReads)
-            && let Some((conditional, data)) = self
-                .contents
-                .as_ref()
-                .and_then(|it| it.make_conditional(&request))
-            && self
-                .table
-                .in_flight()
-                .filter(|other| other.expected.is_some())
-                .count()
-                < CONDITIONAL_READS_MAX
-        {
-            (request, forwarded.expected) = (conditional, Some(data));
         }
 
         self.table.insert(unique, Entry::Forwarded(forwarded));

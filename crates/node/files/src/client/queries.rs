@@ -138,7 +138,7 @@ impl Client {
     /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Call before a
     /// guest adds a watch. `reading` is true if that covers open, read or close events.
     pub fn add_watch(&mut self, reading: bool) {
-        self.caches.new_files.disable();
+        self.caches.written.disable();
         if reading {
             self.caches.opens.close_at_once();
         }

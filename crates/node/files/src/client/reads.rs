@@ -1,6 +1,6 @@
 //! The stages that read files, and the content cache's tasks.
 
-use afield_abi::fuse::{ReadRequest, ReplyHeader};
+use afield_abi::fuse::ReplyHeader;
 use afield_link::shortcuts::Shortcut;
 
 use super::outbox::for_home;
@@ -17,11 +17,12 @@ impl Client {
         Some(self.answer_read(exchange, reply))
     }
 
-    pub(super) fn read_new_file(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let ReadRequest { offset, size, .. } = exchange.request.record().ok()?;
+    pub(super) fn read_written(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (inode, read) = (exchange.inode(), exchange.request.record().ok()?);
         let data = self
             .caches
-            .read_new_file(exchange.inode(), offset, size as usize, self.now)?;
+            .written
+            .read(inode, self.caches.written_range(inode, &read, self.now)?);
         let reply = data_reply(exchange.unique(), &[&data]);
         Some(self.answer_read(exchange, reply))
     }

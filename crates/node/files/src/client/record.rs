@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, ReplyHeader, StatxReply,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
+    StatxReply, WriteReply, open_reply_flag,
 };
 use afield_fuse::OWN_DEVICES;
 use afield_fuse::connections::connection_of;
@@ -29,17 +30,21 @@ impl Client {
     /// Caches what `reply` tells, and adjusts the cache timeouts in it. Returns the invalidations that must follow it.
     pub(super) fn record(
         &mut self,
-        sent: &Forwarded,
+        sent: &mut Forwarded,
         reply: &mut HomeReply,
         passing: bool,
     ) -> Vec<Invalidation> {
         let (inode, now) = (sent.inode, self.now);
+        let written = sent
+            .written
+            .take()
+            .filter(|_| !passing && self.caches.is_fresh(inode, sent.sent_at));
+        let (sent, names) = (&*sent, std::mem::take(&mut reply.after.names));
         let is_fresh =
             |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
-        let fresh: Vec<&PostOpAttributes> = reply.after.iter().filter(is_fresh).collect();
-        self.caches
-            .creations
-            .replied((sent.opcode, inode, sent.job), &reply.after, &fresh, now);
+        let fresh: Vec<&PostOpAttributes> = reply.after.inodes.iter().filter(is_fresh).collect();
+        let after = (&reply.after.inodes[..], &fresh[..]);
+        (self.caches.holdings).replied((sent.opcode, inode, sent.job), after, names, (sent.sent_at, now));
         if !passing && sent.opcode == Opcode::Release && inode & ASSIGNED != 0 {
             self.resume_prefetch(inode, sent.sent_at);
         }
@@ -49,9 +54,18 @@ impl Client {
         if is_reading(sent.opcode) {
             self.caches.read(inode);
         }
-        if sent.opcode == Opcode::Write {
+        let count =
+            WriteReply::read_from_prefix(&reply.bytes[size_of::<ReplyHeader>()..]).map(|(it, _)| it.size);
+        match (sent.opcode, written) {
+            (Opcode::Write, Some((offset, data)))
+                if count.is_ok_and(|count| count as usize == data.len()) =>
+            {
+                self.caches.written.write(inode, offset, &data);
+            }
             // The write may have been short.
-            self.caches.forget_data(inode);
+            (Opcode::Write, _) => self.caches.forget_data(inode),
+            (Opcode::SetAttributes, _) if reply.error != 0 => self.caches.forget_data(inode),
+            _ => {}
         }
 
         let mut invalidations = Vec::new();
@@ -87,6 +101,7 @@ impl Client {
             // Linux applies this reply even after a later invalidation. It gets the attributes from the node instead.
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
+        self.keep_written(sent, body, &fresh);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);
@@ -95,6 +110,27 @@ impl Client {
             self.caches.cache_post_op(after, (sent.sent_at, now));
         }
         invalidations
+    }
+
+    /// Begins to keep the data that guests write to a file that home has opened, if its reply allows that.
+    fn keep_written(&mut self, sent: &Forwarded, body: &[u8], fresh: &[&PostOpAttributes]) -> Option<()> {
+        let (inode, body) = match sent.opcode {
+            Opcode::Open => (sent.inode, body),
+            Opcode::Create | Opcode::TemporaryFile => EntryReply::read_from_prefix(body)
+                .map(|(entry, rest)| (entry.inode, rest))
+                .ok()?,
+            _ => return None,
+        };
+        let (open, _) = OpenReply::read_from_prefix(body).ok()?;
+        if open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
+            self.caches.written.forget(inode);
+            return None;
+        }
+
+        // Only a local file system has write-behind, and reports every change.
+        let is_empty = fresh.iter().find(|after| after.inode == inode)?.attributes.size == 0;
+        (is_empty || self.write_behind.has_lease(open.handle))
+            .then(|| self.caches.written.begin(inode, is_empty))
     }
 }
 
@@ -129,6 +165,7 @@ impl Success<'_> {
             ReplyEffect::Entry(name) => self.record_entry(caches, mount_entries, name.as_deref(), body),
             ReplyEffect::Removed(name) => {
                 caches.kernel_cache.removed(directory, name);
+                caches.holdings.set_name(directory, name, false);
                 if names_hold(directory) {
                     caches.cache_negative_entry(directory, name.clone());
                 }
@@ -145,6 +182,7 @@ impl Success<'_> {
                 invalidations.extend(unrecorded.into_iter().filter(|_| passing));
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());
+                    caches.holdings.set_name(directory, old, false);
                 }
             }
             ReplyEffect::Link => caches.learn_link(sent.inode, body),
@@ -165,9 +203,6 @@ impl Success<'_> {
             }
             &ReplyEffect::Opened(contents) => {
                 caches.kernel_cache.opened(sent.inode, contents);
-                if contents == Contents::Pages {
-                    caches.cache_new_file(sent.inode, body, fresh);
-                }
             }
             ReplyEffect::Permissions { sets_owner } => {
                 if let (true, Ok((reply, _))) = (*sets_owner, AttributesReply::read_from_prefix(body)) {
@@ -209,7 +244,7 @@ impl Success<'_> {
         name: Option<&[u8]>,
         body: &mut [u8],
     ) {
-        let (sent, fresh, passing) = (self.sent, self.fresh, self.passing);
+        let (sent, passing) = (self.sent, self.passing);
         let directory = sent.inode;
         let Ok((entry, rest)) = EntryReply::mut_from_prefix(body) else {
             return;
@@ -263,7 +298,6 @@ impl Success<'_> {
 
         if !rest.is_empty() {
             caches.kernel_cache.opened(entry.inode, Contents::Pages);
-            caches.cache_new_file(entry.inode, rest, fresh);
         }
     }
 }

@@ -1,13 +1,12 @@
 //! Completes requests when home replies.
 
 use afield_abi::fuse::{
-    EntryReply, FileSystemReply, IoctlReply, Opcode, OpenReply, READ_MATCHES, ReplyHeader, open_reply_flag,
+    EntryReply, FileSystemReply, IoctlReply, Opcode, OpenReply, ReplyHeader, open_reply_flag,
 };
 use afield_abi::rendezvous::EXECUTE_AT_HOME;
 use afield_fuse::RESERVED_BITS;
 use afield_fuse::owners::Owners;
 use afield_link::contents;
-use afield_link::shortcuts::Shortcut;
 use afield_link::wire::WireError;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
@@ -57,9 +56,8 @@ impl Client {
     /// Fails if the reply is malformed.
     pub fn handle_reply(&mut self, mut reply: HomeReply) -> Result<(), WireError> {
         if let Some(owners) = &mut self.owners {
-            reply
-                .after
-                .iter_mut()
+            (reply.after.inodes.iter_mut())
+                .chain(&mut reply.after.spares)
                 .for_each(|after| owners.hide_in(&mut after.attributes));
         }
         let (unique, error) = (reply.unique, reply.error);
@@ -79,7 +77,8 @@ impl Client {
             None => {}
             Some(Entry::Parked { .. }) => return Err(WireError::Malformed("file reply")),
             Some(Entry::Forwarded(request)) => self.complete(*request, reply, passing)?,
-            Some(Entry::Deferred(request)) => self.confirm_deferred(&request, &reply.after, passing),
+            Some(Entry::Deferred(request)) => self.confirm_deferred(&request, &reply, passing),
+            Some(Entry::Lease(file)) => self.lease_answered(file, unique, error == 0, passing),
             Some(Entry::Open { handle, key }) => {
                 self.opened_behind(handle, key, reply.open_reply().map(|open| open.handle));
             }
@@ -106,10 +105,6 @@ impl Client {
         mut reply: HomeReply,
         passing: bool,
     ) -> Result<(), WireError> {
-        if let Some(data) = request.expected.take().filter(|_| reply.error == -READ_MATCHES) {
-            self.count(Shortcut::ConditionalReads);
-            (reply.error, reply.bytes) = (0, data_reply(reply.unique, &[&data]));
-        }
         if reply.error == 0 {
             self.check_body(&request, reply.body())?;
         }
@@ -179,7 +174,7 @@ impl Client {
         }
 
         // The thread that receives this reply holds a lock that the invalidations need.
-        let invalidations = self.record(&request, &mut reply, passing);
+        let invalidations = self.record(&mut request, &mut reply, passing);
         if treatment == Treatment::Plain && (passing || !invalidations.is_empty()) {
             treatment = Treatment::Stop(thread);
         }

@@ -2,11 +2,11 @@
 
 use afield_abi::fuse::{FileIoctl, Opcode, ReleaseRequest};
 use afield_fuse::kernel_cache::Contents;
-use afield_link::deferred::Scope;
+use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
 
-use super::{Caller, Client, Context, Event, Question};
+use super::{Client, Context, Event, Question};
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
@@ -96,14 +96,19 @@ const STAGES: &[Stage] = {
         shortcut(S::CloseBehind, &[Flush], Client::close_behind),
         always(&[Ioctl], Client::refuse_unknown_ioctl),
         always(&[], Client::note),
+        always(&[Open, SetAttributes, Release], Client::return_lock_lease),
         always(&[Access], Client::enter_first_directory),
 
         // A job's own files.
         shortcut(S::NewNames, &[Lookup], Client::look_up_new),
         shortcut(S::ExistingDirectories, &[Lookup], Client::look_up_existing),
-        shortcut(S::DeferredCreations, &[Create], Client::defer),
+        shortcut(S::DeferredCreations, &[Create, MakeDirectory, SymbolicLink, Link], Client::defer),
         shortcut(S::DeferredAttributes, &[SetAttributes], Client::defer),
-        shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename], Client::defer),
+        shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
+        shortcut(S::Delegation, &[Open], Client::defer),
+        shortcut(S::Delegation, &[Access], Client::access_held),
+        shortcut(S::SpareInodes, &[GetAttributes, Statx], Client::describe_new),
+        shortcut(S::LockLeases, &[GetLock, SetLock, SetLockWait], Client::grant_lock),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
 
@@ -118,7 +123,7 @@ const STAGES: &[Stage] = {
         shortcut(S::BirthTimes, &[Statx], Client::statx),
         shortcut(S::Queries, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
-        shortcut(S::NewFiles, &[Read], Client::read_new_file),
+        shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
 
         // From here on, the request has home's handle, and the caches assume that home will execute it.
@@ -229,7 +234,7 @@ impl Client {
 
     /// Drops what the request may make stale, and prepares its entry in the table.
     pub(super) fn track(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let (request, context) = (&exchange.request, &*exchange.context);
+        let request = &exchange.request;
         let (header, opcode) = (request.header, request.opcode);
         let is_like_service = self.has_service_credentials(&header);
         let effect = match InodeQuery::of(request).filter(|_| is_like_service) {
@@ -249,21 +254,28 @@ impl Client {
 
         let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
         self.touch(&touched);
-        self.caches.creations.sent(request, &touched);
+        self.caches.holdings.sent(request, &touched);
 
-        let may_defer = |caller: &Caller| is_like_service && caller.scope != Scope::Nothing;
+        let caller = self.deferring_caller(exchange);
+        if let Some(caller) =
+            caller.filter(|caller| caller.scope == Scope::Delegation && opcode.changes_names())
+        {
+            let wants = !self.caches.holdings.holds(header.inode, caller.job);
+            exchange.request.header.padding = HOLDS | if wants { WANTS_DIRECTORY } else { 0 };
+        }
+        let context = &*exchange.context;
         exchange.forwarded = Some(Box::new(Forwarded {
             thread: header.pid,
             opcode,
             inode: header.inode,
             is_mounter: context.is_mounter,
             is_building: context.is_building,
-            job: context.caller.filter(may_defer).map(|caller| caller.job),
+            job: caller.map(|caller| caller.job),
             effect,
             touched,
             sent_at: self.caches.changes,
             purpose: Purpose::Plain,
-            expected: None,
+            written: None,
             note: None,
         }));
         None

@@ -27,10 +27,7 @@ impl Client {
             Err(errno) => return exchange.fail(errno),
             Ok(Some(WriteCompletion::Answer(reply))) => {
                 // The guest continues before home replies, so the caches must reflect the write at once.
-                match plainly_written(&exchange.request) {
-                    Some((offset, data)) => self.caches.new_files.write(inode, offset, data),
-                    None => self.caches.new_files.forget(inode),
-                }
+                self.keep_data(&exchange.request);
                 self.count(Shortcut::WriteBehind);
                 self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
                 return Some(Step::Reply(reply));
@@ -41,9 +38,18 @@ impl Client {
             Ok(None) => {}
         }
 
-        // The node does not know in which order home applies concurrent writes.
-        self.caches.new_files.forget(inode);
+        let data = plainly_written(&exchange.request).filter(|_| self.caches.written.has(inode));
+        exchange.forwarded.as_mut()?.written = data.map(|(offset, data)| (offset, data.to_vec()));
         self.forward(exchange)
+    }
+
+    /// Keeps the data of a `WRITE` that the node answers.
+    fn keep_data(&mut self, request: &Request<'_>) {
+        let inode = request.header.inode;
+        match plainly_written(request) {
+            Some((offset, data)) => self.caches.written.write(inode, offset, data),
+            None => self.caches.written.forget(inode),
+        }
     }
 
     /// Sends only the modified bytes when the kernel writes back partly modified pages of a mapping.
@@ -64,6 +70,7 @@ impl Client {
         {
             return None;
         }
+        self.keep_data(&exchange.request);
         for range in ranges {
             let header = RequestHeader {
                 unique: self.table.new_id(),
@@ -113,15 +120,15 @@ impl Client {
         self.caches.answers.invalidate_for(exchange.request.opcode, inode);
         self.touch(&Modifications::set(inode));
         self.caches.attributes.set(inode, &after, self.now);
+        self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);
         answer_attributes(exchange, after, 0)
     }
 }
 
-/// Returns the offset and data of an ordinary `WRITE`. Returns `None` for appends and writeback, which home may not
-/// apply exactly as given.
+/// Returns the offset and data of a `WRITE`. Returns `None` for an append, whose offset only home knows.
 fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
     let (write, data) = WriteRequest::read_from_prefix(request.body()).ok()?;
-    let is_plain = write.write_flags & write_flag::CACHE == 0 && write.flags & libc::O_APPEND as u32 == 0;
+    let is_plain = write.flags & libc::O_APPEND as u32 == 0;
     (is_plain && data.len() == write.size as usize).then_some((write.offset, data))
 }

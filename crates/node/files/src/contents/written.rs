@@ -2,22 +2,18 @@
 //!
 //! When the last writer closes a new file, the node caches the data by content hash. The data is therefore
 //! found even after the file is renamed, linked or copied.
-//!
-//! A guest, such as a linker, may also read a file that is still open for writing. The node then sends home a
-//! hash of its own copy of the requested range. Home returns data only if the file differs from that copy.
 
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    AllocateRequest, Opcode, OpenReply, OpenRequest, READ_IF_DIFFERENT, ReadRequest, ReleaseRequest,
-    RequestHeader, SetAttributesRequest, WriteRequest, open_reply_flag, set_flag,
+    AllocateRequest, Opcode, OpenReply, OpenRequest, ReleaseRequest, SetAttributesRequest, WriteRequest,
+    open_reply_flag, set_flag,
 };
-use afield_fuse::TRANSFER_BYTES_MAX;
 use afield_link::contents::hash;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
 use super::Contents;
-use crate::request::{Request, encode};
+use crate::request::Request;
 
 /// File size above which the next `open` of a newly written file must go to home.
 ///
@@ -124,17 +120,5 @@ impl Contents {
     /// Discards the copy of the data that is being written to `inode`.
     pub fn discard_written(&mut self, inode: u64) {
         self.assembler.forget(inode);
-    }
-
-    /// Makes a read conditional, if guests have written its data. Returns the new request, which carries a hash, and
-    /// the data that home omits if the hash matches.
-    pub fn make_conditional(&self, request: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-        let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
-        let mut read = ReadRequest::read_from_bytes(body).ok()?;
-        let size = (read.size as usize).min(TRANSFER_BYTES_MAX);
-        let data = self.assembler.read(header.inode, read.offset, size)?;
-
-        read.read_flags |= READ_IF_DIFFERENT;
-        Some((encode(header, &[read.as_bytes(), &hash(&data)]), data))
     }
 }

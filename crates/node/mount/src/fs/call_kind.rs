@@ -7,9 +7,9 @@ use afield_linux::arch::nr;
 
 /// The system calls that change a file by path, and neither open it nor report its attributes.
 #[rustfmt::skip]
-const CHANGES_BY_PATH: [u32; 11] = [
+const CHANGES_BY_PATH: [u32; 13] = [
     nr::UTIMENSAT, nr::CHMOD, nr::FCHMODAT, nr::CHOWN, nr::LCHOWN, nr::FCHOWNAT,
-    nr::UNLINK, nr::UNLINKAT, nr::RENAME, nr::RENAMEAT, nr::RENAMEAT2,
+    nr::UNLINK, nr::UNLINKAT, nr::RENAME, nr::RENAMEAT, nr::RENAMEAT2, nr::LINK, nr::LINKAT,
 ];
 
 /// Classifies the system call in which thread `tid` is blocked.

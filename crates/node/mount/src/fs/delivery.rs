@@ -51,7 +51,9 @@ impl<'a> Delivery<'a> {
             };
             self.invalidate_pages(files.handles.mapped.outdated(paged.or_else(read)));
         }
-        Ok(files.home.client().admit(frame, paged.is_some())?)
+        Ok(step(self.shared, Sending::Later, |client| {
+            client.admit(frame, paged.is_some())
+        })?)
     }
 
     /// Handles a [`FileReply`](Kind::FileReply) frame.

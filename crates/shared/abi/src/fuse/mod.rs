@@ -359,9 +359,12 @@ pub const LOCK_OFD: u32 = 1 << 31;
 /// Home's reply only confirms that the earlier writes to the file have been executed.
 pub const FLUSH_ASYNC: u32 = 1;
 
-/// [`LockRequest`] flag set by the node on an unlock that it has already reported to the guest as successful.
-/// Home sends no reply.
+/// [`LockRequest`] flag set by the node on a request that it has already reported to the guest as successful.
+/// Home replies only if that is a lock and fails.
 pub const LOCK_ASYNC: u32 = 1 << 30;
+
+/// [`LockRequest`] flag with which the node asks for no lock, but for the right to grant the open file's locks itself.
+pub const LOCK_LEASE: u32 = 1 << 29;
 
 /// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If the access check succeeds,
 /// home also changes the caller's working directory.
@@ -407,15 +410,6 @@ pub const WRITE_BEHIND_ALLOWED: u32 = 1 << 0;
 
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
-
-/// Bit of [`ReadRequest::read_flags`] that asks home for the data only if the node's copy differs. The node
-/// appends the hash of its copy to the request. If the hash matches, home replies with [`READ_MATCHES`]
-/// instead of the data.
-pub const READ_IF_DIFFERENT: u32 = 1 << 29;
-
-/// The error number with which home answers a [`READ_IF_DIFFERENT`] read if the node already has the right
-/// data. It is not a Linux errno.
-pub const READ_MATCHES: i32 = 500;
 
 /// A file `ioctl` command that home supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -515,6 +509,9 @@ pub const OPEN_HAS_HASHES: u32 = 1 << 24;
 /// Asks home to take an exclusive `flock` on a file immediately after creating it. The node sets this
 /// afield-specific bit in a [`CreateRequest`]'s `open_flags`.
 pub const CREATE_LOCKED: u32 = 1 << 31;
+
+/// An afield-specific bit in a [`CreateRequest`]'s `open_flags`: a record about spare inodes follows the name.
+pub const CREATE_SPARES: u32 = 1 << 30;
 
 /// [`Attributes`] flag: reads do not currently change the file's atime. Home sets the flag so that
 /// the node can keep using the cached attributes after a read.

@@ -12,7 +12,7 @@ use afield_abi::fuse::{
     OpenReply, OpenRequest, READ_LOCK_OWNER, ReadRequest, ReleaseRequest, ReplyHeader, RequestHeader,
     open_reply_flag, release_flag,
 };
-use afield_link::deferred::{DEFERRED, assigned_id};
+use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
 use rustix::fs::{Access, Mode, OFlags};
@@ -150,6 +150,9 @@ impl OpenFiles {
 
     /// Closes all open files and directories and releases their locks. Call when the node is gone.
     pub fn close_all(&self) {
+        self.cache
+            .coherence()
+            .inspect(|session| session.holder.take_all_back());
         self.handles.clear();
     }
 
@@ -355,7 +358,7 @@ impl OpenFiles {
         let record: OpenRequest = request.record()?;
         let inode = self.tree.inodes.get(request.header.inode)?;
         let mut flags = record.flags;
-        if record.open_flags & OPEN_ASYNC != 0 {
+        if record.open_flags & OPEN_ASYNC != 0 || is_deferred(&request.header) {
             // Must not block: later requests are queued behind this one.
             flags |= libc::O_NONBLOCK as u32;
         }
@@ -513,13 +516,16 @@ impl OpenFiles {
         Ok(())
     }
 
-    /// Gives a newly created file the FUSE file handle that the node chose. A node may report a `CREATE` as
-    /// successful without waiting for home, and must pick the handle itself to do so. This updates `reply`
-    /// and home's table of open files, and does nothing for other requests.
+    /// Gives a file the FUSE file handle that the node chose when it deferred the `CREATE` or `OPEN`. This updates
+    /// `reply` and home's table of open files, and does nothing for other requests.
     pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
-        if header.padding == DEFERRED
-            && header.opcode == Opcode::Create as u32
-            && let Some(rest) = reply.get_mut(size_of::<ReplyHeader>() + size_of::<EntryReply>()..)
+        let entry_bytes = match Opcode::from_wire(header.opcode) {
+            Some(Opcode::Create) => size_of::<EntryReply>(),
+            Some(Opcode::Open) => 0,
+            _ => return,
+        };
+        if is_deferred(header)
+            && let Some(rest) = reply.get_mut(size_of::<ReplyHeader>() + entry_bytes..)
             && let Ok((mut open, _)) = OpenReply::read_from_prefix(rest)
         {
             self.handles.renumber(open.handle, assigned_id(header));
@@ -548,6 +554,11 @@ impl OpenFiles {
             drop(open);
             drop(self.handles.remove(record.handle));
             return Ok(());
+        }
+
+        // The node returns a lease before it closes the file, but home also closes the files of evicted guests.
+        if let (Some(session), Open::File(file)) = (self.cache.coherence(), &open) {
+            session.holder.end_lease_of(request.header.inode, file);
         }
 
         // A deputy may hold the same open file for its record locks, so closing is not enough.
@@ -610,6 +621,7 @@ impl OpenFiles {
                 return Err(Errno::OPNOTSUPP);
             }
             file.transferred.store(true, Ordering::Relaxed);
+            file.inode.0.mark().and_then(|mark| mark.lock_grant()?.recall());
             rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };
         give().map_err(afield_linux::Errno::from)

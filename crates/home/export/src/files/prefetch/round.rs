@@ -148,7 +148,7 @@ impl<'a> Round<'a> {
         let header = RequestHeader {
             length: (size_of::<RequestHeader>() + length) as u32,
             opcode: opcode as u32,
-            unique: 1,
+            unique: crate::files::PREFETCH_ID,
             inode,
             uid,
             gid,

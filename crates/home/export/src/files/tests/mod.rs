@@ -138,7 +138,7 @@ impl Client {
         let header: ReplyHeader = record(&bytes);
         let (reply, after) = bytes.split_at(header.length as usize);
         assert_eq!(header.unique, 77);
-        let after = post_op::decode(after).unwrap();
+        let after = post_op::decode(after).unwrap().inodes;
         let body = reply[size_of::<ReplyHeader>()..].to_vec();
         if header.error == 0 {
             return (outcome, Ok(body), after);

@@ -25,7 +25,7 @@ use afield_abi::fuse::{
     WriteRequest, open_reply_flag, set_flag, write_flag,
 };
 use afield_files::{Context, HomeReply};
-use afield_link::deferred::{DEFERRED, assigned_id};
+use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
@@ -267,12 +267,11 @@ impl RetainedFiles {
         let awaited = match Opcode::from_wire(header.opcode)? {
             _ if state.is_disabled => return None,
             // The reply to a deferred request comes too late to act on.
-            opcode if header.padding == DEFERRED => {
-                state
-                    .blank
-                    .extend((opcode == Opcode::Create).then(|| (assigned_id(header), 0)));
+            Opcode::Create if is_deferred(header) => {
+                state.blank.insert(assigned_id(header), 0);
                 return None;
             }
+            Opcode::Unlink if is_deferred(header) => return None,
             Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
             Opcode::Unlink => Awaited::Unlink,
             _ if !state.files.contains_key(&inode) && !state.blank.contains_key(&inode) => return None,
@@ -286,7 +285,11 @@ impl RetainedFiles {
             Opcode::Allocate => Awaited::Allocate(inode, AllocateRequest::read_from_prefix(body).ok()?.0),
             _ => return None,
         };
-        state.awaited.insert(header.unique, awaited);
+        match awaited {
+            // The client defers nothing for a file whose data is on the node.
+            Awaited::Truncate(_, size) if is_deferred(header) => *state.blank.get_mut(&inode)? = size,
+            awaited => drop(state.awaited.insert(header.unique, awaited)),
+        }
         Some(())
     }
 

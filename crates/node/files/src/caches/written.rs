@@ -1,0 +1,266 @@
+//! Keeps the data that guests have written, so that reading it back needs no wait.
+//!
+//! The kernel drops a file's pages whenever its mtime changes, and reads partly written pages back. A copy here lasts
+//! until home reports a change by another process. Home must allow the node to cache the file.
+//!
+//! The cache is disabled if guests use `inotify`, because they would miss read events.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
+
+/// Maximum total size of the data. The files that were written least recently are dropped first.
+const BYTES_MAX: usize = 128 << 20;
+
+/// Maximum size of an extent, which bounds the cost of overwriting a part of it.
+const EXTENT_BYTES_MAX: usize = 64 << 10;
+
+/// What each file and extent counts for, besides its data.
+const OVERHEAD_BYTES: usize = 128;
+
+/// Number of seconds after its last write for which a file is kept.
+const IDLE_TICKS_MAX: u64 = 60;
+
+/// The written data, by inode.
+#[derive(Debug, Default)]
+pub struct WrittenData {
+    files: HashMap<u64, File>,
+    /// The tick of each file's last write, and its inode.
+    by_age: BTreeSet<(u64, u64)>,
+    ticks: u64,
+    bytes: usize,
+    is_disabled: bool,
+}
+
+#[derive(Debug, Default)]
+struct File {
+    /// By offset. They do not overlap.
+    extents: BTreeMap<u64, Vec<u8>>,
+    /// Whether the rest of the file is zeros, rather than unknown.
+    is_whole: bool,
+    bytes: usize,
+    written_at: u64,
+}
+
+impl File {
+    /// Returns the extents that overlap `range`, last first.
+    fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = (u64, &[u8])> {
+        let before_end = self.extents.range(..range.end).rev();
+        before_end
+            .map(|(start, data)| (*start, &data[..]))
+            .take_while(move |(start, data)| start + data.len() as u64 > range.start)
+    }
+
+    fn insert(&mut self, start: u64, data: Vec<u8>) {
+        if !data.is_empty() {
+            self.bytes += OVERHEAD_BYTES + data.len();
+            self.extents.insert(start, data);
+        }
+    }
+
+    fn remove(&mut self, range: Range<u64>) {
+        let starts: Vec<u64> = self.overlapping(range.clone()).map(|(start, _)| start).collect();
+        for start in starts {
+            let mut data = self.extents.remove(&start).unwrap_or_default();
+            self.bytes -= OVERHEAD_BYTES + data.len();
+
+            let tail = data.split_off((range.end - start).min(data.len() as u64) as usize);
+            data.truncate(range.start.saturating_sub(start) as usize);
+            data.shrink_to_fit();
+            self.insert(start, data);
+            self.insert(range.end, tail);
+        }
+    }
+
+    fn write(&mut self, offset: u64, data: &[u8]) {
+        // Programs mostly overwrite a record or append one.
+        if let Some((start, extent)) = self.extents.range_mut(..=offset).next_back()
+            && let Some(place) = extent
+                .get_mut((offset - start) as usize..)
+                .and_then(|it| it.get_mut(..data.len()))
+        {
+            return place.copy_from_slice(data);
+        }
+        self.remove(offset..offset + data.len() as u64);
+        if let Some((start, extent)) = self.extents.range_mut(..offset).next_back()
+            && start + extent.len() as u64 == offset
+            && extent.len() + data.len() <= EXTENT_BYTES_MAX
+        {
+            self.bytes += data.len();
+            return extent.extend_from_slice(data);
+        }
+
+        for (start, part) in (offset..)
+            .step_by(EXTENT_BYTES_MAX)
+            .zip(data.chunks(EXTENT_BYTES_MAX))
+        {
+            self.insert(start, part.to_vec());
+        }
+    }
+}
+
+impl WrittenData {
+    /// Begins to keep what guests write to `inode`. If it `is_empty`, the node will know all of it.
+    pub fn begin(&mut self, inode: u64, is_empty: bool) {
+        if self.is_disabled || !is_empty && self.files.contains_key(&inode) {
+            return;
+        }
+        self.forget(inode);
+        self.files.insert(inode, File::default());
+        self.change(inode, |file| {
+            (file.is_whole, file.bytes) = (is_empty, OVERHEAD_BYTES)
+        });
+    }
+
+    fn change(&mut self, inode: u64, change: impl FnOnce(&mut File)) {
+        let Some(file) = self.files.get_mut(&inode) else {
+            return;
+        };
+        self.bytes -= file.bytes;
+        change(file);
+        self.bytes += file.bytes;
+        self.by_age
+            .remove(&(std::mem::replace(&mut file.written_at, self.ticks), inode));
+        self.by_age.insert((self.ticks, inode));
+
+        while self.bytes > BYTES_MAX
+            && let Some(&(_, oldest)) = self.by_age.first()
+        {
+            self.forget(oldest);
+        }
+    }
+
+    /// Applies a write that home has executed, or will execute before any later request.
+    pub fn write(&mut self, inode: u64, offset: u64, data: &[u8]) {
+        match offset < 1 << 62 {
+            true => self.change(inode, |file| file.write(offset, data)),
+            false => self.forget(inode),
+        }
+    }
+
+    /// Applies a truncation or an extension to `size` bytes.
+    pub fn resize(&mut self, inode: u64, size: u64) {
+        self.change(inode, |file| file.remove(size..u64::MAX));
+    }
+
+    pub fn has(&self, inode: u64) -> bool {
+        self.files.contains_key(&inode)
+    }
+
+    pub fn is_whole(&self, inode: u64) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.is_whole)
+    }
+
+    /// Returns the part of `range` that a read would return, if its data is known. `size` is the file's, if that is known.
+    pub fn known_part(&self, inode: u64, range: Range<u64>, size: Option<u64>) -> Option<Range<u64>> {
+        let file = self.files.get(&inode)?;
+        let range = range.start..range.end.min(size.unwrap_or(u64::MAX)).max(range.start);
+        let overlap =
+            |(start, data): (u64, &[u8])| (start + data.len() as u64).min(range.end) - start.max(range.start);
+        let is_covered =
+            || file.overlapping(range.clone()).map(overlap).sum::<u64>() == range.end - range.start;
+        (file.is_whole && size.is_some() || is_covered()).then_some(range.clone())
+    }
+
+    /// Reads a [known](Self::known_part) range.
+    pub fn read(&self, inode: u64, range: Range<u64>) -> Vec<u8> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        for (start, data) in self
+            .files
+            .get(&inode)
+            .iter()
+            .flat_map(|file| file.overlapping(range.clone()))
+        {
+            let data = &data[range.start.saturating_sub(start) as usize..];
+            let place = &mut bytes[start.saturating_sub(range.start) as usize..];
+            let length = data.len().min(place.len());
+            place[..length].copy_from_slice(&data[..length]);
+        }
+        bytes
+    }
+
+    pub fn forget(&mut self, inode: u64) {
+        if let Some(file) = self.files.remove(&inode) {
+            self.bytes -= file.bytes;
+            self.by_age.remove(&(file.written_at, inode));
+        }
+    }
+
+    pub fn forget_all(&mut self) {
+        (self.files, self.by_age, self.bytes) = Default::default();
+    }
+
+    /// Makes all later reads reach home, where they raise `inotify` events.
+    pub fn disable(&mut self) {
+        self.is_disabled = true;
+        self.forget_all();
+    }
+
+    /// Drops the files that have not been written for a while. Call once per second.
+    pub fn trim(&mut self) {
+        self.ticks += 1;
+        while let Some(&(_, inode)) = self
+            .by_age
+            .first()
+            .filter(|(tick, _)| tick + IDLE_TICKS_MAX < self.ticks)
+        {
+            self.forget(inode);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_data_matches_a_model() {
+        for seed in 0..60 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (is_whole, scale) = (
+                random.bool(),
+                *random.choice(&[20, 2 * EXTENT_BYTES_MAX]).unwrap(),
+            );
+            let mut model: Vec<Option<u8>> = vec![None; if is_whole { 0 } else { scale }];
+            let hole = is_whole.then_some(0);
+            let mut written = WrittenData::default();
+            written.begin(7, is_whole);
+
+            for step in 1..30 {
+                let (start, length) = (random.usize(..2 * scale), random.usize(1..scale));
+                let expected = &model[start.min(model.len())..(start + length).min(model.len())];
+                let known =
+                    written.known_part(7, start as u64..(start + length) as u64, Some(model.len() as u64));
+                let expected: Option<Vec<u8>> = expected.iter().copied().collect();
+                assert!(
+                    known.map(|range| written.read(7, range)) == expected,
+                    "seed {seed}"
+                );
+
+                if random.usize(..5) == 0 {
+                    written.resize(7, start as u64);
+                    model.resize(start, hole);
+                } else {
+                    written.write(7, start as u64, &vec![step; length]);
+                    model.resize(model.len().max(start + length), hole);
+                    model[start..start + length].fill(Some(step));
+                }
+            }
+            written.forget(7);
+            assert_eq!((written.bytes, written.by_age.len()), (0, 0));
+        }
+    }
+
+    #[test]
+    fn old_files_are_dropped() {
+        let mut written = WrittenData::default();
+        for inode in 1..=3 {
+            written.begin(inode, true);
+            written.write(inode, 0, &vec![1; BYTES_MAX / 3]);
+            written.trim();
+        }
+        assert_eq!([1, 2, 3].map(|inode| written.has(inode)), [false, true, true]);
+
+        (0..IDLE_TICKS_MAX).for_each(|_| written.trim());
+        assert_eq!(written.bytes, 0);
+    }
+}

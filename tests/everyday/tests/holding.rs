@@ -1,0 +1,158 @@
+//! Tests the files, directories and locks that a job holds.
+
+use std::fs;
+use std::time::Duration;
+
+use afield_e2e::{Random, script};
+
+use crate::unpacking::{FILES, arena, expect_trips, job, race, trips};
+
+#[test]
+fn random_changes_have_native_results() {
+    let Some(mut arena) = arena() else { return };
+    let mut random = Random::seeded("random_changes_have_native_results");
+    // Changes stay unconfirmed for a while.
+    arena.start_delay(Duration::from_millis(1));
+    fs::write(arena.work().join("churn.py"), script!("holding/churn.py")).unwrap();
+
+    let show = |tree: &str| {
+        let files = "find . -type f -exec md5sum {} + | sort";
+        format!("(cd {tree}; chmod -R u+rwX .; find . -printf '%p %y %m %n %l\\n' | sort; {files})")
+    };
+    for options in ["", "--own there"] {
+        let seed = random.number();
+        let churn = |tree: &str| format!("python3 -S churn.py {tree} {seed} 600");
+        arena.prepare("rm -rf here there");
+        if !options.is_empty() {
+            arena.prepare("for tree in here there; do python3 -S churn.py $tree 1 100 > /dev/null; done");
+        }
+        arena.prepare(&format!("{} > native", churn("here")));
+
+        let outcome = arena.run(&job(&arena, options, &format!("{} > remote", churn("there"))));
+        outcome.expect_exit(0);
+        let (here, there) = (show("here"), show("there"));
+        arena.prepare(&format!(
+            "{here} >> native; {there} >> remote; diff native remote >&2"
+        ));
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn unpacking_does_not_wait_for_each_file() {
+    let Some(mut arena) = arena() else { return };
+    arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
+    for command in [
+        "echo unpacking; mkdir out; tar xf src.tar -C out",
+        "mkdir out; cp -r src out",
+        "unzip -q src.zip -d out",
+        "python3 -S -m zipfile -e src.zip out",
+    ] {
+        arena.prepare("rm -rf out");
+        expect_trips(&arena, ("", command), &["change", "revalidation"], FILES / 3);
+        arena.prepare("diff -r -x link src out/src");
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn a_named_directory_is_held_only_by_that_job() {
+    let Some(mut arena) = arena() else { return };
+    let script = "rm out/src/a/f*; tar xf src.tar -C out";
+    let changes = |options| {
+        arena.prepare("rm -rf out; mkdir out; tar xf src.tar -C out");
+        let (count, _) = trips(&arena, (options, script), &["change"]);
+        arena.prepare("diff -r src out/src");
+        count
+    };
+
+    let (owned, shared) = (changes("--own out"), changes(""));
+    assert!(owned < FILES / 4 && shared > FILES, "{owned}, {shared}");
+    arena.expect_clean();
+}
+
+#[test]
+fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
+    let Some(mut arena) = arena() else { return };
+    arena.install_program("deferred_failure");
+
+    let exclusive = job(&arena, "", "exec ../bin/deferred_failure exclusive");
+    let outcome = race(&arena, &exclusive, "echo theirs > d/contested");
+    outcome.expect_exit(125);
+    assert_eq!(
+        fs::read_to_string(arena.work().join("d/contested")).unwrap(),
+        "theirs\n"
+    );
+
+    let message = outcome.message();
+    let (_, rest) = message.split_once("is saved in \"").expect(&message);
+    let (store, _) = rest.split_once('"').expect(&message);
+    assert!(message.contains("contested\": File exists"), "{message}");
+    arena.prepare(&format!(
+        "until grep -qsx result '{store}/1-contested'; do sleep 0.01; done"
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn written_data_is_read_back_on_the_node() {
+    let Some(mut arena) = arena() else { return };
+    let program = r#"
+import os
+file = os.open("data", os.O_RDWR | os.O_CREAT)
+for round in range(3):
+    for block in range(round, 1000, 1 + round): os.pwrite(file, bytes([round]) * 4000, 4000 * block)
+    os.fsync(file); os.fstat(file); os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+    print(sum(os.pread(file, 1, 4000 * block)[0] for block in range(1000)))"#;
+    fs::write(arena.work().join("back.py"), program).unwrap();
+    arena.prepare("python3 -S back.py > native; rm data");
+    arena.run(&job(&arena, "", "python3 -S -c ''")).expect_exit(0);
+
+    let (_, all) = trips(&arena, ("", "python3 -S back.py > remote"), &[]);
+    assert!(
+        all["miss"]["operations"]["read"]["trips"].as_u64() < Some(5),
+        "{all:#}"
+    );
+    arena.prepare("cmp native remote");
+    arena.expect_clean();
+}
+
+#[test]
+fn locks_of_a_private_file_do_not_wait() {
+    let Some(mut arena) = arena() else { return };
+    for kind in ["flock", "lockf"] {
+        let program = format!(
+            "import fcntl; file = open('{kind}', 'w+')\n\
+             for turn in range(200): fcntl.{kind}(file, fcntl.LOCK_EX); fcntl.{kind}(file, fcntl.LOCK_UN)"
+        );
+        expect_trips(
+            &arena,
+            ("", &format!("python3 -S -c \"{program}\"")),
+            &["change"],
+            20,
+        );
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn an_open_at_home_recalls_the_locks() {
+    let Some(mut arena) = arena() else { return };
+    arena.start_delay(Duration::from_millis(1));
+    fs::write(arena.work().join("count.py"), script!("holding/count.py")).unwrap();
+
+    for kind in ["flock", "lockf"] {
+        arena.prepare("rm -f stop; printf %9d 0 > counter");
+        let holder = arena.start(&job(&arena, "", &format!("python3 -S count.py {kind} holder")));
+        arena.prepare(&format!("python3 -S count.py {kind} rival"));
+
+        let outcome = holder.wait();
+        outcome.expect_exit(0);
+        let total = fs::read_to_string(arena.work().join("counter")).unwrap();
+        assert_eq!(
+            total.trim().parse(),
+            outcome.output().trim().parse().map(|turns: u32| turns + 3)
+        );
+    }
+    arena.expect_clean();
+}
