@@ -109,10 +109,8 @@ for round in range(3):
     arena.run(&job(&arena, "", "python3 -S -c ''")).expect_exit(0);
 
     let (_, all) = trips(&arena, ("", "python3 -S back.py > remote"), &[]);
-    assert!(
-        all["miss"]["operations"]["read"]["trips"].as_u64() < Some(5),
-        "{all:#}"
-    );
+    let bytes = all["miss"]["operations"]["read"]["bytes"].as_u64();
+    assert!(bytes < Some(100_000), "{all:#}");
     arena.prepare("cmp native remote");
     arena.expect_clean();
 }

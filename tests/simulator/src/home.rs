@@ -11,12 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
 use afield_export::coherence::{Coherence, Grant};
 use afield_export::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
-use afield_export::files::{FileService, Options, Outcome, Validity};
+use afield_export::files::{FileService, Occupancy, Options, Outcome, Validity};
 use afield_files::request::header_of;
 use afield_link::deferred::ASSIGNED;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::shortcuts::Shortcuts;
+use afield_linux::Pid;
 use zerocopy::FromBytes;
 
 use crate::oracle::{History, Number};
@@ -32,6 +33,19 @@ pub enum Upward {
     File(Vec<u8>, Option<usize>),
     /// A forwarded call of the guest with this index.
     Message(u64),
+}
+
+/// A node whose job may hold every directory.
+struct Owner;
+
+impl Occupancy for Owner {
+    fn has_guests(&self) -> bool {
+        true
+    }
+
+    fn owns(&self, _: Pid, _: &dyn Fn() -> Option<PathBuf>) -> bool {
+        true
+    }
 }
 
 /// A request that has been executed, and whose reply has not been sent.
@@ -59,7 +73,7 @@ pub struct Session {
     pub failure: Option<String>,
     /// Set when there are invalidations or recalls that must not wait for the next frame.
     is_notified: Arc<AtomicBool>,
-    owned: Arc<[PathBuf]>,
+    owner: Arc<Owner>,
 }
 
 pub fn describe(request: &[u8]) -> String {
@@ -91,7 +105,7 @@ impl Session {
             .set_notifier(move || flag.store(true, Ordering::Relaxed));
         Self {
             is_notified,
-            owned: Arc::new([root.to_owned()]),
+            owner: Arc::new(Owner),
             prefetcher: Prefetcher::new(&files, budget),
             files,
             upward: VecDeque::new(),
@@ -106,7 +120,7 @@ impl Session {
 
     /// Lets the node's job hold the whole tree.
     pub fn own_tree(&self) {
-        self.files.delegations.own(&self.owned);
+        self.files.tree.set_owner(Arc::downgrade(&self.owner) as _);
     }
 
     /// Recalls all locks, as an `open` at home would. Returns false if the node holds none.

@@ -14,10 +14,10 @@ use afield_simulator::simulate;
 /// Number of seeds that run by default, in about a minute.
 const SEEDS: u64 = 1000;
 
-/// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files,
+/// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files, copies,
 /// other mounts, a link, or large directories.
 const UNCOVERED: &str = "limit-files no-terminal own-proc retained-files fixed-entries no-flush dormant-files birth-times \
-    idle-truncation coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
+    idle-truncation small-copies coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
     prefetch-files prefetch-packages prefetch-new-directories";
 
 fn setting(name: &str) -> Option<u64> {

@@ -65,6 +65,8 @@ shortcuts! {
     AttributesBehind "attributes-behind",
     /// Reads temporary files whose data stays on the node.
     RetainedFiles "retained-files",
+    /// Copies a small, cached file on the node, so that only its writes go home.
+    SmallCopies "small-copies",
     /// Looks up the paths to the node's own files in `/proc` and `/sys`.
     FixedEntries "fixed-entries",
     /// Opens a file with a handle that home has returned before.

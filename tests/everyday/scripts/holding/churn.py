@@ -1,5 +1,6 @@
 """Makes random changes to a few names in a directory, and prints every result. Usage: churn.py DIRECTORY SEED STEPS"""
 
+import errno
 import fcntl
 import os
 import random
@@ -17,7 +18,7 @@ def path() -> str:
 
 
 def write(flags: int) -> object:
-    file = os.open(path(), flags, choose.choice([0o644, 0o644, 0o755, 0o444]))
+    file = os.open(path(), flags, choose.choice([0o666, 0o600, 0o777, 0o444]))
     try:
         before = os.fstat(file) if choose.random() < 0.7 else None
         os.pwrite(file, choose.randbytes(choose.choice([0, 5, 5000])), choose.choice([0, 3, 9000]))
@@ -72,5 +73,6 @@ for _ in range(int(sys.argv[3])):
     try:
         results.append(f"{index} {STEPS[index]()}")
     except OSError as error:
-        results.append(f"{index} {error}")
+        # A call that fails for two reasons may report either.
+        results.append(f"{index} {'absent' if error.errno == errno.ENOENT else 'refused'}")
 print(*results, sep="\n")

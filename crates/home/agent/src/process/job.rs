@@ -1,7 +1,6 @@
 //! The state that all processes of a job share.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
+use afield_proto::messages::Holdings;
 use afield_proto::reports::Moved;
 use afield_proto::trips::{Count, Paths, Tally};
 use afield_rerun::Journal;
@@ -42,8 +42,8 @@ pub struct Job {
     pub(crate) monitor: OnceLock<Thread>,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
-    /// If the job holds files: the directories that the user has named, and the store for what it cannot write.
-    pub(crate) holdings: OnceLock<(Arc<[PathBuf]>, PathBuf)>,
+    /// Set if the job holds files.
+    pub(crate) holdings: OnceLock<Holdings>,
 }
 
 /// Accumulated statistics of a job's exited processes.

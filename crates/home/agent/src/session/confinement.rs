@@ -1,6 +1,7 @@
 //! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one session, and reports denied
 //! requests to the user.
 
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_export::files::Occupancy;
@@ -104,6 +105,15 @@ pub(super) fn reporting<T>(
 impl Occupancy for Session {
     fn has_guests(&self) -> bool {
         self.deputies.count() > 0
+    }
+
+    fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
+        let deputy = self.deputy(pid);
+        let holdings = deputy
+            .as_ref()
+            .and_then(|deputy| deputy.job_record.holdings.get());
+        let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
+        !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))
     }
 }
 

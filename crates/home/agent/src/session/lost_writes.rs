@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -94,11 +94,7 @@ pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest)
     } else if afield_programs::runs_build_step(&request.spawn.program, &request.spawn.arguments) {
         Scope::OwnNames
     } else if let Some(holdings) = request.holdings.as_ref().filter(|_| is_alone) {
-        let directories = holdings.directories.iter().map(PathBuf::from).collect();
-        let (directories, _) = job
-            .holdings
-            .get_or_init(|| (directories, holdings.store.clone().into()));
-        session.files.delegations.own(directories);
+        job.holdings.get_or_init(|| holdings.clone());
         Scope::Delegation
     } else {
         Scope::Files
@@ -159,14 +155,15 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
 /// Ends the job of guest `pid`. If it holds files, begins to save what the node has yet to send of them.
 pub(crate) fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
     let deputy = session.deputy(pid).filter(|_| !fencing::is_fenced(session, pid));
-    let Some((job, (_, store))) = deputy
+    let Some((job, holdings)) = deputy
         .as_ref()
         .and_then(|it| Some((it.job, it.job_record.holdings.get()?)))
     else {
         return end_job(session, pid, text);
     };
 
-    let saved = match Salvage::new(store.clone()) {
+    let store = Path::new(&holdings.store);
+    let saved = match Salvage::new(store.to_owned()) {
         Ok(salvage) => {
             let saved = format!("is saved in {:?}", salvage.directory().unwrap_or(store));
             let guests = session

@@ -136,7 +136,7 @@ impl Deferral {
                     self.cache.invalidate(request.header.inode);
                 }
             }
-            (Opcode::Open, _) if !is_as_assumed(request.clone(), body) => {
+            (Opcode::Open, _) if !keeps_cache(body) && !appends(request.clone()) => {
                 self.cache.invalidate(request.header.inode)
             }
             _ => {}
@@ -160,8 +160,10 @@ impl Deferral {
                 if entry.entry_valid == 0 {
                     self.cache.invalidate(parent);
                 }
-                let is_cacheable = opcode != Opcode::Create || is_as_assumed(request, rest);
-                if !is_cacheable || entry.entry_valid == 0 || entry.attributes_valid == 0 {
+                let is_cacheable =
+                    entry.attributes_valid != 0 && (opcode != Opcode::Create || keeps_cache(rest));
+                if entry.entry_valid == 0 || !is_cacheable && !(opcode == Opcode::Create && appends(request))
+                {
                     self.cache.invalidate(inode);
                 }
                 None
@@ -189,13 +191,17 @@ impl Deferral {
 }
 
 /// Returns whether home's reply to an `OPEN` or `CREATE` allows the caching that the node has begun.
-fn is_as_assumed(mut request: Request<'_>, open: &[u8]) -> bool {
-    // Both records begin with the flags. The node caches nothing of a file that is open for appending.
+fn keeps_cache(open: &[u8]) -> bool {
+    OpenReply::read_from_prefix(open)
+        .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0)
+}
+
+/// Returns whether an `OPEN` or `CREATE` is for appending, in which case the node caches no data.
+fn appends(mut request: Request<'_>) -> bool {
+    // Both records begin with the flags.
     request
         .record::<u32>()
         .is_ok_and(|flags| flags & libc::O_APPEND as u32 != 0)
-        || OpenReply::read_from_prefix(open)
-            .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0)
 }
 
 /// Registers a newly created file under the FUSE inode ID that the node chose, if any. The node chooses

@@ -3,13 +3,12 @@
 
 use std::collections::HashSet;
 use std::ffi::CStr;
-use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
 use afield_link::deferred::NAMES_MAX;
-use afield_linux::lock;
+use afield_linux::{Pid, lock};
 use rustix::io::Errno;
 
 use super::decode::Request;
@@ -29,8 +28,6 @@ const TOO_LARGE_MAX: usize = 1024;
 pub struct Delegations {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
-    /// The directories that the user has named, for each running job.
-    owned: Mutex<Vec<Weak<[PathBuf]>>>,
     too_large: Mutex<HashSet<u64>>,
 }
 
@@ -39,16 +36,8 @@ impl Delegations {
         Self {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
-            owned: Mutex::default(),
             too_large: Mutex::default(),
         }
-    }
-
-    /// Lets jobs hold the trees at these canonical paths, until `directories` is dropped.
-    pub fn own(&self, directories: &Arc<[PathBuf]>) {
-        let mut owned = lock(&self.owned);
-        owned.retain(|other| other.strong_count() > 0);
-        owned.extend((!directories.is_empty()).then(|| Arc::downgrade(directories)));
     }
 
     fn mark(&self, inode: u64) -> Option<Arc<Mark>> {
@@ -62,22 +51,27 @@ impl Delegations {
         }
     }
 
-    /// Gives the node a directory in a tree that the user has named. Returns its names, each followed by a NUL.
-    pub(super) fn hold_owned(&self, inode: u64, may_defer: impl FnOnce() -> bool) -> Option<Vec<u8>> {
-        let owned: Vec<_> = lock(&self.owned).iter().filter_map(Weak::upgrade).collect();
-        if owned.is_empty() || lock(&self.too_large).contains(&inode) {
-            return None;
-        }
+    /// Gives the node a directory in a tree that the user has named for the job of guest `pid`. Returns its names, each followed by a NUL.
+    pub(super) fn hold_owned(
+        &self,
+        pid: Pid,
+        inode: u64,
+        may_defer: impl FnOnce() -> bool,
+    ) -> Option<Vec<u8>> {
         let (layers, directory) = (self.tree.layers(), self.tree.descriptor(inode).ok()?);
-        let (path, stat) = (
-            layers.path(&directory.file).ok()?,
-            layers.stat(&directory.file).ok()?,
-        );
-        let is_named = owned
-            .iter()
-            .flat_map(|trees| trees.iter())
-            .any(|tree| path.starts_with(tree));
-        if !is_named || stat.stx_uid != self.tree.credentials.own().0 || !may_defer() {
+        let is_named = self
+            .tree
+            .inodes
+            .owner
+            .get()?
+            .upgrade()?
+            .owns(pid, &|| layers.path(&directory.file).ok());
+        let is_users = || {
+            layers
+                .stat(&directory.file)
+                .is_ok_and(|stat| stat.stx_uid == self.tree.credentials.own().0)
+        };
+        if !is_named || lock(&self.too_large).contains(&inode) || !is_users() || !may_defer() {
             return None;
         }
 

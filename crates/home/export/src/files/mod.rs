@@ -95,7 +95,7 @@ pub use callers::Callers;
 use changes::Changes;
 use decode::{Reply, Request};
 pub use deferred::Deferral;
-pub use delegation::Delegations;
+use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
@@ -218,8 +218,7 @@ pub struct FileService {
     pub names: Names,
     /// Requests that the node has already acknowledged.
     pub deferral: Deferral,
-    /// The files and locks that the node holds.
-    pub delegations: Delegations,
+    delegations: Delegations,
     changes: Changes,
 }
 

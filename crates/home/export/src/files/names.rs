@@ -317,12 +317,14 @@ impl Names {
         let directory = self.tree.descriptor(parent)?;
         let asked = OFlags::from_bits_retain(record.flags);
         let flags = asked & OPEN_FLAGS;
-        let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         let spare = match record.open_flags & CREATE_SPARES {
             0 => 0,
             _ => request.record::<Spares>()?.used,
         };
         let spare = (spare != 0).then(|| self.spares.take(spare)).transpose()?;
+        // A spare gets its mode from `chmod`, which ignores the umask.
+        let masked = if spare.is_some() { record.umask } else { 0 };
+        let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777 & !masked, record.umask));
         let entry = Entry {
             spare: spare.as_ref(),
             ..directory.entry(name)

@@ -12,6 +12,7 @@ use afield_link::post_op::{
     DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, HELD, NO_CAPABILITIES, PostOpAttributes, SPARE,
     WRITABLE,
 };
+use afield_linux::Pid;
 use rustix::fs::{OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -136,17 +137,18 @@ impl PostOp<'_> {
             _ => {}
         }
 
-        let names = (flags & WANTS_DIRECTORY != 0).then(|| self.hold_directory(inode, &mut after));
+        let names = (flags & WANTS_DIRECTORY != 0)
+            .then(|| self.hold_directory(request.header.pid, inode, &mut after));
         reply.extend_from_slice(after.as_bytes());
         reply.extend(names.into_iter().flatten().flatten());
     }
 
     /// Gives the node a directory if the user has named it. Moves its record to the end of `after`, and returns its names.
-    fn hold_directory(&self, inode: u64, after: &mut [PostOpAttributes]) -> Option<Vec<u8>> {
+    fn hold_directory(&self, pid: Pid, inode: u64, after: &mut [PostOpAttributes]) -> Option<Vec<u8>> {
         let index = after.iter().position(|record| record.inode == inode)?;
         let may_defer =
             || after[index].flags & ENTRIES_WATCHED != 0 && self.deferral.allows_deferral(inode) == Ok(true);
-        let names = self.delegations.hold_owned(inode, may_defer)?;
+        let names = self.delegations.hold_owned(pid, inode, may_defer)?;
 
         after[index].flags |= HELD | DEFERRABLE;
         after[index..].rotate_left(1);

@@ -42,6 +42,9 @@ impl Peers {
 pub trait Occupancy: Send + Sync {
     /// Returns true if any guest is running on the node being served.
     fn has_guests(&self) -> bool;
+
+    /// Returns whether the user has named `directory`, or one above it, for the job of guest `pid` to hold.
+    fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool;
 }
 
 /// Home's file tree as one session sees it.

@@ -66,6 +66,8 @@ pub struct Holdings {
     inodes: HashMap<u64, Record>,
     /// By origin, the time until which guests may use space without waiting for home.
     leases: HashMap<u64, Instant>,
+    /// The pairs of origins between which a link or a rename has succeeded, the lower first.
+    joined: HashSet<[u64; 2]>,
     /// Total number of names in the records.
     names: usize,
     /// The logical time of the last recall. Home has taken back what it gives in reply to an earlier request.
@@ -121,6 +123,27 @@ impl Holdings {
         self.inodes.insert(inode, record);
     }
 
+    fn origins(&self, inodes: [u64; 2]) -> Option<[u64; 2]> {
+        let (one, other) = (
+            self.inodes.get(&inodes[0])?.origin,
+            self.inodes.get(&inodes[1])?.origin,
+        );
+        Some([one.min(other), one.max(other)])
+    }
+
+    /// Returns whether two inodes are known to be on one mount.
+    pub fn is_one_mount(&self, inodes: [u64; 2]) -> bool {
+        self.origins(inodes)
+            .is_some_and(|pair| pair[0] == pair[1] || self.joined.contains(&pair))
+    }
+
+    /// Records that home has linked or moved a file from one of these inodes to the other.
+    pub fn join(&mut self, inodes: [u64; 2]) {
+        self.limit();
+        self.joined
+            .extend(self.origins(inodes).filter(|pair| pair[0] != pair[1]));
+    }
+
     /// Edits the attributes in the record of `inode`, if there is one.
     pub fn edit(&mut self, inode: u64, edit: impl FnOnce(&mut Attributes)) {
         if let Some(record) = self.inodes.get_mut(&inode) {
@@ -149,11 +172,11 @@ impl Holdings {
     }
 
     fn clear(&mut self) {
-        (self.inodes, self.leases, self.names) = Default::default();
+        (self.inodes, self.leases, self.joined, self.names) = Default::default();
     }
 
     fn limit(&mut self) {
-        if self.inodes.len() + self.leases.len() + self.names >= RECORDS_MAX {
+        if self.inodes.len() + self.leases.len() + self.joined.len() + self.names >= RECORDS_MAX {
             self.clear();
         }
     }
@@ -175,11 +198,15 @@ impl Holdings {
         }
 
         let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
+        // Programs try `rmdir` before they empty a directory, so that counts only if it succeeds.
         let is_harmless = match request.opcode {
             SetAttributes => request
                 .record()
                 .is_ok_and(|set: SetAttributesRequest| set.valid & rights == 0),
-            opcode => matches!(opcode, Open | Write | Allocate | CopyRange | CopyRange64 | Link),
+            opcode => matches!(
+                opcode,
+                Open | Write | Allocate | CopyRange | CopyRange64 | Link | RemoveDirectory
+            ),
         };
         if !is_harmless {
             touched.targets().for_each(|inode| self.remove(inode));
@@ -220,6 +247,7 @@ impl Holdings {
             Create if new.attributes.size == 0 => {
                 self.insert_new((directory, new.inode), job, new.attributes)
             }
+            Link => self.join([directory, new.inode]),
             SymbolicLink => self.insert_new((directory, new.inode), job, new.attributes),
             MakeDirectory if is_usable(new) => {
                 self.insert_new((directory, new.inode), job, new.attributes);

@@ -189,6 +189,7 @@ impl Deferral<'_, '_> {
         spare.inspect(|spare| {
             attributes = Attributes {
                 mode,
+                links: 1,
                 flags: 0,
                 ..spare.attributes
             }
@@ -278,7 +279,9 @@ impl Deferral<'_, '_> {
         let mut attributes = self
             .known(inode)
             .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
-        if self.owns_name(name)?.origin != self.held(inode)?.origin || attributes.uid != self.header.uid {
+        self.owns_name(name).and(self.held(inode))?;
+        if !self.client.caches.holdings.is_one_mount([inode, directory]) || attributes.uid != self.header.uid
+        {
             return None;
         }
 
@@ -377,9 +380,9 @@ impl Deferral<'_, '_> {
         // A directory or a flag makes the result depend on whether another process takes the name first.
         let owns_target = self.is_delegated() && self.held(to).is_some();
         let is_certain = flags & !libc::RENAME_NOREPLACE == 0 && (owns_target || flags == 0 && !is_directory);
-        let is_same_mount = caches.holdings.recent(from, self.now)?.origin == self.accepts(to, new)?.origin;
-        // A directory's `..` changes too, which needs write permission.
-        let may_move = !is_directory || from == to || self.held(inode).is_some();
+        let is_same_mount = self.accepts(to, new).is_some() && caches.holdings.is_one_mount([from, to]);
+        // Any other directory may lack write permission, or be in a lower layer of overlayfs.
+        let may_move = !is_directory || self.held(inode).is_some_and(|record| record.origin != inode);
         if !is_certain || !is_same_mount || !may_move {
             return None;
         }

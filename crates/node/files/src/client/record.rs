@@ -166,6 +166,9 @@ impl Success<'_> {
             ReplyEffect::Removed(name) => {
                 caches.kernel_cache.removed(directory, name);
                 caches.holdings.set_name(directory, name, false);
+                sent.touched
+                    .targets()
+                    .for_each(|inode| caches.holdings.remove(inode));
                 if names_hold(directory) {
                     caches.cache_negative_entry(directory, name.clone());
                 }
@@ -179,6 +182,7 @@ impl Success<'_> {
                 let unrecorded = caches
                     .kernel_cache
                     .moved((directory, old), (*to, new), *exchanged);
+                caches.holdings.join([directory, *to]);
                 invalidations.extend(unrecorded.into_iter().filter(|_| passing));
                 if names_hold(directory) && !exchanged && (directory, old) != (*to, new) {
                     caches.cache_negative_entry(directory, old.clone());

@@ -111,6 +111,7 @@ const STAGES: &[Stage] = {
         shortcut(S::LockLeases, &[GetLock, SetLock, SetLockWait], Client::grant_lock),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
+        shortcut(S::SmallCopies, &[CopyRange, CopyRange64], Client::copy_on_node),
 
         // Home's earlier replies.
         always(&[], Client::await_open),

@@ -1,12 +1,14 @@
 //! The stages that change an open file.
 
-use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{CopyRangeRequest, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Pid;
+use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::Client;
 use super::answers::answer_attributes;
+use super::opens::local_handle;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use crate::attribute_changes::attributes_after;
@@ -96,6 +98,20 @@ impl Client {
             padding: 0,
         };
         exchange.answer(reply.as_bytes())
+    }
+
+    /// Makes the kernel copy a file by reading and writing, if home has sent its data with the `open`.
+    pub(super) fn copy_on_node(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let copy: CopyRangeRequest = exchange.request.record().ok()?;
+        let size = self
+            .caches
+            .attributes
+            .for_page_cache(exchange.inode(), self.now)?
+            .size;
+        let is_here = local_handle(&exchange.request).is_some()
+            && self.contents.is_some()
+            && size <= INLINE_BYTES_MAX as u64;
+        (is_here && self.write_behind.has_lease(copy.handle_out)).then(|| exchange.fail(Errno::EXDEV))?
     }
 
     /// Answers a `SETATTR` that is certain to succeed, and sends it like a write. The predicted attributes are
