@@ -76,10 +76,25 @@ pub struct Forwarded {
     pub touched: Modifications,
     /// The logical time of the request, by which a stale reply is recognized.
     pub sent_at: u64,
+    /// The request is a lookup, and overlaps with a guest's change to the same name.
+    pub is_contested: bool,
     pub purpose: Purpose,
     /// The offset and data of a write, to be kept once home has executed it.
     pub written: Option<(u64, Vec<u8>)>,
     pub note: Option<Note>,
+}
+
+impl Forwarded {
+    /// Returns whether this is a lookup of one of the names in `touched`.
+    pub fn looks_up(&self, touched: &Modifications) -> bool {
+        let (Opcode::Lookup, ReplyEffect::Entry(Some(name))) = (self.opcode, &self.effect) else {
+            return false;
+        };
+        touched
+            .names()
+            .iter()
+            .any(|(directory, other)| (*directory, other) == (self.inode, name))
+    }
 }
 
 /// The use of the reply, apart from caching.
@@ -201,6 +216,20 @@ impl Table {
                 Entry::Forwarded(request) => Some(&**request),
                 _ => None,
             })
+    }
+
+    /// Marks the lookups that overlap with a change to their name, now that the request `new` begins. The kernel holds no
+    /// lock when it revalidates an entry, and home may execute and answer the two in any order.
+    pub fn note_contest(&mut self, new: &mut Forwarded) {
+        if new.opcode != Opcode::Lookup && new.touched.names().is_empty() {
+            return;
+        }
+        for (_, entry) in self.entries.range_mut(..OWN_REQUEST) {
+            if let Entry::Forwarded(other) = entry {
+                other.is_contested |= other.looks_up(&new.touched);
+                new.is_contested |= new.looks_up(&other.touched);
+            }
+        }
     }
 
     /// Returns the IDs of the requests that wait for the file `handle` to be opened.

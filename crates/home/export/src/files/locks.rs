@@ -85,6 +85,14 @@ pub fn is_record_lock(request: &[u8]) -> bool {
             .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD | LOCK_LEASE) == 0)
 }
 
+/// Returns whether a `SETLK` asks for the right to grant a file's locks.
+pub fn asks_for_lease(request: &[u8]) -> bool {
+    Request::new(request).is_ok_and(|mut it| {
+        it.record()
+            .is_ok_and(|record: LockRequest| record.flags & LOCK_LEASE != 0)
+    })
+}
+
 pub(super) fn lock(
     files: &FileService,
     request: &mut Request<'_>,

@@ -98,7 +98,7 @@ pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
-pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
+pub use locks::{LOCK_OFD, LockKind, LockWait, asks_for_lease, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
 pub use open::OpenFiles;
 use post_op::PostOp;

@@ -219,7 +219,8 @@ impl Deferral<'_, '_> {
             .held(inode)
             .and(self.client.caches.holdings.leased(inode, self.now))?
             .attributes;
-        let is_allowed = mode & (libc::S_IFMT | 0o7600) == libc::S_IFREG | 0o600 && uid == self.header.uid;
+        // A process at home may be executing a program, which makes this fail.
+        let is_allowed = mode & (libc::S_IFMT | 0o7711) == libc::S_IFREG | 0o600 && uid == self.header.uid;
         if !self.is_delegated() || !is_allowed || is_executed || !writes_behind(flags) {
             return None;
         }
@@ -488,12 +489,10 @@ fn is_being_read(table: &Table, caches: &Caches, touched: &Modifications) -> boo
         let mut directories = touched.names().iter().map(|(directory, _)| *directory);
         directories.any(|directory| caches.kernel_cache.parents(directory).contains(&inode))
     };
-    table.in_flight().any(|sent| match (sent.opcode, &sent.effect) {
-        (Opcode::GetAttributes | Opcode::Statx, _) => touched.inodes().any(|inode| inode == sent.inode),
-        (Opcode::Lookup, ReplyEffect::Entry(Some(name))) => {
-            is_above(sent.inode) || touched.names().contains(&(sent.inode, name.clone()))
-        }
-        (Opcode::ReadDirectoryPlus, _) => is_above(sent.inode),
+    table.in_flight().any(|sent| match sent.opcode {
+        Opcode::GetAttributes | Opcode::Statx => touched.inodes().any(|inode| inode == sent.inode),
+        Opcode::Lookup => is_above(sent.inode) || sent.looks_up(touched),
+        Opcode::ReadDirectoryPlus => is_above(sent.inode),
         _ => false,
     })
 }

@@ -6,7 +6,6 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::{ASSIGNED, DEFERRED, Delegation, Scope};
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
 use super::answers::answer_attributes;
@@ -84,7 +83,7 @@ impl Client {
             _ if caller.is_none() => {}
             Decision::Forward => {}
             Decision::Ask => {
-                let (file, flags, pid) = ((inode, record.handle), LOCK_LEASE, Pid::NONE);
+                let (file, flags, pid) = ((inode, record.handle), LOCK_LEASE, exchange.pid());
                 let header = RequestHeader {
                     pid,
                     ..exchange.request.header

@@ -248,7 +248,7 @@ impl Success<'_> {
         name: Option<&[u8]>,
         body: &mut [u8],
     ) {
-        let (sent, passing) = (self.sent, self.passing);
+        let (sent, passing) = (self.sent, self.passing || self.sent.is_contested);
         let directory = sent.inode;
         let Ok((entry, rest)) = EntryReply::mut_from_prefix(body) else {
             return;

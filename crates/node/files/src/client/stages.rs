@@ -265,7 +265,7 @@ impl Client {
             exchange.request.header.padding = HOLDS | if wants { WANTS_DIRECTORY } else { 0 };
         }
         let context = &*exchange.context;
-        exchange.forwarded = Some(Box::new(Forwarded {
+        let mut forwarded = Box::new(Forwarded {
             thread: header.pid,
             opcode,
             inode: header.inode,
@@ -275,10 +275,13 @@ impl Client {
             effect,
             touched,
             sent_at: self.caches.changes,
+            is_contested: false,
             purpose: Purpose::Plain,
             written: None,
             note: None,
-        }));
+        });
+        self.table.note_contest(&mut forwarded);
+        exchange.forwarded = Some(forwarded);
         None
     }
 
