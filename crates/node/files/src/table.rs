@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use afield_abi::fuse::Opcode;
+use afield_link::invalidation::Change;
 use afield_linux::Pid;
 
 use crate::caches::effects::ReplyEffect;
@@ -76,7 +77,7 @@ pub struct Forwarded {
     pub touched: Modifications,
     /// The logical time of the request, by which a stale reply is recognized.
     pub sent_at: u64,
-    /// The request is a lookup, and overlaps with a guest's change to the same name.
+    /// Whether a name in the reply has changed while the request was in flight.
     pub is_contested: bool,
     pub purpose: Purpose,
     /// The offset and data of a write, to be kept once home has executed it.
@@ -229,6 +230,28 @@ impl Table {
                 other.is_contested |= other.looks_up(&new.touched);
                 new.is_contested |= new.looks_up(&other.touched);
             }
+        }
+    }
+
+    /// Marks the requests whose reply may predate another process's `change` to a name. Home repeats the invalidation
+    /// after such a reply, but guests may have learned of the change by then.
+    pub fn note_change(&mut self, change: Change<'_>) {
+        for (_, entry) in self.entries.range_mut(..OWN_REQUEST) {
+            let Entry::Forwarded(request) = entry else {
+                continue;
+            };
+            request.is_contested |= match (change, &request.effect) {
+                (Change::Everything, _) => true,
+                (Change::Name { directory, name }, ReplyEffect::Entry(Some(own))) => {
+                    (directory, name) == (request.inode, own)
+                }
+                (
+                    Change::Name { directory: inode, .. }
+                    | Change::Attributes { inode }
+                    | Change::Contents { inode },
+                    _,
+                ) => inode == request.inode,
+            };
         }
     }
 

@@ -27,6 +27,7 @@ impl Client {
                 (Change::Contents { inode }, Some(contents)) => contents.changed(inode),
                 _ => {}
             }
+            self.table.note_change(change);
             resources.extend(self.caches.prefetched.changed(&change));
             handles.extend(self.caches.invalidate(change));
             self.caches.kernel_cache.changed(change, &mut invalidations);

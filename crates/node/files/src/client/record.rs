@@ -192,7 +192,12 @@ impl Success<'_> {
             ReplyEffect::Link => caches.learn_link(sent.inode, body),
             ReplyEffect::Listing => {
                 let place = (directory, self.connection);
-                caches.learn_listing(place, body, passing, (sent.sent_at, self.now));
+                caches.learn_listing(
+                    place,
+                    body,
+                    passing || sent.is_contested,
+                    (sent.sent_at, self.now),
+                );
             }
             ReplyEffect::Attributes if passing => {
                 if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
