@@ -80,7 +80,12 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Access(ref path) => kernel.access(thread, &*kernel.walk(thread, path).await?).await,
         Call::List(ref path) => {
             let plus = !kernel.event.get().is_multiple_of(3);
-            kernel.list(thread, kernel.walk(thread, path).await?, plus).await
+            let directory = kernel.walk(thread, path).await?;
+            let file = kernel
+                .open_inode(thread, directory, libc::O_RDONLY | libc::O_DIRECTORY)
+                .await?;
+            node.resume(thread).await;
+            kernel.list(thread, file, plus).await
         }
         Call::ReadLink(ref path) => kernel.read_link(thread, &*kernel.walk(thread, path).await?).await,
         Call::Open(ref path, flags) => kernel

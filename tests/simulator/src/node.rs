@@ -142,10 +142,15 @@ impl Node {
             .changing
             .borrow_mut()
             .retain(|(guest, _)| *guest != thread.guest);
-        until(|| (!self.state.borrow().guests[thread.guest].is_stopped).then_some(())).await;
+        self.resume(thread).await;
         self.kernel.targets.borrow_mut().remove(&thread.guest);
         self.conclude(thread, result);
         preempt().await;
+    }
+
+    /// Waits while the thread is stopped on its way to user mode.
+    pub async fn resume(&self, thread: &Thread) {
+        until(|| (!self.state.borrow().guests[thread.guest].is_stopped).then_some(())).await;
     }
 
     fn conclude(&self, thread: &Thread, result: Result<()>) {

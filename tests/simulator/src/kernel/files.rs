@@ -95,7 +95,7 @@ impl Kernel {
             .await)
     }
 
-    pub(super) async fn open_inode(&self, thread: &Rc<Thread>, inode: Rc<Inode>, flags: i32) -> Result<File> {
+    pub async fn open_inode(&self, thread: &Rc<Thread>, inode: Rc<Inode>, flags: i32) -> Result<File> {
         let opcode = match (inode.kind(), flags & libc::O_DIRECTORY) {
             (libc::S_IFREG, 0) => Opcode::Open,
             (libc::S_IFDIR, 1..) => Opcode::OpenDirectory,

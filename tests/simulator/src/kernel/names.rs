@@ -11,7 +11,7 @@ use zerocopy::IntoBytes;
 
 use afield_linux::Errno;
 
-use super::{Dentry, Inode, Kernel, NEW_FILE, Result, Submitted, Thread, record};
+use super::{Dentry, File, Inode, Kernel, NEW_FILE, Result, Submitted, Thread, record};
 use crate::oracle::{Change, Fact};
 
 /// How a name is looked up.
@@ -393,11 +393,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Lists a directory, with the entries' attributes if `plus`.
-    pub async fn list(&self, thread: &Rc<Thread>, directory: Rc<Inode>, plus: bool) -> Result<()> {
-        let file = self
-            .open_inode(thread, Rc::clone(&directory), libc::O_RDONLY | libc::O_DIRECTORY)
-            .await?;
+    /// Lists and closes a directory, with the entries' attributes if `plus`.
+    pub async fn list(&self, thread: &Rc<Thread>, file: File, plus: bool) -> Result<()> {
+        let directory = Rc::clone(&file.inode);
         let lock = directory.lock.shared().await;
         let is_cached = file.open_flags & open_reply_flag::CACHE_DIRECTORY != 0;
         let cached = directory.listing.borrow().clone().filter(|_| is_cached);
