@@ -14,7 +14,7 @@ use afield_linux::Pid;
 use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::OpenKey;
 use crate::caches::touched::Modifications;
-use crate::contents::{CachedRead, Fetch};
+use crate::contents::{CachedRead, Departure, Fetch};
 use crate::early_locks::PendingCreate;
 use crate::page_snapshots::PageFill;
 use crate::read_ahead::EnlargedRead;
@@ -43,7 +43,7 @@ pub enum Entry {
     /// A request to close the idle file with this handle of home until its next use.
     Suspend(u64),
     /// A read for the content cache.
-    Fetch(Fetch),
+    Fetch(Fetch, Departure),
     /// A request for the right to grant the locks of the file with this inode and handle.
     Lease((u64, u64)),
 }

@@ -112,16 +112,16 @@ fn long_trace(arena: &mut Arena) {
 fn large_trace(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("head -c 64M /dev/urandom > large");
-    // Read-ahead follows only sequential reads.
     let script =
         "import os; f = os.open('large', 0); [os.pread(f, 1 << 16, n * 7 % 1024 << 16) for n in range(1024)]";
     let program = ["python3", "-Sc", script];
-    assert!(count_misses(arena, &program).0 >= 256);
+    let misses = || count_misses_with(arena, ("AFIELD_FILES_SHORTCUTS_OFF", "chunks-ahead"), &program);
+    assert!(misses().0 >= 256);
 
     arena.restart_node();
     fs::remove_dir_all(arena.node_cache()).unwrap();
     let (count, explained) = count_misses(arena, &program);
-    assert!(count <= 128, "{:#}", explained["all"]);
+    assert!(count <= 64, "{:#}", explained["all"]);
 }
 
 /// How long an entry must be unchanged before a prefetched listing includes its attributes.

@@ -250,7 +250,7 @@ impl Client {
     /// Fails a request that could not be sent, or that home will never answer.
     pub fn handle_unsent(&mut self, unique: u64) {
         let request = match self.table.remove(unique) {
-            Some(Entry::Fetch(fetch)) => return self.fetched(fetch, None),
+            Some(Entry::Fetch(fetch, sent)) => return self.fetched(fetch, sent, None),
             Some(Entry::Open { handle, key }) => return self.opened_behind(handle, key, Err(Errno::EIO)),
             request => request,
         };

@@ -6,7 +6,7 @@ use afield_link::shortcuts::Shortcut;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use super::{Client, Event};
-use crate::contents::{self, CachedRead, Chunks, Digest, Fetch, Load, LoadPurpose, Reader};
+use crate::contents::{self, CachedRead, Chunks, Departure, Digest, Fetch, Load, LoadPurpose, Reader};
 use crate::read_ahead;
 use crate::request::{Request, data_reply};
 use crate::table::{Entry, Forwarded, Purpose};
@@ -153,16 +153,22 @@ impl Client {
     }
 
     fn send_fetch(&mut self, fetch: Fetch, reader: Reader) {
-        let unique = self.table.new_id();
+        let Some(contents) = &self.contents else { return };
+        let (unique, sent) = (self.table.new_id(), contents.bandwidth.sent(self.now));
         self.outbox.push_back(fetch.request(reader, unique));
-        self.table.insert(unique, Entry::Fetch(fetch));
+        self.table.insert(unique, Entry::Fetch(fetch, sent));
     }
 
     /// Ends a read-ahead, with home's `reply` if its data may be cached.
-    pub(super) fn fetched(&mut self, fetch: Fetch, reply: Option<Vec<u8>>) {
-        self.contents
-            .iter_mut()
-            .for_each(|contents| contents.release(&fetch));
+    pub(super) fn fetched(&mut self, fetch: Fetch, sent: Departure, reply: Option<Vec<u8>>) {
+        let Some(contents) = &mut self.contents else {
+            return;
+        };
+        contents.release(&fetch);
+        if let Some(reply) = &reply {
+            contents.bandwidth.received(sent, reply.len(), self.now);
+        }
+
         let (from, _) = fetch.range();
         self.digest((fetch, from), reply);
     }

@@ -92,7 +92,9 @@ impl Client {
                 let unused = self.caches.opens.refused(handle, error == -libc::EAGAIN);
                 self.close(unused);
             }
-            Some(Entry::Fetch(fetch)) => self.fetched(fetch, (error == 0 && !passing).then_some(reply.bytes)),
+            Some(Entry::Fetch(fetch, sent)) => {
+                self.fetched(fetch, sent, (error == 0 && !passing).then_some(reply.bytes))
+            }
         }
         Ok(())
     }

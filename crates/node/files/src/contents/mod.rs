@@ -10,6 +10,7 @@
 //! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window grows
 //! from 256 KiB to 8 MiB. Reading the disk and hashing are [tasks](Load) for other threads.
 
+mod bandwidth;
 mod manifest;
 mod pool;
 mod readahead;
@@ -30,6 +31,8 @@ use afield_store::assembler::Assembler;
 use afield_store::writers::Writers;
 use zerocopy::IntoBytes;
 
+use self::bandwidth::Bandwidth;
+pub(crate) use self::bandwidth::Departure;
 use self::manifest::Manifest;
 use self::pool::Pool;
 pub(crate) use self::tasks::LoadPurpose;
@@ -118,6 +121,7 @@ pub(crate) struct Contents {
     is_storable: bool,
     /// Whether the disk cache has stopped accepting chunks.
     pub is_full: bool,
+    pub bandwidth: Bandwidth,
     in_flight_bytes: usize,
     loads: usize,
     digest_bytes: usize,
@@ -278,12 +282,14 @@ impl Contents {
         Step::Load(Load::new(file, purpose, hashes, &self.pool))
     }
 
-    /// Expands a read for home to whole chunks, unless it is a small read from a large file or would become too long.
+    /// Expands a read for home to whole chunks, unless it is one of few small reads from a large file, or too long.
     pub fn widen(&mut self, mut read: CachedRead, request: &mut Request<'_>) -> CachedRead {
         let Some((pieces, record)) = read.covered().zip(request.edit::<ReadRequest>()) else {
             return read;
         };
-        let is_small = read.size < WIDENED_BYTES_MIN && read.fetch.version.size > SMALL_BYTES;
+        let is_busy =
+            current(&mut self.files, read.fetch.version).is_some_and(|file| file.readahead.is_busy());
+        let is_small = read.size < WIDENED_BYTES_MIN && read.fetch.version.size > SMALL_BYTES && !is_busy;
         let is_long = pieces.end - pieces.start > (TRANSFER_BYTES_MAX / CHUNK_BYTES) as u64;
         if is_small || is_long || pieces.end.checked_mul(CHUNK).is_none() {
             return read;
@@ -311,8 +317,10 @@ impl Contents {
             let at_hand = hash.is_some_and(|hash| !may_be_absent || self.pool.get(&hash).is_some());
             !at_hand && try_reserve(&mut self.in_flight_bytes, READAHEAD_BYTES_MAX)
         };
-        let range = (read.offset, read.size as u64);
-        let mut ranges = readahead.follow(range, file.version.size, |piece| is_wanted(piece, file.is_absent));
+        let (range, block) = ((read.offset, read.size as u64), self.bandwidth.block_chunks());
+        let mut ranges = readahead.follow(range, file.version.size, block, |piece| {
+            is_wanted(piece, file.is_absent)
+        });
 
         // The file is in use, so the rest of its record is worth fetching now.
         if !readahead.postponed.is_empty() && file.installed.is_none() {

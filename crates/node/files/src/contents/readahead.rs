@@ -11,9 +11,9 @@ const WINDOW_BYTES_MIN: u64 = 256 << 10;
 /// Maximum read-ahead window, reached after many sequential reads.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 
-/// Size of the aligned block that is fetched around a page fault. For a large compiler, this halves the round trips
-/// for less than half as many bytes again; larger blocks do not pay at 100 Mbit/s.
-const FAULT_BLOCK_PIECES: u64 = 8;
+/// Number of random reads of a file after which even small ones fetch their surroundings. The kernel stops reading around
+/// page faults that mostly miss, as those in a large library do.
+const SPARSE_READS_MAX: u32 = 64;
 
 const PIECE: u64 = CHUNK_BYTES as u64;
 
@@ -28,6 +28,10 @@ pub struct Readahead<W> {
     until: u64,
     /// Indices of the file chunks that have been requested from home and have not arrived yet.
     in_flight: HashSet<u64>,
+    /// The chunks that have ever been requested. They are in a cache, so a block leaves them out.
+    requested: HashSet<u64>,
+    /// Number of reads that have not followed the previous one.
+    random_reads: u32,
     /// The chunks that a program is expected to read, but that could not be requested at its start.
     pub postponed: BTreeSet<u64>,
     /// The reads that wait for data from home, each with the indices of the file chunks that it needs.
@@ -41,6 +45,8 @@ impl<W> Default for Readahead<W> {
             window: 0,
             until: 0,
             in_flight: HashSet::new(),
+            requested: HashSet::new(),
+            random_reads: 0,
             postponed: BTreeSet::new(),
             waiting: Vec::new(),
         }
@@ -49,14 +55,15 @@ impl<W> Default for Readahead<W> {
 
 impl<W> Readahead<W> {
     /// Records a read, and returns the ranges of file chunks to read ahead. The read covers `size` bytes at
-    /// `offset`, and `bytes` is the file's length.
+    /// `offset`, and `bytes` is the file's length. A page fault fetches its aligned block of up to `block_chunks`.
     ///
     /// Chunks that `wanted` rejects are skipped. The returned chunks are marked as in flight.
     pub fn follow(
         &mut self,
         (offset, size): (u64, u64),
         bytes: u64,
-        mut wanted: impl FnMut(u64) -> bool,
+        block_chunks: u64,
+        wanted: impl FnMut(u64) -> bool,
     ) -> Vec<Range<u64>> {
         let end = offset.saturating_add(size).min(bytes);
         let follows = offset == self.next;
@@ -67,14 +74,20 @@ impl<W> Readahead<W> {
             self.window = (self.window * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         } else {
             (self.window, self.until) = (0, 0);
+            self.random_reads = self.random_reads.saturating_add(1);
             // The kernel reads around a page fault, whereas a program's own random reads are mostly small.
-            if size <= PIECE {
+            if size <= PIECE && !self.is_busy() {
                 return Vec::new();
             }
+
+            // Of most libraries, a program needs only a few pages.
+            let count = block_chunks.min((8 * u64::from(self.random_reads)).next_power_of_two());
             let own = offset / PIECE..end.div_ceil(PIECE);
-            let first = own.start - own.start % FAULT_BLOCK_PIECES;
-            let block = first..(first + FAULT_BLOCK_PIECES).min(bytes.div_ceil(PIECE));
-            return self.reserve(block, |piece| !own.contains(&piece) && wanted(piece));
+            let first = own.start - own.start % count;
+            let block = first..(first + count).min(bytes.div_ceil(PIECE));
+            let is_new = |piece: &u64| !own.contains(piece) && !self.requested.contains(piece);
+            let new: Vec<u64> = block.filter(is_new).collect();
+            return self.reserve(new, wanted);
         }
 
         let last = bytes.div_ceil(PIECE);
@@ -89,6 +102,11 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
+    /// Returns whether the file has had so many random reads that more are likely.
+    pub fn is_busy(&self) -> bool {
+        self.random_reads > SPARSE_READS_MAX
+    }
+
     /// Selects file chunks to fetch from `pieces`, and marks them as in flight. A chunk is skipped
     /// if it is already in flight or `wanted` rejects it. Returns the selected chunks as ranges of indices.
     pub fn reserve(
@@ -101,7 +119,7 @@ impl<W> Readahead<W> {
             if self.in_flight.contains(&piece) || !wanted(piece) {
                 continue;
             }
-            self.in_flight.insert(piece);
+            self.mark_in_flight(piece..piece + 1);
             match ranges.last_mut() {
                 Some(range) if range.end == piece => range.end += 1,
                 _ => ranges.push(piece..piece + 1),
@@ -110,8 +128,9 @@ impl<W> Readahead<W> {
         ranges
     }
 
-    /// Marks file chunks as being fetched from home for a guest's read, as opposed to read-ahead.
+    /// Marks file chunks as being fetched from home.
     pub fn mark_in_flight(&mut self, pieces: Range<u64>) {
+        self.requested.extend(pieces.clone());
         self.in_flight.extend(pieces);
     }
 
@@ -155,7 +174,7 @@ mod tests {
         let mut readahead = Readahead::<()>::default();
         let mut asked = HashSet::new();
         for offset in (0..bytes).step_by(KERNEL as usize) {
-            for range in readahead.follow((offset, KERNEL), bytes, |_| true) {
+            for range in readahead.follow((offset, KERNEL), bytes, 8, |_| true) {
                 assert!(range.start * PIECE >= offset + KERNEL && range.end <= bytes.div_ceil(PIECE));
                 assert!(range.end * PIECE <= offset + KERNEL + WINDOW_BYTES_MAX + PIECE);
                 asked.extend(range.clone());
@@ -177,33 +196,47 @@ mod tests {
     fn random_reads_do_not_trigger_readahead() {
         let mut readahead = Readahead::<()>::default();
         for offset in [5 * KERNEL, 3 * KERNEL, 2 * KERNEL, 90 * KERNEL, u64::MAX - 1] {
-            assert!(readahead.follow((offset, PIECE), 1 << 30, |_| true).is_empty());
+            assert!(readahead.follow((offset, PIECE), 1 << 30, 8, |_| true).is_empty());
         }
     }
 
     #[test]
     fn a_page_fault_fetches_the_rest_of_its_block() {
         let mut readahead = Readahead::<()>::default();
-        let mut fault = |offset| readahead.follow((offset, KERNEL), 20 * PIECE, |_| true);
+        let mut fault = |offset| readahead.follow((offset, KERNEL), 20 * PIECE, 8, |_| true);
         assert_eq!(fault(10 * PIECE + 4096), [8..10, 13..16]);
         assert_eq!(fault(17 * PIECE), [16..17, 19..20]);
         assert!(fault(u64::MAX - 1).is_empty());
     }
 
     #[test]
+    fn many_small_faults_fetch_each_chunk_once() {
+        let (mut readahead, mut fetched) = (Readahead::<()>::default(), Vec::new());
+        for fault in 1..200 {
+            let own = fault * 37 % 1000;
+            for range in readahead.follow((own * PIECE, 4096), 1000 * PIECE, 128, |_| true) {
+                fetched.extend(range.clone());
+                readahead.complete(range);
+            }
+        }
+        fetched.sort_unstable();
+        assert!(fetched.into_iter().eq(0..1000));
+    }
+
+    #[test]
     fn cached_chunks_are_skipped() {
         let mut readahead = Readahead::<()>::default();
-        let ranges = readahead.follow((0, PIECE), 1 << 20, |piece| piece != 2);
+        let ranges = readahead.follow((0, PIECE), 1 << 20, 8, |piece| piece != 2);
         assert_eq!(ranges, [1..2, 3..5]);
         // The other pieces are already in flight.
-        let again = readahead.follow((0, PIECE), 1 << 20, |_| true);
+        let again = readahead.follow((0, PIECE), 1 << 20, 8, |_| true);
         assert!(again.into_iter().flatten().eq([2]));
     }
 
     #[test]
     fn waiters_are_notified() {
         let mut readahead = Readahead::default();
-        let ranges = readahead.follow((0, PIECE), 1 << 20, |_| true);
+        let ranges = readahead.follow((0, PIECE), 1 << 20, 8, |_| true);
         assert!(ranges.into_iter().flatten().eq([1, 2, 3, 4]));
         assert_eq!(readahead.wait(0..1, 'a'), Err('a'));
         assert_eq!(readahead.wait(0..2, 'b'), Ok(()));
