@@ -13,6 +13,7 @@ use serde_json::Value;
 modes! {
     ahead [remote]: |mode| with_file(mode, ahead);
     warm [remote]: |mode| with_file(mode, warm);
+    large_program [remote]: |mode| with_file(mode, large_program);
     system [remote]: |mode| with_file(mode, system);
     tampered [remote]: |mode| with_file(mode, tampered);
     other_home [remote]: |mode| with_file(mode, other_home);
@@ -150,6 +151,42 @@ fn warm(arena: &mut Arena, sum: &str) {
     arena.restart_node();
     let again = read(arena, sum);
     assert!(again < REST_BYTES, "{again} bytes after {cold}");
+}
+
+/// Scattered faults in a program beyond the size limit for other files fetch it in blocks, and only once.
+fn large_program(arena: &mut Arena, _: &str) {
+    if !need("large_program", "python3") {
+        return;
+    }
+    let program = "import mmap, os
+memory = mmap.mmap(os.open('large', 0), 0, prot=mmap.PROT_READ); memory.madvise(mmap.MADV_RANDOM)
+print(sum(memory[(256 << 20) + (page * 611 % 2048 << 12)] for page in range(2048)))";
+    fs::write(arena.work().join("fault.py"), program).unwrap();
+    arena.prepare("cp /bin/true large; truncate -s 256M large; head -c 8M /dev/urandom >> large; python3 -S fault.py > native");
+    arena.start_node();
+
+    let json = |words: &[&str]| {
+        serde_json::from_slice::<Value>(&arena.run(&arena.afield(words)).stdout).expect("JSON")
+    };
+    let [(reads, _), (_, bytes)] = [(); 2].map(|()| {
+        let job = arena.start(&script(arena, "python3 -S fault.py | cmp - native"));
+        let pid = job.pid().to_string();
+        job.wait().expect_exit(0);
+        let reads =
+            json(&["explain", "--json", &pid])["all"]["causes"]["miss"]["operations"]["read"]["trips"]
+                .as_u64();
+        let bytes = json(&["ps", "--links", "--json"])[0]["bytes_out"]
+            .as_u64()
+            .expect("a count");
+
+        arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
+        settled(arena);
+        (reads, bytes)
+    });
+    assert!(
+        reads < Some(200) && bytes < 2 << 20,
+        "{reads:?} reads, then {bytes} bytes"
+    );
 }
 
 /// A node neither fetches nor caches a file from home's `/usr` if it has an identical copy. In this test it

@@ -8,7 +8,19 @@ cases! {
     mounts: Case::home_bash(script!("known/mounts.sh")).tools(&["unshare"]);
     /// Only root may create cgroups.
     cgroups [root]: Case::home_bash(script!("known/cgroups.sh")).needs("/sys/fs/cgroup");
+    /// A guest that has read them before sees a change as soon as it hears of it.
+    mount_table [remote]: kernel_files("mounts");
+    /// No remote node is reachable from a new network namespace.
+    network_devices [local]: kernel_files("devices");
     standard_descriptors: Case::home_bash(script!("known/standard_descriptors.sh")).tools(&["python3"]);
     read_lock: Case::home_bash(script!("known/read_lock.sh")).tools(&["python3"]);
     read_ahead: Case::home_bash(script!("known/read_ahead.sh")).tools(&["python3"]);
+}
+
+fn kernel_files(subject: &str) -> Case {
+    Case::home_bash(&format!(
+        "SUBJECT={subject}\n{}",
+        script!("known/kernel_files.sh")
+    ))
+    .tools(&["ip", "unshare"])
 }

@@ -86,8 +86,8 @@ impl Session {
     pub fn new(root: &Path, coherence: &Arc<Coherence>, content_cache: bool, disabled: Shortcuts) -> Self {
         let options = Options {
             content_cache,
-            direct: Vec::new(),
             speculates: true,
+            ..Options::default()
         };
         let files = FileService::new(root, Some(coherence), Default::default(), options);
         let files = Arc::new(files.expect("a file service"));

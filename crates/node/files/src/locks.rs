@@ -20,8 +20,8 @@ pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 #[derive(Debug, Default)]
 pub struct Locks {
-    /// The inodes on which guests have requested any lock. Closing such a file must wait for home.
-    inodes: HashSet<u64>,
+    /// The inodes on which guests have requested any lock, and whether one may be a record lock, which each close releases.
+    inodes: HashMap<u64, bool>,
     /// The handles that may hold `flock` or open file description locks.
     handles: HashSet<u64>,
     /// By handle, the processes and lock owners that have taken record locks through a shared handle, unless a `FLUSH`
@@ -39,12 +39,20 @@ impl Locks {
     }
 
     pub fn has_inode(&self, inode: u64) -> bool {
-        self.inodes.contains(&inode)
+        self.inodes.contains_key(&inode)
     }
 
-    /// Records that a guest may hold locks on a file.
+    pub(crate) fn has_records(&self, inode: u64) -> bool {
+        self.inodes.get(&inode) == Some(&true)
+    }
+
+    /// Records that a guest may hold locks of any kind on a file.
     pub fn add_inode(&mut self, inode: u64) {
-        self.inodes.insert(inode);
+        self.inodes.insert(inode, true);
+    }
+
+    pub(crate) fn add_flock(&mut self, inode: u64) {
+        self.inodes.entry(inode).or_default();
     }
 
     pub(crate) fn forget(&mut self, inode: u64) {

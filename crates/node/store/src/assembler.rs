@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
-use afield_link::contents::{CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_MAX};
+use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, INLINE_BYTES_MAX};
 
 /// Maximum number of chunks buffered for all open files (32 MiB).
 const CHUNKS_MAX: usize = 512;
@@ -97,10 +97,10 @@ impl Assembler {
 
     /// Records that a new file has grown to at least `size` bytes.
     ///
-    /// If `size` exceeds `FILE_BYTES_MAX`, discards the data buffered for the disk cache. The cache finds
+    /// If `size` exceeds `DATA_BYTES_MAX`, discards the data buffered for the disk cache. The cache finds
     /// data by hash, and home does not hash such large files.
     pub fn extend(&mut self, inode: u64, size: u64) {
-        if size > FILE_BYTES_MAX {
+        if size > DATA_BYTES_MAX {
             self.forget(inode);
         } else if let Some(file) = self.files.get_mut(&inode) {
             file.size = file.size.max(size);

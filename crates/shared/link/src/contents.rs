@@ -24,9 +24,11 @@ use crate::wire::WireError;
 /// Size in bytes of the chunks in which file contents are hashed and cached.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum size of a file for which home sends chunk hashes. Even at this size, the hashes fit easily in one
-/// reply.
-pub const FILE_BYTES_MAX: u64 = 256 << 20;
+/// Maximum size of a program or library for which home sends chunk hashes. They then fill half a frame.
+pub const FILE_BYTES_MAX: u64 = 8 << 30;
+
+/// The same for any other file. One pass over a larger one would evict much of the cache.
+pub const DATA_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of file contents sent inline with an open reply.
 pub const INLINE_BYTES_MAX: usize = 32 << 10;
@@ -301,7 +303,7 @@ mod tests {
         let piece = CHUNK_BYTES as u64;
         assert_eq!(
             [0, 1, piece, piece + 1, FILE_BYTES_MAX].map(chunk_count),
-            [0, 1, 1, 2, 4096]
+            [0, 1, 1, 2, 1 << 17]
         );
     }
 }

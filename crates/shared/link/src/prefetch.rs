@@ -21,6 +21,7 @@ use afield_linux::Errno;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::contents::{CHUNK_BYTES, FILE_BYTES_MAX};
 use crate::wire::WireError;
 
 /// Maximum name length of a directory entry or extended attribute.
@@ -29,7 +30,7 @@ const NAME_BYTES_MAX: usize = 255;
 const ERRNO_MAX: u32 = 4095;
 
 /// Limit on how far into a file home may tell a node to prefetch, in chunks.
-pub const CHUNK_MAX: u32 = 1 << 16;
+pub const CHUNK_MAX: u32 = (FILE_BYTES_MAX / CHUNK_BYTES as u64) as u32;
 
 /// A FUSE request that home answers in advance, before the node has made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

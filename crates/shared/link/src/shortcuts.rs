@@ -71,6 +71,8 @@ shortcuts! {
     FixedEntries "fixed-entries",
     /// Opens a file with a handle that home has returned before.
     CachedOpens "cached-opens",
+    /// Caches home's names in `/sys`, and some texts there and in `/proc`. It counts the opens of those texts.
+    KernelFiles "kernel-files",
     /// Tells the kernel not to report the `close` of such a file, if the guest may not write it.
     NoFlush "no-flush",
     /// Opens a file that guests have just written.
@@ -81,7 +83,7 @@ shortcuts! {
     Attributes "attributes",
     /// Answers `statx` from cached birth times.
     BirthTimes "birth-times",
-    /// Answers `access`, and queries for absent extended attributes.
+    /// Answers `access`, `readlink`, and queries for absent extended attributes.
     Queries "queries",
     /// Reads what guests have written to a file.
     NewFiles "new-files",

@@ -9,6 +9,7 @@ $AF bash -c 'while read -r line; do eval "$line"; echo .; done' < to > from & gu
 exec 3> to 4< from
 say() { echo "$1" >&3; while read -r x <&4 && [ "$x" != . ]; do echo "$x"; done; }
 look="for g in a b a b; do { read -r _ < $top/\$g/$file; } 2> /dev/null; echo \$g \$?; done"
+look+='; while read -r g; do [[ $g != *afield-e2e-* ]] || echo in ${g##*/}; done < /proc/self/cgroup'
 say :
 echo $guest > $top/a/cgroup.procs; say "$look"
 

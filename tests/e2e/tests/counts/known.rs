@@ -8,6 +8,8 @@ use serde_json::Value;
 modes! {
     own_files [remote]: |mode| run(mode, own_files);
     cgroup_limits [remote]: |mode| run(mode, cgroup_limits);
+    machine_facts [remote]: |mode| run(mode, machine_facts);
+    inherited_lock [remote]: |mode| run(mode, inherited_lock);
     standard_descriptors [remote]: |mode| run(mode, standard_descriptors);
     foreign_file [remote]: |mode| run(mode, foreign_file);
     writable_directories [remote]: |mode| run(mode, writable_directories);
@@ -99,6 +101,20 @@ fn cgroup_limits(arena: &Arena) {
         format!("'{}' ", file.display()).repeat(50)
     );
     expect_warm_trips(arena, &script, SHELL_TRIPS_MAX);
+}
+
+fn machine_facts(arena: &Arena) {
+    let script = "shopt -s nullglob; for i in {1..50}; do
+        for file in /proc/{filesystems,self/cgroup,sys/kernel/osrelease} /sys/bus/pci/devices/*/vendor; do read -r _ < $file; done
+        [ -e /sys/class/mem/null/dev -a ! -e /sys/class/mem/none ]; : /sys/class/mem/*/*
+    done";
+    expect_warm_trips(arena, script, SHELL_TRIPS_MAX);
+}
+
+/// Closing a duplicate releases no `flock`.
+fn inherited_lock(arena: &Arena) {
+    let script = "exec 9> lock; flock 9; for i in {1..50}; do exec 8>&9 8>&-; done";
+    expect_warm_trips(arena, script, SHELL_TRIPS_MAX);
 }
 
 fn standard_descriptors(arena: &Arena) {

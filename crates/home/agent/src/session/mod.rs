@@ -311,6 +311,9 @@ impl Session {
             content_cache: welcome.caches_contents && embedded_pid.is_none(),
             direct: welcome.direct.clone(),
             speculates: budget.answers_max > 0 && embedded_pid.is_none(),
+            kernel_files: !budget
+                .disabled
+                .contains(afield_link::shortcuts::Shortcut::KernelFiles),
         };
         let recovery = Recovery::default();
         let chain = recovery.record(afield_layers::chain(&confinement.guard)?);

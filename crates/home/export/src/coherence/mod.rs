@@ -25,7 +25,7 @@
 //!
 //! - FIFOs, devices and sockets
 //! - files that the agent cannot read
-//! - file systems that can change without a local event (`/proc`, `/sys`), except shared ones
+//! - file systems that can change without a local event, except shared ones and parts of `/sys` and `/proc`
 //! - entries of directories that only some guests may search, once guests run with different credentials
 //!
 //! | module | purpose |
@@ -38,11 +38,13 @@
 //! | `session` | interface for one node connection |
 //! | `recalls` | what nodes hold, and how others get it back |
 //! | `remounts` | invalidation after mount changes |
+//! | `kernel_files` | changes in `/sys` and `/proc` |
 //! | `foreign_files` | files that cannot be probed for writers |
 //! | [`mounts`] | file systems that can be watched |
 
 mod event;
 mod foreign_files;
+mod kernel_files;
 mod log;
 pub mod mounts;
 mod recalls;
@@ -76,6 +78,7 @@ use crate::chain::NameMap;
 use crate::files::proc_path;
 use crate::mounts::MOUNTS;
 use event::{Event, Key};
+pub use kernel_files::{Candidate, KernelFile};
 use log::{Log, NextSequence};
 pub use mounts::{FileSystem, WatchError};
 pub use recalls::{Grant, Holder};
@@ -241,6 +244,7 @@ struct WriteActivity {
 
 struct State {
     sources: Sources,
+    digests: kernel_files::Digests,
     records: HashMap<Key, Record>,
     listeners: HashMap<u32, Listener>,
     session_next: u32,
@@ -343,6 +347,7 @@ impl Coherence {
             resets: AtomicU64::new(0),
             state: Mutex::new(State {
                 sources: Sources::new(interface)?,
+                digests: kernel_files::Digests::default(),
                 records: HashMap::new(),
                 listeners: HashMap::new(),
                 session_next: 0,
@@ -358,21 +363,29 @@ impl Coherence {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads all pending fanotify events and mount table changes, and queues cache invalidations for the
-    /// affected nodes.
+    /// Queues invalidations for all changes so far.
     fn drain(&self, state: &mut State) {
+        self.read_events(state);
+
+        for key in state.digests.take_changed() {
+            notify_watchers(state, &key, None, |inode| Change::Contents { inode });
+            self.remove_record(state, &key, None);
+        }
+    }
+
+    /// Applies the pending events of files, devices and the mount table.
+    fn read_events(&self, state: &mut State) {
         let probes = std::mem::take(&mut state.probes);
         if self.marks.load(Ordering::SeqCst) == 0 {
-            return;
+            return state.digests.clear();
         }
 
         let mut authors = authors(state, true);
         let mut remounts = self.remounts.lock().unwrap_or_else(PoisonError::into_inner);
         let mut polls = vec![remounts.poll_fd()];
         polls.extend(
-            state
-                .sources
-                .queues()
+            (state.digests.sockets.iter())
+                .chain(state.sources.queues())
                 .map(|queue| PollFd::new(queue, PollFlags::IN)),
         );
         let at_once = Timespec {
@@ -389,8 +402,13 @@ impl Coherence {
         }
 
         let mounted = !polls[0].revents().is_empty();
-        let changed = polls[1..].iter().any(|queue| !queue.revents().is_empty());
+        let (sockets, queues) = polls[1..].split_at(state.digests.sockets.len());
+        let [plugged, changed] = [sockets, queues].map(|all| all.iter().any(|one| !one.revents().is_empty()));
+        if plugged {
+            state.digests.read_events();
+        }
         if mounted {
+            state.digests.suspect();
             // Force cached mount options to be reloaded.
             self.resets.fetch_add(1, Ordering::SeqCst);
             if !remounts.invalidate_changed(state) {
@@ -422,6 +440,7 @@ impl Coherence {
     fn reset(&self, state: &mut State) {
         self.resets.fetch_add(1, Ordering::SeqCst);
         state.sources.clear();
+        state.digests.clear();
         for (_, record) in state.records.drain() {
             record.mark.end();
         }
@@ -472,6 +491,10 @@ impl Coherence {
 
         let mark = Arc::clone(&record.mark);
         let has = |bits: u64| event.mask & bits != 0;
+        if mark.kernel_file.is_some() {
+            // A new setting can add or remove files.
+            state.digests.suspect();
+        }
         if has(libc::FAN_ATTRIB) && mark.directory && mark.search() != Search::Unknown {
             self.recheck_search(state, &mark);
         }
@@ -746,13 +769,18 @@ impl Coherence {
             return;
         };
         record.watchers.retain(|other| *other != watcher);
-        if !record.watchers.is_empty() {
-            return;
+        if record.watchers.is_empty() {
+            self.remove_record(state, &mark.key, file);
         }
-        record.mark.end();
-        state.records.remove(&mark.key);
-        self.marks.fetch_sub(1, Ordering::SeqCst);
-        state.sources.remove(&mark.key, file);
+    }
+
+    fn remove_record(&self, state: &mut State, key: &Key, file: Option<BorrowedFd<'_>>) {
+        if let Some(record) = state.records.remove(key) {
+            record.mark.end();
+            self.marks.fetch_sub(1, Ordering::SeqCst);
+            state.sources.remove(key, file);
+            state.digests.remove(key);
+        }
     }
 }
 

@@ -14,9 +14,9 @@ use super::log::{Log, NextSequence};
 use super::mounts::Client;
 use super::writable_directories::WritableDirectories;
 use super::{
-    Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, LINK_MASK,
-    Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, WatchError, Watcher, WriteActivity,
-    Writers, folds_case, notify_watchers, sys,
+    Candidate, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, Key,
+    LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError, Watcher,
+    WriteActivity, Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -220,30 +220,76 @@ impl Session {
             }
             marked => marked?,
         };
-        let watcher = Watcher {
-            session: self.number,
-            inode,
-        };
 
-        let state = &mut *state;
-        let record = state.records.entry(key).or_insert_with_key(|key| {
-            coherence.marks.fetch_add(1, Ordering::SeqCst);
-            let number = coherence.stamp.fetch_add(1, Ordering::SeqCst);
-            let mark = Mark::new(key.clone(), directory, folds, askable, number);
+        Ok(self.join_record(&mut state, key, inode, |key, number| {
+            let mark = Mark::new(key, directory, folds, askable, number);
             if on.is_shared() {
                 // Leases say nothing about other clients. Stores to a mapping show in the attributes, which are polled.
                 mark.set_writers(Writers::None, mark.writers_generation());
             }
+            (mark, on == FileSystem::Shared(Client::Loose))
+        }))
+    }
+
+    /// Like [`watch`](Self::watch) for a file of `/sys` or `/proc`. A failure may be temporary.
+    pub fn watch_kernel_file(
+        &self,
+        inode: u64,
+        format: u32,
+        candidate: Candidate,
+        file: BorrowedFd<'_>,
+    ) -> std::io::Result<Arc<Mark>> {
+        let (kind, is_directory) = (candidate.kind, format == libc::S_IFDIR);
+        let mask = if is_directory {
+            DIRECTORY_MASK
+        } else {
+            LINK_MASK | libc::FAN_MODIFY
+        };
+
+        let state = &mut *self.coherence.lock();
+        let key = match candidate.is_in_proc {
+            true => Key::of_silent(file)?,
+            false => state.sources.add(FileSystem::Local, mask, file)?,
+        };
+        if !state.records.contains_key(&key) {
+            let added = state.digests.add(&key, candidate, &state.sources);
+            added.inspect_err(|_| state.sources.remove(&key, Some(file)))?;
+        }
+
+        Ok(self.join_record(state, key, inode, |key, number| {
+            let mut mark = Mark::new(key, is_directory, false, false, number);
+            mark.kernel_file = Some(kind);
+            mark.set_writers(Writers::None, mark.writers_generation());
+            (mark, false)
+        }))
+    }
+
+    /// Adds `inode` to the watchers of `key`. For the first one, `new` returns the mark and [`Record::may_fold_case`].
+    fn join_record(
+        &self,
+        state: &mut State,
+        key: Key,
+        inode: u64,
+        new: impl FnOnce(Key, u64) -> (Mark, bool),
+    ) -> Arc<Mark> {
+        let record = state.records.entry(key).or_insert_with_key(|key| {
+            self.coherence.marks.fetch_add(1, Ordering::SeqCst);
+            let (mark, may_fold_case) = new(key.clone(), self.coherence.stamp.fetch_add(1, Ordering::SeqCst));
             Record {
                 mark: Arc::new(mark),
                 watchers: Vec::new(),
-                may_fold_case: on == FileSystem::Shared(Client::Loose),
+                may_fold_case,
             }
         });
+
+        let watcher = Watcher {
+            session: self.number,
+            inode,
+        };
         if !record.watchers.contains(&watcher) {
             record.watchers.push(watcher);
         }
-        Ok(Arc::clone(&record.mark))
+        Arc::clone(&record.mark)
     }
 
     /// Stops watching an inode that the node no longer caches.
@@ -417,6 +463,7 @@ impl Drop for Session {
             if !stays {
                 record.mark.end();
                 state.sources.remove(key, None);
+                state.digests.remove(key);
                 gone += 1;
             }
             stays

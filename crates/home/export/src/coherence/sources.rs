@@ -30,6 +30,9 @@ const EVENTS_MAX: usize = 1 << 18;
 /// The handle type of a key that holds an inotify watch descriptor. Real types are not negative.
 const INOTIFY_KIND: i32 = -1;
 
+/// The handle type of a key that holds a device and an inode number. No event has it.
+const SILENT_KIND: i32 = -2;
+
 /// The best interface to use. Tests lower it to simulate older kernels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interface {
@@ -63,6 +66,16 @@ impl Interface {
 }
 
 impl Key {
+    /// Returns the key of a file that raises no events.
+    pub(super) fn of_silent(file: BorrowedFd<'_>) -> Result<Self> {
+        let status = rustix::fs::fstat(file)?;
+        Ok(Self {
+            file_system: status.st_dev.to_ne_bytes(),
+            kind: SILENT_KIND,
+            handle: status.st_ino.to_ne_bytes().into(),
+        })
+    }
+
     fn of_watch(watch: i32) -> Self {
         Self {
             file_system: [0; 8],
@@ -177,7 +190,7 @@ impl Sources {
         Ok(Key::of_watch(watch))
     }
 
-    fn register(&self, queue: OwnedFd) -> Result<OwnedFd> {
+    pub(super) fn register(&self, queue: OwnedFd) -> Result<OwnedFd> {
         epoll::add(
             &self.ready,
             &queue,
@@ -189,6 +202,7 @@ impl Sources {
 
     /// Unsubscribes from an inode. Without `file`, a fanotify mark remains until [`clear`](Self::clear).
     pub(super) fn remove(&mut self, key: &Key, file: Option<BorrowedFd<'_>>) {
+        let file = file.filter(|_| key.kind != SILENT_KIND);
         let group = self.groups.get(&Some(key.file_system)).or(self.groups.get(&None));
         let removed = match (key.inotify_watch().zip(self.inotify.as_mut()), group.zip(file)) {
             (Some((watch, instance)), _) => {

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::Grant;
 use super::event::Key;
+use super::{Grant, KernelFile};
 
 /// Maximum number of times per `PROBE_WINDOW` that home retests a file for writers. Home retests when an
 /// unidentified process opens the file. The test itself opens the file, so without a limit two afield daemons
@@ -21,6 +21,8 @@ const PROBE_WINDOW: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Mark {
     pub(super) key: Key,
+    /// Set for a file of `/sys` or `/proc`.
+    pub(crate) kernel_file: Option<KernelFile>,
     /// Whether the inode is a directory.
     pub(super) directory: bool,
     /// Whether the directory is case-insensitive, so that events report only one spelling of a name.
@@ -73,6 +75,7 @@ impl Mark {
     pub(super) fn new(key: Key, directory: bool, folds: bool, askable: bool, number: u64) -> Self {
         Self {
             key,
+            kernel_file: None,
             directory,
             case_insensitive: folds,
             can_lease: askable,

@@ -12,7 +12,9 @@ use crate::chain::{SEPARATE_MOUNT, TRANSLATED_MOUNT};
 use crate::mounts;
 
 /// Mount points assumed to stay mounted while the system runs.
-const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
+const PERMANENT_MOUNTS: [&str; 9] = [
+    "/", "/home", "/opt", "/proc", "/srv", "/sys", "/tmp", "/usr", "/var",
+];
 
 /// The age from which the kernel updates an atime under `relatime`. A safety margin would disable caching and
 /// prefetching for that long every day, because reads within the margin do not renew the atime.

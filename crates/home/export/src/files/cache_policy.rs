@@ -23,9 +23,9 @@ use super::attributes::attributes;
 use super::devices::Class;
 use super::inodes::{DEPTH_MAX, Inode, PathDescriptor};
 use super::open::OpenFile;
-use super::{Result, Tree, cgroup, shared};
+use super::{Result, Tree, shared};
 use crate::chain::File;
-use crate::coherence::{self, Coherence, FileSystem, LogPosition, Mark, WatchError, Writers};
+use crate::coherence::{self, Candidate, Coherence, KernelFile, LogPosition, Mark, WatchError, Writers};
 
 /// Returns a FUSE cache timeout in seconds: unlimited if `holds` is set, otherwise zero. Set `holds` only if
 /// home will invalidate the node's cached reply when it becomes stale.
@@ -79,16 +79,23 @@ pub struct CachePolicy {
     pub(super) poller: shared::Poller,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
+    /// Whether the node may cache parts of `/sys` and `/proc`.
+    watches_kernel_files: bool,
 }
 
 impl CachePolicy {
-    pub(super) fn new(tree: &Arc<Tree>, coherence: Option<&Arc<Coherence>>) -> Arc<Self> {
+    pub(super) fn new(
+        tree: &Arc<Tree>,
+        coherence: Option<&Arc<Coherence>>,
+        watches_kernel_files: bool,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             tree: Arc::clone(tree),
             session: coherence.map(|coherence| coherence.join(Arc::downgrade(&tree.inodes) as _)),
             mounts: Mounts::default(),
             poller: shared::Poller::new(tree, this.clone()),
             watched: AtomicU32::new(0),
+            watches_kernel_files,
         })
     }
 
@@ -116,14 +123,14 @@ impl CachePolicy {
     }
 
     /// Returns whether file caching is enabled but excludes `inode`, because home cannot watch that
-    /// inode for changes.
+    /// inode for changes, or because home's kernel generates it.
     pub fn is_uncacheable(&self, inode: u64) -> bool {
         self.session.is_some()
             && self
                 .tree
                 .inodes
                 .get(inode)
-                .is_ok_and(|inode| inode.is_unwatchable())
+                .is_ok_and(|inode| inode.is_unwatchable() || inode.kernel_file().is_some())
     }
 
     /// If `inode` is a directory of ordinary files that cannot be watched, returns the root of its file system and
@@ -259,10 +266,9 @@ impl CachePolicy {
     /// closed the file is harmless, because its `close` invalidates the node's cache.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let inode = &file.inode.0;
-        let Some(mark) = inode
-            .mark()
-            .filter(|mark| mark.is_alive() && !inode.is_unwatchable())
-        else {
+        let Some(mark) = inode.mark().filter(|mark| {
+            mark.is_alive() && !inode.is_unwatchable() && mark.kernel_file.is_none_or(KernelFile::is_text)
+        }) else {
             // Restore the watch for the next read.
             self.cacheability(inode, None);
             return false;
@@ -377,10 +383,13 @@ impl CachePolicy {
             Err(failure) => failure,
         };
 
-        inode.set_unwatchable();
         if self.tree.devices.class(inode.identity.device, file) == Class::Pseudo {
-            return None;
+            return self
+                .tree
+                .credentials
+                .as_service(|| self.add_kernel_mark(session, inode, file));
         }
+        inode.set_unwatchable();
         debug!(inode.id, "not cached: {failure}");
         // An unreadable or removed directory says nothing about its file system.
         if inode.is_directory()
@@ -392,6 +401,24 @@ impl CachePolicy {
             inode.watch().failure = Some(failure);
         }
         None
+    }
+
+    fn add_kernel_mark(
+        &self,
+        session: &coherence::Session,
+        inode: &Inode,
+        file: BorrowedFd<'_>,
+    ) -> Option<Arc<Mark>> {
+        let format = inode.identity.kind;
+        let Some(candidate) = Candidate::of(file, format).filter(|_| self.watches_kernel_files) else {
+            inode.set_unwatchable();
+            return None;
+        };
+
+        inode.watch().has_fixed_name = candidate.is_in_proc;
+        let mark = session.watch_kernel_file(inode.id, format, candidate, file);
+        mark.inspect_err(|error| debug!(inode.id, "not cached for now: {error}"))
+            .ok()
     }
 
     /// Watches an inode and determines what the node may cache. `file` is its `O_PATH` descriptor, if
@@ -454,41 +481,19 @@ impl CachePolicy {
 
     /// Returns true if subsequent lookups in a directory may be cached for all guests.
     pub(super) fn are_entries_cacheable(&self, directory: &Arc<Inode>, file: &PathDescriptor) -> bool {
+        self.is_searchable(directory, file) && has_watched_entries(directory)
+    }
+
+    fn is_searchable(&self, directory: &Arc<Inode>, file: &PathDescriptor) -> bool {
         let (Some(session), Some(mark)) = (&self.session, self.watched(directory, Some(file.as_fd()))) else {
             return false;
         };
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Returns true if `directory` is a cgroup, and subsequent lookups of its subdirectories may be cached.
-    ///
-    /// Cgroups are created, renamed and removed only by system calls, which raise events. The kernel adds and
-    /// removes their files silently.
-    pub(super) fn are_subgroups_cacheable(&self, directory: &Inode, file: &PathDescriptor) -> bool {
-        let Some(session) = &self.session else {
-            return false;
-        };
-        let is_pseudo = || self.tree.devices.class(directory.identity.device, file) == Class::Pseudo;
-        if !is_pseudo() || cgroup::version(file).is_none() {
-            return false;
-        }
-
-        let watch = || {
-            let names = self.tree.layers().name_map(&file.file)?;
-            directory.watch().names = names;
-            session.watch(directory.id, libc::S_IFDIR, FileSystem::Local, file.as_fd())
-        };
-        let known = directory.watch().subgroups.clone().filter(|mark| mark.is_alive());
-        let mark = match known.map_or_else(|| self.tree.credentials.as_service(watch), Ok) {
-            Ok(mark) => mark,
-            Err(failure) => {
-                debug!(directory.id, "subgroups are not cached: {failure}");
-                return false;
-            }
-        };
-
-        directory.watch().subgroups = Some(Arc::clone(&mark));
-        session.is_searchable_by_all(&mark, file.as_fd())
+    /// Returns true if `directory` is a watched cgroup that all guests may search.
+    pub(super) fn is_watched_cgroup(&self, directory: &Arc<Inode>, file: &PathDescriptor) -> bool {
+        directory.kernel_file() == Some(KernelFile::Cgroup) && self.is_searchable(directory, file)
     }
 
     /// Watches an inode for changes, and returns its current attributes and whether the node may cache them.
@@ -522,7 +527,7 @@ impl CachePolicy {
         let Some(session) = &self.session else { return };
         let descriptor = inode.resident().filter(|file| file.copied_from().is_none());
         let watch = inode.watch();
-        let marks = [watch.mark.clone(), watch.origin.clone(), watch.subgroups.clone()];
+        let marks = [watch.mark.clone(), watch.origin.clone()];
         drop(watch);
         for mark in marks.iter().flatten() {
             session.unwatch(id, mark, descriptor.as_ref().map(|descriptor| descriptor.as_fd()));
@@ -585,6 +590,11 @@ impl CachePolicy {
         let stat = self.tree.stat(inode);
         stat.is_ok_and(|stat| self.is_atime_stable(&stat))
     }
+}
+
+/// Returns whether the watch on a directory covers all its entries.
+pub(super) fn has_watched_entries(directory: &Inode) -> bool {
+    matches!(directory.kernel_file(), None | Some(KernelFile::Directory))
 }
 
 /// Returns true for requests that may modify files.

@@ -92,7 +92,7 @@ fn version_of_own_group(directory: impl AsFd, pid: Pid) -> Option<u8> {
 }
 
 /// Returns the cgroup version (1 or 2) if `directory` is a cgroup.
-pub(super) fn version(directory: impl AsFd) -> Option<u8> {
+fn version(directory: impl AsFd) -> Option<u8> {
     match rustix::fs::fstatfs(directory).ok()?.f_type {
         libc::CGROUP_SUPER_MAGIC => Some(1),
         libc::CGROUP2_SUPER_MAGIC => Some(2),

@@ -15,8 +15,8 @@
 //! the connection ends.
 //!
 //! A file is hashed during the open if it is small or if the node is likely to have it: a program, a library,
-//! or a file that was just built. Other files are hashed in the background for the next open, and files over
-//! 256 MiB are skipped.
+//! or a file that was just built. Other files are hashed in the background for the next open, unless they
+//! exceed 256 MiB.
 //!
 //! A node that mounts the file system too gets a large file's path and [`Version`] instead, and reads it there.
 
@@ -32,7 +32,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{OpenReply, open_reply_flag};
 use afield_link::contents::{
-    self, CHUNK_BYTES, ContentInfo, Contents, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX, Version, hash,
+    self, CHUNK_BYTES, ContentInfo, Contents, DATA_BYTES_MAX, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX,
+    Version, hash,
 };
 use rustix::fs::{Mode, OFlags, Statx};
 use tracing::{debug, warn};
@@ -43,6 +44,7 @@ use super::open::OpenFile;
 use super::shared::TIMESTAMP_RESOLUTION;
 use super::{CachePolicy, Options, READING, Tree, proc_path};
 use crate::chain::Level;
+use crate::coherence::KernelFile;
 
 /// File size up to which hashing is always cheap enough to do during a guest's `open`. Hashing that much
 /// takes home a few milliseconds. The hashes let the node find the file's data in its cache.
@@ -333,12 +335,15 @@ fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|figures| KINDS.contains(&(figures.f_type as u32)))
 }
 
-/// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`].
+/// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`], and is no core dump.
 fn is_toolchain_file(file: BorrowedFd<'_>) -> bool {
     let quiet = reopen_noatime(file);
-    let mut head = [0; 4];
+    let mut head = [0; 18];
     rustix::io::pread(quiet.as_ref().map_or(file, AsFd::as_fd), &mut head, 0).is_ok()
-        && TOOLCHAIN_SIGNATURES.contains(&&head)
+        && TOOLCHAIN_SIGNATURES
+            .iter()
+            .any(|signature| head.starts_with(*signature))
+        && !(head.starts_with(b"\x7fELF") && head.ends_with(&libc::ET_CORE.to_ne_bytes()))
 }
 
 /// Reads an entire small file.
@@ -392,6 +397,11 @@ impl ContentHashes {
         self.options.content_cache && !chain.has(Level::Translate) && !chain.has(Level::Redirect)
     }
 
+    /// Returns whether `inode` is a file of `/sys` or `/proc` whose text goes with the reply to `OPEN`.
+    pub(super) fn sends_text(&self, inode: &Inode) -> bool {
+        self.options.content_cache && inode.kernel_file().is_some_and(KernelFile::is_text)
+    }
+
     /// Hashes a large file that a guest is predicted to read, so that the node can look for the data in its
     /// content cache. Does nothing if the hashes are already known or not worth computing.
     pub(super) fn hash_needed(&self, inode: u64) {
@@ -432,18 +442,21 @@ impl ContentHashes {
         node_has_hashes: bool,
         reply: &mut Reply<'_>,
     ) {
-        let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
         if !self.options.content_cache
             || self.cache.guests_watch(READING)
             || file.writes()
             || inode.is_private()
             || file.handle.contents().is_some()
-            || open.open_flags & kept != open_reply_flag::KEEP_CACHE
+            || open.open_flags & open_reply_flag::KEEP_CACHE == 0
         {
             return;
         }
 
         let file = file.as_fd();
+        if self.sends_text(inode) {
+            return append_text(file, reply);
+        }
+
         let Ok(stat) = stat_descriptor(file) else { return };
         let stamp = Stamp::of(&stat);
         if let Some((path, version)) = self.direct(&stamp, file) {
@@ -454,7 +467,8 @@ impl ContentHashes {
             };
             return contents::append(reply.buffer(), &contents);
         }
-        if stat.stx_size == 0 || stat.stx_size > FILE_BYTES_MAX {
+        let fits = stamp.size <= DATA_BYTES_MAX || stamp.size <= FILE_BYTES_MAX && is_toolchain_file(file);
+        if stamp.size == 0 || !fits {
             return;
         }
 
@@ -513,6 +527,20 @@ impl ContentHashes {
             .ok()?;
         let is_unchanged = stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
         is_unchanged.then_some((path, version))
+    }
+}
+
+/// Appends the text of a generated file, whose attributes do not tell its size. Without it, reads come home.
+fn append_text(file: BorrowedFd<'_>, reply: &mut Reply<'_>) {
+    if let Ok(text) = read_whole(file, INLINE_BYTES_MAX)
+        && (1..=INLINE_BYTES_MAX).contains(&text.len())
+    {
+        let contents = Contents {
+            size: text.len() as u64,
+            path: &[],
+            info: ContentInfo::Inline(&text),
+        };
+        contents::append(reply.buffer(), &contents);
     }
 }
 

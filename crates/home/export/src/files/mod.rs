@@ -201,6 +201,8 @@ pub struct Options {
     pub direct: Vec<std::path::PathBuf>,
     /// Home does extra work to save round trips: it prefetches, hashes ahead and allows deferred creations.
     pub speculates: bool,
+    /// The node may cache parts of `/sys` and `/proc`.
+    pub kernel_files: bool,
 }
 
 /// Decodes one session's FUSE requests and dispatches them. Each part uses only those listed before it.
@@ -247,7 +249,7 @@ impl FileService {
         options.speculates &= !tree.inodes.chain.has(Level::Observe);
 
         let tree = Arc::new(tree);
-        let cache = CachePolicy::new(&tree, coherence);
+        let cache = CachePolicy::new(&tree, coherence, options.kernel_files);
         let open_files = Arc::new(OpenFiles::new(&tree, &cache, &options));
         Self {
             callers: Callers::new(&tree, &cache),

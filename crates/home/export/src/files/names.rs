@@ -13,6 +13,7 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::Spares;
 use afield_linux::Pid;
+use afield_linux::cgroup::LimitFile;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
 
@@ -179,7 +180,7 @@ impl Names {
 
         let directory = self.tree.descriptor_of(&parent)?;
         let named = self.cache.are_entries_cacheable(&parent, &directory);
-        let is_in_cgroup = !named && self.cache.are_subgroups_cacheable(&parent, &directory);
+        let is_in_cgroup = !named && self.cache.is_watched_cgroup(&parent, &directory);
         let (inode, stat, cacheability) = match name.to_bytes() {
             b".." if parent.id != ROOT_INODE => {
                 let descriptor = if self.tree.inodes.chain.is_transparent() {
@@ -229,7 +230,9 @@ impl Names {
             },
         };
 
-        let named = named || is_in_cgroup && inode.is_directory();
+        let is_limit = || cacheability.is_cacheable() && LimitFile::named(name.to_bytes()).is_some();
+        let named =
+            named || is_in_cgroup && (inode.is_directory() || is_limit()) || inode.watch().has_fixed_name;
         reply.record(&self.cache.entry(inode.id, &stat, cacheability, named));
         if request.header.pid == Pid::NONE {
             // Not a guest: sandbox setup looks up every file system, and must not keep them busy.

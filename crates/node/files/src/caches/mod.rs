@@ -27,7 +27,7 @@ pub mod query_cache;
 pub mod touched;
 pub mod written;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Instant;
 
@@ -104,6 +104,8 @@ pub struct Caches {
     pub kernel_cache: KernelCache,
     pub fixed_entries: FixedEntries,
     pub opens: OpenFileCache,
+    /// The cached files of `/sys` and `/proc`. Their sizes are meaningless, so their reads must bypass the page cache.
+    pub generated: HashSet<u64>,
     pub answers: QueryCache,
     pub prefetched: PrefetchCache,
     pub attributes: AttributeCache,
@@ -364,6 +366,7 @@ impl Caches {
     pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.prefetched.forgotten(inode);
         self.births.forget(inode);
+        self.generated.remove(&inode);
         self.holdings.remove(inode);
         self.fixed_entries.forget(inode);
         self.drop_inode(inode)

@@ -9,8 +9,8 @@
 //! be watching it. The node can still reuse the handle. Home keeps an `O_PATH` descriptor, so it can reopen
 //! the file on the next read even if the file has been unlinked.
 //!
-//! That descriptor prevents unmounting, so home keeps it only on the mounts `/`, `/home`, `/opt`, `/srv`, `/tmp`,
-//! `/usr` and `/var`, and only while it has descriptors to spare. Other idle handles are closed, and become
+//! That descriptor prevents unmounting, so home keeps it only on permanent mounts such as `/` and `/home`,
+//! and only while it has descriptors to spare. Other idle handles are closed, and become
 //! *dormant*: the node remembers in which order they were used. When a guest opens such a file again, the node
 //! also reopens those that followed it, without waiting for them.
 //!

@@ -19,7 +19,12 @@ impl Client {
     }
 
     pub(super) fn note_lock(&mut self, exchange: &Exchange<'_, '_>) {
-        self.locks.add_inode(exchange.inode());
+        match exchange.request.record() {
+            Ok(LockRequest { flags, .. }) if flags & LOCK_FLOCK != 0 => {
+                self.locks.add_flock(exchange.inode())
+            }
+            _ => self.locks.add_inode(exchange.inode()),
+        }
         if let (Ok(record), Some(_), None) = (
             exchange.request.record(),
             exchange.context.caller,

@@ -121,6 +121,10 @@ impl Client {
     pub(super) fn open_cached(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let key = self.open_key(&exchange.request)?;
         let (handle, mut flags) = (self.caches.opens.open(key)?, cache_flags(key.directory));
+        if self.caches.generated.contains(&key.inode) {
+            self.count(Shortcut::KernelFiles);
+            flags |= open_reply_flag::DIRECT_IO;
+        }
         if !key.directory && self.needs_no_flush(&exchange.request.header) {
             self.count(Shortcut::NoFlush);
             flags |= open_reply_flag::NO_FLUSH;
@@ -335,6 +339,9 @@ impl Client {
         let is_cached = has(open_reply_flag::KEEP_CACHE) && !how.is_uncached;
         if is_cached {
             open.open_flags |= cache_flags(is_directory);
+            self.caches
+                .generated
+                .extend(has(open_reply_flag::DIRECT_IO).then_some(inode));
         } else if !is_directory && self.maps_direct_files {
             // Revalidating cached pages would cost as much as reading them again. Home itself selects direct I/O for
             // files that are generated as they are read.
@@ -365,12 +372,12 @@ impl Client {
         (exchange.request.header.pid == Pid::INIT).then(|| exchange.answer(&[]))?
     }
 
-    /// Returns the handle that a `FLUSH` closes, unless that may release a lock.
+    /// Returns the handle that a `FLUSH` closes, unless that may release a record lock.
     fn unlocked_handle(&self, exchange: &Exchange<'_, '_>) -> Option<u64> {
         exchange
             .request
             .handle()
-            .filter(|_| !self.locks.has_inode(exchange.inode()))
+            .filter(|_| !self.locks.has_records(exchange.inode()))
     }
 
     pub(super) fn close_locally(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {

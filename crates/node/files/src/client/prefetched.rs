@@ -219,8 +219,7 @@ fn checked(
         (PrefetchKey::Open { inode, directory, .. }, Ok(body)) => {
             let (inode, directory) = (*inode, *directory);
             let (open, encoded) = OpenReply::read_from_prefix(body).map_err(|_| malformed())?;
-            let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
-            if open.open_flags & kept != open_reply_flag::KEEP_CACHE || directory && !encoded.is_empty() {
+            if open.open_flags & open_reply_flag::KEEP_CACHE == 0 || directory && !encoded.is_empty() {
                 return Err(malformed());
             }
             let brought = HomeResource::Open {

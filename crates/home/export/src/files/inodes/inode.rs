@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 use super::{DescriptorBudget, Identity, Result};
 use crate::chain::{self, File, NameMap};
-use crate::coherence::{Mark, WatchError};
+use crate::coherence::{KernelFile, Mark, WatchError};
 use crate::files::open::OpenFile;
 
 /// An `O_PATH` descriptor that home's file server holds for an inode. Until dropped, it counts against the
@@ -63,8 +63,8 @@ pub struct Watch {
     /// A second fanotify mark, on the original of a copy-on-write directory. Guests see the entries of both
     /// the original and the copy, so home watches both.
     pub origin: Option<Arc<Mark>>,
-    /// The mark on a cgroup directory, which vouches only for its subdirectories.
-    pub subgroups: Option<Arc<Mark>>,
+    /// Whether this is a file of `/proc` that exists as long as its directory.
+    pub has_fixed_name: bool,
     /// The function that translates the file names in this directory's fanotify events into those that guests
     /// see.
     pub names: Option<NameMap>,
@@ -150,6 +150,11 @@ impl Inode {
         let is_copy = self.resident().is_some_and(|file| file.copied_from().is_some());
         let watch = self.watch();
         watch.mark.clone().filter(|_| watch.is_on_copy || !is_copy)
+    }
+
+    /// Returns the kind of a file of `/sys` or `/proc` that has been watched.
+    pub fn kernel_file(&self) -> Option<KernelFile> {
+        self.watch().mark.as_ref()?.kernel_file
     }
 
     /// Remembers `reader` as this inode's latest read-only open file. Home can use it to test for writers

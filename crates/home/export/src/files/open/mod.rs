@@ -19,7 +19,7 @@ use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::cache_policy::{Cacheability, Validity};
+use super::cache_policy::{Cacheability, Validity, has_watched_entries};
 use super::contents::ContentHashes;
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
@@ -268,7 +268,7 @@ impl OpenFiles {
         }
 
         // Start watching before any data is read.
-        let is_cacheable = !direct
+        let is_cacheable = (!direct || !writes && self.contents.sends_text(&pin.0))
             && self
                 .cache
                 .cacheability_of_open(&pin.0, descriptor.as_fd(), flags)
@@ -505,7 +505,8 @@ impl OpenFiles {
         let cached = self
             .cache
             .cacheability(&inode, Some(reached.as_fd()))
-            .is_cacheable();
+            .is_cacheable()
+            && has_watched_entries(&inode);
         let open_flags = self.revalidate(&inode, reached.as_fd());
         let directory = OpenDirectory::new(descriptor, pin, cached);
         reply.record(&OpenReply {

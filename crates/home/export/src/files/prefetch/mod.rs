@@ -525,8 +525,8 @@ impl Prefetcher {
         };
         for inode in [header.inode, found] {
             let is_due = self.uses(Shortcut::Listings) && is_directory(inode) && is_due(&self.listed, inode);
-            // A current listing would have answered this. Other names may have gone too, as after `make clean`.
-            let is_outdated = opcode == Some(Opcode::Lookup) && found == 0 && inode != 0;
+            // A current listing or handle would have answered this. Other names may have gone too, as after `make clean`.
+            let is_outdated = opcode != Some(Opcode::MakeDirectory) && found == 0 && inode != 0;
             if !is_due && !is_outdated {
                 continue;
             }

@@ -533,8 +533,7 @@ impl<'a> Round<'a> {
         let record = OpenRequest { flags, open_flags: 0 };
         let body = self.execute(opcode, inode, [record.as_bytes(), &[], &[]]).ok()?;
         let (open, trailer) = OpenReply::read_from_prefix(&body).ok()?;
-        let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
-        if open.open_flags & kept != open_reply_flag::KEEP_CACHE {
+        if open.open_flags & open_reply_flag::KEEP_CACHE == 0 {
             self.files.open_files.close_unsent(open.handle);
             return None;
         }

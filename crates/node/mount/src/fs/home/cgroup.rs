@@ -128,7 +128,8 @@ impl LimitFiles {
     /// Handles a background open of `inode` in which home has not found a limit file.
     pub(super) fn revoke(&self, shared: &Shared, inode: u64) {
         if self.lookup_of(inode).is_some() {
-            lock(&self.lookups).clear();
+            // The kernel may have cached the others, so that the node would not learn them again.
+            lock(&self.lookups).retain(|known| known.entry.is_some());
             shared.facts.invalidate_all();
         }
     }
@@ -193,9 +194,12 @@ impl LimitFiles {
         Some(data_reply(request.header.unique, &[reply.as_bytes()]))
     }
 
-    /// Answers the `fstat` that stdio makes before reading. A `stat` by path has just looked the file up at home.
+    /// Answers the `fstat` that stdio makes before reading a file that home does not watch. A `stat` by path has just
+    /// looked it up at home.
     fn stat(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
-        let (known, EntryReply { mut attributes, .. }) = self.lookup_of(request.header.inode)?;
+        let (known, EntryReply { mut attributes, .. }) = self
+            .lookup_of(request.header.inode)
+            .filter(|(_, entry)| entry.entry_valid == 0)?;
         member(shared, request, known.directory)?;
 
         attributes.flags = 0;
