@@ -1,4 +1,4 @@
-//! Shared memory, FIFOs and named sockets that only the guests of one node use. They must behave as they do natively,
+//! Shared memory, FIFOs and connections that only the guests of one node use. They must behave as they do natively,
 //! also once another machine is involved.
 
 use std::time::Duration;
@@ -17,6 +17,9 @@ cases! {
 modes! {
     fifo [remote]: |mode| channels("fifo", mode);
     socket [remote]: |mode| channels("socket", mode);
+    ipv4 [remote]: |mode| connections("127.0.0.1 127.0.0.1", mode);
+    ipv6 [remote]: |mode| connections("::1 ::1", mode);
+    ipv4_mapped [long_remote]: |mode| connections("::ffff:127.0.0.1 127.0.0.1", mode);
     channels_moved [remote]: |mode| on_two_nodes(&moved_stream(), mode);
     memory_passed_to_another_node [remote]: |mode| on_two_nodes(&passing(ON_NODE2, "descriptor"), mode);
     memory_opened_on_another_node [long_remote]: |mode| on_two_nodes(&passing(ON_NODE2, "name"), mode);
@@ -58,10 +61,23 @@ fn on_two_nodes(case: &Case, mode: Mode) {
     );
 }
 
-/// The delay lets each call overtake home's reaction to the previous one.
+fn connections(addresses: &str, mode: Mode) {
+    let case = Case::guest(&format!("python3 -S tcp.py {addresses}"));
+    delayed(
+        "tcp",
+        &with_script(case, "tcp.py", script!("between_guests/tcp.py")),
+        mode,
+    );
+}
+
 fn channels(kind: &str, mode: Mode) {
     let case = Case::guest(&format!("python3 -S channels.py {kind}"));
     let case = with_script(case, "channels.py", script!("between_guests/channels.py"));
+    delayed(kind, &case, mode);
+}
+
+/// The delay lets each call overtake home's reaction to the previous one.
+fn delayed(kind: &str, case: &Case, mode: Mode) {
     let delay = |arena: &mut Arena| arena.start_delay(Duration::from_micros(500));
-    check_with(kind, &case, mode, delay, |_| Vec::new());
+    check_with(kind, case, mode, delay, |_| Vec::new());
 }

@@ -35,11 +35,13 @@ pub(crate) fn report_connection(channel: &Channel, handle: u64, file: BorrowedFd
         && local.port() != 0
     {
         let (local, receives) = (Some(local), None);
+        let peer = rustix::net::getpeername(file).ok().flatten();
         channel.send_message(
             0,
             &FromDeputy::Connected {
                 handle,
                 local,
+                peer: peer.and_then(|peer| SocketAddr::try_from(peer).ok()),
                 own,
                 receives,
             },
@@ -63,6 +65,7 @@ fn without_address(handle: u64, own: bool, receives: Option<(u64, u64)>) -> From
     FromDeputy::Connected {
         handle,
         local: None,
+        peer: None,
         own,
         receives,
     }

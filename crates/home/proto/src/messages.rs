@@ -779,6 +779,8 @@ pub enum FromDeputy {
         handle: u64,
         /// The local address, for a TCP socket.
         local: Option<SocketAddr>,
+        /// The peer's address, for a TCP socket that is no longer connecting.
+        peer: Option<SocketAddr>,
         /// Whether the guest created the socket itself, so that no other process has it. For a FIFO, whether it is
         /// open for writing.
         own: bool,

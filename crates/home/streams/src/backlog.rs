@@ -68,7 +68,7 @@ impl Flow {
     /// Returns true if the guest's request `id` must wait, because this socket, pipe, terminal or file has
     /// unwritten data or earlier queued requests.
     pub fn keeps(&self, id: u64) -> bool {
-        let busy = !self.is_drained() || !self.waiting.is_empty() || self.freed.is_some();
+        let busy = !self.is_drained() || !self.waiting.is_empty() || self.freed.is_some() || self.lags();
         busy && self.freed != Some(id)
     }
 
@@ -77,6 +77,10 @@ impl Flow {
     pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Disposition> {
         let is_full = !self.is_drained();
         Some(match request.order {
+            Order::Unordered if self.lags() || !self.unordered.is_empty() => {
+                self.unordered.insert(request.id);
+                self.keep((request.kind, request.id, request.payload))
+            }
             // Outputs are stricter: file attributes and terminal settings must be ordered after earlier
             // writes.
             Order::Unordered if self.output.is_none() || request.reads => return None,
@@ -106,7 +110,13 @@ impl Flow {
     /// Dequeues the oldest of the guests' I/O requests that were waiting for earlier writes to this open
     /// file.
     pub fn free(&mut self) -> Option<DeferredFrame> {
-        let next = self.waiting.pop_front();
+        if let Some(id) = self.freed {
+            self.unordered.remove(&id);
+        }
+
+        let is_free = |frame: &DeferredFrame| self.is_drained() || self.unordered.contains(&frame.id);
+        let index = self.waiting.iter().position(is_free).filter(|_| !self.lags());
+        let next = index.and_then(|index| self.waiting.remove(index));
         self.freed = next.as_ref().map(|next| next.id);
         self.waiting_bytes -= next.as_ref().map_or(0, |next| next.payload.len());
         next
@@ -119,6 +129,9 @@ impl Flow {
         let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
         self.waiting_bytes = others.iter().map(|waiting| waiting.payload.len()).sum();
         self.waiting = others.into();
+        for frame in &such {
+            self.unordered.remove(&frame.id);
+        }
         such
     }
 

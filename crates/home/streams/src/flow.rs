@@ -4,18 +4,22 @@
 //! Received data stays in home's kernel until the guest has read it; the node gets only a copy. All other
 //! system calls on the descriptor therefore behave as usual.
 
+mod loopback;
+
 use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use afield_home_sys::stream::{self, ready_for};
 use afield_link::streams::{
-    self, EVENT, FULL_STATE, Head, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD, cost,
+    self, EVENT, FULL_STATE, Head, LOOPBACK, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD,
+    cost,
 };
 use afield_linux::{Errno, Pid};
 use rustix::event::PollFlags;
 use rustix::net::{AddressFamily, Shutdown};
 
+use self::loopback::Loopback;
 use crate::backlog::DeferredFrame;
 use crate::input::Input;
 use crate::local::Local;
@@ -91,8 +95,10 @@ pub struct Flow {
     pub output: Option<Output>,
     /// The state for reading ahead from a pipe. `None` unless this open file is the read end of a pipe.
     pub(crate) input: Option<Input>,
-    /// Set for a UNIX socket, and for a FIFO that a guest has opened for writing.
+    /// Set for a UNIX socket, for a FIFO that a guest has opened for writing, and with `loopback`.
     pub(crate) local: Option<Local>,
+    /// Set for a TCP socket whose peer has a flow too.
+    pub(crate) loopback: Option<Loopback>,
     /// Total bytes that the agent has consumed from this pipe or Unix socket for guests. Adding the unread
     /// bytes gives the total received. `None` for TCP, where the kernel reports that total.
     taken_locally: Option<u64>,
@@ -111,6 +117,8 @@ pub struct Flow {
     /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
     /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
     spent: u64,
+    /// Whether a socket has been granted write credit since the last request.
+    had_credit: bool,
     /// True if home has told the node to discard this file's read-ahead data and cached poll readiness.
     /// Reports of earlier reads may still arrive from the node while this flag is set. The node's next I/O
     /// request on the file clears the flag.
@@ -119,7 +127,7 @@ pub struct Flow {
     /// processes may use it.
     disabled: bool,
     /// Whether guests may write to this open file without waiting for home. False for a TCP socket whose peer
-    /// runs on the same node, and for a socket that has been shut down.
+    /// is a guest without a flow, and for a socket that has been shut down.
     pub writes: bool,
     /// True if home must recheck that the socket's options permit read-ahead and write-behind. Set when a
     /// guest calls `setsockopt`.
@@ -151,6 +159,8 @@ pub struct Flow {
     /// The ID of the guest I/O request most recently taken from `waiting`. That request has already waited
     /// for earlier writes, so it must not be queued again.
     pub freed: Option<u64>,
+    /// The IDs of the requests in `waiting` that wait only while the socket [lags](Self::lags).
+    pub(crate) unordered: HashSet<u64>,
     /// Total size in bytes of the guests' I/O requests that are queued in `waiting`.
     pub waiting_bytes: usize,
 }
@@ -183,6 +193,7 @@ impl Flow {
             peeked_sent: 0,
             wasted: 0,
             spent: 0,
+            had_credit: false,
             invalidated: false,
             disabled: peer.is_none() && !is_local,
             writes,
@@ -195,6 +206,8 @@ impl Flow {
             ends: false,
             waiting: VecDeque::new(),
             freed: None,
+            unordered: HashSet::new(),
+            loopback: None,
             waiting_bytes: 0,
         }
     }
@@ -225,6 +238,7 @@ impl Flow {
         self.wasted += std::mem::take(&mut self.pushed);
         self.set_peeked(&[]);
         self.invalidated = false;
+        self.had_credit = false;
     }
 
     /// Disables read-ahead and write-behind on this socket or input pipe, because other processes may now use
@@ -242,7 +256,7 @@ impl Flow {
         }
     }
 
-    /// Returns the handle through which a guest of this node reads what is written to this FIFO or UNIX socket.
+    /// Returns the handle through which a guest of this node reads what is written to this FIFO or socket.
     fn reader(&self) -> Option<u64> {
         self.local.as_ref()?.reader
     }
@@ -288,7 +302,7 @@ impl Flow {
 
         let (mut count, mut more) = (0, false);
         let held = self.wasted > WASTED_BYTES_MAX;
-        let (mut ready, arrived) = match self.snapshot() {
+        let (mut ready, mut arrived) = match self.snapshot() {
             Ok(snapshot) => snapshot,
             // Data arrives too fast for a consistent snapshot, so the node must make another request.
             Err(Errno::EAGAIN) => return self.write_invalidation((handle, after), happened, notes),
@@ -313,12 +327,20 @@ impl Flow {
             ready.remove(PollFlags::OUT);
         }
 
+        if let Some(reported) = self.reported.filter(|_| self.loopback.is_some()) {
+            // The node has reported what it has delivered, whether or not that has arrived here.
+            arrived = arrived.max(reported.arrived);
+            if self.pushed > 0 || self.owes() {
+                ready.set(PollFlags::IN, self.pushed > 0);
+            }
+        }
+
         let come_flags = PollFlags::IN.union(ends);
         let has_come = ready.intersects(come_flags)
             && self.reported.is_none_or(|reported| {
                 reported.arrived != arrived || !reported.ready.contains(ready.intersection(come_flags))
             });
-        if ready.contains(PollFlags::IN) {
+        if ready.contains(PollFlags::IN) && !self.owes() {
             let Some(there) = self.peek(held, notes.scratch) else {
                 self.disabled = true;
                 return self.write_invalidation((handle, after), happened, notes);
@@ -339,9 +361,19 @@ impl Flow {
             reported.arrived != arrived || !reported.ready.contains(ready)
         });
 
-        let (capacity, reserve) = match (&self.local, self.writes && self.is_drained()) {
-            (Some(_), true) if reader.is_some() => stream::unix_send_capacity(self.file.as_fd()),
-            (None, true) if ready.contains(PollFlags::OUT) => (stream::send_capacity(self.file.as_fd()), 0),
+        let is_new = self
+            .reported
+            .is_none_or(|reported| reported.reader.is_none() && reader.is_some());
+        let positions = is_new.then(|| self.grant_delivery()).flatten();
+        let has_credit = self.writes
+            && self.is_drained()
+            && self.local.is_some() == reader.is_some()
+            && self.loopback.as_ref().is_none_or(|loopback| loopback.is_direct);
+        let (capacity, reserve) = match (self.peer, has_credit) {
+            (None, true) => stream::unix_send_capacity(self.file.as_fd()),
+            (Some(_), true) if ready.contains(PollFlags::OUT) => {
+                (stream::send_capacity(self.file.as_fd()), 0)
+            }
             _ => (0, 0),
         };
         let now = ReportedState {
@@ -368,11 +400,19 @@ impl Flow {
                 Some(_) => 0,
             } | if more { MORE } else { 0 }
                 | if happened { EVENT } else { 0 }
-                | if held { WITHHELD } else { 0 };
+                | if held { WITHHELD } else { 0 }
+                | if positions.is_some() { LOOPBACK } else { 0 };
+            let (written, received) = positions.unwrap_or_default();
+            let head = Head {
+                written: written.into(),
+                received: received.into(),
+                ..self.head(handle, after, now, flags)
+            };
             let data = &self.peeked[self.peeked_sent..][..count];
-            streams::encode(notes.payload, self.head(handle, after, now, flags), data);
+            streams::encode(notes.payload, head, data);
             notes.budget -= count;
             self.pushed += count;
+            self.had_credit |= capacity > 0;
             self.peeked_sent += count;
             self.reported = Some(now);
         }
@@ -465,6 +505,9 @@ impl Flow {
     /// `None` on error, or if another process has consumed data that home had copied.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
+        if self.loopback.is_some() && there <= self.pushed {
+            return Some(there);
+        }
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;
         // The node has enough for now, and a peek would copy it all again for little gain.
         let is_enough =
@@ -521,7 +564,7 @@ impl Flow {
             reserve: now.reserve.into(),
             ready: u32::from(now.ready.bits()).into(),
             flags: flags.into(),
-            length: 0.into(),
+            ..Head::default()
         }
     }
 
@@ -541,7 +584,14 @@ impl Flow {
                 *all += taken as u64;
                 taken
             }
-            None => stream::consume(self.file.as_fd(), count)?,
+            None => match &mut self.loopback {
+                Some(loopback) => {
+                    loopback.owed += count;
+                    self.catch_up();
+                    count
+                }
+                None => stream::consume(self.file.as_fd(), count)?,
+            },
         };
         if taken != count {
             return Err(Errno::EIO);
@@ -585,6 +635,7 @@ impl Flow {
                 Err(Errno::EAGAIN) => self.keep_bytes(data),
                 Err(errno) => self.fail(errno),
             }
+            self.push();
         } else {
             self.keep_bytes(data);
         }

@@ -1,4 +1,4 @@
-//! The state of a FIFO or UNIX connection that a guest has opened, and whose other end may belong to a guest too.
+//! The state of a FIFO or connection that a guest has opened, and whose other end may belong to a guest too.
 
 use std::os::fd::BorrowedFd;
 
@@ -38,6 +38,10 @@ impl Local {
 
     pub(crate) fn of_socket(socket: BorrowedFd<'_>) -> Self {
         Self::new(channel_id(socket).map(Destination::PeerOf))
+    }
+
+    pub(crate) fn with_peer(peer: ChannelId) -> Self {
+        Self::new(Some(Destination::Known(peer)))
     }
 
     pub(crate) fn destination(&self) -> Option<ChannelId> {

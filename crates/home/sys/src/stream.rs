@@ -63,10 +63,10 @@ pub fn unix_send_capacity(socket: BorrowedFd<'_>) -> (u64, u32) {
     )
 }
 
-/// The device and inode number of a FIFO or UNIX socket.
+/// The device and inode number of a FIFO or socket.
 pub type ChannelId = (u64, u64);
 
-/// Returns the identity of a FIFO or UNIX socket.
+/// Returns the identity of a FIFO or socket.
 pub fn channel_id(file: BorrowedFd<'_>) -> Option<ChannelId> {
     let status = rustix::fs::fstat(file).ok()?;
     Some((status.st_dev, status.st_ino))
@@ -205,6 +205,39 @@ fn progress(socket: BorrowedFd<'_>) -> Result<(u64, u8), Errno> {
 /// Returns the errno of `getsockopt`.
 pub fn received(socket: BorrowedFd<'_>) -> Result<u64, Errno> {
     progress(socket).map(|(received, _)| received)
+}
+
+/// Returns the total bytes that have been written to and read from an established TCP connection.
+pub fn positions(socket: BorrowedFd<'_>) -> Option<(u64, u64)> {
+    /// Indices of `tcpi_bytes_received`, `tcpi_notsent_bytes`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` among
+    /// the words of `struct tcp_info`.
+    const FIELDS: [usize; 4] = [16, 18, 25, 26];
+    const ATTEMPTS: usize = 8;
+
+    (0..ATTEMPTS).find_map(|_| {
+        let mut info = [0u64; 27];
+        let length = option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut info).ok()?;
+        let [arrived, unsent, sent, resent] = FIELDS.map(|index| info[index]);
+        let written = sent.checked_sub(resent)? + u64::from(unsent as u32);
+        let read = arrived.checked_sub(unread_bytes(socket).ok()? as u64)?;
+
+        let is_consistent = length == size_of_val(&info) && received(socket) == Ok(arrived);
+        (is_consistent && is_established(socket)).then_some((written, read))
+    })
+}
+
+/// Returns the identity of a socket's network namespace (Linux 5.14).
+pub fn network_namespace(socket: BorrowedFd<'_>) -> Option<u64> {
+    const SO_NETNS_COOKIE: i32 = 71;
+    let mut cookie = 0;
+    option(socket, libc::SOL_SOCKET, SO_NETNS_COOKIE, &mut cookie).ok()?;
+    Some(cookie)
+}
+
+/// Returns whether a packet filter may be attached to a socket.
+pub fn may_have_filter(socket: BorrowedFd<'_>) -> bool {
+    // With an empty buffer, the kernel returns the number of instructions as the length.
+    option(socket, libc::SOL_SOCKET, libc::SO_GET_FILTER, &mut [0u8; 0]) != Ok(0)
 }
 
 /// Returns whether a TCP connection is established and not shut down by either end.

@@ -12,7 +12,7 @@
 //! - The lock for reading FUSE requests or the lock for delivering frames, then any lock needed for that.
 //! - The lock for sending file requests, then the retained files' state, then the file client. No other lock is taken
 //!   while the client is locked.
-//! - `order`, then `state`, both in `handles::streams::flow`. `order` stays locked during a send, so that
+//! - `order`, `closed_at`, then `state`, all in `handles::streams::flow`. `order` stays locked during a send, so that
 //!   home receives a stream's operations in order.
 //! - The lock for merging consecutive writes, then the lock for sending to home.
 //! - The table of guests, then `points` in `mount_points`, then `made` in the same module.

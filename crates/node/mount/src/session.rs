@@ -138,6 +138,7 @@ impl Shared {
 
     /// Interrupts a guest's pending system call or FUSE request `id`.
     pub fn cancel(&self, id: u64) {
+        self.files.handles.streams.unblock(self, id);
         if let Err(error) = self.writer.write_frame(Kind::Cancel, id, &[]) {
             debug!("cancelling: {error}");
         }

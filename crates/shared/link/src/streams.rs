@@ -43,18 +43,23 @@ pub struct Head {
     /// How much the node may write to this socket or pipe without waiting for home. The limit applies to the
     /// total [`cost`] of the writes or, with the [`OUTPUT`] flag, to their total bytes.
     pub limit: U64,
-    /// If not 0, the handle through which guests of the node read what is written to this FIFO or UNIX socket. The
+    /// If not 0, the handle through which guests of the node read what is written to this FIFO or socket. The
     /// node may then use `limit` only while they have that handle open, and names it in each
     /// [`Append`](HandleOp::Append).
     pub reader: U64,
-    /// Number of `Append`s so far that have named this handle as their reader. This update includes their data.
+    /// Number of `Append`s so far that have named this handle as their reader, except those that the node has
+    /// [delivered](wire::Variant::Delivered). This update includes their data.
     pub appended: U64,
+    /// With [`LOOPBACK`], the total bytes written to this socket.
+    pub written: U64,
+    /// With [`LOOPBACK`], the total bytes that this socket has received before the update's data.
+    pub received: U64,
     /// `POLLOUT` is valid only while this much credit is left. A UNIX socket stops polling as writable long before a
     /// write would block.
     pub reserve: U32,
     /// The events (`POLL*`) that the socket or pipe at home is ready for.
     pub ready: U32,
-    /// Any combination of [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`] and [`OUTPUT`].
+    /// Any combination of [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`], [`LOOPBACK`] and [`OUTPUT`].
     pub flags: U32,
     /// Number of read-ahead bytes after this header. They continue the data that home sent earlier for the
     /// same socket or pipe.
@@ -67,6 +72,11 @@ pub const EVENT: u32 = 8;
 /// Flag: home has paused read-ahead for this socket or pipe. Incoming data stays at home, and none is in
 /// flight to the node.
 pub const WITHHELD: u32 = 16;
+
+/// Flag: this is one end of a TCP connection whose other end is [`Head::reader`]. If both ends
+/// have the flag, the node may [deliver](wire::Variant::Delivered) data from one to the other, until
+/// it discards the state of either.
+pub const LOOPBACK: u32 = 32;
 
 /// Flag: the node may write to an inherited descriptor without waiting for home. The descriptor is a pipe,
 /// terminal or file that the job was started with. Any other access to it still needs a request to home.
@@ -154,7 +164,7 @@ pub fn decode(mut payload: &[u8]) -> Result<Vec<StreamUpdate<'_>>, WireError> {
         let (head, rest) = wire::split::<Head>(payload, "stream update")?;
         let length = head.length.get() as usize;
         let flags = head.flags.get();
-        let known = FULL_STATE | MORE | UNKNOWN | EVENT | WITHHELD | OUTPUT;
+        let known = FULL_STATE | MORE | UNKNOWN | EVENT | WITHHELD | LOOPBACK | OUTPUT;
         if length > WINDOW_BYTES || flags & !known != 0 {
             return Err(WHAT);
         }

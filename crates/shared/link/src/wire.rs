@@ -677,10 +677,12 @@ pub enum Variant {
     /// An `Open` that hands over an open file of home's file server, together with its locks. The request's data
     /// is that file's 8-byte handle.
     LockedFile = 8,
+    /// An `Append` whose data the node has added to the reader's read-ahead, so that home must not send it.
+    Delivered = 9,
 }
 
 impl Variant {
-    const ALL: [(Self, HandleOp); 8] = [
+    const ALL: [(Self, HandleOp); 9] = [
         (Self::WriteBack, HandleOp::Write),
         (Self::NotifyOnce, HandleOp::Poll),
         (Self::NotifyEdges, HandleOp::Poll),
@@ -689,6 +691,7 @@ impl Variant {
         (Self::AwaitLock, HandleOp::Lock),
         (Self::ManyMessages, HandleOp::Send),
         (Self::LockedFile, HandleOp::Open),
+        (Self::Delivered, HandleOp::Append),
     ];
 }
 

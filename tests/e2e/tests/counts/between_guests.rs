@@ -8,6 +8,7 @@ use serde_json::Value;
 modes! {
     batches in shared_memory_stays_on_the_node [remote];
     lines in channel_writes_rarely_wait [remote];
+    requests in loopback_requests_do_not_wait [remote];
 }
 
 /// Number of batches of 2 MiB that a loader passes.
@@ -80,6 +81,27 @@ fn batches(mode: Mode) {
         "{} bytes",
         after - before
     );
+}
+
+fn requests(mode: Mode) {
+    const REQUESTS: u64 = 150;
+    if !need("requests", "python3") {
+        return;
+    }
+
+    let waits = |arena: &Arena, pid: &str| {
+        let explained = report(arena, &["explain", "--json", pid]);
+        explained["all"]["causes"]["home_call"]["trips"]
+            .as_u64()
+            .expect("a count")
+    };
+    let [waits] = measured(
+        mode,
+        script!("counts/between_guests/requests.py"),
+        [REQUESTS],
+        waits,
+    );
+    assert!(waits < REQUESTS, "{waits} waits");
 }
 
 fn lines(mode: Mode) {

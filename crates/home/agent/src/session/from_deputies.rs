@@ -178,10 +178,14 @@ pub(crate) fn handle_message(
         FromDeputy::Connected {
             handle,
             local,
+            peer,
             own,
             receives,
         } => {
             session.streams.connected(pid, handle, local.map(canonical), own);
+            if let Some(peer) = peer {
+                session.streams.connected_to(handle, canonical(peer));
+            }
             if let Some(channel) = receives {
                 session.streams.receives(handle, channel);
             }

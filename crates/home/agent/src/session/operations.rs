@@ -66,9 +66,11 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
                 session.streams.wait_for_confirmation(handle, writer.pid);
             }
             let writer = writer.map(|writer| writer.pid);
-            let appended = session
-                .streams
-                .append(handle, (writer, header.argument.get()), data);
+            let ends = (writer, header.argument.get());
+            let appended = match variant {
+                Variant::Delivered => session.streams.append_delivered(handle, ends, data),
+                _ => session.streams.append(handle, ends, data),
+            };
             if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
                 if let Some((path, errno)) = session.streams.take_lost_write(handle) {
                     lost_writes::record(session, pid, target, &path, errno)?;

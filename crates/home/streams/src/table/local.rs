@@ -1,14 +1,15 @@
-//! Matches the two ends of a FIFO or UNIX connection if guests of this node hold both.
+//! Matches the two ends of a FIFO or connection if guests of this node hold both.
 //!
 //! A write to such a channel cannot fail while a guest holds the reading end, and the node knows how long that
 //! lasts. So the writer gets credit, together with the reader's handle ([`afield_link::streams::Head::reader`]).
 
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::stream::ChannelId;
 use afield_home_sys::thread::lock;
 
-use super::{StreamTable, Streams};
+use super::{StreamTable, Streams, TRANSFERS_MIN};
 
 impl StreamTable {
     /// Updates the flow of `handle` with what concerns the other end of its channel. Call before reporting its state.
@@ -25,6 +26,33 @@ impl StreamTable {
         let readers = destination.and_then(|destination| self.readers.get(&destination));
         local.reader = readers.and_then(|readers| readers.first().copied());
         local.appended = entry.appended;
+    }
+
+    /// Joins the new flow of the TCP socket `handle` with that of its peer, if there is one.
+    pub(super) fn join_loopback(&mut self, handle: u64) -> Option<()> {
+        let addresses = |handle: &u64| {
+            let entry = self.entries.get(handle).filter(|entry| entry.own)?;
+            entry.local.zip(entry.flow.as_ref()?.peer)
+        };
+        let identity = |handle: &u64| self.entries.get(handle)?.flow.as_ref()?.connection_identity();
+
+        let (local, peer) = addresses(&handle)?;
+        let candidates = self.peers.get(&local)?;
+        let (namespace, socket) = identity(&handle)?;
+        let (other, (_, other_socket)) = candidates
+            .iter()
+            .filter(|other| **other != handle && addresses(other) == Some((peer, local)))
+            .filter_map(|other| Some((*other, identity(other)?)))
+            .find(|(_, (its, _))| *its == namespace)?;
+
+        for (handle, socket, peer) in [(handle, socket, other_socket), (other, other_socket, socket)] {
+            let entry = self.entries.get_mut(&handle)?;
+            entry.flow.as_mut()?.join(peer);
+            entry.receives = Some(socket);
+            self.readers.insert(socket, vec![handle]);
+            self.dirty.entry(handle).or_default();
+        }
+        Some(())
     }
 
     /// Returns the handles with write-behind that write to the channel from which `handle` reads.
@@ -62,6 +90,21 @@ impl StreamTable {
 }
 
 impl Streams {
+    /// Records the peer's address for the [connected](Self::connected) TCP socket `handle`. If it is a guest's, both
+    /// ends start streaming at their next transfer, because each message would wait for home twice.
+    pub fn connected_to(&self, handle: u64, peer: SocketAddr) {
+        let table = &mut *lock(&self.table);
+        if !table.locals.contains_key(&peer) {
+            return;
+        }
+
+        for (other, entry) in &mut table.entries {
+            if *other == handle || entry.local == Some(peer) {
+                entry.transfers = TRANSFERS_MIN - 1;
+            }
+        }
+    }
+
     /// Records that guests read `channel` through `handle`, which must be [connected](Self::connected).
     pub fn receives(&self, handle: u64, channel: ChannelId) {
         let table = &mut *lock(&self.table);

@@ -23,8 +23,8 @@
 //!
 //! **Limits.**
 //!
-//! - A TCP connection between two guests on one node gets no write-behind. The reader could otherwise learn of
-//!   a write before the data had reached its socket.
+//! - A TCP connection between two guests on one node gets write-behind only while both ends are streamed. The
+//!   node then delivers the data itself (`flow::loopback`).
 //! - A UNIX socket, or a FIFO that a guest has opened, gets write-behind only while a guest of the same node
 //!   holds the reading end (`local`). A socket's read-ahead ends if ancillary data arrives.
 //! - A connection gets neither feature if it was inherited, or passed to or from a process at home, because
@@ -132,7 +132,7 @@ struct Entry {
     /// True once the agent has asked a deputy for this open file's descriptor. The agent needs the descriptor
     /// to start read-ahead or write-behind.
     wanted: bool,
-    /// The FIFO or UNIX socket that this entry reads, if the agent may write to it for other guests.
+    /// The FIFO or socket that this entry reads, if the agent may write to it for other guests.
     receives: Option<ChannelId>,
     /// Number of asynchronous writes that have named this entry as their reader.
     appended: u64,
@@ -159,7 +159,7 @@ struct StreamTable {
     locals: HashMap<SocketAddr, u32>,
     /// Handles of the guest TCP sockets from which home reads ahead, keyed by each socket's peer address.
     peers: HashMap<SocketAddr, Vec<u64>>,
-    /// The handles of the entries that receive from each FIFO or UNIX socket, oldest first.
+    /// The handles of the entries that receive from each FIFO or socket, oldest first.
     readers: HashMap<ChannelId, Vec<u64>>,
     /// The guests' deputies, by pid.
     deputies: HashMap<Pid, Weak<dyn Deputy>>,
@@ -270,7 +270,9 @@ impl Streams {
         // Disable write-behind for the other end, whose peer is now a guest.
         let others = local.and_then(|local| known.peers.get(&local));
         for other in others.into_iter().flatten() {
-            if let Some(flow) = known.entries.get_mut(other).and_then(|entry| entry.flow.as_mut()) {
+            if let Some(flow) = known.entries.get_mut(other).and_then(|entry| entry.flow.as_mut())
+                && flow.loopback.is_none()
+            {
                 flow.writes = false;
                 known.dirty.entry(*other).or_default();
             }
@@ -565,6 +567,7 @@ impl Streams {
             flow.disable();
         }
         entry.flow = Some(Box::new(flow));
+        known.join_loopback(handle);
 
         known.dirty.insert(handle, happened);
         self.unfinished.store(true, Ordering::Release);
@@ -755,7 +758,34 @@ impl Streams {
         if let Some(reader) = known.entries.get_mut(&reader) {
             reader.appended += 1;
         }
+        self.write(known, handle, writer, data)
+    }
 
+    /// Like [`append`](Self::append), for data that the node has already given to `reader`.
+    pub fn append_delivered(
+        &self,
+        handle: u64,
+        (writer, reader): (Option<Pid>, u64),
+        data: &[u8],
+    ) -> Result<bool, CreditExceeded> {
+        let known = &mut *lock(&self.table);
+        if let Some(reader) = known
+            .entries
+            .get_mut(&reader)
+            .and_then(|entry| entry.flow.as_mut())
+        {
+            reader.delivered(data.len());
+        }
+        self.write(known, handle, writer, data)
+    }
+
+    fn write(
+        &self,
+        known: &mut StreamTable,
+        handle: u64,
+        writer: Option<Pid>,
+        data: &[u8],
+    ) -> Result<bool, CreditExceeded> {
         let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(known, handle, |flow| {
             is_taken = true;
@@ -781,7 +811,7 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Returns true if home has no buffered writes left for any socket, pipe, terminal or file that guest
+    /// Returns true if home has no writes or reads left to execute for any socket, pipe, terminal or file that guest
     /// `pid` has open.
     pub fn are_drained(&self, pid: Pid) -> bool {
         if self.is_empty() {
@@ -792,7 +822,12 @@ impl Streams {
             .entries
             .values()
             .filter(|entry| entry.holders.contains(&Holder::Guest(pid)));
-        its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_drained()))
+        its.all(|entry| {
+            entry
+                .flow
+                .as_ref()
+                .is_none_or(|flow| flow.is_drained() && !flow.lags())
+        })
     }
 
     /// Returns the pids of the guests that have the socket, pipe, terminal or file `handle` open.

@@ -367,7 +367,7 @@ impl Streams {
                 .entries
                 .get_mut(&handle)
                 .and_then(|entry| entry.flow.as_mut());
-            if let Some(flow) = flow.filter(|flow| flow.is_drained()) {
+            if let Some(flow) = flow {
                 let next = flow.free();
                 if next.is_some() {
                     return next;

@@ -55,7 +55,10 @@ impl Streams {
                 continue;
             };
 
-            if !flow.is_drained() && flow.flush() {
+            let may_have_lagged = flow.loopback.is_some()
+                && (flow.owes() || !flow.waiting.is_empty() || entry.holders.is_empty());
+            flow.catch_up();
+            if !flow.is_drained() && flow.flush() || may_have_lagged && !flow.lags() {
                 known.free.push_back(handle);
                 // The event loop forwards the deferred requests.
                 self.wake_event_loop();

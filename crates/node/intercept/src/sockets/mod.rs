@@ -80,6 +80,21 @@ pub(crate) fn set_option(
         write_bytes(tid, arguments[4], &(length as i32).to_ne_bytes())?;
         return Ok(Some(Verdict::Answer(Answer::Result(0))));
     }
+
+    // A negative timeout means not to wait. Home cannot tell it from none, and accepted sockets inherit it.
+    const SO_RCVTIMEO_NEW: i32 = 66;
+    if matches!(
+        (number, level, name),
+        (
+            nr::SETSOCKOPT,
+            libc::SOL_SOCKET,
+            libc::SO_RCVTIMEO | SO_RCVTIMEO_NEW
+        )
+    ) && read_struct(tid, arguments[3]).is_ok_and(|seconds: i64| seconds < 0)
+    {
+        supervisor.mount.files.handles.streams.block_at_home();
+    }
+
     let value = sockets::option_value(level, name, number == nr::SETSOCKOPT);
     if value == OptionValue::Bytes {
         return Ok(None);

@@ -14,7 +14,7 @@ use afield_link::message::{
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles;
-use afield_mount::fs::handles::streams::{self, Read};
+use afield_mount::fs::handles::streams::{self, BlockedRead, Completion, Read};
 use afield_trace::{CallAnswer, Order};
 use tracing::debug;
 
@@ -84,10 +84,16 @@ pub(crate) fn receive(supervisor: &Arc<SupervisorState>, call: &InterceptedCall)
     if flags & libc::MSG_TRUNC as u32 == 0 && !layouts[0].is_mapped(tid) {
         return receive_unmapped(supervisor, call, handle, flags);
     }
+    let mut blocked = None;
     if let ([layout], true) = (&layouts[..], number != nr::RECVMMSG) {
-        let descriptor = arguments[0] as u32;
-        match receive_buffered(supervisor, (tid, pid), (handle, descriptor), layout, flags)? {
+        let waits = || {
+            flags & libc::MSG_DONTWAIT as u32 == 0
+                && look_up(tid, arguments[0] as u32)
+                    .is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
+        };
+        match receive_buffered(supervisor, (tid, pid), handle, layout, flags) {
             Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
+            Read::WouldBlock if waits() => blocked = Some(layout.clone()),
             Read::WouldBlock => return Err(Errno::EAGAIN),
             Read::Failed(errno) => return Err(errno),
             Read::InFlight => {
@@ -178,6 +184,16 @@ pub(crate) fn receive(supervisor: &Arc<SupervisorState>, call: &InterceptedCall)
         Some(handle),
     );
     let send = |id| {
+        if let Some(layout) = blocked {
+            let read = BlockedRead {
+                id,
+                pid,
+                size: layout.total,
+                how: read_options(flags),
+                complete: completion(supervisor, id, layout),
+            };
+            return handles::block_receive(&supervisor.mount, handle, read, (&request, flags));
+        }
         handles::send_operation_with(
             &supervisor.mount,
             id,
@@ -191,41 +207,61 @@ pub(crate) fn receive(supervisor: &Arc<SupervisorState>, call: &InterceptedCall)
 }
 
 /// Tries to answer a guest's socket receive call from data that home has already sent to the node.
-/// Returns `Read::WouldBlock` only for a non-blocking call.
 fn receive_buffered(
     supervisor: &Arc<SupervisorState>,
     (tid, pid): (Pid, Pid),
-    (handle, descriptor): (u64, u32),
+    handle: u64,
     layout: &Layout,
     flags: u32,
-) -> Result<Read, Errno> {
+) -> Read {
     const PLAIN: i32 =
         libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL | libc::MSG_WAITALL | libc::MSG_PEEK | libc::MSG_CMSG_CLOEXEC;
     let streams = &supervisor.mount.files.handles.streams;
     let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
     if !is_plain {
-        return Ok(Read::Forward);
+        return Read::Forward;
     }
-    let how = streams::ReadOptions {
+    let give = |bytes: &[u8]| put_plain(tid, layout, bytes);
+    streams.read(
+        &supervisor.mount,
+        (handle, pid),
+        layout.total,
+        read_options(flags),
+        give,
+    )
+}
+
+fn read_options(flags: u32) -> streams::ReadOptions {
+    streams::ReadOptions {
         all: flags & libc::MSG_WAITALL as u32 != 0,
         peek: flags & libc::MSG_PEEK as u32 != 0,
-    };
-    let give = |bytes: &[u8]| {
-        layout.scatter(tid, bytes)?;
-        match layout.header {
-            Some(header) => write_bytes(tid, header + 40, &0u64.to_ne_bytes())
-                .and_then(|()| write_bytes(tid, header + 48, &0u32.to_ne_bytes())),
-            None => Ok(()),
+    }
+}
+
+/// Copies a message without an address, ancillary data or flags into a guest's buffers.
+fn put_plain(tid: Pid, layout: &Layout, bytes: &[u8]) -> Result<(), Errno> {
+    layout.scatter(tid, bytes)?;
+    match layout.header {
+        Some(header) => write_bytes(tid, header + 40, &0u64.to_ne_bytes())
+            .and_then(|()| write_bytes(tid, header + 48, &0u32.to_ne_bytes())),
+        None => Ok(()),
+    }
+}
+
+/// Returns what completes the receive call `id` with data that has arrived on the node.
+fn completion(supervisor: &Arc<SupervisorState>, id: u64, layout: Layout) -> Completion {
+    let supervisor = Arc::clone(supervisor);
+    Box::new(move |_, bytes| {
+        if let Some(call) = supervisor.take_call(id) {
+            let result =
+                put_plain(call.tid, &layout, bytes).map_or_else(Errno::negated, |()| bytes.len() as i64);
+            let reply = Reply {
+                result,
+                notes: 0,
+                data: Vec::new(),
+            };
+            complete_call(&supervisor, call, &reply);
         }
-    };
-    let read = streams.read(&supervisor.mount, (handle, pid), layout.total, how, give);
-    let waits = || {
-        flags & libc::MSG_DONTWAIT as u32 == 0
-            && look_up(tid, descriptor).is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
-    };
-    Ok(match read {
-        Read::WouldBlock if waits() => Read::Forward,
-        read => read,
     })
 }
 

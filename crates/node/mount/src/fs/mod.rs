@@ -287,6 +287,7 @@ impl Files {
 
         self.handles.mapped.ended(pid);
         for unique in ended {
+            self.handles.streams.abandon(unique | FILE_ID);
             self.reply(&error_reply(unique, Errno::EINTR));
         }
     }

@@ -291,7 +291,7 @@ fn next_call_reports_the_connection_error() {
 }
 
 #[test]
-fn no_write_behind_between_two_guests() {
+fn no_write_behind_to_a_guest_without_read_ahead() {
     let (guest, peer) = pair();
     let streams = Streams::new().unwrap();
     begin(&streams, &guest);

@@ -27,7 +27,7 @@ use crate::session::Shared;
 use afield_files::page_snapshots::PageFill;
 use hidden::hidden;
 pub use hidden::hidden_entry;
-pub use operations::{send_operation, send_operation_with};
+pub use operations::{block_receive, send_operation, send_operation_with};
 pub use replies::{raise_signals, replied};
 pub use table::{Handles, ReadinessSample, readiness_of};
 

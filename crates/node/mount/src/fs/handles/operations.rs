@@ -9,6 +9,7 @@ use afield_linux::{Errno, Pid};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
+use super::streams::BlockedRead;
 use super::table::ObjectState;
 use super::{OperationKind, PendingOperation};
 use crate::session::Shared;
@@ -58,8 +59,8 @@ impl Operation<'_> {
         }
     }
 
-    pub(super) fn send(self, shared: &Shared, pid: Pid, id: u64) -> Result<(), Errno> {
-        let header = HandleHeader {
+    fn header(&self, pid: Pid) -> HandleHeader {
+        HandleHeader {
             pid: pid.into(),
             op: (self.op as u32).into(),
             handle: self.handle.into(),
@@ -68,8 +69,15 @@ impl Operation<'_> {
             size: (self.size as u32).into(),
             flags: self.flags.into(),
             variant: (self.variant as u32).into(),
-        };
+        }
+    }
 
+    pub(super) fn payload(&self, pid: Pid) -> Vec<u8> {
+        [self.header(pid).as_bytes(), self.data].concat()
+    }
+
+    pub(super) fn send(self, shared: &Shared, pid: Pid, id: u64) -> Result<(), Errno> {
+        let header = self.header(pid);
         let send = || {
             let parts = [header.as_bytes(), self.data];
             shared
@@ -82,7 +90,7 @@ impl Operation<'_> {
         };
         let streams = &shared.files.handles.streams;
         match self.op {
-            HandleOp::Close => streams.close(self.handle, send),
+            HandleOp::Close => streams.close(shared, self.handle, send),
             op if op.is_answered() && id != 0 => streams.ask(shared, self.handle, id, send),
             _ => send(),
         }
@@ -128,6 +136,23 @@ pub fn send_operation_with(
         ..Operation::new(op, handle)
     }
     .send(shared, pid, id)
+}
+
+/// Lets a receive call wait for data on socket `handle`: on the node if a guest holds the other end, or else at home,
+/// which gets the encoded `request`.
+pub fn block_receive(
+    shared: &Shared,
+    handle: u64,
+    read: BlockedRead,
+    (request, flags): (&[u8], u32),
+) -> Result<(), Errno> {
+    let operation = Operation {
+        offset: 0,
+        argument: flags.into(),
+        data: request,
+        ..Operation::new(HandleOp::Receive, handle)
+    };
+    shared.files.handles.streams.block(shared, read, operation)
 }
 
 /// Asks the deputy to seek file `handle` to `offset`, if necessary. A guest's `lseek` may have moved the

@@ -19,7 +19,7 @@ use zerocopy::IntoBytes;
 
 use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, follow_seek, is_continuation, is_positional};
-use super::streams::{Read, ReadOptions};
+use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::poll_events;
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, replies};
 use crate::fs::home::annotate::mark_description_lock;
@@ -218,7 +218,7 @@ impl Call<'_> {
             Ok(())
         };
         let who = (request.handle, pid);
-        match handles
+        let blocks = match handles
             .streams
             .read(shared, who, piece, ReadOptions::default(), give)
         {
@@ -231,8 +231,9 @@ impl Call<'_> {
                 handles.streams.park(shared, who.0, piece, again);
                 return Ok(Outcome::Later);
             }
-            Read::WouldBlock | Read::Forward => {}
-        }
+            Read::WouldBlock => true,
+            Read::Forward => false,
+        };
 
         let known = handles.get(request.handle).ok_or(Errno::EBADF)?;
         // Reads that fill the page cache have no lock owner.
@@ -258,7 +259,36 @@ impl Call<'_> {
             size,
             filling,
         };
-        self.forward(kind, operation)
+        match blocks {
+            true => self.block(kind, operation),
+            false => self.forward(kind, operation),
+        }
+    }
+
+    /// Like [`forward`](Self::forward), for a read that another guest's write may complete.
+    fn block(&self, kind: OperationKind, operation: Operation<'_>) -> Result<Outcome, Errno> {
+        let (files, unique) = (&self.shared.files, self.request.header.unique);
+        let read = BlockedRead {
+            id: unique | FILE_ID,
+            pid: self.pid,
+            size: operation.size,
+            how: ReadOptions::default(),
+            complete: Box::new(move |shared, data| {
+                if shared.files.take(unique).is_some() {
+                    shared.files.reply(&data_reply(unique, &[data]));
+                }
+            }),
+        };
+
+        files.expect(unique, self.pending(operation.handle, kind));
+        files
+            .handles
+            .streams
+            .block(self.shared, read, operation)
+            .inspect_err(|_| {
+                files.take(unique);
+            })?;
+        Ok(Outcome::Later)
     }
 
     fn write(&self, request: WriteRequest) -> Result<Outcome, Errno> {

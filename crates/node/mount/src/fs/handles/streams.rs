@@ -7,26 +7,30 @@
 //!
 //! The node answers a read itself if all requested data has arrived, or if home last reported having no more.
 //!
-//! If guests hold both ends of a FIFO or UNIX connection, they can learn of each other's calls sooner than home
+//! If guests hold both ends of a FIFO or connection, they can learn of each other's calls sooner than home
 //! does. So a write invalidates what the node knows about the reader being empty, and the reader's `close` suspends
-//! the writer's credit.
+//! the writer's credit. On a TCP connection, a write also adds its data to the reader's read-ahead, if that ends where the
+//! data begins. Home then repeats the write and the read, and neither waits for it.
 //!
 //! After a hang-up or error, every write waits for home. The kernel splits a long `write` into several FUSE
 //! requests. If one after the first fails, the guest gets a short count, and its next call gets the error.
 
 mod flow;
+mod waiting;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_abi::sockets::is_reported_once;
 use afield_link::stream::LinkError;
 use afield_link::streams;
-use afield_link::wire::{Descriptor, HandleOp, Inherited, InitialState, NODE_HANDLE};
+use afield_link::wire::{Descriptor, HandleOp, Inherited, InitialState, NODE_HANDLE, Variant};
 use afield_linux::{Errno, Pid, lock};
 
 use self::flow::{BROKEN, Flow, Parked};
+use self::waiting::retry_later;
+pub use self::waiting::{BlockedRead, Completion};
 use super::operations::Operation;
 use crate::session::{MemoryTask, STAT_BYTES, Shared};
 
@@ -43,6 +47,10 @@ pub struct Streams {
     waiting: Arc<AtomicUsize>,
     /// Number of closes sent to home.
     closes: AtomicU64,
+    /// The handle of each read whose request is withheld, by frame ID.
+    blocked: Mutex<HashMap<u64, u64>>,
+    /// Whether all reads must block at home.
+    blocks_at_home: AtomicBool,
 }
 
 /// The result of trying to serve a socket or pipe read without asking home.
@@ -119,9 +127,11 @@ impl Streams {
     /// Disables read-ahead and asynchronous writes for a socket or pipe at home. Called when a guest passes
     /// the descriptor to another process. Reads that were waiting for read-ahead data are retried.
     pub fn untrack(&self, shared: &Shared, handle: u64) {
-        let flow = lock(&self.flows).remove(&handle);
-        if let Some(flow) = flow {
-            let _order = lock(&flow.order);
+        if let Some(flow) = self.flow(handle) {
+            let mut order = lock(&flow.order);
+            self.send_withheld(shared, &flow, &mut order);
+            lock(&self.flows).remove(&handle);
+
             let mut state = lock(&flow.state);
             state.forget();
             state
@@ -144,29 +154,70 @@ impl Streams {
         let Some(flow) = self.flow(handle) else {
             return send();
         };
-        let _order = lock(&flow.order);
-        {
-            let mut state = lock(&flow.state);
-            state.begin(id);
-            state.asked_at = self.closes.load(Ordering::SeqCst);
-            state
-                .unpark()
-                .into_iter()
-                .for_each(|task| shared.with_memory(task));
-        }
+        let mut order = lock(&flow.order);
+        self.send_withheld(shared, &flow, &mut order);
+        self.begin_request(shared, &flow, id);
         send()
+    }
+
+    fn begin_request(&self, shared: &Shared, flow: &Flow, id: u64) {
+        let mut state = lock(&flow.state);
+        state.begin(id);
+        state.asked_at = self.closes.load(Ordering::SeqCst);
+        state
+            .unpark()
+            .into_iter()
+            .for_each(|task| shared.with_memory(task));
+        drop(state);
+        flow.await_delivery();
+    }
+
+    /// Ends deliveries to and from `handle`, because a guest that has it open is about to move.
+    pub(super) fn export(&self, handle: u64) {
+        if let Some(flow) = self.flow(handle) {
+            let _order = lock(&flow.order);
+            lock(&flow.state).is_exported = true;
+            flow.await_delivery();
+        }
+    }
+
+    /// Returns whether a guest has closed the other end of a TCP connection since home was last asked about this one.
+    fn may_have_ended(&self, flow: &Flow) -> bool {
+        let state = lock(&flow.state);
+        let (peer, asked_at) = (state.peer(), state.asked_at);
+        drop(state);
+        peer.is_some_and(|peer| {
+            self.flow(peer)
+                .is_none_or(|peer| *lock(&peer.closed_at) > asked_at)
+        })
     }
 
     /// Tells home that a guest has closed `handle`, by calling `send`. Guests that write to it must then ask home
     /// whether a reader remains.
-    pub(super) fn close(&self, handle: u64, send: impl FnOnce() -> Result<(), Errno>) -> Result<(), Errno> {
+    pub(super) fn close(
+        &self,
+        shared: &Shared,
+        handle: u64,
+        send: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
         let Some(flow) = self.flow(handle) else {
             return send();
         };
 
+        let state = lock(&flow.state);
+        let (reader, has_blocked_reads) = (state.reader, state.has_blocked_reads);
+        drop(state);
+        if has_blocked_reads {
+            // Another thread's read outlasts the descriptor.
+            self.send_withheld(shared, &flow, &mut lock(&flow.order));
+        }
+
         let mut closed_at = lock(&flow.closed_at);
         let sent = send();
         *closed_at = self.closes.fetch_add(1, Ordering::SeqCst) + 1;
+        if let Some(peer) = self.flow(reader) {
+            retry_later(shared, reader, &peer);
+        }
         sent
     }
 
@@ -196,6 +247,10 @@ impl Streams {
         let Some(flow) = self.flow(handle) else {
             return sample;
         };
+        if self.may_have_ended(&flow) {
+            return None;
+        }
+
         let state = lock(&flow.state);
         if !state.has_read_state() {
             return sample.filter(|_| !state.incoming.follows_request());
@@ -253,6 +308,19 @@ impl Streams {
         };
 
         let _order = lock(&flow.order);
+        self.read_in_order(shared, &flow, (handle, pid), (size, how), give)
+    }
+
+    /// Like [`read`](Self::read), for a caller that holds `flow.order`.
+    fn read_in_order(
+        &self,
+        shared: &Shared,
+        flow: &Flow,
+        (handle, pid): (u64, Pid),
+        (size, how): (usize, ReadOptions),
+        give: impl FnOnce(&[u8]) -> Result<(), Errno>,
+    ) -> Read {
+        let may_have_ended = self.may_have_ended(flow);
         let count = {
             let mut state = lock(&flow.state);
             if size > 0
@@ -274,7 +342,7 @@ impl Streams {
             }
             if there == 0 {
                 return match state.ready & (IN | BROKEN) {
-                    0 => Read::WouldBlock,
+                    0 if !may_have_ended => Read::WouldBlock,
                     // End of file on a pipe with no writers.
                     HUP if give(&[]).is_ok() => Read::Some(0),
                     _ => Read::Forward,
@@ -292,6 +360,7 @@ impl Streams {
         };
 
         if !how.peek {
+            flow.await_delivery();
             consume(shared, (handle, pid), count);
         }
         Read::Some(count)
@@ -325,10 +394,19 @@ impl Streams {
         if !state.has_capacity(data.len()) || state.reader != reader || !has_reader {
             return Ok(false);
         }
-        state.spent += state.cost(data.len());
+        let offset = state.spend(data.len());
         drop(state);
 
+        let is_delivered = receiver
+            .as_ref()
+            .zip(offset)
+            .is_some_and(|(peer, offset)| lock(&peer.state).deliver(offset, data));
         let operation = Operation {
+            variant: if is_delivered {
+                Variant::Delivered
+            } else {
+                Variant::Plain
+            },
             argument: reader,
             data,
             ..Operation::new(HandleOp::Append, handle)
@@ -336,7 +414,10 @@ impl Streams {
         operation.send(shared, pid, 0)?;
 
         if let Some(receiver) = &receiver {
-            lock(&receiver.state).incoming.sent += 1;
+            match is_delivered {
+                true => retry_later(shared, reader, receiver),
+                false => lock(&receiver.state).incoming.sent += 1,
+            }
             shared.files.wake(reader);
         }
         Ok(true)
@@ -390,6 +471,7 @@ impl Streams {
                 (state.apply_update(&news), state.unpark())
             };
             reads.into_iter().for_each(|task| shared.with_memory(task));
+            retry_later(shared, handle, &flow);
             if wakes {
                 shared.files.handles.change(handle, |known| known.ready = None);
                 shared.files.wake(handle);

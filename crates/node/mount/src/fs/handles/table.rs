@@ -237,6 +237,7 @@ impl Handles {
     /// the descriptor from the returned flags, offset, size and type.
     pub fn export(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
         let known = self.get(handle)?;
+        self.streams.export(handle);
         Some(Inherited::Handle {
             handle,
             flags: file.flags as u32 | known.flags,

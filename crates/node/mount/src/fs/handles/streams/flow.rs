@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_link::streams::{
-    self, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX,
-    cost,
+    self, EVENT, FULL_STATE, LOOPBACK, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD,
+    WRITE_BYTES_MAX, cost,
 };
-use afield_linux::Errno;
+use afield_linux::{Errno, lock};
 
 use super::IN;
+use super::waiting::Withheld;
 use crate::session::{MemoryTask, STAT_BYTES};
 
 /// Maximum total size of the data that the node buffers ahead of guests' reads, for all of a sandbox's
@@ -25,11 +26,20 @@ const ENDED: u32 = (libc::POLLRDHUP | libc::POLLERR) as u32;
 pub(super) struct Flow {
     /// Held while a message about this socket or pipe is sent, so that home gets the messages in the order of
     /// the guests' operations.
-    pub(super) order: Mutex<()>,
+    pub(super) order: Mutex<Withheld>,
     pub(super) state: Mutex<State>,
     /// The value of `Streams::closes` after a guest last closed this handle. Held while that close, or a write that
     /// names this handle as its reader, is sent, so that no such write follows the close.
     pub(super) closed_at: Mutex<u64>,
+}
+
+impl Flow {
+    /// Waits until the peer has sent home what it has delivered here, so that a message about this end follows that.
+    ///
+    /// The peer cannot take `order`: a reader may hold it during a page fault, which waits behind the peer's FUSE write.
+    pub(super) fn await_delivery(&self) {
+        drop(lock(&self.closed_at));
+    }
 }
 
 #[derive(Debug, Default)]
@@ -72,11 +82,26 @@ pub(super) struct State {
     pub(super) crowded: u64,
     /// The asynchronous writes that have named this handle as their reader.
     pub(super) incoming: Incoming,
+    /// Set if the node may deliver data to and from this end of a TCP connection.
+    pub(super) positions: Option<Positions>,
+    /// Whether a guest with this socket has begun to move. It may write elsewhere before home says so.
+    pub(super) is_exported: bool,
+    /// Whether `Flow::order` may hold reads. The thread that applies updates must not wait for that lock.
+    pub(super) has_blocked_reads: bool,
     /// Guests' reads that wait for data that home is already sending for this socket or pipe.
     pub(super) parked: Vec<Parked>,
     /// The errno with which the next read or write must fail. An earlier call hit this error, but returned a
     /// short count instead. Home's kernel will not report the error again.
     pub(super) failed: Option<Errno>,
+}
+
+/// Offsets in the two byte streams of a TCP connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Positions {
+    /// The offset of the next byte written.
+    written: u64,
+    /// The offset of the first byte after the read-ahead data.
+    received: u64,
 }
 
 /// Counts the asynchronous writes of guests to a socket or FIFO, to tell whether its cached state includes them.
@@ -183,6 +208,42 @@ impl ReadaheadBuffer {
 }
 
 impl State {
+    /// Returns the other end of a TCP connection on which the node may deliver data.
+    pub(super) fn peer(&self) -> Option<u64> {
+        (self.positions.is_some() && self.reader != 0 && !self.is_exported).then_some(self.reader)
+    }
+
+    /// Accounts for an asynchronous write. Returns the offset of its data if the node may deliver it.
+    pub(super) fn spend(&mut self, bytes: usize) -> Option<u64> {
+        self.spent += self.cost(bytes);
+        let positions = self.positions.as_mut()?;
+        let offset = positions.written;
+        positions.written = offset.wrapping_add(bytes as u64);
+        self.peer().and(Some(offset))
+    }
+
+    /// Adds what the peer writes at `offset` to the read-ahead data, unless earlier data is missing there.
+    pub(super) fn deliver(&mut self, offset: u64, data: &[u8]) -> bool {
+        let is_next = self
+            .peer()
+            .and(self.positions)
+            .is_some_and(|at| at.received == offset);
+        let fits = is_next && self.ahead.has_capacity(data.len());
+        if fits {
+            self.receive(data);
+        }
+        fits
+    }
+
+    fn receive(&mut self, data: &[u8]) {
+        self.ahead.push(data);
+        if let Some(positions) = &mut self.positions {
+            positions.received = positions.received.wrapping_add(data.len() as u64);
+            // Home's events do not reflect the latest deliveries.
+            self.ready |= if self.ahead.length > 0 { IN } else { 0 };
+        }
+    }
+
     /// Returns whether a read of `size` bytes should wait for data already coming from home. A read larger
     /// than `LOW_WATER_BYTES` never waits. Home might not send that much until a guest has consumed some
     /// data.
@@ -205,6 +266,7 @@ impl State {
 
     pub(super) fn forget(&mut self) {
         self.is_valid = false;
+        self.positions = None;
         self.status.clear();
         self.initial_events.clear();
         self.ahead.clear();
@@ -288,6 +350,12 @@ impl State {
         }
         // This is also the readiness that pollers saw before the request, so anything new counts as an event.
         let before = self.ready;
+        if whole || flags & LOOPBACK != 0 {
+            self.positions = (flags & LOOPBACK != 0).then(|| Positions {
+                written: news.head.written.get(),
+                received: news.head.received.get(),
+            });
+        }
         if whole {
             self.ahead.clear();
         }
@@ -297,12 +365,12 @@ impl State {
             return true;
         }
 
-        self.ahead.push(news.data);
         self.is_valid = true;
         self.more = flags & MORE != 0;
         self.held = flags & WITHHELD != 0;
         self.ready = news.head.ready.get();
         self.limit = news.head.limit.get();
+        self.receive(news.data);
         self.note_empty();
         self.ready & !before != 0 || flags & EVENT != 0
     }

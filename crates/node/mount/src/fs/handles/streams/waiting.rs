@@ -1,0 +1,145 @@
+//! Blocking reads that wait on the node for another guest's write.
+//!
+//! Such a read is registered like one that home executes, but its request is withheld. If data arrives, the node makes
+//! up the reply. After anything else, such as a signal, a hang-up or another request on the socket, the request goes
+//! home after all, so that home's kernel decides the result.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use afield_link::frame::Kind;
+use afield_linux::{Errno, Pid, lock};
+use tracing::debug;
+
+use super::flow::Flow;
+use super::{Read, ReadOptions, Streams};
+use crate::fs::handles::operations::Operation;
+use crate::session::Shared;
+
+/// Completes a read with the given data. May access guest memory.
+pub type Completion = Box<dyn FnOnce(&Arc<Shared>, &[u8]) + Send>;
+
+/// A read that has found no data ([`Read::WouldBlock`]).
+pub struct BlockedRead {
+    /// The frame ID of its request.
+    pub id: u64,
+    /// The reading guest.
+    pub pid: Pid,
+    /// The most bytes to return.
+    pub size: usize,
+    /// The flags of `recv`.
+    pub how: ReadOptions,
+    /// Called unless the request goes home.
+    pub complete: Completion,
+}
+
+impl std::fmt::Debug for BlockedRead {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "BlockedRead({})", self.id)
+    }
+}
+
+/// A socket's blocked reads, oldest first, each with the payload of its request.
+pub(super) type Withheld = std::collections::VecDeque<(BlockedRead, Vec<u8>)>;
+
+impl Streams {
+    /// Lets `read` wait on the node if a guest holds the other end. Otherwise sends `request` home.
+    pub(in crate::fs::handles) fn block(
+        &self,
+        shared: &Shared,
+        read: BlockedRead,
+        request: Operation<'_>,
+    ) -> Result<(), Errno> {
+        let handle = request.handle;
+        let Some(flow) = self
+            .flow(handle)
+            .filter(|flow| lock(&flow.state).peer().is_some())
+        else {
+            return request.send(shared, read.pid, read.id);
+        };
+
+        let mut withheld = lock(&flow.order);
+        lock(&self.blocked).insert(read.id, handle);
+        let payload = request.payload(read.pid);
+        withheld.push_back((read, payload));
+        lock(&flow.state).has_blocked_reads = true;
+        drop(withheld);
+
+        // The state may have changed since the read was tried.
+        retry_later(shared, handle, &flow);
+        Ok(())
+    }
+
+    /// Lets no further read wait on the node.
+    pub fn block_at_home(&self) {
+        self.blocks_at_home.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends the request `id` home if it has been withheld, so that it can be cancelled there.
+    pub fn unblock(&self, shared: &Shared, id: u64) {
+        let handle = lock(&self.blocked).get(&id).copied();
+        if let Some(flow) = handle.and_then(|handle| self.flow(handle)) {
+            self.send_withheld(shared, &flow, &mut lock(&flow.order));
+        }
+    }
+
+    /// Keeps the request `id` of a killed guest from consuming data, if it has been withheld.
+    pub fn abandon(&self, id: u64) {
+        let handle = lock(&self.blocked).remove(&id);
+        if let Some(flow) = handle.and_then(|handle| self.flow(handle)) {
+            lock(&flow.order).retain(|(read, _)| read.id != id);
+        }
+    }
+
+    pub(super) fn send_withheld(&self, shared: &Shared, flow: &Flow, withheld: &mut Withheld) {
+        for (read, payload) in withheld.drain(..) {
+            self.begin_request(shared, flow, read.id);
+            if let Err(error) = shared.writer.write_frame(Kind::Handle, read.id, &[&payload]) {
+                debug!("a blocked read: {error}");
+            }
+            // Only now may a cancellation be sent without waiting for the lock.
+            lock(&self.blocked).remove(&read.id);
+        }
+    }
+
+    /// Returns the oldest blocked read with its data, if there is any.
+    fn retry(&self, shared: &Shared, handle: u64, flow: &Flow) -> Option<(BlockedRead, Vec<u8>)> {
+        let mut withheld = lock(&flow.order);
+        let mut state = lock(&flow.state);
+        state.has_blocked_reads = !withheld.is_empty();
+        let may_wait =
+            state.peer().is_some() && state.failed.is_none() && !self.blocks_at_home.load(Ordering::Relaxed);
+        drop(state);
+
+        let ((read, _), mut data) = (withheld.front()?, Vec::new());
+        let give = |bytes: &[u8]| {
+            data = bytes.to_vec();
+            Ok(())
+        };
+        match may_wait
+            .then(|| self.read_in_order(shared, flow, (handle, read.pid), (read.size, read.how), give))
+        {
+            Some(Read::Some(_)) => {
+                lock(&self.blocked).remove(&read.id);
+                return withheld.pop_front().map(|(read, _)| (read, data));
+            }
+            Some(Read::WouldBlock | Read::InFlight) => {}
+            _ => self.send_withheld(shared, flow, &mut withheld),
+        }
+        None
+    }
+}
+
+/// Retries the blocked reads of a socket, on a thread that may wait for the link and for guest memory.
+pub(super) fn retry_later(shared: &Shared, handle: u64, flow: &Arc<Flow>) {
+    if !lock(&flow.state).has_blocked_reads {
+        return;
+    }
+
+    let flow = Arc::clone(flow);
+    shared.with_memory(Box::new(move |shared| {
+        while let Some((read, data)) = shared.files.handles.streams.retry(shared, handle, &flow) {
+            (read.complete)(shared, &data);
+        }
+    }));
+}
