@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, modes, need};
+use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, modes, need, script};
 use serde_json::Value;
 
 modes! {
@@ -12,6 +12,7 @@ modes! {
     signals in parent_receives_signals [remote];
     stay in pinned_job_stays [long_remote];
     trees in directory_walkers [remote];
+    advice in a_waiting_job_says_why [remote];
     again in repeated_jobs [long_remote];
 }
 
@@ -63,6 +64,30 @@ fn job(words: Vec<std::ffi::OsString>, folder: &str) -> Job {
     job.arguments.extend(["sh".into(), "-c".into(), script.into()]);
     job.stdin = Stdin::Pipe(b"a line\n".to_vec());
     job
+}
+
+fn advice(mode: Mode) {
+    let Some(mut arena) = need("advice", "script").then(|| far(mode)).flatten() else {
+        return;
+    };
+    let mut job = Job::new(BOUND);
+    job.arguments = ["sh", "-c", script!("returning/advice.sh"), "sh"]
+        .map(Into::into)
+        .into();
+    job.arguments.extend(arena.prefix());
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let output = outcome.output();
+    let [syncing, creating] = output.lines().collect::<Vec<_>>()[..] else {
+        panic!("{output}")
+    };
+    assert!(
+        syncing.contains("for fsync") && !syncing.contains("--own"),
+        "{output}"
+    );
+    assert!(creating.contains("`--own build`"), "{output}");
+    arena.expect_clean();
 }
 
 fn configure(mode: Mode) {

@@ -126,6 +126,7 @@ pub fn run(
         stay,
         allows_lost_workers: options.allows_lost_workers,
         holdings: Some(holdings(&settings)?),
+        wants_advice: !reports.quiet && io::stderr().is_terminal(),
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,

@@ -236,6 +236,8 @@ pub struct RunRequest {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<Holdings>,
+    /// Whether to say on the job's terminal if the job mostly waits for home.
+    pub wants_advice: bool,
     /// Whether the agent may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,

@@ -126,6 +126,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        wants_advice: false,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

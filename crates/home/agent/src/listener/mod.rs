@@ -30,6 +30,7 @@ use crate::migration::return_supervisor::ReturnSupervisor;
 use crate::migration::{
     Destination, Migrator, MonitoredJob, MoveError, Purpose, RetryPolicy, ReturnReason, Watcher,
 };
+use crate::placement::advice;
 use crate::placement::local_start::{begins_here, program_of};
 use crate::placement::returning::{follow, needs_parent};
 use crate::process::deputies::has_gone;
@@ -571,6 +572,13 @@ impl Listener {
                     request.spawn.devices.get_or_insert_default();
                 }
 
+                if request.wants_advice && !matches!(place, Place::Embedded) {
+                    advice::watch(
+                        &session,
+                        &job,
+                        self.migrator.connections.options.prefetch_policy.disabled,
+                    );
+                }
                 match start::start_job(&session, job, request, directory, channel, incoming) {
                     Ok(()) => drop(sent.map(|sent| follow(&self.migrator, &session, sent))),
                     Err(error) => session.end(&error),

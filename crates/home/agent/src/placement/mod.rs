@@ -1,6 +1,7 @@
 //! Decides where jobs run: reports the nodes' load to supervisors, and brings home the guests that share memory
 //! or spend most of their time on round trips.
 
+pub(crate) mod advice;
 pub(crate) mod local_start;
 mod pool;
 pub(crate) mod readers;

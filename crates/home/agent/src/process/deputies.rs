@@ -334,6 +334,9 @@ impl DeputyEntry {
 
     /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
     pub fn count_home_call(&self, operation: Operation, bytes: usize) {
+        if let Some(waits) = &mut *lock(&self.job_record.waits) {
+            waits.add(Cause::HomeCall, operation, None);
+        }
         tracing::trace!(
             target: "afield_agent::session::requests",
             pid = %self.pid,

@@ -21,6 +21,7 @@ use afield_view::ShownDenials;
 use super::refusals::Refusals;
 use super::supervisor::Supervisor;
 use crate::stats::now_ms;
+use crate::stats::waits::Waits;
 
 /// State shared by all processes of a job.
 #[derive(Debug)]
@@ -36,6 +37,8 @@ pub struct Job {
     pub(crate) started_ms: u64,
     pub(crate) exited: Mutex<ExitedTotals>,
     pub(crate) paths: Mutex<Paths>,
+    /// The recent waits, while the user may yet be notified of them.
+    pub(crate) waits: Mutex<Option<Waits>>,
     /// Whether any process of the job, other than its first, has called `execve`.
     executes: AtomicBool,
     /// The thread that monitors the job's activity on its node.
@@ -70,6 +73,7 @@ impl Job {
             started_ms: now_ms(),
             exited: Mutex::default(),
             paths: Mutex::default(),
+            waits: Mutex::default(),
             denials: ShownDenials::default(),
             refusals: Mutex::default(),
             executes: AtomicBool::new(false),

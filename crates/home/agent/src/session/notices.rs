@@ -54,6 +54,11 @@ impl Notices {
         self.channels.tell(&root, &ToDeputy::Notice(text))
     }
 
+    /// Shows `text` on the terminal of the job whose first deputy is `root`.
+    pub(crate) fn on_terminal(&self, root: &Arc<DeputyEntry>, text: String) -> Result<(), SessionError> {
+        self.channels.tell(root, &ToDeputy::TerminalNotice(text))
+    }
+
     /// Tells the user why a guest's `execve` of `program` fails on the node although it would work at home.
     pub(crate) fn report_unusable(&self, pid: Pid, program: &Path, why: &str) -> Result<(), SessionError> {
         let program = wire::presentable(&program.to_string_lossy());

@@ -174,6 +174,9 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
         let path = files.tree.path_of_request(&request.payload);
         tracing::trace!(pid = %deputy.pid, ?cause, ?path, bytes, "waits: {}", operation.name());
         lock(&deputy.tally).add(cause, operation, bytes);
+        if let Some(waits) = &mut *lock(&deputy.job_record.waits) {
+            waits.add(cause, operation, Some(&path));
+        }
         lock(&deputy.job_record.paths).add(path, operation, bytes);
     }
 }

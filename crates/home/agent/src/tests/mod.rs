@@ -213,6 +213,7 @@ fn request(program: &str) -> RunRequest {
         stay: false,
         allows_lost_workers: false,
         holdings: None,
+        wants_advice: false,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

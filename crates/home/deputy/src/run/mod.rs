@@ -68,6 +68,8 @@ pub struct Job {
     pub allows_lost_workers: bool,
     /// `None` for a program whose job has processes at home that may race with it for names.
     pub holdings: Option<afield_proto::messages::Holdings>,
+    /// Whether to say on the job's terminal if the job mostly waits for home.
+    pub wants_advice: bool,
     /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
     /// Allows `run` to return `AlternativeStart::Supervised`, which asks the caller to start the job as the
@@ -438,6 +440,7 @@ impl Attempt<'_> {
             stay: self.job.stay,
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
+            wants_advice: self.job.wants_advice,
             may_start_at_home: self.job.may_start_at_home,
             may_have_parent: self.job.may_have_parent,
             parent: self.job.parent.as_ref().map(|parent| parent.supervisor),

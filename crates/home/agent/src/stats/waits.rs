@@ -1,0 +1,166 @@
+//! Counts the round trips that slow a job down during one interval, and finds their main cause.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+
+use afield_abi::fuse::Opcode;
+use afield_abi::syscalls::{self, Arg, nr};
+use afield_proto::trips::{Cause, Operation};
+
+/// Maximum number of combinations of operation and directory. Further ones are counted without the directory.
+const ROWS_MAX: usize = 512;
+
+/// Round trips by operation, and by the directory of the file.
+#[derive(Debug, Default)]
+pub(crate) struct Waits(HashMap<(Operation, Option<PathBuf>), u64>);
+
+impl Waits {
+    pub(crate) fn add(&mut self, cause: Cause, operation: Operation, path: Option<&Path>) {
+        // The next run finds the cache filled.
+        if cause == Cause::Miss || depends_on_others(operation) {
+            return;
+        }
+
+        let directory = path
+            .and_then(Path::parent)
+            .filter(|path| path.is_absolute() && self.0.len() < ROWS_MAX);
+        *self
+            .0
+            .entry((operation, directory.map(Path::to_owned)))
+            .or_default() += 1;
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.values().sum()
+    }
+
+    /// Returns the most frequent operation, and the directory in which most of its files are.
+    pub(crate) fn main_cause(&self) -> Option<(Operation, Option<&Path>)> {
+        let mut totals = BTreeMap::<Operation, u64>::new();
+        for ((operation, _), trips) in &self.0 {
+            *totals.entry(*operation).or_default() += trips;
+        }
+
+        let (main, _) = totals.into_iter().max_by_key(|(_, trips)| *trips)?;
+        Some((
+            main,
+            common_tree(&self.by_directory(|operation| operation == main)),
+        ))
+    }
+
+    /// Returns a tree that would save most of the round trips if the job held it. `may_hold` tests one directory.
+    pub(crate) fn tree_to_hold(&self, may_hold: impl Fn(&Path) -> bool) -> Option<&Path> {
+        let mut saved = self.by_directory(changes_name);
+        // The first change in each directory waits anyway.
+        saved.values_mut().for_each(|trips| *trips -= 1);
+        saved.retain(|directory, trips| *trips > 0 && may_hold(directory));
+
+        let is_most = 2 * saved.values().sum::<u64>() > self.total();
+        common_tree(&saved).filter(|_| is_most)
+    }
+
+    fn by_directory(&self, is_wanted: impl Fn(Operation) -> bool) -> BTreeMap<&Path, u64> {
+        let mut totals = BTreeMap::new();
+        for ((operation, directory), trips) in &self.0 {
+            if let Some(directory) = directory.as_deref().filter(|_| is_wanted(*operation)) {
+                *totals.entry(directory).or_default() += trips;
+            }
+        }
+        totals
+    }
+}
+
+/// Returns the deepest directory, other than the root, that contains three quarters of the round trips.
+fn common_tree<'a>(directories: &BTreeMap<&'a Path, u64>) -> Option<&'a Path> {
+    let mut trees = BTreeMap::<&Path, u64>::new();
+    for (directory, trips) in directories {
+        directory
+            .ancestors()
+            .for_each(|tree| *trees.entry(tree).or_default() += trips);
+    }
+
+    let total: u64 = directories.values().sum();
+    let (tree, _) = trees.into_iter().rfind(|(_, trips)| 4 * trips >= 3 * total)?;
+    tree.parent().map(|_| tree)
+}
+
+/// Returns whether input, clients or children may set the pace of an operation, rather than the link.
+fn depends_on_others(operation: Operation) -> bool {
+    match operation {
+        Operation::Object(_) | Operation::Call(nr::SOCKET) => true,
+        Operation::Call(number) => {
+            syscalls::row(number).is_none_or(|row| row.blocks || row.shape(&[0; 6]).contains(&Arg::Fd))
+        }
+        Operation::File(_) | Operation::Fork => false,
+    }
+}
+
+fn changes_name(operation: Operation) -> bool {
+    use Opcode::{Create, Link, MakeDirectory, RemoveDirectory, Rename, Rename2, SymbolicLink, Unlink};
+    [
+        Create,
+        Link,
+        MakeDirectory,
+        RemoveDirectory,
+        Rename,
+        Rename2,
+        SymbolicLink,
+        Unlink,
+    ]
+    .into_iter()
+    .any(|opcode| operation == Operation::File(opcode as u32))
+}
+
+#[cfg(test)]
+mod tests {
+    use afield_link::wire::HandleOp;
+
+    use super::*;
+
+    fn add(waits: &mut Waits, opcode: Opcode, count: u32, path: impl Fn(u32) -> String) {
+        for index in 0..count {
+            waits.add(
+                Cause::Change,
+                Operation::File(opcode as u32),
+                Some(path(index).as_ref()),
+            );
+        }
+    }
+
+    #[test]
+    fn serving_and_filling_the_cache_do_not_count() {
+        let mut waits = Waits::default();
+        for number in [
+            nr::ACCEPT4,
+            nr::SETSOCKOPT,
+            nr::GETPEERNAME,
+            nr::SHUTDOWN,
+            nr::WAIT4,
+        ] {
+            waits.add(Cause::HomeCall, Operation::call(number), None);
+        }
+        waits.add(Cause::HomeCall, Operation::Object(HandleOp::Read as u32), None);
+        waits.add(Cause::Miss, Operation::File(Opcode::Read as u32), None);
+        assert_eq!(waits.total(), 0);
+    }
+
+    #[test]
+    fn a_tree_is_named_only_if_it_saves_most_waits() {
+        let mut waits = Waits::default();
+        add(&mut waits, Opcode::Create, 9, |index| format!("/p/src/{index}/f"));
+        assert_eq!(waits.tree_to_hold(|_| true), None);
+
+        add(&mut waits, Opcode::Create, 30, |index| {
+            format!("/p/build/{}/f", index % 3)
+        });
+        assert_eq!(waits.tree_to_hold(|_| true), Some("/p/build".as_ref()));
+        assert_eq!(waits.tree_to_hold(|_| false), None);
+
+        add(&mut waits, Opcode::Sync, 40, |_| "/p/build/f".into());
+        assert_eq!(waits.tree_to_hold(|_| true), None);
+        assert_eq!(
+            waits.main_cause(),
+            Some((Operation::File(Opcode::Sync as u32), Some("/p/build".as_ref())))
+        );
+    }
+}
