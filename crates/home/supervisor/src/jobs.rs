@@ -107,6 +107,7 @@ impl Supervisor {
         } else if self.spread.jobs == Jobs::Auto
             && self.spread.jail.is_none()
             && has_home_size
+            && self.report.has_spread_little()
             && total > home
         {
             self.report.advise(format!(

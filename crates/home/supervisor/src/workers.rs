@@ -200,7 +200,10 @@ impl Supervisor {
 
         running.role = Role::Worker;
         self.report.forked(process, running.started.elapsed());
-        self.workers_max = self.workers_max.max(self.running.workers().count() as u32);
+        // On a node, a program such as a compiler's linker counts as a worker too, but is no pool.
+        if running.node.is_none() {
+            self.workers_max = self.workers_max.max(self.running.workers().count() as u32);
+        }
         if let Some(parent) = caller::parent(process).and_then(|parent| self.running.get(parent)) {
             self.placing.has_workers(parent.ticket);
         }

@@ -123,6 +123,11 @@ impl Reporter {
         self.ledger.cpu(0).saturating_add(self.ledger.node_cpu())
     }
 
+    /// Returns whether nodes have contributed less than a fifth of that time.
+    pub fn has_spread_little(&self) -> bool {
+        self.ledger.node_cpu() < self.job_cpu() / 5
+    }
+
     /// Records the capacity and round-trip time of the job's node with this index.
     pub fn node(&mut self, node: usize, capacity: &Capacity) {
         if let Some(machine) = self.ledger.machines.get_mut(node + 1) {
