@@ -32,6 +32,9 @@ const FREE_SECONDS: f64 = 0.5;
 /// Ratio of the interval between two measurements to the duration of one, which visits every page table entry.
 const MEASUREMENT_INTERVAL_FACTOR: u32 = 10;
 
+/// Number of page faults from which the dirty set is measured again. It grows only by faults, which are cheap to count.
+const FAULTS_MIN: u64 = 16;
+
 /// CPU time since the previous stop from which a thread counts as busy. Restarting a call takes much less.
 const BUSY_CPU_MIN: Duration = Duration::from_micros(250);
 
@@ -93,13 +96,18 @@ impl Throttle {
             let (begun, mut cpu_times) = (Instant::now(), HashMap::new());
             let (mut resumed, mut ran) = (begun, Duration::ZERO);
             let (mut measure_at, mut stop_time) = (begun, Duration::ZERO);
+            let (mut faults, mut dirty) = (page_faults(tid), 0);
 
             while lasts(RUN_TIME) {
                 let now = Instant::now();
                 ran += now - std::mem::replace(&mut resumed, now);
                 if now >= measure_at {
-                    // The reader of the pages reports the end of the process.
-                    let Ok(dirty) = dirty_bytes() else { return };
+                    let faults_now = page_faults(tid);
+                    if faults_now.abs_diff(faults) >= FAULTS_MIN {
+                        // The reader of the pages reports the end of the process.
+                        let Ok(bytes) = dirty_bytes() else { return };
+                        (faults, dirty) = (faults_now, bytes);
+                    }
                     measure_at = now + now.elapsed() * MEASUREMENT_INTERVAL_FACTOR;
                     stop_time = lock(&shared).stop_time(dirty, begun.elapsed(), std::mem::take(&mut ran));
                 }
@@ -136,6 +144,17 @@ impl Drop for Throttle {
             }
         }
     }
+}
+
+/// Returns the minor and major faults of all threads of a process, or 0 if it has ended.
+fn page_faults(process: Pid) -> u64 {
+    let sum = |stat: proc::Stat| {
+        [10, 12]
+            .into_iter()
+            .filter_map(|number| stat.field::<u64>(number))
+            .sum()
+    };
+    proc::Stat::of(process).map_or(0, sum)
 }
 
 /// Returns the threads of a process that have computed since `cpu_times` was last updated, and updates it. If the kernel

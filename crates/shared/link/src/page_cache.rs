@@ -4,9 +4,9 @@
 //! remembers their hashes ([`PageIndex`]). Both number the pages in the order of the link's frames, so home knows
 //! what the node has without asking.
 //!
-//! The payload of a [`Kind::CachedMemory`](crate::frame::Kind::CachedMemory) frame is the number of whole pages in a
-//! chunk, a code for each (all little-endian `u32`), the pages that the node lacks, and the rest of the chunk. An
-//! empty payload clears the store. Nothing is evicted before that: each process is read in the same order, so a heap
+//! The payload of a [`Kind::CachedMemory`](crate::frame::Kind::CachedMemory) frame is a [`Batch`] of chunks. Each is its
+//! length, a code for each whole page (all little-endian `u32`), the pages that the node lacks, and the rest of the chunk.
+//! An empty payload clears the store. Nothing is evicted before that: each process is read in the same order, so a heap
 //! that does not fit would evict every page just before its next use.
 
 use std::collections::HashMap;
@@ -28,6 +28,25 @@ const NEW: u32 = u32::MAX - 1;
 
 /// Limits a store to 16 GiB, and thereby home's index to about 300 MiB.
 const PAGES_MAX: u64 = 4 << 20;
+
+const BATCH_CHUNKS_MAX: usize = 32;
+
+/// Size limit of a batch, in which only the last chunk has pages.
+const BATCH_BYTES_MAX: usize = FRAME_BYTES_MAX + BATCH_CHUNKS_MAX * 2 * PAGE_BYTES;
+
+/// Encoded chunks that have not been sent yet. A frame costs more than a chunk whose pages are all stored.
+#[derive(Debug, Default)]
+pub struct Batch {
+    payload: Vec<u8>,
+    chunks: usize,
+}
+
+impl Batch {
+    /// Empties the batch, and returns its payload if it had any chunks.
+    pub fn take(&mut self) -> Option<Vec<u8>> {
+        (self.chunks > 0).then(|| std::mem::take(self).payload)
+    }
+}
 
 /// A chunk of memory with the hash of each page.
 #[derive(Debug)]
@@ -66,10 +85,12 @@ impl PageIndex {
         }
     }
 
-    /// Returns the payload for a chunk. Every payload must be sent, in the order of the calls.
-    pub fn encode(&mut self, chunk: &HashedChunk<'_>) -> Vec<u8> {
+    /// Adds a chunk to `batch`, and returns the batch's payload if it is due. Every payload must be sent, in the order of
+    /// the calls. What remains in a batch must be sent before the store is cleared.
+    pub fn encode(&mut self, chunk: &HashedChunk<'_>, batch: &mut Batch) -> Option<Vec<u8>> {
         let (pages, rest) = chunk.bytes.as_chunks::<PAGE_BYTES>();
-        let mut codes = (pages.len() as u32).to_le_bytes().to_vec();
+        batch.chunks += 1;
+        batch.payload.extend((chunk.bytes.len() as u32).to_le_bytes());
         let mut missing: Vec<&[u8]> = Vec::new();
 
         for (page, hash) in pages.iter().zip(&chunk.hashes) {
@@ -81,12 +102,16 @@ impl PageIndex {
                 self.numbers.insert(*hash, self.numbers.len() as u32);
                 NEW
             });
-            codes.extend(code.to_le_bytes());
+            batch.payload.extend(code.to_le_bytes());
         }
 
-        missing.insert(0, &codes);
-        missing.push(rest);
-        missing.concat()
+        // Other batches may refer to a new page at once.
+        let is_due = !missing.is_empty() || batch.chunks == BATCH_CHUNKS_MAX;
+        batch.payload.reserve(missing.len() * PAGE_BYTES + rest.len());
+        for bytes in missing.into_iter().chain([rest]) {
+            batch.payload.extend_from_slice(bytes);
+        }
+        is_due.then(|| batch.take())?
     }
 }
 
@@ -99,18 +124,27 @@ pub enum PageError {
     Unknown(u32),
     #[error("too many pages of memory to store")]
     Full,
+    #[error("a stored page was freed before its use")]
+    Cleared,
 }
 
 /// Identifies the contents of a stored page. An id is never used again, even after the store is cleared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageId(u64);
 
-/// A chunk of memory that a node has received.
+/// A chunk of memory that a node has received. Its stored pages are copied only [on demand](PageStore::expand).
 #[derive(Debug, PartialEq, Eq)]
 pub struct Chunk {
-    pub bytes: Vec<u8>,
-    /// The id of each page that is in the store. Empty for a chunk that was sent without using the store.
-    pub ids: Vec<Option<PageId>>,
+    /// The chunk without the pages that have an id.
+    unstored: Vec<u8>,
+    ids: Vec<Option<PageId>>,
+}
+
+impl Chunk {
+    /// Returns the id of each whole page that is in the store.
+    pub fn ids(&self) -> &[Option<PageId>] {
+        &self.ids
+    }
 }
 
 /// The pages that a node has received.
@@ -132,47 +166,91 @@ impl PageStore {
         }
     }
 
-    /// Returns the chunk in a payload, or `None` if the payload only clears the store.
-    pub fn decode(&mut self, payload: &[u8]) -> Result<Option<Chunk>, PageError> {
+    /// Returns the chunks in a payload. There are none if it clears the store.
+    pub fn decode(&mut self, mut payload: &[u8]) -> Result<Vec<Chunk>, PageError> {
         if payload.is_empty() {
             self.cleared += std::mem::take(&mut self.pages).len() as u64;
-            return Ok(None);
         }
 
-        let (count, rest) = payload.split_first_chunk().ok_or(PageError::Length)?;
-        let count = u32::from_le_bytes(*count) as usize;
-        if count > FRAME_BYTES_MAX / PAGE_BYTES {
+        let mut chunks = Vec::new();
+        while !payload.is_empty() {
+            if chunks.len() == BATCH_CHUNKS_MAX || payload.len() > BATCH_BYTES_MAX {
+                return Err(PageError::Length);
+            }
+            chunks.push(self.decode_chunk(&mut payload)?);
+        }
+        Ok(chunks)
+    }
+
+    fn decode_chunk(&mut self, payload: &mut &[u8]) -> Result<Chunk, PageError> {
+        let length = u32::from_le_bytes(*take(payload)?) as usize;
+        if length > FRAME_BYTES_MAX {
             return Err(PageError::Length);
         }
-        let (codes, mut rest) = rest.split_at_checked(4 * count).ok_or(PageError::Length)?;
+        let codes = payload
+            .split_off(..length / PAGE_BYTES * 4)
+            .ok_or(PageError::Length)?;
 
-        let mut chunk = Vec::with_capacity((count + 1) * PAGE_BYTES);
-        let mut ids = Vec::with_capacity(count);
+        let (mut unstored, mut ids) = (Vec::new(), Vec::with_capacity(length / PAGE_BYTES));
         for code in codes.as_chunks().0.iter().copied().map(u32::from_le_bytes) {
-            ids.push(match code {
-                LITERAL => None,
-                NEW => Some(PageId(self.cleared + self.pages.len() as u64)),
-                number => Some(PageId(self.cleared + u64::from(number))),
-            });
-            if code < NEW {
-                chunk.extend_from_slice(self.pages.get(code as usize).ok_or(PageError::Unknown(code))?);
-                continue;
-            }
-
-            let (page, after) = rest.split_first_chunk::<PAGE_BYTES>().ok_or(PageError::Length)?;
-            chunk.extend_from_slice(page);
-            rest = after;
-            if code == NEW {
-                if self.pages.len() == self.pages_max || self.pages.try_reserve(1).is_err() {
-                    return Err(PageError::Full);
+            let number = match code {
+                LITERAL => {
+                    unstored.extend_from_slice(take::<PAGE_BYTES>(payload)?);
+                    None
                 }
-                self.pages.push(*page);
+                NEW => {
+                    if self.pages.len() == self.pages_max || self.pages.try_reserve(1).is_err() {
+                        return Err(PageError::Full);
+                    }
+                    self.pages.push(*take(payload)?);
+                    Some(self.pages.len() - 1)
+                }
+                _ if code as usize >= self.pages.len() => return Err(PageError::Unknown(code)),
+                _ => Some(code as usize),
+            };
+            ids.push(number.map(|number| PageId(self.cleared + number as u64)));
+        }
+
+        unstored.extend_from_slice(
+            payload
+                .split_off(..length % PAGE_BYTES)
+                .ok_or(PageError::Length)?,
+        );
+        Ok(Chunk { unstored, ids })
+    }
+
+    /// Rebuilds a chunk in `buffer`. The pages for whose index `is_wanted` returns false get arbitrary contents.
+    pub fn expand(
+        &self,
+        chunk: &Chunk,
+        buffer: &mut Vec<u8>,
+        is_wanted: impl Fn(usize) -> bool,
+    ) -> Result<(), PageError> {
+        let stored = |PageId(id)| self.pages.get(u64::checked_sub(id, self.cleared)? as usize);
+        let mut unstored = chunk.unstored.as_slice();
+        buffer.resize(chunk.ids.len() * PAGE_BYTES, 0);
+
+        for (index, (place, id)) in buffer.chunks_exact_mut(PAGE_BYTES).zip(&chunk.ids).enumerate() {
+            let page = match *id {
+                Some(id) => stored(id).ok_or(PageError::Cleared)?,
+                None => take(&mut unstored)?,
+            };
+            if is_wanted(index) {
+                place.copy_from_slice(page);
             }
         }
 
-        chunk.extend_from_slice(rest);
-        Ok(Some(Chunk { bytes: chunk, ids }))
+        buffer.extend_from_slice(unstored);
+        Ok(())
     }
+}
+
+/// Removes the first `N` bytes from `bytes`.
+fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Result<&'a [u8; N], PageError> {
+    bytes
+        .split_off(..N)
+        .and_then(<[u8]>::first_chunk)
+        .ok_or(PageError::Length)
 }
 
 fn pages_in(bytes: u64) -> usize {
@@ -189,25 +267,31 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let bytes_max = random.u64(..30) * PAGE_BYTES as u64;
             let (mut index, mut store) = (PageIndex::new(bytes_max), PageStore::new(bytes_max));
+            let (mut batch, mut unsent, mut buffer) = (Batch::default(), Vec::new(), Vec::new());
 
-            for _ in 0..20 {
+            for _ in 0..100 {
                 let pages: Vec<_> = (0..random.u8(..8))
                     .map(|_| [random.u8(..20); PAGE_BYTES])
                     .collect();
                 let chunk = [pages.as_flattened(), &vec![7; random.usize(..99)]].concat();
-                let mut payload = index.encode(&HashedChunk::new(&chunk));
-                assert_eq!(
-                    store.decode(&payload).unwrap().unwrap().bytes,
-                    chunk,
-                    "seed {seed}"
-                );
+                unsent.push(chunk.clone());
+                let Some(mut payload) = index.encode(&HashedChunk::new(&chunk), &mut batch) else {
+                    continue;
+                };
+
+                let chunks = store.decode(&payload).unwrap();
+                assert_eq!(chunks.len(), unsent.len(), "seed {seed}");
+                for (chunk, sent) in chunks.iter().zip(unsent.drain(..)) {
+                    store.expand(chunk, &mut buffer, |_| true).unwrap();
+                    assert_eq!(buffer, sent, "seed {seed}");
+                }
 
                 let place = random.usize(..payload.len().min(32));
                 payload[place] = random.u8(..);
                 payload.truncate(random.usize(1..=payload.len()));
                 assert_ne!(
                     PageStore::new(bytes_max).decode(&payload),
-                    Ok(None),
+                    Ok(Vec::new()),
                     "seed {seed}"
                 );
             }
@@ -217,14 +301,28 @@ mod tests {
     #[test]
     fn a_page_is_sent_once_until_the_store_is_cleared() {
         let (mut index, mut store) = (PageIndex::new(1 << 20), PageStore::new(1 << 20));
-        let [first, second] = [(); 2].map(|()| index.encode(&HashedChunk::new(&[1; PAGE_BYTES])));
-        assert_eq!((first.len(), second.len()), (8 + PAGE_BYTES, 8));
-        let before = store.decode(&first);
-        assert_eq!(before, store.decode(&second));
+        let (chunk, mut batch) = (HashedChunk::new(&[1; PAGE_BYTES]), Batch::default());
+        let payloads: Vec<_> = (0..=BATCH_CHUNKS_MAX)
+            .filter_map(|_| index.encode(&chunk, &mut batch))
+            .collect();
+        let [first, second] = <[_; 2]>::try_from(payloads).unwrap();
+        assert_eq!(
+            (first.len(), second.len()),
+            (8 + PAGE_BYTES, 8 * BATCH_CHUNKS_MAX)
+        );
+        assert_eq!(batch.take(), None);
 
-        assert_eq!(store.decode(&[]), Ok(None));
+        let before = store.decode(&first).unwrap();
+        assert_eq!(before[0], store.decode(&second).unwrap()[0]);
+        assert_eq!(store.decode(&second.repeat(2)), Err(PageError::Length));
+
+        assert_eq!(store.decode(&[]), Ok(Vec::new()));
         assert_eq!(store.decode(&second), Err(PageError::Unknown(0)));
-        assert_ne!(before, store.decode(&first), "an id was used again");
+        assert_ne!(before, store.decode(&first).unwrap(), "an id was used again");
+        assert_eq!(
+            store.expand(&before[0], &mut Vec::new(), |_| true),
+            Err(PageError::Cleared)
+        );
         assert_eq!(PageStore::new(0).decode(&first), Err(PageError::Full));
     }
 }

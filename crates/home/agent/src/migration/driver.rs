@@ -31,6 +31,9 @@ use super::{MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::session::event_log;
 
+/// Minimum interval between two reports of the bytes copied. Each wakes the process that has asked for the move.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The state of a migrating process, as captured on the machine that it leaves.
 pub(super) struct Snapshot {
     pub(super) guest: MovedGuest,
@@ -393,11 +396,15 @@ impl<'a> Driver<'a, '_> {
         pid: Pid,
         progress: impl Fn(u64) -> Progress,
     ) -> Result<u64, MoveError> {
-        let mut bytes = 0;
+        let (mut bytes, mut report_at) = (0, Instant::now());
         target.write(pid, |sink| {
             source.read(pid, &mut |piece| {
                 bytes += piece.len() as u64;
                 sink(piece)?;
+                if Instant::now() < report_at {
+                    return Ok(());
+                }
+                report_at = Instant::now() + PROGRESS_INTERVAL;
                 (self.watcher)(progress(bytes))
             })
         })?;

@@ -14,8 +14,9 @@ use afield_rpc::endpoint::{Pending, Remote};
 
 use super::{MoveError, flatten_reply};
 use crate::session::Session;
+use crate::session::sent_pages::PageSender;
 
-/// Number of chunks of a migrating process's memory that home sends to a node before asking for an
+/// Number of frames of a migrating process's memory that home sends to a node before asking for an
 /// acknowledgement.
 const GROUP: usize = 8;
 
@@ -83,11 +84,11 @@ impl Drop for MemoryReader<'_> {
 pub(super) struct MemoryWriter<'a> {
     session: &'a Session,
     pid: Pid,
-    /// Number of memory chunks sent to the node since home last asked it for an acknowledgement.
+    /// Number of frames sent to the node since home last asked it for an acknowledgement.
     unacknowledged: usize,
     pending: VecDeque<Answer<()>>,
-    /// The size of the node's store of pages, if this transfer uses it.
-    pub(super) store_bytes: Option<u64>,
+    /// Set if this transfer uses the node's store of pages.
+    pub(super) store: Option<PageSender>,
 }
 
 impl<'a> MemoryWriter<'a> {
@@ -96,7 +97,7 @@ impl<'a> MemoryWriter<'a> {
             session,
             pid,
             unacknowledged: 0,
-            store_bytes: None,
+            store: None,
             pending: VecDeque::new(),
         }
     }
@@ -104,12 +105,14 @@ impl<'a> MemoryWriter<'a> {
     /// Sends a memory chunk, blocking if too many are in flight.
     pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), MoveError> {
         let (writer, id) = (&self.session.writer, self.pid.into());
-        let sent = match self.store_bytes {
-            Some(bytes_max) => self.session.sent_pages.send(writer, id, piece, bytes_max),
-            None => writer.write_frame(Kind::Memory, id, &[piece]).map_err(Into::into),
+        let sent = match &mut self.store {
+            Some(store) => store.send(writer, id, piece),
+            None => writer
+                .write_frame(Kind::Memory, id, &[piece])
+                .map(|()| true)
+                .map_err(Into::into),
         };
-        sent.map_err(|error| MoveError::link(&self.session.name, error))?;
-        self.unacknowledged += 1;
+        self.unacknowledged += usize::from(sent.map_err(|error| MoveError::link(&self.session.name, error))?);
         if self.unacknowledged == GROUP {
             self.request_ack()?;
         }
@@ -132,6 +135,11 @@ impl<'a> MemoryWriter<'a> {
 
     /// Waits until the node has written all chunks into the guest's memory.
     pub(super) fn finish(&mut self) -> Result<(), MoveError> {
+        if let Some(store) = &mut self.store {
+            let sent = store.flush(&self.session.writer, self.pid.into());
+            sent.map_err(|error| MoveError::link(&self.session.name, error))?;
+        }
+
         self.request_ack()?;
         for answer in self.pending.drain(..) {
             flatten_reply(&self.session.name, answer.wait())?;

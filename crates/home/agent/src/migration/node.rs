@@ -127,7 +127,9 @@ impl Target for Node<'_> {
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
     ) -> Result<(), MoveError> {
         let mut places = MemoryWriter::new(self.session, pid);
-        places.store_bytes = self.store_bytes;
+        places.store = self
+            .store_bytes
+            .map(|bytes| self.session.sent_pages.sender(bytes));
         read(&mut |piece| places.put(piece))?;
         places.finish()
     }

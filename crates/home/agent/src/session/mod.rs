@@ -50,7 +50,7 @@ pub(crate) mod reachability;
 mod record_locks;
 mod replies;
 pub(crate) mod requests;
-mod sent_pages;
+pub(crate) mod sent_pages;
 mod server;
 pub(crate) mod shared;
 pub(crate) mod spares;

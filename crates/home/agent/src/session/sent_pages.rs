@@ -1,11 +1,11 @@
 //! Home's side of a node's [store of memory pages](afield_link::page_cache).
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::page_cache::{HashedChunk, PageIndex};
+use afield_link::page_cache::{Batch, HashedChunk, PageIndex};
 use afield_link::stream::Writer;
 
 use super::SessionError;
@@ -15,22 +15,53 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The pages that a node has, and the time of their last use. Frames are written under the lock, to keep their order.
 #[derive(Debug, Default)]
-pub struct SentPages(Mutex<Option<(PageIndex, Instant)>>);
+pub struct SentPages(Arc<Mutex<Option<(PageIndex, Instant)>>>);
 
-impl SentPages {
-    /// Sends a chunk of the memory of `pid`. `bytes_max` limits the store if that is empty.
-    pub fn send(&self, writer: &Writer, pid: u64, chunk: &[u8], bytes_max: u64) -> Result<(), SessionError> {
+/// Sends one process's memory. The store is not cleared while a sender exists, because its batch refers to stored pages.
+pub struct PageSender {
+    sent: SentPages,
+    batch: Batch,
+    bytes_max: u64,
+}
+
+impl PageSender {
+    /// Sends or buffers a chunk of the memory of `pid`. Returns whether a frame was written.
+    pub fn send(&mut self, writer: &Writer, pid: u64, chunk: &[u8]) -> Result<bool, SessionError> {
         let chunk = HashedChunk::new(chunk);
 
-        let mut sent = lock(&self.0);
-        let (index, used) = sent.get_or_insert_with(|| (PageIndex::new(bytes_max), Instant::now()));
+        let mut sent = lock(&self.sent.0);
+        let (index, used) = sent.get_or_insert_with(|| (PageIndex::new(self.bytes_max), Instant::now()));
         *used = Instant::now();
-        Ok(writer.write_frame(Kind::CachedMemory, pid, &[&index.encode(&chunk)])?)
+        let Some(payload) = index.encode(&chunk, &mut self.batch) else {
+            return Ok(false);
+        };
+        writer.write_frame(Kind::CachedMemory, pid, &[&payload])?;
+        Ok(true)
+    }
+
+    /// Sends the buffered chunks.
+    pub fn flush(&mut self, writer: &Writer, pid: u64) -> Result<(), SessionError> {
+        if let Some(payload) = self.batch.take() {
+            writer.write_frame(Kind::CachedMemory, pid, &[&payload])?;
+        }
+        Ok(())
+    }
+}
+
+impl SentPages {
+    /// `bytes_max` limits the store if that is empty.
+    pub fn sender(&self, bytes_max: u64) -> PageSender {
+        PageSender {
+            sent: Self(Arc::clone(&self.0)),
+            batch: Batch::default(),
+            bytes_max,
+        }
     }
 
     /// Clears the store if no move has used it lately.
     pub fn expire(&self, writer: &Writer) -> Result<(), SessionError> {
         if let Ok(mut sent) = self.0.try_lock()
+            && Arc::strong_count(&self.0) == 1
             && sent
                 .take_if(|(_, used)| used.elapsed() >= IDLE_TIME_MAX)
                 .is_some()

@@ -2,6 +2,7 @@
 //! guest into it.
 
 use std::ffi::CString;
+use std::io;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use afield_image::{Image, MappedFile};
 use afield_intercept::SupervisorState;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Descriptor;
-use afield_linux::Pid;
+use afield_linux::{Pid, lock};
 use afield_rpc::Answer;
 use afield_trace::Order;
 use tracing::debug;
@@ -53,17 +54,27 @@ pub(super) fn arrive(
     };
     let filler = restore.filler();
     let mut restore = Some(restore);
-    let mut filled = Ok(());
+    let (mut filled, mut buffer) = (Ok(()), Vec::new());
+    let failed = |error: io::Error| format!("writing its memory: {error}");
     for step in steps {
+        let mut heap = precopy.as_mut().and_then(|precopy| precopy.heap.as_mut());
         match step {
+            Step::Fill(_) | Step::FillStored(_) if filled.is_err() => {}
             Step::Fill(piece) => {
-                if filled.is_ok() {
-                    let written = match precopy.as_mut().and_then(|precopy| precopy.heap.as_mut()) {
-                        Some(heap) => heap.fill(filler, &piece),
-                        None => filler.fill(&piece.bytes),
-                    };
-                    filled = written.map_err(|error| format!("writing its memory: {error}"));
-                }
+                let recorded = heap.map_or(Ok(()), |heap| heap.record_unstored(&piece));
+                filled = recorded.and_then(|()| filler.fill(&piece)).map_err(failed);
+            }
+            Step::FillStored(chunks) => {
+                let fill = |chunk| match &mut heap {
+                    Some(heap) => heap.fill(filler, &moves.pages, chunk, &mut buffer),
+                    None => {
+                        lock(&moves.pages)
+                            .expand(chunk, &mut buffer, |_| true)
+                            .map_err(io::Error::other)?;
+                        filler.fill(&buffer)
+                    }
+                };
+                filled = chunks.iter().try_for_each(fill).map_err(failed);
             }
             Step::Filled(answer) => reply(answer, &filled),
             Step::Renew(guest, answer) => {

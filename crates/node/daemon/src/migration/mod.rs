@@ -62,7 +62,9 @@ pub enum Step {
     Departed,
     /// Gives a migration's target node a chunk of the guest's memory to write into the process being
     /// restored.
-    Fill(Chunk),
+    Fill(Vec<u8>),
+    /// Like `Fill`, for chunks that refer to stored pages.
+    FillStored(Vec<Chunk>),
     /// Asks the node to reply once all received pages are in the guest's memory.
     Filled(Answer<Result<(), String>>),
     /// Gives a migration's target node the guest's final state, once the guest has stopped. The node applies
@@ -90,7 +92,7 @@ impl Step {
             | Self::Complete(answer) => {
                 reply(answer, &Err(why.to_owned()));
             }
-            Self::Fill(_) | Self::Stay | Self::Departed | Self::Run => debug!("{why}"),
+            Self::Fill(_) | Self::FillStored(_) | Self::Stay | Self::Departed | Self::Run => debug!("{why}"),
         }
     }
 }
@@ -219,15 +221,18 @@ impl Moves {
     ///
     /// Fails if the chunk is too large or home has sent too many unacknowledged chunks.
     pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
-        let (bytes, ids) = (piece, Vec::new());
-        self.queue_chunk(pid, Chunk { bytes, ids })
+        match piece.len() {
+            bytes @ ..=FRAME_BYTES_MAX => self.queue_memory(pid, bytes, Step::Fill(piece)),
+            bytes => Err(SessionError::Violation(format!(
+                "no buffer space for {bytes} bytes of a guest's memory"
+            ))),
+        }
     }
 
-    fn queue_chunk(&self, pid: u64, piece: Chunk) -> Result<(), SessionError> {
-        let bytes = piece.bytes.len();
+    fn queue_memory(&self, pid: u64, bytes: usize, step: Step) -> Result<(), SessionError> {
         let given = match u32::try_from(pid).map(Pid::new) {
-            Ok(pid) if bytes <= FRAME_BYTES_MAX => self.queue_step(pid, Step::Fill(piece)),
-            _ => Err(TrySendError::Full(Step::Fill(piece))),
+            Ok(pid) => self.queue_step(pid, step),
+            Err(_) => Err(TrySendError::Full(step)),
         };
         match given {
             // A disconnected queue means that the move was aborted.
@@ -238,16 +243,15 @@ impl Moves {
         }
     }
 
-    /// Like [`Self::fill`], for a chunk that refers to stored pages. Its new pages are stored even if the move was aborted.
+    /// Like [`Self::fill`], for chunks that refer to stored pages. Their new pages are stored even if the move was aborted.
     pub fn fill_cached(&self, pid: u64, payload: &[u8]) -> Result<(), SessionError> {
-        let chunk = afield_linux::lock(&self.pages).decode(payload);
-        match chunk.map_err(|error| SessionError::Violation(error.to_string()))? {
-            Some(chunk) => self.queue_chunk(pid, chunk),
-            None => {
-                self.siblings.clear();
-                Ok(())
-            }
+        let chunks = lock(&self.pages).decode(payload);
+        let chunks = chunks.map_err(|error| SessionError::Violation(error.to_string()))?;
+        if chunks.is_empty() {
+            self.siblings.clear();
+            return Ok(());
         }
+        self.queue_memory(pid, payload.len(), Step::FillStored(chunks))
     }
 
     /// Starts migrating guest `pid` off this node, stopping the guest before any of its memory is copied.

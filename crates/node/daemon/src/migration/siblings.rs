@@ -15,7 +15,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use afield_image::{Clocks, Filler, Image, Span, Template, chunks};
-use afield_link::page_cache::{Chunk, PageId};
+use afield_link::page_cache::{Chunk, PageId, PageStore};
 use afield_link::wire::Spawn;
 use afield_linux::arch::PAGE_BYTES;
 use afield_linux::lock;
@@ -178,16 +178,33 @@ impl Heap<'_> {
         self.origin = Some((sibling, inherited));
     }
 
+    /// Records a pre-copied chunk of a move that does not use the store, and so leaves no template.
+    pub(super) fn record_unstored(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.first = None;
+        self.received
+            .extend(chunks::addresses(chunk)?.map(|address| (address, None)));
+        Ok(())
+    }
+
     /// Writes those pages of a pre-copied chunk that the process does not have yet.
-    pub(super) fn fill(&mut self, filler: Filler, chunk: &Chunk) -> io::Result<()> {
-        if chunk.ids.is_empty() {
-            // This move does not use the store, so it leaves no template.
-            self.first = None;
+    pub(super) fn fill(
+        &mut self,
+        filler: Filler,
+        store: &Mutex<PageStore>,
+        chunk: &Chunk,
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        // The addresses follow the pages, and take less than one.
+        lock(store)
+            .expand(chunk, buffer, |_| false)
+            .map_err(io::Error::other)?;
+        let addresses: Vec<u64> = chunks::addresses(buffer)?.collect();
+        if addresses.len() != chunk.ids().len() {
+            return Err(io::ErrorKind::InvalidData.into());
         }
 
-        let ids = chunk.ids.iter().copied().chain(std::iter::repeat(None));
         let mut missing = Vec::new();
-        for (address, id) in chunks::addresses(&chunk.bytes)?.zip(ids) {
+        for (&address, &id) in addresses.iter().zip(chunk.ids()) {
             let is_untouched = self.received.insert(address, id).is_none();
             let is_inherited = self.origin.as_ref().is_some_and(|(sibling, inherited)| {
                 id.is_some() && sibling.pages.get(&address).copied() == id && contains(inherited, address)
@@ -199,7 +216,11 @@ impl Heap<'_> {
         }
 
         missing.sort_unstable();
-        filler.fill_within(&chunk.bytes, &spans(missing))
+        let is_missing = |index: usize| missing.binary_search(&addresses[index]).is_ok();
+        lock(store)
+            .expand(chunk, buffer, is_missing)
+            .map_err(io::Error::other)?;
+        filler.fill_within(buffer, &spans(missing))
     }
 
     /// Returns the ranges of the pages received so far, if the process has others from a template.

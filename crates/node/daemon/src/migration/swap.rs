@@ -49,7 +49,7 @@ pub(super) fn serve(
             Step::Fill(piece) => {
                 let fill = |()| {
                     swap.filler()
-                        .fill(&piece.bytes)
+                        .fill(&piece)
                         .map_err(|error| format!("writing its memory: {error}"))
                 };
                 filled = filled.and_then(fill);
