@@ -438,6 +438,11 @@ impl Placer {
         Some((relocation.ticket, relocation.to.node_index()))
     }
 
+    /// See [`Planner::proven_memory`].
+    pub fn proven_memory(&self, ticket: Ticket) -> Option<u64> {
+        self.planner.proven_memory(ticket)
+    }
+
     /// See [`Planner::send_waiting`].
     pub fn send_waiting(&mut self, ticket: Ticket, memory: u64) -> Option<usize> {
         self.planner

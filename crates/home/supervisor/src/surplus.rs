@@ -3,6 +3,7 @@
 //! A pool that was sized by the cluster's count starts all its workers at home, where each may load its own data. Python's
 //! module therefore has each worker ask at [`GATE`] before its initializer runs. As many as home has CPUs start at once.
 //! If those stay small, the others follow. Otherwise the others wait until they have been moved to a node.
+//! Once the move of a worker has paid, the surplus of the script's later pools leaves from the gate too, whatever its size.
 //!
 //! A worker waits by asking again. It could not be stopped for a move while its call is pending, and so it also needs no
 //! release if the supervisor dies.
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use afield_linux::Pid;
 use afield_linux::proc::{self, Stat, Status};
+use afield_sched::Ticket;
 
 use crate::event_loop::Supervisor;
 use crate::placing::spare_memory;
@@ -179,7 +181,9 @@ impl Supervisor {
         let home_cpus = self.placing.home_cpus();
         let extra_cpus = self.cpus_shown.saturating_sub(home_cpus);
         // A deputy asks for a worker that has arrived on a node.
-        if extra_cpus == 0 || self.context.runs_own_program(process) != Some(false) {
+        if extra_cpus == 0 && !self.placing.expects_workers()
+            || self.context.runs_own_program(process) != Some(false)
+        {
             return false;
         }
         let Some((key, start)) = self.pool_of(process).zip(Start::of(process)) else {
@@ -197,7 +201,19 @@ impl Supervisor {
                 .get(process)
                 .is_some_and(|running| running.node.is_none())
         });
-        if is_pinned || pool.admits(process, home_cpus, extra_cpus) {
+
+        if !is_pinned
+            && pool.at_home >= home_cpus
+            && let Some(memory) = self.placing.proven_memory(ticket)
+            && let Some(node) = self
+                .placing
+                .send_waiting(ticket, memory.max(start.bytes + pool.growth))
+        {
+            self.send_from_gate(process, key, (ticket, node));
+            return true;
+        }
+
+        if is_pinned || extra_cpus == 0 || pool.admits(process, home_cpus, extra_cpus) {
             pool.surplus.remove(&process);
             pool.started.insert(process, start);
             pool.at_home += 1;
@@ -216,12 +232,19 @@ impl Supervisor {
         if pool.growth >= LARGE_BYTES
             && let Some(node) = self.placing.send_waiting(ticket, start.bytes + pool.growth)
         {
-            pool.last_sent = Some(Instant::now());
-            self.promote(process, Duration::MAX);
-            self.start_move(process, ticket, Some(node));
-            self.handle_move_messages();
+            self.send_from_gate(process, key, (ticket, node));
         }
         true
+    }
+
+    fn send_from_gate(&mut self, process: Pid, key: u64, (ticket, node): (Ticket, usize)) {
+        let pool = self.pools.by_semaphore.entry(key).or_default();
+        pool.surplus.entry(process).or_insert_with(Instant::now);
+        pool.last_sent = Some(Instant::now());
+
+        self.promote(process, Duration::MAX);
+        self.start_move(process, ticket, Some(node));
+        self.handle_move_messages();
     }
 
     /// Identifies the pool of a worker, and starts tracking the worker if necessary.

@@ -270,6 +270,8 @@ pub struct Planner {
     moves: moves::Moves,
     /// The program that last had to come home to share memory. Its other processes would have to as well.
     sharer: Option<Program>,
+    /// The program whose last moved worker has computed on its node until it ended, and that worker's memory.
+    proven: Option<(Program, u64)>,
     drivers: trees::Drivers,
     /// Records which nodes probably cache each file, judging by where earlier programs ran.
     pub holders: FileHolders,
@@ -301,6 +303,7 @@ impl Planner {
             holders: FileHolders::default(),
             home_penalty: 1.0,
             sharer: None,
+            proven: None,
             guests_are_confined: false,
         }
     }
@@ -534,12 +537,7 @@ impl Planner {
             return;
         };
         if followed.is_worker {
-            let at_home = if followed.site == Site::Home {
-                run.cpu
-            } else {
-                Duration::ZERO
-            };
-            self.learn_worker(&followed, at_home, now);
+            self.learn_worker(&followed, run.cpu, now);
             return self
                 .machine(followed.site)
                 .release(followed.share, followed.memory);

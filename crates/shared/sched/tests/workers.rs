@@ -257,3 +257,34 @@ fn waiting_workers_get_only_the_cpus_and_memory_that_nodes_have() {
         assert_eq!(sent, expected);
     }
 }
+
+#[test]
+fn a_worker_leaves_before_computing_only_if_its_predecessors_move_has_paid() {
+    let second = Duration::from_secs(1);
+    for (milliseconds, lifetime, comes_home, has_paid) in [
+        (900, 1, false, true),
+        (20, 1, false, false),
+        (900, 9, false, false),
+        (900, 1, true, false),
+    ] {
+        let Pool {
+            mut planner, workers, ..
+        } = Pool::new(1);
+        let ticket = workers[0].0;
+        planner.record_progress(ticket, STEP, true, STEP);
+        planner.send_waiting(ticket, 7, STEP).unwrap();
+        planner.relocated(ticket, Some(Duration::ZERO), STEP);
+        if comes_home {
+            planner.moved(ticket, Site::Home, Duration::ZERO, STEP);
+        }
+        let run = RunUsage {
+            cpu: Duration::from_millis(milliseconds),
+            ..RunUsage::default()
+        };
+        planner.ended(ticket, &run, lifetime * second);
+
+        let program = Some(Program::new(b"x", &["x"]));
+        let next = planner.adopt(None, program, (Site::Home, Duration::ZERO), lifetime * second);
+        assert_eq!(planner.proven_memory(next.unwrap()), has_paid.then_some(7));
+    }
+}

@@ -518,6 +518,7 @@ impl Planner {
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {
             return;
         };
+        self.proven = None;
         // Concurrent moves mostly fail for one reason.
         if now >= moves.next_at {
             moves.next_at = now

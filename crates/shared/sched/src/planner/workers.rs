@@ -120,10 +120,26 @@ impl Planner {
         programs.any(|followed| self.profiles.worker_cpu(&followed.program) >= FAMILIAR_CPU_MIN)
     }
 
-    /// Remembers the CPU time of a worker that has ended. `cpu` is its last known time at home, if it ended there.
+    /// Returns the expected memory of a new worker that is worth moving before it has computed, because the move of its
+    /// predecessor in this job has paid.
+    pub fn proven_memory(&self, ticket: Ticket) -> Option<u64> {
+        let (worker, (program, memory)) = (self.tickets.get(&ticket.0)?, self.proven.as_ref()?);
+        (worker.is_familiar && worker.program == *program).then_some(*memory)
+    }
+
+    /// Remembers the CPU time of a worker that has ended. `cpu` is its last known time on its last machine.
     pub(super) fn learn_worker(&mut self, worker: &TrackedProgram, cpu: Duration, now: Duration) {
+        let is_on_node = worker.site != Site::Home;
+        if worker.moves > 0 {
+            // Its pool may have ended before its round trips could bring it home.
+            let has_paid =
+                is_on_node && cpu >= FAMILIAR_CPU_MIN.max(now.saturating_sub(worker.placed_at) / 3);
+            self.proven = has_paid.then(|| (worker.program.clone(), worker.memory));
+        }
+
         // A worker is mostly reaped before its final time can be read.
-        let cpu = self.computed(worker, now).max(worker.carried + cpu);
+        let at_home = if is_on_node { Duration::ZERO } else { cpu };
+        let cpu = self.computed(worker, now).max(worker.carried + at_home);
         if worker.last_sample.0 >= WORKER_CPU_MIN {
             self.profiles.learn_worker(&worker.program, cpu);
         }
