@@ -33,6 +33,39 @@ pub(crate) struct ScanRange {
     pub selection: PageSelection,
     /// Whether all-zero pages can be skipped, because the target's memory starts out zeroed.
     pub skip_zero_pages: bool,
+    /// Whether the range is known to have no pages of a file. To recognize those, the kernel must visit each page's
+    /// `struct page`, which makes a scan several times slower.
+    pub is_anonymous: bool,
+}
+
+impl ScanRange {
+    pub(crate) fn of(mapping: &Mapping, selection: PageSelection) -> Self {
+        Self {
+            span: mapping.span,
+            selection,
+            skip_zero_pages: false,
+            // An image also presents the mappings of a removed file as anonymous.
+            is_anonymous: matches!(mapping.content, Content::Anonymous { .. })
+                && mapping.written
+                && mapping.flags & flags::COPIED == 0,
+        }
+    }
+
+    /// Returns the categories of the pages that need no transfer.
+    pub(crate) fn excluded(&self) -> u64 {
+        match self.is_anonymous {
+            true => pagemap::ZERO,
+            false => pagemap::ZERO | pagemap::FILE,
+        }
+    }
+
+    /// Appends the ranges of the selected private pages to `found`.
+    pub(crate) fn find(mut self, pagemap: &File, found: &mut Vec<Span>) -> io::Result<()> {
+        while self.span.start < self.span.end {
+            self.span.start = scan(pagemap, self, found)?;
+        }
+        Ok(())
+    }
 }
 
 /// Selects the pages that a scan reports.
@@ -97,26 +130,15 @@ pub(crate) fn scan_all(pagemap: &File, span: Span, filter: Filter) -> io::Result
     Ok(found)
 }
 
-/// Finds the private pages in `span` that have ever been written. Appends their ranges to `found`.
-pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<()> {
-    let mut at = span.start;
-    while at < span.end {
-        at = scan(pagemap, Span { start: at, ..span }, PageSelection::Present, found)?;
-    }
-    Ok(())
+/// Finds the private pages of a mapping that have ever been written. Appends their ranges to `found`.
+pub(crate) fn find_present(pagemap: &File, mapping: &Mapping, found: &mut Vec<Span>) -> io::Result<()> {
+    ScanRange::of(mapping, PageSelection::Present).find(pagemap, found)
 }
 
-/// Returns the pages in `span` that were written since they were last write-protected, and protects them.
-pub(crate) fn take_written(pagemap: &File, span: Span) -> io::Result<Vec<Span>> {
-    let (mut at, mut found) = (span.start, Vec::new());
-    while at < span.end {
-        at = scan(
-            pagemap,
-            Span { start: at, ..span },
-            PageSelection::Written,
-            &mut found,
-        )?;
-    }
+/// Returns the pages in `range` that were written since they were last write-protected, and protects them.
+pub(crate) fn take_written(pagemap: &File, range: ScanRange) -> io::Result<Vec<Span>> {
+    let (selection, mut found) = (PageSelection::Written, Vec::new());
+    ScanRange { selection, ..range }.find(pagemap, &mut found)?;
     Ok(found)
 }
 
@@ -142,15 +164,15 @@ pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
     let wanted = image.mappings.iter().rev().filter_map(|mapping| {
         let all = is_memory(mapping) && !is_also_shared(mapping) || mapping.flags & flags::COPIED != 0;
         let travels = (mapping.is_private() || all) && mapping.flags & flags::DROPPABLE == 0;
+        let selection = if all {
+            PageSelection::All
+        } else {
+            PageSelection::Present
+        };
         travels.then_some(ScanRange {
-            span: mapping.span,
-            selection: if all {
-                PageSelection::All
-            } else {
-                PageSelection::Present
-            },
             // A private page of zeros may hide other contents of a memfd.
             skip_zero_pages: !mapping.is_private() || matches!(mapping.content, Content::Anonymous { .. }),
+            ..ScanRange::of(mapping, selection)
         })
     });
     wanted.collect()
@@ -241,7 +263,7 @@ impl Pages {
                 found.push(wanted.span);
                 wanted.span.end
             }
-            selection => scan(&self.pagemap, wanted.span, selection, &mut found)?,
+            _ => scan(&self.pagemap, wanted, &mut found)?,
         };
 
         self.found = found
@@ -341,9 +363,10 @@ fn is_zero(page: &[u8]) -> bool {
     page == [0; PAGE_BYTES as usize]
 }
 
-/// Appends to `found` the private pages in `span` that match `selection`. Returns the address at which the
-/// scan stopped, which may be before the end of `span`.
-fn scan(pagemap: &File, span: Span, selection: PageSelection, found: &mut Vec<Span>) -> io::Result<u64> {
+/// Appends to `found` the private pages that `range` selects. Returns the address at which the
+/// scan stopped, which may be before the end of the range.
+fn scan(pagemap: &File, range: ScanRange, found: &mut Vec<Span>) -> io::Result<u64> {
+    let ScanRange { span, selection, .. } = range;
     let (flags, all) = match selection {
         PageSelection::All | PageSelection::Present => (0, 0),
         PageSelection::Tracked => (0, pagemap::TRACKED),
@@ -354,7 +377,7 @@ fn scan(pagemap: &File, span: Span, selection: PageSelection, found: &mut Vec<Sp
         flags,
         all,
         any: pagemap::PRESENT | pagemap::SWAPPED,
-        none: pagemap::FILE | pagemap::ZERO | pagemap::GUARD,
+        none: range.excluded() | pagemap::GUARD,
     };
 
     match pagemap::scan(pagemap, span, filter, found) {
@@ -364,7 +387,7 @@ fn scan(pagemap: &File, span: Span, selection: PageSelection, found: &mut Vec<Sp
 
     // Retry for kernels without the guard category.
     let filter = Filter {
-        none: pagemap::FILE | pagemap::ZERO,
+        none: range.excluded(),
         ..filter
     };
     match pagemap::scan(pagemap, span, filter, found) {
@@ -486,11 +509,7 @@ mod tests {
         let wanted = mappings
             .iter()
             .filter(|mapping| mapping.written)
-            .map(|mapping| ScanRange {
-                span: mapping.span,
-                selection: PageSelection::Present,
-                skip_zero_pages: true,
-            });
+            .map(|mapping| ScanRange::of(mapping, PageSelection::Present));
         let mut pages = Pages::with(pid, wanted.collect(), true).unwrap();
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         while pages.next(1 << 20, &mut chunk).unwrap() {

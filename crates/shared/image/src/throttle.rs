@@ -2,6 +2,9 @@
 //!
 //! A thread measures the growth of the dirty set, and stops the process's busy threads for a part of the time. Threads
 //! that mostly sleep are left alone, because each stop restarts the timeout of some calls.
+//!
+//! The workers of a pool are also stopped while they compete for CPUs. Their copies would otherwise get no more CPU time
+//! than one of them, and what a stopped worker leaves is not wasted.
 
 use std::collections::HashMap;
 use std::io;
@@ -41,6 +44,8 @@ const BUSY_CPU_MIN: Duration = Duration::from_micros(250);
 /// Chooses the length of the stops of one pre-copy.
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
+    /// Whether the process is stopped while its threads wait for CPUs.
+    pub(crate) yields: bool,
     /// Once set, this lasts for the following rounds.
     is_engaged: bool,
     /// The bytes copied in this round.
@@ -55,10 +60,6 @@ impl Pacer {
     /// Returns the length of the next stops. The round has lasted for `elapsed`, and the process has run for `ran` since
     /// the previous measurement.
     fn stop_time(&mut self, dirty: u64, elapsed: Duration, ran: Duration) -> Duration {
-        if self.copied == 0 {
-            return Duration::ZERO;
-        }
-
         let rate = self.copied as f64 / elapsed.as_secs_f64();
         let growth = dirty.saturating_sub(std::mem::replace(&mut self.dirty, dirty));
         self.ratio += (growth as f64 / ran.as_secs_f64() / rate - self.ratio) / 2.0;
@@ -87,6 +88,7 @@ impl Throttle {
     ) -> Self {
         let mut state = lock(&pacer);
         (state.copied, state.dirty) = (0, 0);
+        let yields = state.yields;
         drop(state);
 
         let (sender, closed) = channel();
@@ -97,11 +99,12 @@ impl Throttle {
             let (mut resumed, mut ran) = (begun, Duration::ZERO);
             let (mut measure_at, mut stop_time) = (begun, Duration::ZERO);
             let (mut faults, mut dirty) = (page_faults(tid), 0);
+            let mut waited = time_in_run_queues(tid);
 
             while lasts(RUN_TIME) {
                 let now = Instant::now();
                 ran += now - std::mem::replace(&mut resumed, now);
-                if now >= measure_at {
+                if now >= measure_at && lock(&shared).copied > 0 {
                     let faults_now = page_faults(tid);
                     if faults_now.abs_diff(faults) >= FAULTS_MIN {
                         // The reader of the pages reports the end of the process.
@@ -112,8 +115,17 @@ impl Throttle {
                     stop_time = lock(&shared).stop_time(dirty, begun.elapsed(), std::mem::take(&mut ran));
                 }
 
-                if !stop_time.is_zero() {
-                    stop(busy_threads(tid, &mut cpu_times), &|| _ = lasts(stop_time));
+                let is_crowded = yields && {
+                    let before = std::mem::replace(&mut waited, time_in_run_queues(tid));
+                    waited.saturating_sub(before) >= RUN_TIME / 2
+                };
+                let length = if is_crowded {
+                    RUN_TIME.mul_f64(STOP_FACTOR_MAX)
+                } else {
+                    stop_time
+                };
+                if !length.is_zero() {
+                    stop(busy_threads(tid, &mut cpu_times), &|| _ = lasts(length));
                     resumed = Instant::now();
                 }
             }
@@ -157,6 +169,23 @@ fn page_faults(process: Pid) -> u64 {
     proc::Stat::of(process).map_or(0, sum)
 }
 
+/// Returns how long a thread has run, and how long it has waited for a CPU, if the kernel keeps these times.
+fn scheduled_times(process: Pid, tid: Pid) -> Option<(Duration, Duration)> {
+    let statistics = proc::read(&format!("{process}/task/{tid}/schedstat")).ok()?;
+    let mut times = statistics
+        .split(' ')
+        .flat_map(str::parse)
+        .map(Duration::from_nanos);
+    times.next().filter(|cpu| !cpu.is_zero()).zip(times.next())
+}
+
+fn time_in_run_queues(process: Pid) -> Duration {
+    let threads = proc::threads(process).unwrap_or_default().into_iter();
+    threads
+        .filter_map(|tid| Some(scheduled_times(process, tid)?.1))
+        .sum()
+}
+
 /// Returns the threads of a process that have computed since `cpu_times` was last updated, and updates it. If the kernel
 /// keeps no such times, all threads count.
 fn busy_threads(process: Pid, cpu_times: &mut HashMap<Pid, Duration>) -> Vec<Pid> {
@@ -165,15 +194,16 @@ fn busy_threads(process: Pid, cpu_times: &mut HashMap<Pid, Duration>) -> Vec<Pid
     let mut threads = proc::threads(process).unwrap_or_default();
 
     threads.retain(|&tid| {
-        let statistics = proc::read(&format!("{process}/task/{tid}/schedstat")).unwrap_or_default();
-        let Some(Ok(cpu_ns @ 1..)) = statistics.split(' ').next().map(str::parse) else {
+        let Some((cpu, _)) = scheduled_times(process, tid) else {
             return true;
         };
-        let cpu = Duration::from_nanos(cpu_ns);
         cpu_times.insert(tid, cpu);
+        // On a crowded machine, a busy thread may not have had its turn.
+        let is_runnable =
+            || proc::Stat::of(format_args!("{process}/task/{tid}")).is_ok_and(|stat| stat.is_in("R"));
         earlier
             .get(&tid)
-            .is_none_or(|&before| cpu >= before + BUSY_CPU_MIN)
+            .is_none_or(|&before| cpu >= before + BUSY_CPU_MIN || is_runnable())
     });
     threads
 }

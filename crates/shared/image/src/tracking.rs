@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::{Caller, Injection, Injector, succeeded};
 use afield_linux::memory::Span;
-use afield_linux::{Pid, pidfd, ptrace};
+use afield_linux::{Pid, lock, pidfd, ptrace};
 
 use crate::error::{Error, Step};
 use crate::hold::StoppedProcess;
@@ -34,7 +34,7 @@ pub struct Tracking {
     /// The userfaultfd. Closing it ends tracking.
     descriptor: OwnedFd,
     /// The tracked ranges, in ascending order.
-    tracked: Vec<Span>,
+    tracked: Vec<ScanRange>,
     /// The mappings at the time tracking started.
     former: Vec<Mapping>,
     begun: bool,
@@ -76,9 +76,9 @@ impl Tracking {
         userfault::begin(&descriptor).step("tracking dirty pages")?;
 
         let private = mappings.iter().filter(|mapping| mapping.is_private());
-        let tracked: Vec<Span> = private
-            .map(|mapping| mapping.span)
-            .filter(|&span| userfault::register(&descriptor, span).is_ok())
+        let tracked: Vec<_> = private
+            .filter(|mapping| userfault::register(&descriptor, mapping.span).is_ok())
+            .map(tracked_range)
             .collect();
         protect(tid, &tracked).step("tracking dirty pages")?;
 
@@ -101,7 +101,7 @@ impl Tracking {
             .mappings
             .iter()
             .filter(|mapping| mapping.flags & flags::TRACKED != 0);
-        let tracked: Vec<Span> = tracked.map(|mapping| mapping.span).collect();
+        let tracked: Vec<_> = tracked.map(tracked_range).collect();
         Some(Self {
             tid,
             descriptor: pages.tracker.filter(|_| !tracked.is_empty())?,
@@ -121,10 +121,9 @@ impl Tracking {
             true => PageSelection::Written,
             false => PageSelection::Tracked,
         };
-        let wanted = |&span: &Span| ScanRange {
-            span,
+        let wanted = |&range: &ScanRange| ScanRange {
             selection: wanted_pages,
-            skip_zero_pages: false,
+            ..range
         };
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)
     }
@@ -146,6 +145,11 @@ impl Tracking {
         )
     }
 
+    /// Makes the [throttle](Self::throttle) also stop the process while it has to compete for a CPU.
+    pub fn yield_cpu(&self) {
+        lock(&self.pacer).yields = true;
+    }
+
     /// Starts another pre-copy round and returns the pages written since the previous one.
     ///
     /// While this function runs, all threads must be stopped, and none may be inside a system call. They may
@@ -157,8 +161,8 @@ impl Tracking {
     pub fn next_round(&mut self) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();
-        for &span in &self.tracked {
-            written.extend(pages::take_written(&pagemap, span)?);
+        for &range in &self.tracked {
+            written.extend(pages::take_written(&pagemap, range)?);
         }
         self.read_all(written)
     }
@@ -168,6 +172,7 @@ impl Tracking {
             span,
             selection: PageSelection::All,
             skip_zero_pages: false,
+            is_anonymous: false,
         };
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
@@ -182,16 +187,17 @@ impl Tracking {
         let mut written = Vec::new();
         self.tracked.clear();
 
-        for &Mapping { span, flags, .. } in image.mappings.iter().filter(|mapping| mapping.is_private()) {
-            if flags & flags::TRACKED != 0 {
-                written.extend(pages::take_written(&pagemap, span)?);
-            } else if userfault::register(&self.descriptor, span).is_ok() {
-                protect(self.tid, &[span])?;
-                pages::find_present(&pagemap, span, &mut written)?;
+        for mapping in image.mappings.iter().filter(|mapping| mapping.is_private()) {
+            let range = tracked_range(mapping);
+            if mapping.flags & flags::TRACKED != 0 {
+                written.extend(pages::take_written(&pagemap, range)?);
+            } else if userfault::register(&self.descriptor, range.span).is_ok() {
+                protect(self.tid, &[range])?;
+                pages::find_present(&pagemap, mapping, &mut written)?;
             } else {
                 continue;
             }
-            self.tracked.push(span);
+            self.tracked.push(range);
         }
 
         self.former.clone_from(&image.mappings);
@@ -208,7 +214,7 @@ impl Tracking {
         let private = |mapping: &&Mapping| mapping.is_private() && mapping.flags & flags::DROPPABLE == 0;
         let mut present = Vec::new();
         for mapping in image.mappings.iter().filter(private) {
-            pages::find_present(&pagemap, mapping.span, &mut present)?;
+            pages::find_present(&pagemap, mapping, &mut present)?;
         }
         image.present = Some(present);
 
@@ -236,6 +242,7 @@ impl Tracking {
                         wanted.selection
                     },
                     skip_zero_pages: false,
+                    ..wanted
                 });
             }
         }
@@ -246,17 +253,21 @@ impl Tracking {
     }
 }
 
-fn dirty_bytes(tid: Pid, tracked: &[Span]) -> io::Result<u64> {
+fn tracked_range(mapping: &Mapping) -> ScanRange {
+    ScanRange::of(mapping, PageSelection::Tracked)
+}
+
+fn dirty_bytes(tid: Pid, tracked: &[ScanRange]) -> io::Result<u64> {
     let pagemap = File::open(format!("/proc/{tid}/pagemap"))?;
-    let filter = Filter {
-        flags: 0,
-        all: pagemap::TRACKED | pagemap::WRITTEN,
-        any: pagemap::PRESENT | pagemap::SWAPPED,
-        none: pagemap::FILE | pagemap::ZERO,
-    };
     let mut bytes = 0;
-    for &span in tracked {
-        bytes += pages::scan_all(&pagemap, span, filter)?
+    for range in tracked {
+        let filter = Filter {
+            flags: 0,
+            all: pagemap::TRACKED | pagemap::WRITTEN,
+            any: pagemap::PRESENT | pagemap::SWAPPED,
+            none: range.excluded(),
+        };
+        bytes += pages::scan_all(&pagemap, range.span, filter)?
             .iter()
             .map(Span::length)
             .sum::<u64>();
@@ -265,7 +276,7 @@ fn dirty_bytes(tid: Pid, tracked: &[Span]) -> io::Result<u64> {
 }
 
 /// Write-protects the tracked ranges, so that the kernel records later writes.
-fn protect(tid: Pid, tracked: &[Span]) -> io::Result<()> {
+fn protect(tid: Pid, tracked: &[ScanRange]) -> io::Result<()> {
     let pagemap = File::open(format!("/proc/{tid}/pagemap"))?;
     let filter = Filter {
         flags: pagemap::PROTECT,
@@ -274,8 +285,8 @@ fn protect(tid: Pid, tracked: &[Span]) -> io::Result<()> {
         any: pagemap::PRESENT | pagemap::SWAPPED,
         none: 0,
     };
-    for &span in tracked {
-        pages::scan_all(&pagemap, span, filter)?;
+    for range in tracked {
+        pages::scan_all(&pagemap, range.span, filter)?;
     }
     Ok(())
 }

@@ -170,7 +170,7 @@ impl Restore {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.leader.outer)).step(STEP)?;
         let mut here = Vec::new();
         for mapping in self.image.mappings.iter().filter(|mapping| mapping.is_private()) {
-            pages::find_present(&pagemap, mapping.span, &mut here).step(STEP)?;
+            pages::find_present(&pagemap, mapping, &mut here).step(STEP)?;
         }
 
         let calls: Vec<Call> = without(&here, present)

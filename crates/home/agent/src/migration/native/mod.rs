@@ -138,6 +138,17 @@ impl<'a> Natives<'a> {
         }
     }
 
+    /// Throttles the process anew, if it is being pre-copied.
+    fn start_throttle(&mut self, pid: Pid) {
+        let stop = move |threads: Vec<Pid>, wait: &dyn Fn()| {
+            if let Err(error) = StoppedProcess::stop_during(pid, &threads, wait) {
+                tracing::debug!("process {pid} is not throttled: {error}");
+            }
+        };
+        self.throttle = None;
+        self.throttle = self.tracking.as_ref().map(|tracking| tracking.throttle(stop));
+    }
+
     fn shared_objects(&mut self, order: &[Pid]) -> Result<SharedObjects, MoveError> {
         match self.shared.take() {
             Some(shared) => Ok(shared),
@@ -222,8 +233,15 @@ impl Source for Natives<'_> {
         let guest = captured.describe_for_precopy()?;
         let leader = *process.held.threads.first().ok_or(MoveError::Ended)?;
         let tracking = Tracking::begin(leader, &captured.image).map_err(MoveError::from)?;
+        if self.migrator.supervisors.above(pid).is_some() && !captured.image.inherited().is_empty() {
+            tracking.yield_cpu();
+        }
         self.pages
             .insert(pid, self.tracking.insert(tracking).round().map_err(read_error)?);
+
+        // A worker may now wait for the copy of its first sibling.
+        drop(process);
+        self.start_throttle(pid);
 
         Ok((
             Snapshot {
@@ -332,17 +350,12 @@ impl Source for Natives<'_> {
     }
 
     fn read(&mut self, pid: Pid, sink: &mut Sink<'_>) -> Result<(), MoveError> {
+        self.start_throttle(pid);
         // The reader outlives the pause, because ending its write tracking visits every page.
         let (pages, mut piece) = (
             self.pages.get_mut(&pid).ok_or(MoveError::NOT_STOPPED)?,
             Vec::new(),
         );
-        let stop = move |threads: Vec<Pid>, wait: &dyn Fn()| {
-            if let Err(error) = StoppedProcess::stop_during(pid, &threads, wait) {
-                tracing::debug!("process {pid} is not throttled: {error}");
-            }
-        };
-        self.throttle = self.tracking.as_ref().map(|tracking| tracking.throttle(stop));
 
         while pages.next(CHUNK_BYTES_MAX, &mut piece).map_err(read_error)? {
             if let Some(throttle) = &self.throttle {
