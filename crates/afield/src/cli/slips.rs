@@ -32,7 +32,16 @@ pub fn repair(error: &clap::Error, words: &[&str]) -> Option<Vec<String>> {
     let mut parser = root.clone();
     let is_valid = |line: &Line<'_>| {
         let words = std::iter::once("afield").chain(line.iter().copied());
-        parser.try_get_matches_from_mut(words).is_ok()
+        match parser.try_get_matches_from_mut(words).map_err(|next| next.kind()) {
+            Ok(_) => true,
+            // `rnu` and `rnu --help` are answered with the usage of `run`.
+            Err(
+                ErrorKind::MissingRequiredArgument
+                | ErrorKind::DisplayHelp
+                | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
+            ) => error.kind() == ErrorKind::InvalidSubcommand,
+            Err(_) => false,
+        }
     };
     let repaired = proposals.into_iter().find(is_valid)?;
     Some(repaired.into_iter().map(str::to_owned).collect())
@@ -129,6 +138,8 @@ mod tests {
     fn slips_are_repaired() {
         for (typed, meant) in [
             ("rnu true", Some("run true")),
+            ("rnu", Some("run")),
+            ("rnu --help", Some("run --help")),
             ("mvoe 1 box", Some("move 1 box")),
             ("node ad box ssh://box", Some("node add box ssh://box")),
             ("agent stpo", Some("agent stop")),
