@@ -322,6 +322,7 @@ impl Listener {
                     Some(_) => (Purpose::Balancing, RetryPolicy::for_balancing()),
                     None => (Purpose::Required, RetryPolicy::for_one()),
                 };
+                self.migrator.supervisors.adopt_orphan(named, pid);
                 let how = (retries, &mut watcher as &mut Watcher<'_>);
                 let pid = self.migrator.resolve_pid(named);
                 let moved = match &place {

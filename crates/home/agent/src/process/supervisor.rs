@@ -186,8 +186,8 @@ impl Supervisor {
 #[derive(Debug, Default)]
 pub(crate) struct Supervisors {
     by_pid: Mutex<HashMap<Pid, Arc<Supervisor>>>,
-    /// The supervisor of each process that has migrated home, by the process's pid and start time. That
-    /// supervisor need not be an ancestor.
+    /// The supervisor of each process that has migrated home or is an orphan, by the process's pid and start time.
+    /// That supervisor need not be an ancestor.
     adopted: Mutex<HashMap<(Pid, u64), Pid>>,
 }
 
@@ -222,6 +222,18 @@ impl Supervisors {
         adopted.retain(|(pid, started), _| proc::start_time(*pid) == Some(*started));
         if let Some(started) = proc::start_time(pid) {
             adopted.insert((pid, started), supervisor);
+        }
+    }
+
+    /// Assigns `pid` to `client` if that is a supervisor, and the process has none. Only the supervisor knows the orphans
+    /// of its job, such as the workers of a cluster in R.
+    pub(crate) fn adopt_orphan(&self, pid: Pid, client: Pid) {
+        if self
+            .get(client)
+            .is_some_and(|supervisor| supervisor.jailed.is_none())
+            && self.above(pid).is_none()
+        {
+            self.adopt(pid, client);
         }
     }
 
