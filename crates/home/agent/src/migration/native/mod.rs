@@ -138,7 +138,7 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Throttles the process anew, if it is being pre-copied.
+    /// Restarts the throttle, if the process is being pre-copied.
     fn start_throttle(&mut self, pid: Pid) {
         let stop = move |threads: Vec<Pid>, wait: &dyn Fn()| {
             if let Err(error) = StoppedProcess::stop_during(pid, &threads, wait) {
