@@ -222,6 +222,8 @@ struct TrackedProgram {
     program: Program,
     site: Site,
     placed_at: Duration,
+    /// Whether it is a compiler that no node had finished running by then.
+    is_cold: bool,
     /// The load that the program is assumed to put on its machine, in thousandths of a CPU.
     share: u32,
     memory: u64,
@@ -418,6 +420,7 @@ impl Planner {
                 machine.overcommitted_at = Some(now);
             }
             let followed = TrackedProgram {
+                is_cold: program.is_compiler && !self.profiles.has_run_on_node(&program),
                 program,
                 site,
                 placed_at: now,
@@ -571,6 +574,9 @@ impl Planner {
                 let start = start.clamp(0.0, 4.0 * before + 0.01);
                 machine.start_seconds = Some(before + (start - before) * 0.2);
             }
+        }
+        if followed.is_cold {
+            run.discount_cold_cache();
         }
         self.learn_tree(followed, &run);
     }

@@ -67,6 +67,14 @@ pub struct RunUsage {
 }
 
 impl RunUsage {
+    /// Leaves out the traffic that has filled a node's cache with the program itself, which later runs do not repeat.
+    pub(crate) fn discount_cold_cache(&mut self) {
+        if let Some((waits, bytes)) = &mut self.home {
+            *waits = (UNKNOWN_WAITS as u64).min(*waits);
+            *bytes = (UNKNOWN_BYTES as u64).min(*bytes);
+        }
+    }
+
     /// Returns this program's resource usage combined with that of its `descendants`. CPU times are summed;
     /// for memory the larger peak is kept, since the programs ran one after another.
     pub(crate) fn with(&self, descendants: &Self) -> Self {
@@ -268,6 +276,13 @@ impl Profiles {
                 .find_map(|key| self.by_key.get(key))
                 .is_some_and(|profile| profile.executes),
         }
+    }
+
+    pub(crate) fn has_run_on_node(&self, program: &Program) -> bool {
+        let keys = program.keys();
+        keys.iter()
+            .filter_map(|key| self.by_key.get(key))
+            .any(|profile| profile.remote_runs > 0)
     }
 
     /// Returns how closely a node's CPU must match home's to run this program.

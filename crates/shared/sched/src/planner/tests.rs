@@ -63,6 +63,23 @@ fn compilers_go_and_short_programs_stay() {
 }
 
 #[test]
+fn fetching_a_compiler_does_not_count_against_its_later_runs() {
+    let (mut planner, node) = planner(Pins::default());
+    planner.record_load(Site::Home, load(2, 2.0), Duration::ZERO);
+    let sites = [(); 3].map(|()| {
+        let mut compiler = program("rustc a.rs");
+        compiler.is_compiler = true;
+        let placement = planner.place(compiler, Duration::ZERO);
+        let home = Some((250, 200_000_000));
+        planner.ended(placement.ticket, &RunUsage { home, ..run(200) }, Duration::ZERO);
+        placement.site
+    });
+
+    // Traffic that recurs does count.
+    assert_eq!(sites, [Site::Node(node), Site::Node(node), Site::Home]);
+}
+
+#[test]
 fn unknown_programs_stay_until_home_is_full_of_them() {
     let (mut planner, _) = planner(Pins::default());
     let mut place = |line: &str| planner.place(program(line), Duration::ZERO);
