@@ -16,8 +16,8 @@ use crate::frame::Frame;
 pub const DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// How long the frame coalescer's background thread keeps polling while it has nothing to send. After that,
-/// the thread sleeps until a new frame wakes it.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
+/// the thread sleeps until a new frame wakes it, which costs about as much as one poll.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Briefly delays one outgoing frame so that more data can be merged into it. A background thread sends the
 /// frame when the delay expires.
