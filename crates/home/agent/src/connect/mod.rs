@@ -19,7 +19,7 @@ use afield_dial::login::{Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, NodeError};
 use afield_dial::pending_sessions::PendingSessions;
 use afield_export::coherence::Coherence;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
@@ -36,7 +36,7 @@ use crate::options::{Loader, Options};
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::table::Sessions;
-use crate::session::{Session, SessionError, fencing, reachability, requests};
+use crate::session::{Session, SessionError, fencing, reachability, readers};
 
 /// A message to the main thread of the agent.
 pub(crate) enum MainRequest {
@@ -281,12 +281,7 @@ impl Connections {
             .map_err(io::Error::other)?,
         );
 
-        for _ in 0..self.configuration.current().readers.max(1) {
-            let reading = Arc::clone(&session);
-            spawn("link", move || {
-                requests::read_link(&reading);
-            })?;
-        }
+        readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 

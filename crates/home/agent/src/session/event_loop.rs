@@ -16,8 +16,8 @@ use afield_streams::table::Streams;
 use super::deputy_table::DeputyTable;
 use super::events::Event;
 use super::{
-    EndReason, Ready, Session, SessionError, dying, exits, fencing, from_deputies, reachability, requests,
-    spares,
+    EndReason, Ready, Session, SessionError, dying, exits, fencing, from_deputies, reachability, readers,
+    requests, spares,
 };
 use crate::process::deputies::DeputyEntry;
 
@@ -114,6 +114,7 @@ impl EventLoop {
         }
 
         if is_due(&mut self.watched, WATCH_PERIOD) {
+            readers::relieve(session);
             reachability::check(session)?;
             dying::settle(session);
             match reachability::silence(session) {

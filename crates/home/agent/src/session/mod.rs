@@ -47,6 +47,7 @@ mod pending;
 mod poller;
 mod prefetch;
 pub(crate) mod reachability;
+pub(crate) mod readers;
 mod record_locks;
 mod replies;
 pub(crate) mod requests;
@@ -95,10 +96,11 @@ use self::memory::ReceivedChunks;
 use self::mounts::Mounts;
 use self::notices::Notices;
 pub use self::pending::Outstanding;
-use self::pending::{ActiveFileRequests, PendingRequests};
+use self::pending::PendingRequests;
 use self::poller::Poller;
 pub use self::poller::Ready;
 use self::reachability::Reachability;
+use self::readers::Readers;
 use self::replies::Replies;
 use self::streams::{Buffering, LinkPiggyback};
 use self::table::{Peers, Sessions};
@@ -263,7 +265,7 @@ pub struct Session {
     events: Events,
     /// Set under the lock of `deputies`, so that a deputy is either dismissed or fails to register.
     end_reason: OnceLock<EndReason>,
-    pub(crate) serving: ActiveFileRequests,
+    pub(crate) serving: Readers,
 }
 
 /// The id to assign to the next connection to a node.
@@ -379,7 +381,7 @@ impl Session {
             peers,
             events,
             end_reason: OnceLock::new(),
-            serving: ActiveFileRequests::default(),
+            serving: Readers::default(),
         })
     }
 

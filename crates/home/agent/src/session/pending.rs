@@ -2,9 +2,8 @@
 //! them.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
@@ -161,28 +160,5 @@ impl PendingRequests {
     pub fn clear(&self) {
         let requests = std::mem::take(&mut *lock(&self.outstanding));
         drop(requests);
-    }
-}
-
-/// Counts the file requests that home is executing for a node. When the connection to the node ends, home
-/// waits for these requests to finish.
-#[derive(Debug, Default)]
-pub struct ActiveFileRequests(AtomicUsize);
-
-impl ActiveFileRequests {
-    pub fn begin(&self) {
-        self.0.fetch_add(1, Ordering::Acquire);
-    }
-
-    pub fn finish(&self) {
-        let before = self.0.fetch_sub(1, Ordering::Release);
-        debug_assert!(before > 0, "a file request has finished twice");
-    }
-
-    /// Waits until home is executing none of the node's FUSE requests, or until `deadline`.
-    pub fn wait_idle(&self, deadline: Instant) {
-        while self.0.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(1));
-        }
     }
 }
