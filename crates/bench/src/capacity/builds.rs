@@ -21,6 +21,9 @@ use crate::{Bench, Failure, LinkProfile, repeat};
 /// Time limit for distcc and icecream, per program. icecream waits for as long as the host looks busy.
 const PEER_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Each job has its own of these, and in a spread build each program is a job.
+const JOB_LOCKS: [&str; 2] = ["receiving calls", "ordered calls"];
+
 /// A project and the machines that build it.
 pub struct Setup<'a> {
     pub workload: &'a Workload,
@@ -65,6 +68,10 @@ impl Setup<'_> {
         }
 
         sleep(SETTLING_TIME);
+        // These tools read files of their own, and run programs that a spread build keeps at home.
+        if matches!(self.tree, Tree::Cargo { .. } | Tree::Go { .. }) {
+            self.build(Run::On, 0)?;
+        }
         let placements = self.build(Run::Spread, 0)?.placements;
         Ok(placements.on_node + placements.at_home)
     }
@@ -190,6 +197,9 @@ impl Setup<'_> {
         let ms = |seconds: f64| seconds * 1e3 / programs;
         let guests = usage.node_cpu - usage.node_overhead.unwrap_or(0.0);
         let home = usage.home_cpu - placements.others_cpu;
+        build
+            .parts
+            .retain(|part| how != Run::Spread || !JOB_LOCKS.contains(&&*part.name));
         build.parts.iter_mut().for_each(|part| part.ms /= programs);
         Ok(Figure {
             tool: self.workload.tool,
