@@ -14,6 +14,13 @@ sent() { $afield ps --links --json | grep -Po '"bytes_out": \K\d+'; }
 fetches_little() { local before=$(sent); there sh -ec "$1"; (($(sent) - before < 500000)); }
 session() { cat /proc/$node/task/*/children | tr -d ' '; }
 new_session() { $afield agent stop; while [ "$(session)" ]; do sleep 0.05; done; there true; }
+# Sums a field of `io` or `status` over the session's threads of one name.
+count() {
+    local threads=$(grep -slE "^$1( [0-9]+)?$" /proc/$(session)/task/*/comm | sed 's/comm$//')
+    for thread in $threads; do $AS_NODE cat $thread/{io,status}; done | awk -v field=$2: '$1 == field { sum += $2 } END { print sum }'
+}
+replies() { count files syscw; }
+wakeups() { count $1 voluntary_ctxt_switches; }
 there true
 set -x
 "#;
@@ -149,11 +156,52 @@ fn a_cached_header_takes_three_requests() {
     check(
         r#"
 for i in {1..300}; do echo "int v$i;" >$i.h; printf '#include "%s.h"\n' $i; done >many.c; : >none.c
-readers=$(grep -l '^files ' /proc/$(session)/task/*/comm | sed 's/comm$/io/')
-replies() { $AS_NODE awk '/syscw/ { sum += $2 } END { print sum }' $readers; }
 cost() { there gcc -S $1; there gcc -S $1; local before=$(replies); there gcc -S $1; echo $(($(replies) - before)); }
 extra=$(($(cost many.c) - $(cost none.c)))
 ((750 < extra && extra < 1050))
+"#,
+    );
+}
+
+/// clang reads this link for each header. It takes one request, and none of the threads that all guests share.
+#[test]
+fn a_descriptors_link_takes_one_request() {
+    check(
+        r#"
+cat >l.py <<'END'
+import os, sys
+name = lambda number: os.readlink(f'/proc/self/fd/{number}')
+file = os.open('a', os.O_CREAT)
+print({name(file) for _ in range(int(sys.argv[1]))}, name(0), name(os.open('fifo', os.O_RDWR)))
+os.rename('a', 'b'); print(name(file))
+os.unlink('b'); print(name(file))
+END
+mkfifo fifo
+compare() { there /usr/bin/python3 -S l.py $1 <l.py >out; /usr/bin/python3 -S l.py 1 <l.py | diff - out; }
+compare 1
+requests=$(replies) stops=$(wakeups tracer) tasks=$(wakeups memory)
+compare 1000
+(($(replies) - requests < 1300 && $(wakeups tracer) - stops < 100 && $(wakeups memory) - tasks < 100))
+"#,
+    );
+}
+
+/// Requests that block at home, here on leases, do not keep it from serving others.
+#[test]
+fn blocked_requests_do_not_stall_the_session() {
+    check(
+        r#"
+touch leased{0..9}
+/usr/bin/python3 -Sc '
+import fcntl, os, signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+files, jobs = [os.open(f"leased{n}", os.O_RDONLY) for n in range(10)], []
+for n, file in enumerate(files):
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    jobs.append(subprocess.Popen([*sys.argv[1:], "sh", "-c", f": >>leased{n}"]))
+    assert signal.sigtimedwait([signal.SIGIO], 20)
+for file in files: os.close(file)
+sys.exit(any([job.wait() for job in jobs]))' "${prefix[@]}"
 "#,
     );
 }
@@ -212,15 +260,17 @@ before=$(size_after 10)
 fn translated_stat_calls_need_no_stop() {
     check(
         r#"
-mkdir -p d/e; echo x >d/f; ln d/f d/g; ln -s f d/l; ln -s e d/m; mkfifo d/p; touch -a -d tomorrow d/*
+mkdir -p d/e; echo x >d/f; ln d/f d/g; ln -s f d/l; ln -s e d/m; mkfifo d/p
+ln -s $PWD/d/m d/a; ln -s ../l d/e/u; ln -s o d/o; ln -s none d/n; ln -s f/ d/s; touch -h -a -d tomorrow d/* d/e/u
 cat >s.py <<'END'
 import os
 def show(call, *arguments, **options):
     try: s = call(*arguments, **options); return *s[:7], s.st_mtime_ns, s.st_ctime_ns, s.st_blocks, s.st_blksize, s.st_rdev
     except OSError as error: return error.errno
 names = 'd d/ d/. d/e/.. d/e/../f d/f d/f/ d/f/. d/f/x d/g d/l d/m d/m/ d/m/../f d/p d/none d/none/x /usr/bin/env d/.. / .'.split()
+names += [start + name for start in ('d/', os.getcwd() + '/d/') for name in 'a/u a/../f m/u l/ l/x o n s'.split()]
 d, f = os.open('d', 0), os.open('d/f', 0)
-for _ in range(100):
+for _ in range(50):
     results = [(show(os.stat, name), show(os.lstat, name), show(os.stat, name[2:], dir_fd=d)) for name in names]
     results += show(os.fstat, f), show(os.fstat, d)
 print(*results, sep='\n')
@@ -229,7 +279,7 @@ hits() { $afield explain --shortcuts | awk '$1 == "stat-calls" { print $2 }'; }
 portable() { $afield run --portable "${prefix[@]:2}" "$@"; }
 compare() { portable /usr/bin/python3 -S s.py | diff - <(/usr/bin/python3 -S s.py); }
 compare
-(($(hits) > 2500))
+(($(hits) > 3000))
 echo more >>d/f; mv d/e d/none; chmod 700 d
 compare
 portable sh -c 'for n in 1 2 3 4 5 6; do /usr/bin/python3 -S s.py >out$n & done; wait'

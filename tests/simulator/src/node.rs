@@ -266,10 +266,13 @@ impl Node {
             scope: state.scope,
         };
         let mut context = Context {
-            caller: thread.map(caller).filter(|_| local.is_none()),
+            caller: thread.map(caller),
             ..Context::default()
         };
-        while let Some(question) = state.client.handle_request(&mut request, &mut context) {
+        let local_reply = local.and_then(|_| state.client.handle_local(&request));
+        while local_reply.is_none()
+            && let Some(question) = state.client.handle_request(&mut request, &mut context)
+        {
             match question {
                 Question::Call => context.call = thread.and_then(|thread| thread.call.get()),
                 Question::SeesResult => {
@@ -278,7 +281,14 @@ impl Node {
             }
         }
 
-        state.open.insert(unique, submitted.clone());
+        match local_reply {
+            None => drop(state.open.insert(unique, submitted.clone())),
+            Some(reply) => self
+                .kernel
+                .replies
+                .borrow_mut()
+                .extend(thread.map(|_| (unique, reply.encode(unique)))),
+        }
         let first = state.upward.len();
         state.collect(&self.kernel, 0);
         let reply = self.kernel.replies.borrow().get(&unique).cloned();

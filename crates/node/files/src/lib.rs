@@ -40,7 +40,8 @@ mod write_behind;
 
 pub use caches::births::basic_status;
 pub use client::{
-    Awaited, CallKind, Caller, Client, Context, Event, HomeReply, Question, StatCall, Status, Treatment,
+    Awaited, CallKind, Caller, Client, Context, Event, HomeReply, LocalReply, Question, StatCall, Status,
+    Treatment,
 };
 pub use locks::{Locks, PROBE_OFFSET};
 pub use table::Note;

@@ -4,14 +4,14 @@
 //! The record may overstate the kernel's cache but never understates it. An inode is tracked until the kernel
 //! forgets it; a directory entry is dropped with its parent directory at the latest.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, RandomState};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
 use afield_link::invalidation::{Change, FreshAttributes};
 
 use crate::HANDLE;
 use crate::connections::ConnectionSet;
+use crate::tables::{HashMap, HashSet};
 
 /// Maximum number of directory entries that the kernel may cache. Further names are looked up on every use.
 const NAMES_MAX: usize = 1 << 20;
@@ -127,6 +127,8 @@ struct Directory {
 pub struct KernelCache {
     inodes: HashMap<u64, Inode>,
     directories: HashMap<u64, Directory>,
+    /// Names with equal hashes count as equal, so this hash must be strong.
+    name_hasher: RandomState,
     /// Total number of cached entries in all directories.
     count: usize,
     /// Entries on the paths to the sandbox's mount points. Dropping such an entry would detach the mounts
@@ -246,7 +248,7 @@ impl KernelCache {
     }
 
     fn insert_entry(&mut self, directory: u64, name: &[u8], inode: u64) {
-        let hash = self.inodes.hasher().hash_one(name);
+        let hash = self.name_hasher.hash_one(name);
         if let Some(known) = self.inodes.get_mut(&inode) {
             known.has_other_names |= *known.first_name.get_or_insert(hash) != hash;
         }

@@ -14,6 +14,7 @@ pub mod kernel_cache;
 pub mod notifier;
 pub mod owners;
 pub mod revalidator;
+pub mod tables;
 pub mod turns;
 pub mod write_coalescing;
 

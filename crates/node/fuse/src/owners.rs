@@ -5,10 +5,10 @@
 //! here by inode number to correct `stat` results. If the sandbox maps a range, owners outside it are
 //! presented as `nobody`.
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};
 use zerocopy::FromBytes;
+
+use crate::tables::HashMap;
 
 /// The user and group IDs of home that are mapped in the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl Owners {
     pub fn new(map: IdMap) -> Self {
         Self {
             map,
-            real_owners: HashMap::new(),
+            real_owners: HashMap::default(),
         }
     }
 

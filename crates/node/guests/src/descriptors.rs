@@ -102,10 +102,18 @@ pub fn classify_link(name: &[u8]) -> DescriptorKind {
 ///
 /// `/proc/TID/fd` would not avoid that dependency. During `execve`, its links are unreadable until the
 /// process has closed its descriptors, which also needs the FUSE server.
-pub fn holds_inode(tid: Pid, node: u64) -> bool {
-    let search = || -> io::Result<bool> {
+///
+/// The search begins with descriptor `hint`, and leaves its find there.
+pub fn holds_inode(tid: Pid, node: u64, hint: &mut Option<u32>) -> bool {
+    let holds = |number| try_look_up(tid, number).map(|found| found.is_some_and(|found| found.inode == node));
+    let mut search = || -> io::Result<bool> {
+        if hint.map_or(Ok(false), holds)? {
+            return Ok(true);
+        }
+
         for number in proc::numbers_in(&format!("{tid}/fdinfo"))? {
-            if try_look_up(tid, number)?.is_some_and(|descriptor| descriptor.inode == node) {
+            if holds(number)? {
+                *hint = Some(number);
                 return Ok(true);
             }
         }
@@ -225,7 +233,7 @@ mod tests {
             try_look_up(pid, 1).unwrap_err().raw_os_error(),
             Some(libc::EMFILE)
         );
-        assert!(holds_inode(pid, inode) && has_queued_descriptors(pid, 1));
+        assert!(holds_inode(pid, inode, &mut None) && has_queued_descriptors(pid, 1));
     }
 
     #[test]

@@ -135,7 +135,8 @@ impl SigchldDisposition {
 /// home are tracked. When one of their descriptors is closed, the node must check whether it was the last.
 #[derive(Debug, Clone, Default)]
 pub struct Duplicates {
-    handles: HashSet<u64>,
+    /// Each with the descriptor under which it was last found.
+    handles: HashMap<u64, Option<u32>>,
     /// True if the guest process may have duplicate descriptors for any of its open files, for example
     /// because another process has passed it descriptors.
     any: bool,
@@ -151,7 +152,7 @@ impl Duplicates {
         if self.handles.len() >= DUPLICATES_MAX {
             self.any = true;
         } else {
-            self.handles.insert(handle);
+            self.handles.entry(handle).or_default();
         }
     }
 
@@ -163,7 +164,12 @@ impl Duplicates {
 
     /// Returns whether the process may have several descriptors for `handle`, an open file held at home.
     pub fn may_have(&self, handle: u64) -> bool {
-        self.any || self.handles.contains(&handle)
+        self.any || self.handles.contains_key(&handle)
+    }
+
+    /// Returns the place for the descriptor under which `handle` was last found.
+    pub fn hint(&mut self, handle: u64) -> Option<&mut Option<u32>> {
+        self.handles.get_mut(&handle)
     }
 
     /// Forgets that the guest may have duplicate descriptors for the open file `handle`. Call when the guest

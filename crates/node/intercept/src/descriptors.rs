@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_linux::Pid;
-use afield_mount::fs::{HANDLE, SPECIAL};
+use afield_mount::fs::path_walk::inode_of;
+use afield_mount::fs::{HANDLE, RESERVED_BITS, SPECIAL};
 use tracing::debug;
 
 use crate::SupervisorState;
@@ -34,6 +35,13 @@ pub(super) fn home_handle(supervisor: &Arc<SupervisorState>, tid: Pid, number: u
     match descriptor_kind(tid, number)? {
         DescriptorKind::Handle(handle) => Some(handle),
         DescriptorKind::Private => None,
+        // This costs a fraction of reading `fdinfo`.
+        DescriptorKind::File
+            if inode_of(&supervisor.mount, tid, &format!("fd/{number}"))
+                .is_some_and(|inode| inode & RESERVED_BITS == 0) =>
+        {
+            None
+        }
         DescriptorKind::File => home_object(supervisor, tid, number).map(|(handle, _)| handle),
     }
 }

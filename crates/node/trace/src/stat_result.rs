@@ -87,6 +87,15 @@ fn set_device(status: &mut [u8], extended: bool, device: u64) {
 
 /// Translates one of the node's device numbers into the one that guest `pid` must see.
 fn shown_device(mount: &Shared, pid: Pid, device: u64) -> u64 {
+    if mount
+        .guests
+        .lock()
+        .process(pid)
+        .is_none_or(|process| process.devices.is_none())
+    {
+        return device;
+    }
+
     let home = mount.files.mount_points.home_device(device);
     home.and_then(|home| identities::device_for(mount, pid, home))
         .unwrap_or(device)

@@ -16,10 +16,10 @@
 //! node ignores them if another change to the inode was sent or answered in the meantime, since they may be
 //! stale.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
+use afield_fuse::tables::HashMap;
 
 use super::eviction::make_room;
 

@@ -1,6 +1,7 @@
 //! Bounds the caches that keep no order of use.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 
 /// The fraction of a full cache that is evicted at once, so that the cost of the pass is spread over many
 /// insertions.
@@ -10,7 +11,7 @@ const EVICTED_PART: usize = 16;
 ///
 /// Programs scan their files in the same order each time. If those do not quite fit, evicting the oldest entries
 /// or all of them would leave no hits, whereas random eviction leaves most.
-pub fn make_room<T>(cache: &mut HashMap<u64, T>, inode: u64, count_max: usize) {
+pub fn make_room<T>(cache: &mut HashMap<u64, T, impl BuildHasher>, inode: u64, count_max: usize) {
     if cache.len() < count_max || cache.contains_key(&inode) {
         return;
     }

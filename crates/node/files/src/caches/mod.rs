@@ -124,7 +124,7 @@ pub struct Caches {
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
     /// Cached symbolic link targets by inode; `links_bytes` is their total length.
-    pub links: HashMap<u64, Box<[u8]>>,
+    pub links: afield_fuse::tables::HashMap<u64, Box<[u8]>>,
     links_bytes: usize,
     /// Whether the node derives entries of `prefetched` from guests' changes.
     pub ignores_own_changes: bool,

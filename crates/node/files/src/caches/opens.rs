@@ -19,9 +19,10 @@
 //! * No unused file stays open if guests watch for reads with `inotify`.
 //! * Each sandbox caches at most 65,536 handles, of which at most 4,096 are open at home.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use afield_abi::fuse::OPEN_FOR_EXECUTION;
+use afield_fuse::tables::{HashMap, HashSet};
 
 /// Bit that marks a FUSE file handle as allocated by the node rather than by home.
 pub const LOCAL: u64 = 1 << 63;

@@ -2,12 +2,12 @@
 
 use afield_abi::fuse::{
     ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, AttributesReply, EntryReply, GET_HANDLE,
-    GetAttributesRequest, RequestHeader,
+    GetAttributesRequest, ROOT_INODE, ReplyHeader, RequestHeader,
 };
 use afield_fuse::connections::connection_of;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
-use zerocopy::IntoBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
@@ -119,8 +119,17 @@ impl Client {
             .fixed_entries
             .get(exchange.inode(), exchange.request.name().ok()?);
         let entry = entry.filter(|_| !exchange.context.is_mounter)?;
-        self.repeat_lookup(&exchange.request.header, &entry)
-            .map(Step::Reply)
+        let mut reply = self.repeat_lookup(&exchange.request.header, &entry)?;
+
+        // Every path through `/proc/self` begins with this lookup, so the kernel may keep it for a second.
+        let names = &mut self.caches.kernel_cache;
+        if (exchange.inode(), exchange.request.name()) == (ROOT_INODE, Ok(b"proc"))
+            && let Ok((entry, _)) = EntryReply::mut_from_prefix(&mut reply[size_of::<ReplyHeader>()..])
+            && names.cache_entry(ROOT_INODE, b"proc", entry.inode)
+        {
+            entry.entry_valid = 1;
+        }
+        Some(Step::Reply(reply))
     }
 
     /// Builds an uncacheable reply to a lookup from `entry`, an earlier reply by home. Returns `None` if the kernel has

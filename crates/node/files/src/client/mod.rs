@@ -39,6 +39,7 @@ use afield_link::wire::WireError;
 use afield_linux::Errno;
 
 pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
+pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
 use crate::contents::Contents;

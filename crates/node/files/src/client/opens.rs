@@ -1,8 +1,9 @@
 //! The stages that open and close files, and that translate the node's file handles into home's.
 
 use afield_abi::fuse::{
-    Attributes, CreateRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
-    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
+    Attributes, CreateRequest, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD,
+    LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader,
+    open_reply_flag,
 };
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
@@ -11,7 +12,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::stages::{Exchange, Step};
 use super::{Client, Event, Question};
 use crate::caches::opens::{ExclusiveHandle, LOCAL, OpenKey};
-use crate::request::{Request, error_reply};
+use crate::request::{Request, data_reply, error_reply};
 use crate::table::{Entry, PendingOpen, Purpose};
 use crate::write_behind::CloseMode;
 
@@ -34,13 +35,29 @@ fn cache_flags(is_directory: bool) -> u32 {
     }
 }
 
-fn answer_cached(exchange: &Exchange<'_, '_>, handle: u64, open_flags: u32) -> Option<Step> {
-    let reply = OpenReply {
+fn open_reply(handle: u64, open_flags: u32) -> OpenReply {
+    OpenReply {
         handle,
         open_flags,
         backing: 0,
-    };
-    exchange.answer(reply.as_bytes())
+    }
+}
+
+/// The result of [`Client::handle_local`].
+#[derive(Debug, Clone, Copy)]
+pub enum LocalReply {
+    Opened(OpenReply),
+    Status(Errno),
+}
+
+impl LocalReply {
+    /// Returns the FUSE reply to request `unique`.
+    pub fn encode(self, unique: u64) -> Vec<u8> {
+        match self {
+            Self::Opened(reply) => data_reply(unique, &[reply.as_bytes()]),
+            Self::Status(errno) => error_reply(unique, errno),
+        }
+    }
 }
 
 pub(super) fn local_handle(request: &Request<'_>) -> Option<u64> {
@@ -65,8 +82,8 @@ impl Client {
         })
     }
 
-    /// Returns whether `request` only opens or closes a shared handle, which home does not notice. Such a request may
-    /// overtake any other, and needs no [context](super::Context).
+    /// Returns whether `request` only opens or closes a shared handle, or asks whether that is a terminal. Home does not
+    /// notice such a request, so it may overtake any other.
     pub fn is_local(&self, request: &Request<'_>) -> bool {
         let opens = &self.caches.opens;
         match (request.opcode, local_handle(request)) {
@@ -78,8 +95,37 @@ impl Client {
                     && opens.stays_open(handle)
                     && !self.locks.has_inode(request.header.inode)
             }
+            (Opcode::Ioctl, Some(_)) => request
+                .record::<IoctlRequest>()
+                .is_ok_and(|control| [libc::TCGETS, libc::TCGETS2].contains(&control.command.into())),
             _ => false,
         }
+    }
+
+    /// Serves a request if it [is local](Self::is_local), and returns the reply. Nearly all requests of a build are, so
+    /// this leaves out the stages that cannot apply.
+    pub fn handle_local(&mut self, request: &Request<'_>) -> Option<LocalReply> {
+        if !self.is_local(request) {
+            return None;
+        }
+
+        match request.opcode {
+            Opcode::Open | Opcode::OpenDirectory => {
+                self.end_lock_lease(request.header.inode);
+                let reply = self.reuse_handle(request)?;
+                self.count(Shortcut::CachedOpens);
+                let idle = self.caches.opens.relieve();
+                self.suspend(idle);
+                return Some(LocalReply::Opened(reply));
+            }
+            Opcode::Ioctl => return Some(LocalReply::Status(Errno::ENOTTY)),
+            Opcode::Flush => self.count(Shortcut::LocalClose),
+            _ => {
+                let unused = self.caches.opens.release(request.handle()?);
+                debug_assert_eq!(unused, Ok(None), "home's handle stays open");
+            }
+        }
+        Some(LocalReply::Status(Errno::SUCCESS))
     }
 
     /// Makes room at home for more open files, and reopens the dormant ones that are expected after this one. Home
@@ -119,13 +165,17 @@ impl Client {
     }
 
     pub(super) fn open_cached(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let key = self.open_key(&exchange.request)?;
+        exchange.answer(self.reuse_handle(&exchange.request)?.as_bytes())
+    }
+
+    fn reuse_handle(&mut self, request: &Request<'_>) -> Option<OpenReply> {
+        let key = self.open_key(request)?;
         let (handle, mut flags) = (self.caches.opens.open(key)?, cache_flags(key.directory));
-        if !key.directory && self.needs_no_flush(&exchange.request.header) {
+        if !key.directory && self.needs_no_flush(&request.header) {
             self.count(Shortcut::NoFlush);
             flags |= open_reply_flag::NO_FLUSH;
         }
-        answer_cached(exchange, handle, flags)
+        Some(open_reply(handle, flags))
     }
 
     /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which no writer contends for
@@ -152,11 +202,8 @@ impl Client {
         if !may_read || !self.caches.written.is_whole(key.inode) {
             return None;
         }
-        answer_cached(
-            exchange,
-            self.open_behind(&exchange.request, header.pid)?,
-            cache_flags(false),
-        )
+        let handle = self.open_behind(&exchange.request, header.pid)?;
+        exchange.answer(open_reply(handle, cache_flags(false)).as_bytes())
     }
 
     /// Asks home to open a file read-only for guest `pid`, and returns the handle for the kernel at once.

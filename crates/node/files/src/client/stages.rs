@@ -1,4 +1,6 @@
 //! The ordered list of stages through which each request of the kernel passes, until one of them takes it.
+//!
+//! Requests that home does not notice usually take [`Client::handle_local`] instead.
 
 use afield_abi::fuse::{FileIoctl, Opcode, ReleaseRequest};
 use afield_fuse::kernel_cache::Contents;

@@ -7,6 +7,12 @@ use afield_linux::Errno;
 use super::Client;
 use crate::caches::births::basic_status;
 
+/// Longer chains of symbolic links, and loops, are left to the kernel.
+const LINKS_MAX: usize = 8;
+
+/// Few paths have more components.
+const DEPTH: usize = 16;
+
 /// The arguments of a call of the `stat` family.
 #[derive(Debug, Clone, Copy)]
 pub struct StatCall<'a> {
@@ -27,49 +33,78 @@ pub struct Status {
     pub connection: usize,
 }
 
+fn names_from_end(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.rsplit(|byte| *byte == b'/')
+}
+
 impl Client {
-    /// Returns the result of `call`, if the caches know it. Mount points, special files and paths through symbolic
-    /// links are left to the kernel.
+    /// Returns the result of `call`, if the caches know it. Mount points and special files are left to the kernel.
     pub fn status(&mut self, call: StatCall<'_>) -> Option<Result<Status, Errno>> {
         // The guest must not learn of a change while the kernel still has the old pages.
         if !self.uses(Shortcut::StatCalls) || self.gate.is_behind() || self.gate.is_invalidating() {
             return None;
         }
 
-        let result = match self.walk(call.from, call.path)? {
-            0 => Err(Errno::ENOENT),
-            inode => Ok(self.describe(inode, call)?),
+        let result = match self.walk(call)? {
+            Err(errno) => Err(errno),
+            Ok(inode) => Ok(self.describe(inode, call)?),
         };
         self.count(Shortcut::StatCalls);
         Some(result)
     }
 
-    /// Returns the inode to which `path` leads, or zero if a name does not exist.
-    fn walk(&self, from: u64, path: &[u8]) -> Option<u64> {
-        let (mut at, mut parents) = (from, Vec::new());
-        for name in path.split(|byte| *byte == b'/').filter(|_| !path.is_empty()) {
-            if matches!(name, b"" | b"." | b"..") && !self.is_directory(at) {
+    /// Returns the inode to which the path of `call` leads.
+    fn walk(&self, call: StatCall<'_>) -> Option<Result<u64, Errno>> {
+        if call.path.is_empty() {
+            return Some(Ok(call.from));
+        }
+
+        let (mut at, mut parents, mut links) = (call.from, Vec::with_capacity(DEPTH), 0);
+        let mut names = Vec::with_capacity(DEPTH);
+        names.extend(names_from_end(call.path));
+        while let Some(name) = names.pop() {
+            if matches!(name, b"" | b"." | b"..") {
+                self.directory_mode(at)?;
+                if name == b".." {
+                    at = parents.pop()?;
+                }
+                continue;
+            }
+
+            let Some(next) = self.caches.kernel_cache.lasting_entry(at, name) else {
+                let mode = self.caches.attributes.get(at, self.now)?.mode;
+                return (mode & libc::S_IFMT == libc::S_IFREG).then_some(Err(Errno::ENOTDIR));
+            };
+            if next == 0 {
+                return Some(Err(Errno::ENOENT));
+            }
+            let is_followed = call.follows || !names.is_empty();
+            let Some(target) = self.caches.links.get(&next).filter(|_| is_followed) else {
+                parents.push(std::mem::replace(&mut at, next));
+                continue;
+            };
+
+            // In a sticky directory, `fs.protected_symlinks` may apply.
+            links += 1;
+            if links > LINKS_MAX || self.directory_mode(at)? & libc::S_ISVTX != 0 {
                 return None;
             }
-            match name {
-                b"" | b"." => {}
-                b".." => at = parents.pop()?,
-                name => {
-                    let next = self.caches.kernel_cache.lasting_entry(at, name)?;
-                    if next == 0 {
-                        return Some(0);
-                    }
-                    parents.push(std::mem::replace(&mut at, next));
-                }
+            if *target.first()? == b'/' {
+                // Only an absolute path shows which directory is the caller's root.
+                at = call.path.starts_with(b"/").then_some(call.from)?;
+                parents.clear();
             }
+            names.extend(names_from_end(target));
         }
-        Some(at)
+        Some(Ok(at))
     }
 
-    fn is_directory(&self, inode: u64) -> bool {
-        let attributes = self.caches.attributes.for_page_cache(inode, self.now);
-        inode == ROOT_INODE
-            || attributes.is_some_and(|attributes| attributes.mode & libc::S_IFMT == libc::S_IFDIR)
+    /// Returns the mode of `inode`, if that is known to be a directory.
+    fn directory_mode(&self, inode: u64) -> Option<u32> {
+        match self.caches.attributes.for_page_cache(inode, self.now) {
+            Some(Attributes { mode, .. }) => (mode & libc::S_IFMT == libc::S_IFDIR).then_some(mode),
+            None => (inode == ROOT_INODE).then_some(libc::S_IFDIR),
+        }
     }
 
     fn describe(&self, inode: u64, call: StatCall<'_>) -> Option<Status> {

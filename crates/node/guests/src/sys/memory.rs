@@ -10,6 +10,9 @@ use afield_linux::{Errno, Pid, memory};
 
 use super::credentials;
 
+/// Nearly all paths are shorter than this.
+const SHORT_STRING_BYTES: u64 = 256;
+
 /// Retries an access to guest memory that failed with `EFAULT`, using the guest's fsuid and fsgid.
 ///
 /// The memory may be backed by a FUSE file. FUSE refuses to page it in for a user who is not mapped in the
@@ -65,7 +68,12 @@ pub fn read_string(tid: Pid, address: u64, length_max: usize) -> io::Result<Vec<
     let mut at = address;
     while string.len() <= length_max {
         // One page at a time, as the next one need not be mapped.
-        let mut chunk = vec![0; (PAGE_BYTES - at % PAGE_BYTES) as usize];
+        let wanted = if string.is_empty() {
+            SHORT_STRING_BYTES
+        } else {
+            PAGE_BYTES
+        };
+        let mut chunk = vec![0; (PAGE_BYTES - at % PAGE_BYTES).min(wanted) as usize];
         read(tid, at, &mut chunk)?;
         if let Some(end) = chunk.iter().position(|&byte| byte == 0) {
             string.extend_from_slice(&chunk[..end]);

@@ -25,7 +25,7 @@
 //! **Inspecting processes.** A thread that serves FUSE requests must not read `stat`, `maps`, `exe` or `fd/N`
 //! in `/proc/PID` if that process may be in `execve`. The read could deadlock: `execve` blocks such reads
 //! while it closes descriptors, and each close waits for the FUSE server. The `deferred` module does such
-//! reads on another thread.
+//! reads on another thread. A reader may do them only without a turn, and while another reader is free.
 
 mod barrier;
 mod call_kind;

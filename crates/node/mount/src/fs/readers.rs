@@ -1,10 +1,12 @@
 //! The threads that read the kernel's FUSE requests.
 //!
-//! In a build, nearly all requests open or close a cached file. Any number of threads answer those at once. All other
-//! requests are served one at a time, [in the kernel's order](afield_fuse::turns).
+//! In a build, nearly all requests open or close a cached file, or follow `/proc/self`. Any number of threads answer
+//! those at once. All other requests are served one at a time,
+//! [in the kernel's order](afield_fuse::turns).
 
 use std::io;
 use std::num::NonZero;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_fuse::turns::{Ticket, Turns};
@@ -13,7 +15,7 @@ use afield_meter::LockTime;
 use rustix::io::Result;
 use tracing::debug;
 
-use super::{REQUEST_BYTES, RESERVED_BITS, Request, answer, error_reply, header_of, home};
+use super::{REQUEST_BYTES, RESERVED_BITS, Request, answer, error_reply, header_of, home, proc};
 use crate::session::{self, Shared};
 
 /// A compiler causes a twentieth of its own CPU time here. The rest is a reserve for bursts.
@@ -35,6 +37,8 @@ static SERVING_TIME: LockTime = LockTime::new("ordered file requests");
 #[derive(Debug)]
 pub(super) struct Readers {
     turns: Turns,
+    /// The number of further readers that may inspect a guest. That can cause a request, so one reader must stay free.
+    inspectors: AtomicUsize,
     /// The buffer of [`drain_batch`].
     buffer: Mutex<Vec<u8>>,
 }
@@ -43,15 +47,32 @@ impl Default for Readers {
     fn default() -> Self {
         Self {
             turns: Turns::default(),
+            inspectors: AtomicUsize::new(0),
             buffer: Mutex::new(vec![0; REQUEST_BYTES]),
         }
+    }
+}
+
+impl Readers {
+    fn begin_inspection(&self) -> bool {
+        let take = |left: usize| left.checked_sub(1);
+        self.inspectors
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .is_ok()
     }
 }
 
 /// Starts the threads, which run until the file system is unmounted.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    for index in 1..=(cpus / CPUS_PER_READER).clamp(*READERS.start(), *READERS.end()) {
+    let count = (cpus / CPUS_PER_READER).clamp(*READERS.start(), *READERS.end());
+    shared
+        .files
+        .readers
+        .inspectors
+        .store(count - 1, Ordering::Relaxed);
+
+    for index in 1..=count {
         let shared = Arc::clone(shared);
         session::start(&format!("files {index}"), move || {
             let Err(error) = serve(&shared);
@@ -67,7 +88,7 @@ fn serve(shared: &Arc<Shared>) -> Result<std::convert::Infallible> {
         let connection = connections.wait()?;
         let mut take_turn = || {
             for count in 1..=TURN_REQUESTS_MAX {
-                if !serve_next(shared, connection, &mut buffer)? {
+                if !serve_next(shared, connection, &mut buffer, true)? {
                     break;
                 }
                 if count % BACKLOG == 0 {
@@ -103,7 +124,7 @@ pub(super) fn drain_batch(shared: &Arc<Shared>) -> Result<bool> {
     for connection in (0..files.connections.count()).filter(|connection| pending.has(*connection)) {
         let mut buffer = lock(&files.readers.buffer);
         let mut drain = || {
-            while left > 0 && serve_next(shared, connection, &mut buffer)? {
+            while left > 0 && serve_next(shared, connection, &mut buffer, false)? {
                 left -= 1;
             }
             Ok(())
@@ -115,8 +136,9 @@ pub(super) fn drain_batch(shared: &Arc<Shared>) -> Result<bool> {
     Ok(left > 0)
 }
 
-/// Serves the next request on `connection`. Returns false if there is none.
-fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8]) -> Result<bool> {
+/// Serves the next request on `connection`. Returns false if there is none. Only a thread that `is_reader` may
+/// wait for a guest.
+fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8], is_reader: bool) -> Result<bool> {
     let files = &shared.files;
     let ticket = files.readers.turns.begin();
     let Some(bytes) = files.connections.read(connection, buffer)? else {
@@ -124,6 +146,15 @@ fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8]) -> Res
     };
 
     match (header_of(bytes), Request::parse(bytes)) {
+        (_, Some(request)) if is_reader && proc::reads_self(&request) && files.readers.begin_inspection() => {
+            drop(ticket);
+            let result = files
+                .connections
+                .rearm(connection)
+                .map(|()| proc::follow_self(shared, &request.header));
+            files.readers.inspectors.fetch_add(1, Ordering::Relaxed);
+            result?;
+        }
         (_, Some(request)) => serve_request(shared, request, ticket),
         (Some(header), None) => files.reply(&error_reply(header.unique, Errno::ENOSYS)),
         (None, None) => {}
@@ -131,12 +162,12 @@ fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8]) -> Res
     Ok(true)
 }
 
-fn serve_request(shared: &Arc<Shared>, mut request: Request<'_>, ticket: Ticket<'_>) {
+fn serve_request(shared: &Arc<Shared>, request: Request<'_>, ticket: Ticket<'_>) {
     let (files, header) = (&shared.files, request.header);
     let is_homes =
         header.inode & RESERVED_BITS == 0 && !files.grafts.is_active() && !files.mount_points.wants(&request);
     let ticket = match is_homes {
-        true => home::answer_locally(shared, &mut request, ticket),
+        true => home::answer_locally(shared, &request, ticket),
         false => Some(ticket),
     };
 

@@ -77,8 +77,8 @@ pub(super) fn flush(
 
     let asker = Arc::clone(shared);
     shared.files.handles.closings.submit(Box::new(move || {
-        let is_open =
-            duplicates && holds_inode(tid, inode) || others.iter().any(|other| holds_inode(*other, inode));
+        let is_open = duplicates && has_duplicate(&asker, (handle, inode), (pid, tid))
+            || others.iter().any(|other| holds_inode(*other, inode, &mut None));
         let closed = match is_open {
             true => Ok(()),
             false => close(&asker, handle, (pid, tid)),
@@ -87,6 +87,19 @@ pub(super) fn flush(
         asker.files.reply(&reply);
     }));
     Ok(Outcome::Later)
+}
+
+/// A program that redirects its output again and again keeps the original in one place, so that is remembered.
+fn has_duplicate(shared: &Shared, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> bool {
+    let exchange = |hint| {
+        let mut register = shared.guests.lock();
+        std::mem::replace(register.process_mut(pid)?.duplicates.hint(handle)?, hint)
+    };
+
+    let mut hint = exchange(None);
+    let is_open = holds_inode(tid, inode, &mut hint);
+    exchange(hint);
+    is_open
 }
 
 fn close(shared: &Shared, handle: u64, (pid, tid): (Pid, Pid)) -> Result<(), Errno> {

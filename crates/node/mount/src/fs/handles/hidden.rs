@@ -1,6 +1,7 @@
 //! A hidden FUSE directory in which the sockets, pipes and files that are open at home appear as files.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, OpenReply};
+use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
@@ -32,6 +33,7 @@ pub fn hidden_entry(unique: u64) -> Vec<u8> {
 pub(super) fn directory_entry(unique: u64, inode: u64) -> Vec<u8> {
     let entry = EntryReply {
         inode,
+        entry_valid: FOREVER_SECONDS,
         attributes: directory(inode),
         ..EntryReply::default()
     };

@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ReplyHeader;
-use afield_files::{Client, Context, Event, Treatment};
+use afield_files::{Client, Event, Treatment};
 use afield_fuse::turns::Ticket;
 use afield_fuse::write_coalescing::WriteCoalescer;
 use afield_link::shortcuts::Shortcut;
@@ -71,16 +71,17 @@ pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut C
 /// Answers a request if it is [local](Client::is_local). Otherwise returns its `ticket`.
 pub fn answer_locally<'a>(
     shared: &Arc<Shared>,
-    request: &mut Request<'_>,
+    request: &Request<'_>,
     ticket: Ticket<'a>,
 ) -> Option<Ticket<'a>> {
-    let (is_local, output) = feed(&shared.files.home, |client| {
-        client.is_local(request) && client.handle_request(request, &mut Context::default()).is_none()
-    });
+    let (reply, output) = feed(&shared.files.home, |client| client.handle_local(request));
 
     // The guest that the reply wakes may take this thread's CPU.
-    let ticket = (!is_local).then_some(ticket);
+    let ticket = reply.is_none().then_some(ticket);
     finish(shared, Sending::Later, output);
+    if let Some(reply) = reply {
+        shared.files.reply(&reply.encode(request.header.unique));
+    }
     ticket
 }
 

@@ -23,6 +23,7 @@ use afield_abi::fuse::{
 };
 use afield_guests::descriptors::{HIDDEN_DIRECTORY, current_call};
 use afield_guests::sys::memory;
+use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
@@ -34,6 +35,7 @@ use crate::session::{Correction, Shared, TracerCommand};
 pub use links::{MagicLink, descriptor_of_link};
 pub use merge::Merged;
 pub use own::look_up_own;
+pub(super) use own::{follow_self, reads_self};
 
 /// The files in `/proc` that describe the node's CPUs and memory, including the settings that govern a guest's
 /// mappings.
@@ -463,7 +465,7 @@ impl Driver for Proc {
                 };
                 data_reply(unique, &[reply.as_bytes()])
             }
-            Opcode::ReadLink => return read_link(shared, unique, inode, header.pid),
+            Opcode::ReadLink => return read_link(shared, *header),
             Opcode::Access => error_reply(unique, Errno::SUCCESS),
             Opcode::GetExtended | Opcode::SetExtended | Opcode::ListExtended | Opcode::RemoveExtended => {
                 return Err(Errno::EOPNOTSUPP);
@@ -477,6 +479,11 @@ impl Driver for Proc {
 fn entry(unique: u64, inode: u64) -> Vec<u8> {
     let entry = EntryReply {
         inode,
+        // The other links exist only for some callers or calls.
+        entry_valid: match inode {
+            SELF | THREAD_SELF => FOREVER_SECONDS,
+            _ => 0,
+        },
         attributes: attributes(inode),
         ..EntryReply::default()
     };
@@ -573,17 +580,13 @@ fn look_up_unfollowed(
 ///
 /// A guest that calls `readlink` gets the target that it would see without afield. When the kernel follows a
 /// link under `/proc/PID` to resolve a path, it gets a target in the node's procfs instead.
-fn read_link(shared: &Arc<Shared>, unique: u64, inode: u64, inner: Pid) -> Result<Outcome, Errno> {
-    let (tid, own) = shared.guests.find_inner(inner).ok_or(Errno::ENOENT)?;
+fn read_link(shared: &Arc<Shared>, header: RequestHeader) -> Result<Outcome, Errno> {
+    let RequestHeader { unique, inode, .. } = header;
+    let (tid, own) = shared.guests.find_inner(header.pid).ok_or(Errno::ENOENT)?;
     let (name, pid) = match Link::of(inode).ok_or(Errno::ENOENT)? {
-        Link::Own => return Ok(own::read_link(shared, unique, (tid, own), format!("{own}"))),
-        Link::OwnThread => {
-            return Ok(own::read_link(
-                shared,
-                unique,
-                (tid, own),
-                format!("{own}/task/{inner}"),
-            ));
+        Link::Own | Link::OwnThread => {
+            shared.with_memory(Box::new(move |shared| follow_self(shared, &header)));
+            return Ok(Outcome::Later);
         }
         Link::Thread(thread) => return Ok(answer(unique, &hidden_path(thread))),
         Link::Name(index, pid) => (NODE_ENTRIES[index], pid),
@@ -643,11 +646,13 @@ fn readlink_arguments(call: &CurrentCall) -> Option<[u64; 4]> {
 }
 
 /// Delivers `reply`, which leads the `call` on `path` into the sandbox's procfs. If the call reads a descriptor's
-/// link there, its result is corrected. Accesses guest memory.
+/// link there, its result is corrected where necessary. Accesses guest memory.
 fn reply_with_link(shared: &Shared, (tid, pid): (Pid, Pid), call: &CurrentCall, path: &[u8], reply: Vec<u8>) {
-    let reads_descriptor =
-        |[directory, ..]: &[u64; 4]| descriptor_of_link(tid, pid, path, *directory as u32).is_some();
-    let Some([_, _, buffer, size]) = readlink_arguments(call).filter(reads_descriptor) else {
+    let needs_correction = |[directory, ..]: &[u64; 4]| {
+        descriptor_of_link(tid, pid, path, *directory as u32)
+            .is_some_and(|(owner, number)| owner != pid || !own::has_right_name(shared, (tid, pid), number))
+    };
+    let Some([_, _, buffer, size]) = readlink_arguments(call).filter(needs_correction) else {
         return shared.files.reply(&reply);
     };
 

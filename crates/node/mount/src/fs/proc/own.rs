@@ -4,51 +4,61 @@
 //! only pass it on their way to an entry of the node. For such a path, `self` points straight into the
 //! sandbox's procfs. Other paths need the lookup once per process.
 
-use std::sync::Arc;
-
-use afield_abi::fuse::{EntryReply, ROOT_INODE};
+use afield_abi::fuse::{EntryReply, Opcode, ROOT_INODE, RequestHeader};
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
+use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use super::{
-    Link, MagicLink, NODE_ENTRIES, ProcInode, Target, answer, hidden_path, link_target, readlink_arguments,
-    reply_with_link,
+    Link, MagicLink, NODE_ENTRIES, ProcInode, SELF, THREAD_SELF, Target, hidden_path, link_target,
+    readlink_arguments, reply_with_link,
 };
 use crate::facts::FactQuery;
 use crate::fs::path_walk::inode_of;
-use crate::fs::{Outcome, Request, data_reply};
+use crate::fs::{RESERVED_BITS, Request, data_reply, error_reply};
 use crate::session::Shared;
 
 /// The entries of [`NODE_ENTRIES`] for which the node's procfs does not always have the right answer.
 const INDIRECT_ENTRIES: [&str; 3] = ["cwd", "root", "io"];
 
-/// Serves `READLINK` on `/proc/self` or `/proc/thread-self`, whose usual target is `target`.
-pub(super) fn read_link(
-    shared: &Arc<Shared>,
-    unique: u64,
-    (tid, pid): (Pid, Pid),
-    target: String,
-) -> Outcome {
-    let Some((address, call)) = current_call(tid).and_then(|call| Some((path_argument(&call)?, call))) else {
-        return answer(unique, &target);
+/// Returns whether `request` is a `READLINK` on `/proc/self` or `/proc/thread-self`.
+pub fn reads_self(request: &Request<'_>) -> bool {
+    request.opcode == Opcode::ReadLink && matches!(request.header.inode, SELF | THREAD_SELF)
+}
+
+/// Answers such a request. Accesses guest memory.
+pub fn follow_self(shared: &Shared, request: &RequestHeader) {
+    let Some((tid, pid)) = shared.guests.find_inner(request.pid) else {
+        return shared.files.reply(&error_reply(request.unique, Errno::ENOENT));
+    };
+    let target = match request.inode {
+        SELF => pid.to_string(),
+        _ => format!("{pid}/task/{}", request.pid),
     };
 
-    shared.with_memory(Box::new(move |shared| {
-        let path = memory::read_string(tid, address, libc::PATH_MAX as usize).unwrap_or_default();
-        match ends_on_node(&path) {
-            true => {
-                let reply = data_reply(unique, &[hidden_path(target).as_bytes()]);
-                reply_with_link(shared, (tid, pid), &call, &path, reply);
-            }
-            false => shared.files.reply(&data_reply(unique, &[target.as_bytes()])),
+    let path_of =
+        |call: &CurrentCall| memory::read_string(tid, path_argument(call)?, libc::PATH_MAX as usize).ok();
+    let reply = |target: String| data_reply(request.unique, &[target.as_bytes()]);
+    match current_call(tid).and_then(|call| Some((path_of(&call)?, call))) {
+        Some((path, call)) if ends_on_node(&path) => {
+            reply_with_link(shared, (tid, pid), &call, &path, reply(hidden_path(target)));
         }
-    }));
-    Outcome::Later
+        _ => shared.files.reply(&reply(target)),
+    }
+}
+
+/// Returns whether the node's procfs shows the blocked thread `tid` the same name for its descriptor `number` as home
+/// would. That holds for a file of home's tree, unless another thread can replace the descriptor.
+pub(super) fn has_right_name(shared: &Shared, (tid, pid): (Pid, Pid), number: u32) -> bool {
+    let is_alone = (shared.guests.lock().process(pid))
+        .is_some_and(|process| process.threads == [tid] && !process.shares_descriptors);
+    is_alone
+        && inode_of(shared, tid, &MagicLink::Descriptor(number).entry())
+            .is_some_and(|inode| inode & RESERVED_BITS == 0)
 }
 
 /// Answers a guest's lookup of its own `/proc/PID`, if it has made one before. The directory lasts as long as
