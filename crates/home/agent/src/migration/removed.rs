@@ -85,6 +85,7 @@ pub(super) fn guests_file(
 /// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
 /// `/proc/PID/maps`.
 pub(crate) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
+    let inode = session.files.tree.resolve_placeholder(inode);
     if !session.confinement.view().is_plain() {
         return session.files.tree.find_mapped(as_path(path), inode);
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use afield_abi::fuse::ROOT_INODE;
+use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Pid};
 use rustix::fs::{Mode, OFlags, Statx};
 
@@ -100,6 +101,17 @@ impl Tree {
     pub fn inode_shown(&self, device: u64, inode: u64) -> u64 {
         let [major, minor] = [rustix::fs::major(device), rustix::fs::minor(device)].map(u64::from);
         self.devices.inode(major << 32 | minor, inode)
+    }
+
+    /// Corrects an inode number from the node's `/proc`. After a deferred creation, that shows the inode's ID until the
+    /// first `stat`.
+    pub fn resolve_placeholder(&self, number: u64) -> u64 {
+        match self.inodes.get(number) {
+            Ok(inode) if number & ASSIGNED != 0 => {
+                self.devices.inode(inode.identity.device, inode.identity.inode)
+            }
+            _ => number,
+        }
     }
 
     /// Returns true if `name` is the last path component of any mount point at home. Directory entries with

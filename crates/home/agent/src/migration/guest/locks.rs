@@ -36,6 +36,7 @@ impl Migration<'_> {
             .retain(|lock| lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == Some(Pid::current()));
         for descriptor in &guest.spawn.descriptors {
             if let Inherited::File { inode, flags, .. } = descriptor.object
+                && let inode = self.source.files.tree.resolve_placeholder(inode)
                 && locks.iter().any(|lock| lock.inode == inode)
             {
                 let name = format!("descriptor {}", descriptor.number);

@@ -108,7 +108,8 @@ impl Migration<'_> {
         }
 
         let is_kept = |(file, number): (&MappedFile, &i32)| {
-            (!file.memory && restore_spec.locked.contains(&file.inode)).then_some(*number)
+            let inode = self.source.files.tree.resolve_placeholder(file.inode);
+            (!file.memory && restore_spec.locked.contains(&inode)).then_some(*number)
         };
         let kept = image.files.iter().zip(&files).filter_map(is_kept).collect();
         let mut count = 0;

@@ -21,7 +21,7 @@ pub struct Identity {
     pub mount: u64,
     /// The file system's device number, with the major number in the upper 32 bits.
     pub device: u64,
-    pub(super) inode: u64,
+    pub inode: u64,
     pub(super) birth_seconds: i64,
     pub(super) birth_nanoseconds: u32,
     /// The file type: the `S_IFMT` bits of the mode.
