@@ -170,6 +170,20 @@ fn layers_allow_deferral_except_above_protected_paths() {
     arena.expect_clean();
 }
 
+#[test]
+fn a_job_that_can_run_again_changes_names_beyond_path_max() {
+    let Some(mut arena) = arena() else { return };
+    let descend = "for (('x' x 200) x 25) { -d or mkdir; chdir \\$_ or die }";
+    arena.prepare(&format!("perl -e \"{descend} mkdir 'old'\""));
+
+    for change in ["rename 'old', 'new'", "rmdir 'new'"] {
+        let script = format!("exec perl -e \"{descend} {change} or die\"");
+        arena.run(&job(&arena, "--retry 1", &script)).expect_exit(0);
+    }
+    arena.prepare("rm -r xxx*");
+    arena.expect_clean();
+}
+
 /// Python that creates, renames and removes 20 files and directories, as compilers do with their temporary ones.
 const TEMPORARY_FILES: &str = r#"
 import os

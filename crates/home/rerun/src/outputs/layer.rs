@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -68,6 +68,13 @@ impl<F> fmt::Debug for TrackingLayer<F> {
 impl<F: Fn(Pid) -> Option<Arc<Tracker>>> TrackingLayer<F> {
     fn tracker(&self, next: Next<'_>) -> Option<Arc<Tracker>> {
         self.0(next.pid()).filter(|tracker| tracker.is_active())
+    }
+
+    /// Also returns the path of `entry`. One that exceeds `PATH_MAX` rules a rerun out, but must not fail the change.
+    fn tracker_at(&self, next: Next<'_>, entry: &Entry<'_>) -> Option<(Arc<Tracker>, PathBuf)> {
+        let tracker = self.tracker(next)?;
+        let path = tracker.update(|_| Ok(next.entry_path(entry)?))?;
+        Some((tracker, path))
     }
 
     /// Runs a change to the size or attributes of `file`.
@@ -180,10 +187,10 @@ impl<F: Fn(Pid) -> Option<Arc<Tracker>> + Send + Sync> Layer for TrackingLayer<F
     }
 
     fn remove(&self, next: Next<'_>, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
-        let Some(tracker) = self.tracker(next) else {
+        let Some((tracker, path)) = self.tracker_at(next, entry) else {
             return next.remove(entry, flags);
         };
-        let (path, status) = (next.entry_path(entry)?, Status::new(next.stat_entry(entry)?));
+        let status = Status::new(next.stat_entry(entry)?);
 
         // rustc unlinks the lost run's file just before it renames the new one, which readers could notice.
         let is_needed =
@@ -202,10 +209,10 @@ impl<F: Fn(Pid) -> Option<Arc<Tracker>> + Send + Sync> Layer for TrackingLayer<F
     }
 
     fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
-        let Some(tracker) = self.tracker(next) else {
+        let Some((tracker, old)) = self.tracker_at(next, from) else {
             return next.rename(from, to, flags);
         };
-        let (old, status) = (next.entry_path(from)?, Status::new(next.stat_entry(from)?));
+        let status = Status::new(next.stat_entry(from)?);
         // The reference keeps the inode number from being reused.
         let replaced = match next.lookup(to) {
             Err(Errno::NOENT) => None,
