@@ -95,6 +95,26 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
 }
 
 #[test]
+fn without_delegation_a_job_gets_its_errors_itself() {
+    let Some(mut arena) = arena() else { return };
+    arena.start_delay(Duration::from_millis(1));
+    let mut writer = job(
+        &arena,
+        "",
+        "mkdir d; n=0; while echo > d/$n; do n=$((n + 1)); done",
+    );
+    writer
+        .environment
+        .push(("AFIELD_FILES_SHORTCUTS_OFF".into(), "delegation".into()));
+
+    let writer = arena.start(&writer);
+    arena.prepare("until [ -e d/20 ]; do sleep 0.01; done; chmod a-w d");
+    writer.wait().expect_exit(0);
+    arena.prepare("chmod u+w d");
+    arena.expect_clean();
+}
+
+#[test]
 fn written_data_is_read_back_on_the_node() {
     let Some(mut arena) = arena() else { return };
     let program = r#"

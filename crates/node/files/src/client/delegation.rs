@@ -18,14 +18,16 @@ use crate::lock_leases::Decision;
 use crate::table::Entry;
 
 impl Client {
-    /// Returns the caller, with the scope that is in effect, if it may defer anything.
+    /// Returns the caller, if it may defer anything.
     pub(super) fn deferring_caller(&self, exchange: &Exchange<'_, '_>) -> Option<Caller> {
-        let mut caller = exchange.context.caller?;
-        if caller.scope == Scope::Delegation && !self.uses(Shortcut::Delegation) {
-            caller.scope = Scope::Files;
-        }
-        (caller.scope != Scope::Nothing && self.has_service_credentials(&exchange.request.header))
-            .then_some(caller)
+        let caller = exchange.context.caller?;
+        // Users switch delegation off because others change the job's directories, which fails any deferred request.
+        let may_defer = match caller.scope {
+            Scope::Nothing => false,
+            Scope::Delegation => self.uses(Shortcut::Delegation),
+            Scope::Files | Scope::OwnNames => true,
+        };
+        (may_defer && self.has_service_credentials(&exchange.request.header)).then_some(caller)
     }
 
     /// Answers an `access` that the mode of a held file allows its owner.

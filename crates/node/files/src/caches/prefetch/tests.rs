@@ -1,4 +1,3 @@
-
 use afield_abi::fuse::EntryReply;
 use zerocopy::FromBytes;
 
