@@ -4,8 +4,7 @@
 //! from the same caller through the same open file.
 //!
 //! A write is held back briefly instead of being sent ([`Writer::hold_frame`]), and writes that follow within
-//! `COALESCE_INTERVAL` are appended to it. No other frame can overtake the held write. Holding it also saves
-//! the caller from waiting for the socket, which takes longer than all other work on the request.
+//! `COALESCE_INTERVAL` are appended to it. No other frame can overtake the held write.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -93,7 +92,7 @@ impl WriteCoalescer {
         Head::of(request).is_some()
     }
 
-    /// Queues the [accepted](Self::accepts) request `bytes` to be sent to home shortly. Returns true if it was merged
+    /// [Holds](Writer::hold_frame) the [accepted](Self::accepts) request `bytes`. Returns true if it was merged
     /// into the previous one.
     ///
     /// # Errors
@@ -197,6 +196,7 @@ mod tests {
                 true => drop(self.joined.send(&self.writer, &bytes, self.now).unwrap()),
                 false => self.other(&bytes),
             }
+            self.writer.schedule_held();
         }
 
         fn write(&mut self, handle: u64, offset: u64, data: &[u8]) {

@@ -1,153 +1,163 @@
-//! Delays an outgoing frame briefly so that more data can be merged into it.
+//! Holds outgoing frames back briefly, so that they share one write to the socket, and so that more data can be merged into
+//! the last one.
 //!
-//! Writing any other frame sends the delayed one first, so the order of frames is unchanged. If no other
-//! frame is written, the delayed one is sent after [a short delay](DELAY_MAX).
+//! Writing any other frame sends the held ones first, so the order of frames is unchanged. Holding a frame never waits for
+//! the socket: what accumulates during one write goes out with the next.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_linux::lock;
+use afield_meter::LockTime;
 
 use crate::frame::Frame;
 
-/// Maximum time that a frame is delayed so that more data can be merged into it.
-pub const DELAY_MAX: Duration = Duration::from_millis(1);
+/// Maximum time for which a [scheduled](Coalescer::schedule) frame is held.
+const DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// How long the frame coalescer's background thread keeps polling while it has nothing to send. After that,
-/// the thread sleeps until a new frame wakes it, which costs about as much as one poll.
+/// How long the background thread keeps polling while it has nothing to send. After that, it sleeps until a new frame
+/// wakes it, which costs about as much as one poll.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// Briefly delays one outgoing frame so that more data can be merged into it. A background thread sends the
-/// frame when the delay expires.
+/// Maximum total size of the held frames.
+const HELD_BYTES_MAX: usize = 128 << 10;
+
+static SENDING_TIME: LockTime = LockTime::new("sending file requests");
+
+/// The held frames of one link.
 #[derive(Debug, Default)]
 pub struct Coalescer {
-    /// Whether a frame is being delayed for coalescing. Modified only under the `state` lock.
-    has_frame: AtomicBool,
+    /// Whether frames are held or being sent. Modified only under the `state` lock.
+    has_frames: AtomicBool,
+    /// Held while frames are sent, so that no other frame overtakes them. Locked before `state`.
+    sending: Mutex<()>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The delayed outgoing frame and the time at which its delay began. More data can be merged into the
-    /// frame until it is sent.
-    held: Option<(Frame, Instant)>,
-    /// Whether the thread that sends delayed frames has been started.
+    held: Vec<Frame>,
+    held_bytes: usize,
+    /// When the background thread sends them.
+    due: Option<Instant>,
     has_flusher: bool,
-    /// Whether the thread that sends delayed frames is sleeping without a timeout. If so, it must be woken
-    /// when the next frame is delayed.
+    /// Whether that thread sleeps without a timeout.
     sleeps: bool,
-    /// Coalescing has been shut down; no more frames are accepted.
-    stopped: bool,
+    is_ended: bool,
 }
 
 impl Coalescer {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
-    /// Returns true if a frame is being delayed so that more data can be merged into it.
-    pub fn has_frame(&self) -> bool {
-        self.has_frame.load(Ordering::SeqCst)
-    }
-
-    /// Sends the frame that is being delayed for coalescing, if any. Concurrent callers block until it has
-    /// been sent.
-    pub fn release(&self, send: impl FnOnce(Frame)) {
-        if self.has_frame.load(Ordering::SeqCst) {
-            self.release_locked(&mut self.lock(), send);
+    /// Passes the held frames, if any, to `send`. Concurrent callers block until they have been sent.
+    pub fn release(&self, send: impl FnOnce(&[Frame])) {
+        if !self.has_frames.load(Ordering::SeqCst) {
+            return;
         }
+
+        let (_sending, _time) = (lock(&self.sending), SENDING_TIME.held());
+        let frames = {
+            let mut state = lock(&self.state);
+            (state.held_bytes, state.due) = (0, None);
+            std::mem::take(&mut state.held)
+        };
+        send(&frames);
+
+        let state = lock(&self.state);
+        self.has_frames.store(!state.held.is_empty(), Ordering::SeqCst);
     }
 
-    /// Sends the frame that is being delayed for coalescing, if any. The caller holds the `state` lock
-    /// throughout, so no other thread's frame can overtake this one.
-    fn release_locked<T>(&self, state: &mut State, send: impl FnOnce(Frame) -> T) -> Option<T> {
-        let (frame, _) = state.held.take()?;
-        let sent = send(frame);
-        self.has_frame.store(false, Ordering::SeqCst);
-        Some(sent)
-    }
-
-    /// Merges more data into the delayed outgoing frame by calling `extend` on it. Returns false if no frame
-    /// is delayed, or if `extend` returns false because it added nothing.
+    /// Lets `extend` append data to the last held frame. Returns false if there is none, or if `extend` does.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
-        if !self.has_frame.load(Ordering::SeqCst) {
+        let state = &mut *lock(&self.state);
+        let Some(frame) = state.held.last_mut() else {
             return false;
-        }
-        match &mut self.lock().held {
-            Some((frame, _)) => extend(frame),
-            None => false,
-        }
+        };
+
+        let before = frame.payload.len();
+        let is_extended = extend(frame);
+        state.held_bytes += frame.payload.len().saturating_sub(before);
+        is_extended
     }
 
-    /// Delays an outgoing frame so that more data can be merged into it. Only one frame can wait, so any
-    /// earlier one is first passed to `send`. Returns `Err(frame)` if the thread that sends delayed frames is
-    /// not running.
-    pub fn hold(&self, frame: Frame, send: impl FnOnce(Frame)) -> Result<(), Frame> {
-        let mut state = self.lock();
-        if !state.has_flusher || state.stopped {
+    /// Holds a frame until the next [`release`](Self::release). Returns it if the caller must send it.
+    pub fn hold(&self, frame: Frame) -> Result<(), Frame> {
+        let mut state = lock(&self.state);
+        let bytes = state.held_bytes + size_of::<Frame>() + frame.payload.len();
+        if !state.has_flusher || state.is_ended || bytes > HELD_BYTES_MAX {
             return Err(frame);
         }
-        self.release_locked(&mut state, send);
-        state.held = Some((frame, Instant::now()));
-        self.has_frame.store(true, Ordering::SeqCst);
-        if state.sleeps {
-            self.changed.notify_one();
-        }
+
+        state.held.push(frame);
+        state.held_bytes = bytes;
+        self.has_frames.store(true, Ordering::SeqCst);
         Ok(())
     }
 
-    /// Starts the thread that sends delayed frames; call only once. When a frame's coalescing delay expires,
-    /// the thread passes the frame to `send`. The result of `send` is dropped only after the coalescer's lock
-    /// is released.
-    pub fn start_flusher<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
+    /// Makes the background thread release the held frames shortly.
+    pub fn schedule(&self) {
+        let mut state = lock(&self.state);
+        if state.held.is_empty() || state.due.is_some() {
+            return;
+        }
+
+        state.due = Some(Instant::now() + DELAY_MAX);
+        let sleeps = state.sleeps;
+        drop(state);
+        if sleeps {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Starts the background thread, which passes due frames to `send`. Call only once.
+    pub fn start_flusher(self: &Arc<Self>, send: impl Fn(&[Frame]) + Send + 'static) -> io::Result<()> {
         let hold = Arc::clone(self);
         std::thread::Builder::new()
             .name("frame flusher".to_owned())
             .stack_size(256 << 10)
-            .spawn(move || hold.run_flusher(send))?;
-        self.lock().has_flusher = true;
+            .spawn(move || {
+                while hold.wait_until_due() {
+                    hold.release(&send);
+                }
+            })?;
+        lock(&self.state).has_flusher = true;
         Ok(())
     }
 
-    /// Disables frame coalescing, and stops the background thread that sends delayed frames.
+    /// Refuses further frames, and stops the background thread.
     pub fn end(&self) {
-        self.lock().stopped = true;
+        lock(&self.state).is_ended = true;
         self.changed.notify_one();
     }
 
-    fn run_flusher<T>(&self, send: impl Fn(Frame) -> T) {
-        let mut state = self.lock();
-        let mut last = Instant::now();
-        while !state.stopped {
-            let left = match &state.held {
-                Some((_, since)) => {
-                    last = *since;
-                    DELAY_MAX.saturating_sub(since.elapsed())
+    pub fn is_ended(&self) -> bool {
+        lock(&self.state).is_ended
+    }
+
+    /// Returns false once the coalescer has ended.
+    fn wait_until_due(&self) -> bool {
+        let (mut state, mut busy_at) = (lock(&self.state), Instant::now());
+        while !state.is_ended {
+            let now = Instant::now();
+            let timeout = match state.due {
+                Some(due) if due <= now => return true,
+                Some(due) => {
+                    busy_at = now;
+                    due - now
                 }
-                None if last.elapsed() < IDLE_TIMEOUT => DELAY_MAX,
-                None => {
-                    state.sleeps = true;
-                    state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
-                    state.sleeps = false;
-                    continue;
-                }
+                None if now < busy_at + IDLE_TIMEOUT => DELAY_MAX,
+                None => Duration::MAX,
             };
-            match left.is_zero() {
-                true => {
-                    let sent = self.release_locked(&mut state, &send);
-                    drop(state);
-                    drop(sent);
-                    state = self.lock();
-                }
-                false => {
-                    let woken = self.changed.wait_timeout(state, left);
-                    state = woken.unwrap_or_else(PoisonError::into_inner).0;
-                }
-            }
+
+            state.sleeps = timeout == Duration::MAX;
+            (state, _) = self
+                .changed
+                .wait_timeout(state, timeout)
+                .unwrap_or_else(PoisonError::into_inner);
+            state.sleeps = false;
         }
+        false
     }
 }
 
@@ -166,51 +176,63 @@ mod tests {
         }
     }
 
+    fn payloads(frames: &[Frame]) -> Vec<u8> {
+        frames
+            .iter()
+            .map(|frame| &frame.payload[..])
+            .collect::<Vec<_>>()
+            .join(&b' ')
+    }
+
     /// Returns a `Coalescer` that accepts frames but has no flush thread.
     fn hold() -> Coalescer {
         let hold = Coalescer::default();
-        hold.lock().has_flusher = true;
+        lock(&hold.state).has_flusher = true;
         hold
     }
 
     #[test]
-    fn held_frame_is_extended_and_flushed_before_the_next() {
-        let hold = hold();
-        let mut sent: Vec<Vec<u8>> = Vec::new();
-        assert!(!hold.extend(|_| true));
-        hold.hold(frame(b"a"), |_| panic!("nothing was held")).unwrap();
-        for more in [b"b", b"c"] {
-            assert!(hold.extend(|frame| {
-                frame.payload.extend_from_slice(more);
-                true
-            }));
-        }
-        assert!(!hold.extend(|_| false));
-        hold.hold(frame(b"d"), |frame| sent.push(frame.payload)).unwrap();
-        hold.release(|frame| sent.push(frame.payload));
-        hold.release(|frame| sent.push(frame.payload));
-        assert_eq!(sent, [b"abc".to_vec(), b"d".to_vec()]);
+    fn frames_that_arrive_during_a_write_share_the_next() {
+        let (hold, mut sent) = (hold(), Vec::new());
+        let append = |frame: &mut Frame| {
+            frame.payload.push(b'+');
+            true
+        };
+        hold.hold(frame(b"a")).unwrap();
+        hold.release(|frames| {
+            assert!(!hold.extend(append));
+            hold.hold(frame(b"b")).unwrap();
+            hold.hold(frame(b"c")).unwrap();
+            sent.push(payloads(frames));
+        });
+
+        assert!(hold.extend(append));
+        hold.release(|frames| sent.push(payloads(frames)));
+        hold.release(|frames| sent.push(payloads(frames)));
+        assert_eq!(sent, [&b"a"[..], b"b c+"]);
     }
 
     #[test]
-    fn frames_are_not_held_without_a_flusher() {
-        let refused = Coalescer::default().hold(frame(b"a"), |_| ());
-        assert_eq!(refused.unwrap_err().payload, b"a");
-        let hold = hold();
+    fn frames_are_not_held_without_a_flusher_or_room() {
+        assert_eq!(Coalescer::default().hold(frame(b"a")).unwrap_err().payload, b"a");
+        let (hold, half) = (hold(), vec![0; HELD_BYTES_MAX / 2]);
+        assert!(hold.hold(frame(&half)).is_ok() && hold.hold(frame(&half)).is_err());
         hold.end();
-        assert!(hold.hold(frame(b"a"), |_| ()).is_err());
+        assert!(hold.hold(frame(b"a")).is_err());
     }
 
     #[test]
-    fn held_frame_is_flushed_and_the_thread_exits() {
+    fn a_scheduled_frame_is_flushed_and_the_thread_exits() {
         let hold = Arc::new(Coalescer::default());
         let (sender, heard) = channel();
-        hold.start_flusher(move |frame| sender.send(frame.payload))
+        hold.start_flusher(move |frames| sender.send(payloads(frames)).unwrap())
             .unwrap();
         for payload in [b"a", b"b"] {
-            hold.hold(frame(payload), |_| ()).unwrap();
+            hold.hold(frame(payload)).unwrap();
+            hold.schedule();
             assert_eq!(heard.recv().unwrap(), payload);
         }
+
         hold.end();
         // The sender is dropped when the thread exits.
         assert!(heard.recv().is_err());

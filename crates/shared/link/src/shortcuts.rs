@@ -59,7 +59,7 @@ shortcuts! {
     Delegation "delegation",
     /// Answers `fstat` of a new file, whose inode home has made in advance.
     SpareInodes "spare-inodes",
-    /// Grants the locks of a file that nobody else has open.
+    /// Grants the locks of a file that no other process has open.
     LockLeases "lock-leases",
     /// Sends a change to the attributes of an open file like its writes.
     AttributesBehind "attributes-behind",

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use thiserror::Error;
 
-use crate::carrier::{Carrier, CarrierError, CloseReason, LinkEvent, Status};
+use crate::carrier::{Carrier, CarrierError, CloseReason, LinkEvent, Push, Status};
 use crate::coalesce::Coalescer;
 use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Head, Kind};
 use crate::piggyback::{FrameHooks, Piggyback, ReplyContext};
@@ -302,8 +302,7 @@ struct WriterShared {
     write_lock: Mutex<()>,
     /// Hook that supplies pending updates, such as cache invalidations, to send before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
-    /// Holds an outgoing frame that is briefly delayed so that more data can be appended. The delayed frame
-    /// is sent before any later frame.
+    /// The frames that are written before any other.
     held: Arc<Coalescer>,
 }
 
@@ -354,44 +353,67 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
 
-    /// Sends a frame after a short delay, during which it can [be extended](Self::extend_held).
-    ///
-    /// The frame is sent after one millisecond, or sooner if another frame is written, so the order is
-    /// preserved. If the delayed send fails, the caller gets no error, as with any frame in flight.
+    /// Gives a frame its place in the order without writing it yet, so that it can [be extended](Self::extend_held) or share
+    /// a write with others. The caller must then [send](Self::send_held) or [schedule](Self::schedule_held) it.
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
-        match self.shared.held.hold(frame, |frame| self.write_held(&frame)) {
+        match self.shared.held.hold(frame) {
             Ok(()) => Ok(()),
             Err(Frame { kind, id, payload }) => self.write_frame(kind, id, &[&payload]),
         }
     }
 
-    /// Lets the callback `extend` append data to a delayed outgoing frame. The link can delay one frame
-    /// briefly, to coalesce small writes. Returns true if there is such a frame and it was extended.
+    /// Writes the held frames. Fails if any could not be written, even in another thread.
+    pub fn send_held(&self) -> Result<(), LinkError> {
+        self.shared
+            .held
+            .release(|frames| self.write_held(frames, Push::Now));
+        match self.shared.held.is_ended() {
+            true => Err(LinkError::Unsendable),
+            false => Ok(()),
+        }
+    }
+
+    /// Writes the held frames after a millisecond, or with the next other frame.
+    pub fn schedule_held(&self) {
+        self.shared.held.schedule();
+    }
+
+    /// Lets `extend` append data to the last held frame. Returns true if there is one and it was extended.
     pub fn extend_held(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         self.shared.held.extend(extend)
     }
 
-    /// Returns true if an outgoing frame is being delayed so that more data can be appended.
-    pub fn holds(&self) -> bool {
-        self.shared.held.has_frame()
-    }
-
-    /// Allows the link to delay an outgoing frame so that more data can be appended. This starts the thread
-    /// that sends delayed frames. Before this call, no frame is delayed.
+    /// Starts the thread that writes scheduled frames. Before this call, no frame is held.
     pub fn start_holding(&self) -> io::Result<()> {
         let shared = Arc::downgrade(&self.shared);
-        self.shared.held.start_flusher(move |frame| {
-            let writer = shared.upgrade().map(|shared| Self { shared });
-            if let Some(writer) = &writer {
-                writer.write_held(&frame);
+        self.shared.held.start_flusher(move |frames| {
+            if let Some(shared) = shared.upgrade() {
+                Self { shared }.write_held(frames, Push::Now);
             }
-            writer
         })
     }
 
-    fn write_held(&self, frame: &Frame) {
-        // A failure means that the link is dead, which its reader will report.
-        let _ = self.write_now(Class::Ordered, frame.kind, frame.id, &[&frame.payload], None);
+    fn write_held(&self, frames: &[Frame], last: Push) {
+        for (count, frame) in (1..).zip(frames) {
+            let push = if count == frames.len() {
+                last
+            } else {
+                Push::WithNext
+            };
+            // The link is dead, which its reader will report.
+            if self
+                .write_now(
+                    (Class::Ordered, push),
+                    frame.kind,
+                    frame.id,
+                    &[&frame.payload],
+                    None,
+                )
+                .is_err()
+            {
+                return self.shared.held.end();
+            }
+        }
     }
 
     /// Installs the hook that supplies pending updates, such as cache invalidations, to send before each
@@ -443,13 +465,15 @@ impl Writer {
         parts: &[&[u8]],
         answer: Option<ReplyContext<'a>>,
     ) -> Result<(), LinkError> {
-        self.shared.held.release(|frame| self.write_held(&frame));
-        self.write_now(class, kind, id, parts, answer)
+        self.shared
+            .held
+            .release(|frames| self.write_held(frames, Push::WithNext));
+        self.write_now((class, Push::Now), kind, id, parts, answer)
     }
 
     fn write_now<'a>(
         &'a self,
-        class: Class,
+        how: (Class, Push),
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
@@ -462,7 +486,7 @@ impl Writer {
         let pair = match &*self.shared.socket {
             Socket::Carried(carrier) => {
                 return carrier
-                    .write_with_hooks(class, kind, id, parts, around)
+                    .write_with_hooks(how, kind, id, parts, around)
                     .map_err(send_error);
             }
             Socket::Unix(pair) => pair,

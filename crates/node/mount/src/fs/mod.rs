@@ -316,7 +316,11 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
 /// must hold the `serving` lock.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(request) = Request::parse(bytes) {
-        answer(shared, request);
+        complete(
+            shared,
+            (request.opcode, request.header.unique),
+            serve_one(shared, request),
+        );
     }
 }
 
@@ -326,9 +330,22 @@ fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     serve_held(shared, bytes);
 }
 
-fn answer(shared: &Arc<Shared>, request: Request<'_>) {
-    let unique = request.header.unique;
-    match serve_one(shared, request) {
+/// Makes the system calls that serving a request has left. They need no turn.
+fn complete(shared: &Arc<Shared>, (opcode, unique): (Opcode, u64), outcome: Result<Outcome, Errno>) {
+    use Opcode::{Access, Open, OpenDirectory, Read, Release, SetLock, SetLockWait};
+
+    // Requests for which no guest waits can share a write with later ones.
+    let is_awaited = match opcode {
+        Release => shared.files.home.has_locks(),
+        Access | Open | OpenDirectory | Read | SetLock | SetLockWait => true,
+        _ => matches!(outcome, Ok(Outcome::Later)),
+    };
+    match is_awaited {
+        true => home::send_held(shared),
+        false => shared.writer.schedule_held(),
+    }
+
+    match outcome {
         Ok(Outcome::Reply(reply)) => shared.files.reply(&reply),
         Ok(Outcome::Later) => {}
         Err(errno) => shared.files.reply(&error_reply(unique, errno)),

@@ -15,7 +15,7 @@ use afield_meter::LockTime;
 use rustix::io::Result;
 use tracing::debug;
 
-use super::{REQUEST_BYTES, RESERVED_BITS, Request, answer, error_reply, header_of, home, proc};
+use super::{REQUEST_BYTES, RESERVED_BITS, Request, complete, error_reply, header_of, home, proc, serve_one};
 use crate::session::{self, Shared};
 
 /// A compiler causes a twentieth of its own CPU time here. The rest is a reserve for bursts.
@@ -171,11 +171,15 @@ fn serve_request(shared: &Arc<Shared>, request: Request<'_>, ticket: Ticket<'_>)
         false => Some(ticket),
     };
 
-    if let Some(ticket) = ticket {
-        ticket.wait(header.unique);
-        let (_serving, _time) = (lock(&files.serving), SERVING_TIME.held());
-        if !files.mapped.hold(shared, &request) {
-            answer(shared, request);
-        }
+    let Some(ticket) = ticket else { return };
+    ticket.wait(header.unique);
+    let (turn, opcode) = (
+        (lock(&files.serving), SERVING_TIME.held(), ticket),
+        request.opcode,
+    );
+    if !files.mapped.hold(shared, &request) {
+        let outcome = serve_one(shared, request);
+        drop(turn);
+        complete(shared, (opcode, header.unique), outcome);
     }
 }

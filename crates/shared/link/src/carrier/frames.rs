@@ -12,6 +12,14 @@ use crate::invalidation;
 use crate::piggyback::FrameHooks;
 use crate::resume::Class;
 
+/// When a frame is passed to the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Push {
+    Now,
+    /// The caller is about to write another frame.
+    WithNext,
+}
+
 impl Carrier {
     /// Sends a frame whose payload is the concatenation of `parts`. Blocks until the send queue has space or
     /// the home-node session ends.
@@ -26,7 +34,7 @@ impl Carrier {
             piggyback: None,
             answer: None,
         };
-        self.write_with_hooks(class, kind, id, parts, around)
+        self.write_with_hooks((class, Push::Now), kind, id, parts, around)
     }
 
     /// Sends a frame like `write_frame`, with extra frames immediately before and after it. The callbacks in
@@ -34,7 +42,7 @@ impl Carrier {
     /// queue's size limit.
     pub(crate) fn write_with_hooks(
         &self,
-        class: Class,
+        (class, push): (Class, Push),
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
@@ -50,6 +58,10 @@ impl Carrier {
             self.shared.poll_acknowledgements();
         }
         let mut inner = self.shared.lock();
+        if !inner.core.has_capacity(class, length) {
+            // Earlier frames may be waiting for this one.
+            self.shared.pump(&mut inner);
+        }
         let mut waited = false;
         loop {
             if let Some(over) = &inner.close_reason {
@@ -74,7 +86,9 @@ impl Carrier {
         {
             inner.core.send(class, Kind::Probe, id, &[])?;
         }
-        self.shared.pump(&mut inner);
+        if push == Push::Now {
+            self.shared.pump(&mut inner);
+        }
         if waited && inner.blocked && !inner.writer_is_polling {
             self.shared.wake();
         }

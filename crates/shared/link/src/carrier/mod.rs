@@ -39,6 +39,7 @@ use crate::preamble::SessionId;
 use crate::resume::handshake::Handshake;
 use crate::resume::proof::{ConnectionParameters, Nonce, Secret};
 use crate::resume::{Class, Core, Limits, Phase, ProtocolError, Time, Traffic};
+pub(crate) use frames::Push;
 pub use handshake::HandshakeError;
 use handshake::run_handshake;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ReplyHeader;
-use afield_files::{Client, Event, Treatment};
+use afield_files::{Client, Context, Event, Question, Treatment};
 use afield_fuse::turns::Ticket;
 use afield_fuse::write_coalescing::WriteCoalescer;
 use afield_link::shortcuts::Shortcut;
@@ -16,7 +16,7 @@ use tracing::debug;
 use zerocopy::FromBytes;
 
 use super::Home;
-use crate::fs::{Request, error_reply, header_of, lock, serve_again};
+use crate::fs::{Outcome, Request, error_reply, header_of, lock, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
@@ -24,7 +24,7 @@ static CLIENT_TIME: LockTime = LockTime::new("file client");
 /// The thread that sends the requests which an input leaves for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sending {
-    /// The calling thread, which serves a request of the kernel. The reply follows, and is `EIO` if sending fails.
+    /// The calling thread, which serves a request of the kernel, once its turn is over. The reply is `EIO` if sending fails.
     Request,
     /// The calling thread.
     Now,
@@ -35,7 +35,7 @@ pub enum Sending {
 /// The state of sending the client's requests.
 #[derive(Debug, Default)]
 pub struct Sender {
-    /// Held from taking requests until they are written, which keeps them in order. True if a request could not be
+    /// Held from taking requests until the link has them, which keeps them in order. True if a request could not be
     /// sent since the last request of the kernel.
     has_failed: Mutex<bool>,
     coalescer: WriteCoalescer,
@@ -68,6 +68,40 @@ pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut C
     result
 }
 
+/// Gives the client a request of the kernel. Unless that has a question, the caller must [complete](crate::fs::complete) it.
+pub fn serve(
+    shared: &Arc<Shared>,
+    request: &mut Request<'_>,
+    context: &mut Context,
+) -> Result<Outcome, Question> {
+    let unique = request.header.unique;
+    let (question, (mut events, has_requests)) = feed(&shared.files.home, |client| {
+        client.handle_request(request, context)
+    });
+    let reply = events.pop_if(|event| {
+        matches!(event, Event::Reply { bytes, treatment: Treatment::Plain } if unique_of(bytes) == unique)
+    });
+
+    let has_failed = finish(shared, Sending::Request, (events, has_requests));
+    match reply {
+        Some(_) if has_failed => Ok(Outcome::Reply(error_reply(unique, Errno::EIO))),
+        Some(Event::Reply { bytes, .. }) => Ok(Outcome::Reply(bytes)),
+        _ => question.map_or(Ok(Outcome::Later), Err),
+    }
+}
+
+fn unique_of(reply: &[u8]) -> u64 {
+    ReplyHeader::read_from_prefix(reply).map_or(0, |(header, _)| header.unique)
+}
+
+/// Writes the requests that the link holds. If it is gone, fails all unanswered ones.
+pub fn send_held(shared: &Arc<Shared>) {
+    if let Err(error) = shared.writer.send_held() {
+        debug!("sending file requests: {error}");
+        super::disconnect(shared);
+    }
+}
+
 /// Answers a request if it is [local](Client::is_local). Otherwise returns its `ticket`.
 pub fn answer_locally<'a>(
     shared: &Arc<Shared>,
@@ -95,39 +129,45 @@ fn feed<T>(home: &Home, input: impl FnOnce(&mut Client) -> T) -> (T, Output) {
     (input(&mut client), (client.poll_events(), client.has_transmit()))
 }
 
-fn finish(shared: &Arc<Shared>, sending: Sending, (events, has_requests): Output) {
+/// Returns whether a request could not be sent.
+fn finish(shared: &Arc<Shared>, sending: Sending, (events, has_requests): Output) -> bool {
     let home = &shared.files.home;
     let mut has_failed = false;
     match sending {
         _ if !has_requests => {}
         Sending::Later => home.sender.wake(),
-        Sending::Request | Sending::Now => has_failed = flush(shared, sending),
+        Sending::Request => has_failed = flush(shared, sending),
+        Sending::Now => {
+            flush(shared, sending);
+            send_held(shared);
+        }
     }
     for event in events {
         carry_out(shared, event, has_failed);
     }
+    has_failed
 }
 
-/// Sends the client's requests. For [`Sending::Request`], returns whether any has failed, even in another thread.
+/// Passes the client's requests to the link. For [`Sending::Request`], returns whether any has failed, even in another thread.
 fn flush(shared: &Arc<Shared>, sending: Sending) -> bool {
     let home = &shared.files.home;
     let mut has_failed = lock(&home.sender.has_failed);
     let requests = home.client().poll_transmit();
     for request in requests {
-        if let Err(error) = send(shared, &request) {
+        let unique = header_of(&request).map_or(0, |header| header.unique);
+        if let Err(error) = send(shared, request) {
             debug!("sending a file request: {error}");
             *has_failed = true;
-            let unique = header_of(&request).map_or(0, |header| header.unique);
             step(shared, Sending::Later, |client| client.handle_unsent(unique));
         }
     }
     sending == Sending::Request && std::mem::take(&mut *has_failed)
 }
 
-fn send(shared: &Shared, request: &[u8]) -> Result<(), LinkError> {
+fn send(shared: &Shared, request: Vec<u8>) -> Result<(), LinkError> {
     let home = &shared.files.home;
-    let inode = header_of(request).map_or(0, |header| header.inode);
-    if !WriteCoalescer::accepts(request)
+    let inode = header_of(&request).map_or(0, |header| header.inode);
+    if !WriteCoalescer::accepts(&request)
         || home.retained.has(inode)
         || !home.client().uses(Shortcut::Coalescing)
     {
@@ -137,7 +177,7 @@ fn send(shared: &Shared, request: &[u8]) -> Result<(), LinkError> {
     if home
         .sender
         .coalescer
-        .send(&shared.writer, request, Instant::now())?
+        .send(&shared.writer, &request, Instant::now())?
     {
         home.client().count(Shortcut::Coalescing);
     }
@@ -148,8 +188,7 @@ fn carry_out(shared: &Arc<Shared>, event: Event, has_failed: bool) {
     let files = &shared.files;
     match (event, &files.contents) {
         (Event::Reply { bytes, .. }, _) if has_failed => {
-            let unique = ReplyHeader::read_from_prefix(&bytes).map_or(0, |(header, _)| header.unique);
-            files.reply(&error_reply(unique, Errno::EIO));
+            files.reply(&error_reply(unique_of(&bytes), Errno::EIO));
         }
         (Event::Reply { bytes, treatment }, _) => reply(shared, bytes, treatment),
         (Event::Retry(mut request), _) => {

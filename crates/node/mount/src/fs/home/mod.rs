@@ -24,7 +24,7 @@ use afield_linux::{Errno, Pid};
 use tracing::debug;
 
 use self::annotate::{mark_description_lock, mark_directory, truncates_read_only};
-pub(super) use self::driving::{Sending, answer_locally, start, step};
+pub(super) use self::driving::{Sending, answer_locally, send_held, start, step};
 pub use self::forgets::forget;
 use self::replies::Note;
 pub(super) use self::replies::replied;
@@ -239,16 +239,15 @@ impl Driver for Home {
         }
         self.retained.describe(&request, &mut context);
 
-        while let Some(question) = step(shared, Sending::Request, |client| {
-            client.handle_request(&mut request, &mut context)
-        }) {
-            match question {
-                Question::SeesResult => {
+        let outcome = loop {
+            match driving::serve(shared, &mut request, &mut context) {
+                Ok(outcome) => break outcome,
+                Err(Question::SeesResult) => {
                     context.sees_result = Some(tid.is_none_or(afield_linux::proc::has_program))
                 }
-                Question::Call => context.call = Some(call_kind(tid)),
+                Err(Question::Call) => context.call = Some(call_kind(tid)),
             }
-        }
+        };
 
         if let (Opcode::Release, Ok(ReleaseRequest { handle, .. })) = (request.opcode, request.record()) {
             files.proc.released(handle);
@@ -256,7 +255,7 @@ impl Driver for Home {
                 files.unmapped(header.inode);
             }
         }
-        Ok(Outcome::Later)
+        Ok(outcome)
     }
 }
 

@@ -26,7 +26,7 @@ use afield_abi::fuse::{
 };
 use afield_files::{Context, HomeReply};
 use afield_link::deferred::{assigned_id, is_deferred};
-use afield_link::frame::{FILE_ID, Kind};
+use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
 use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom};
@@ -220,26 +220,23 @@ impl RetainedFiles {
     ///
     /// The node stores the contents of some temporary files itself. A write to such a file is first applied
     /// on the node, and home normally receives the request without the data.
-    pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
-        let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
-        let whole = || {
-            shared
-                .writer
-                .write_frame(Kind::File, header.unique | FILE_ID, &[bytes])
-        };
+    pub(super) fn send(&self, shared: &Shared, bytes: Vec<u8>) -> Result<(), LinkError> {
+        let (header, body) = RequestHeader::read_from_prefix(&bytes).unwrap_or_default();
+        let (kind, id) = (Kind::File, header.unique | FILE_ID);
+        let whole = |payload| shared.writer.hold_frame(Frame { kind, id, payload });
         if header.opcode != Opcode::Write as u32 {
             self.expect(&header, body);
-            return whole();
+            return whole(bytes);
         }
 
         let (Some(file), Ok((mut record, data))) =
             (self.get(header.inode), WriteRequest::read_from_prefix(body))
         else {
-            return whole();
+            return whole(bytes);
         };
         let is_mirrored = lock(&file.is_mirrored);
         match file.write(&record, data) {
-            Ok(_) if *is_mirrored => whole(),
+            Ok(_) if *is_mirrored => whole(bytes),
             Ok((offset, size)) => {
                 if record.write_flags & write_flag::BEHIND == 0 {
                     let awaited = Awaited::Write(Arc::clone(&file), size);
@@ -254,7 +251,7 @@ impl RetainedFiles {
                 drop(is_mirrored);
                 self.spill(shared, header.inode)?;
                 self.release(shared, header.inode);
-                whole()
+                whole(bytes)
             }
         }
     }

@@ -557,22 +557,17 @@ fn look_up_unfollowed(
     let fuse_server = Arc::clone(shared);
     shared.with_memory(Box::new(move |_| {
         let is_known = || name == "cwd" && own::reads_known_directory(&fuse_server, tid, inode);
-        let reply = match is_last(name, tid, path) && !is_known() {
-            false => entry(header.unique, inode),
-            true => {
-                let request = Request {
-                    opcode,
-                    header,
-                    bytes: &mut bytes,
-                };
-                match fuse_server.files.home.request(&fuse_server, request) {
-                    Ok(Outcome::Reply(reply)) => reply,
-                    Ok(Outcome::Later) => return,
-                    Err(errno) => error_reply(header.unique, errno),
-                }
-            }
+        if !is_last(name, tid, path) || is_known() {
+            return fuse_server.files.reply(&entry(header.unique, inode));
+        }
+
+        let request = Request {
+            opcode,
+            header,
+            bytes: &mut bytes,
         };
-        fuse_server.files.reply(&reply);
+        let outcome = fuse_server.files.home.request(&fuse_server, request);
+        super::complete(&fuse_server, (opcode, header.unique), outcome);
     }));
 }
 
