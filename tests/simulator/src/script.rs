@@ -290,7 +290,7 @@ impl Author {
                 calls
             }
             20 | 21 => {
-                // What an installer does, in a directory that it has made.
+                // The calls of an installer, in a directory that it has made.
                 let [first, second, third] = NAMES.map(|name| format!("{new}/{name}"));
                 let mut calls = vec![Mkdir(new.into())];
                 for name in [&first, &second, &third] {

@@ -36,7 +36,7 @@ struct File {
     used_at: Instant,
 }
 
-/// What to do about a request for a lock.
+/// The treatment of a request for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
     /// No other lock can be in the way.
@@ -104,7 +104,7 @@ impl LockLeases {
         }
     }
 
-    /// Gives up the lease of `inode`, because another open file needs it. Returns true if home must be told.
+    /// Gives up the lease of `inode`, because another open file needs it. Returns true if home must be notified.
     pub fn end(&mut self, inode: u64) -> bool {
         let files = self.0.range_mut((inode, 0)..=(inode, u64::MAX));
         files

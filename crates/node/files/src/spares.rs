@@ -92,7 +92,7 @@ impl SpareInodes {
         }
     }
 
-    /// Drops all spares if one is too old. Returns true if home must be told.
+    /// Drops all spares if one is too old. Returns true if home must be notified.
     pub fn expire(&mut self, now: Instant) -> bool {
         if self
             .unused

@@ -80,7 +80,7 @@ const REMOVAL_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of events that are read from a socket at once, and of awaited removals.
 const EVENTS_MAX: usize = 4096;
 
-/// What a node may cache of a file, besides its attributes.
+/// The parts of a file that a node may cache, besides its attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelFile {
     /// Nothing, or a link's target.

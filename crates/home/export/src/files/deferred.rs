@@ -23,7 +23,7 @@ use super::inodes::Identity;
 use super::{CachePolicy, Result, Tree, sys, write_behind};
 
 /// Minimum number of free inodes that a file system needs for asynchronous file creation. In that mode, a
-/// node reports success to the guest before home has created the file. A node has at most 1,024 such
+/// node reports success to the guest before home has created the file. A node has at most 4,096 such
 /// creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
@@ -162,8 +162,7 @@ impl Deferral {
                 }
                 let is_cacheable =
                     entry.attributes_valid != 0 && (opcode != Opcode::Create || keeps_cache(rest));
-                if entry.entry_valid == 0 || !is_cacheable && !(opcode == Opcode::Create && appends(request))
-                {
+                if entry.entry_valid == 0 || !(is_cacheable || opcode == Opcode::Create && appends(request)) {
                     self.cache.invalidate(inode);
                 }
                 None

@@ -14,7 +14,7 @@ const BYTES_MAX: usize = 128 << 20;
 /// Maximum size of an extent, which bounds the cost of overwriting a part of it.
 const EXTENT_BYTES_MAX: usize = 64 << 10;
 
-/// What each file and extent counts for, besides its data.
+/// The size that each file and extent counts for, besides its data.
 const OVERHEAD_BYTES: usize = 128;
 
 /// Number of seconds after its last write for which a file is kept.
