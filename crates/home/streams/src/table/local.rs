@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use afield_home_sys::stream::ChannelId;
 use afield_home_sys::thread::lock;
 
-use super::{StreamTable, Streams, TRANSFERS_MIN};
+use super::{StreamTable, Streams};
 
 impl StreamTable {
     /// Updates the flow of `handle` with what concerns the other end of its channel. Call before reporting its state.
@@ -91,7 +91,7 @@ impl StreamTable {
 
 impl Streams {
     /// Records the peer's address for the [connected](Self::connected) TCP socket `handle`. If it is a guest's, both
-    /// ends start streaming at their next transfer, because each message would wait for home twice.
+    /// ends start streaming once each has made a transfer, because each message would wait for home twice.
     pub fn connected_to(&self, handle: u64, peer: SocketAddr) {
         let table = &mut *lock(&self.table);
         if !table.locals.contains_key(&peer) {
@@ -100,7 +100,7 @@ impl Streams {
 
         for (other, entry) in &mut table.entries {
             if *other == handle || entry.local == Some(peer) {
-                entry.transfers = TRANSFERS_MIN - 1;
+                entry.has_guest_peer = true;
             }
         }
     }

@@ -124,6 +124,8 @@ struct Entry {
     /// True if a guest has migrated off the node while it had this socket, pipe, terminal or file open.
     taken_along: bool,
     transfers: u32,
+    /// Whether this is a TCP socket whose other end is a guest's too.
+    has_guest_peer: bool,
     /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
     asked: u32,
     /// The ID of the node's latest I/O request on this open file. Home includes it in each state update, so

@@ -174,7 +174,7 @@ impl Streams {
 
         let begins = entry.own
             && !entry.wanted
-            && entry.transfers >= TRANSFERS_MIN
+            && entry.transfers >= if entry.has_guest_peer { 1 } else { TRANSFERS_MIN }
             && self.flows.load(Ordering::Acquire) < self.most_flows;
         if begins {
             entry.wanted = true;

@@ -10,7 +10,7 @@ use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams;
 use rustix::event::{Timespec, epoll};
 
-use super::{Holder, StreamTable, Streams};
+use super::{Holder, StreamTable, Streams, TRANSFERS_MIN};
 use crate::flow::{Guests, UpdateBuffer, unknown};
 use crate::output;
 
@@ -63,7 +63,11 @@ impl Streams {
                 // The event loop forwards the deferred requests.
                 self.wake_event_loop();
             }
-            if entry.asked > 0 {
+
+            // Until the ends are joined, the node cannot tell that a guest's close of the peer outdates its state.
+            let awaits_join =
+                entry.has_guest_peer && entry.transfers < TRANSFERS_MIN && flow.loopback.is_none();
+            if entry.asked > 0 || awaits_join {
                 // A guest that polls the stream meanwhile must ask again.
                 if happened {
                     streams::encode(notes.payload, unknown(handle, entry.after), &[]);
