@@ -121,7 +121,7 @@ fn usage_errors_are_reported() {
         125,
         "",
         &format!(
-            "afield: {}:3: unknown key `verbos`: expected one of on, spread, portable, fallback, stay, go, verbose, log, runtime_dir, agent, link, files, contents, layers, scheduling, node\n",
+            "afield: {}:3: unknown key `verbos`: expected one of on, spread, portable, fallback, stay, go, own, verbose, log, runtime_dir, agent, link, files, contents, layers, scheduling, node\n",
             file.display()
         ),
     );
@@ -149,7 +149,7 @@ fn guesses_work_or_name_the_right_command() {
         ("sh -c a;b", "use `afield run sh -c 'a;b'`"),
         ("explain make", "no recent job has run `make`"),
         ("chekpoint 1", "did you mean `afield checkpoint 1`?"),
-        ("chekpoint", "a similar subcommand exists: 'checkpoint'"),
+        ("chekpoint", "did you mean `afield checkpoint`?"),
         ("rnu true", "but `run` is; did you mean `afield run true`?"),
         ("move box 4711", "did you mean `afield move 4711 box`?"),
         ("run home true", "did you mean `afield run --on home true`?"),

@@ -41,7 +41,7 @@ fn a_purge_removes_only_the_nodes_files_from_a_shared_home() {
 #[test]
 fn a_shared_file_system_shows_local_changes_at_once() {
     let caching = script!("file_systems/caching.sh");
-    let start = "share; launcher; cd shared; AF='afield run --stay --on cluster --'; set +ux";
+    let start = "share; launcher; cd shared; IS_SHARED=1 AF='afield run --stay --on cluster --'; set +ux";
     check(&["bindfs"], &format!("{start}\n{caching}"));
 }
 

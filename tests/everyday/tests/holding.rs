@@ -42,14 +42,16 @@ fn random_changes_have_native_results() {
 fn unpacking_does_not_wait_for_each_file() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
-    for command in [
-        "echo unpacking; mkdir out; tar xf src.tar -C out",
-        "mkdir out; cp -r src out",
-        "unzip -q src.zip -d out",
-        "python3 -S -m zipfile -e src.zip out",
+    let (all, changes) = (&["change", "revalidation"][..], &["change"][..]);
+    for (command, causes) in [
+        ("echo unpacking; mkdir out; tar xf src.tar -C out", all),
+        ("mkdir out; cp -r src out", all),
+        // These stat the directory after each creation, and only home knows its new ctime.
+        ("unzip -q src.zip -d out", changes),
+        ("python3 -S -m zipfile -e src.zip out", changes),
     ] {
         arena.prepare("rm -rf out");
-        expect_trips(&arena, ("", command), &["change", "revalidation"], FILES / 3);
+        expect_trips(&arena, ("", command), causes, FILES / 3);
         arena.prepare("diff -r -x link src out/src");
     }
     arena.expect_clean();

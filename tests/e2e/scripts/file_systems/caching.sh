@@ -3,6 +3,10 @@ set -e
 mkdir -p tree/build
 for i in $(seq 20); do echo "$i" > "tree/build/$i"; done
 
+# On a shared file system, each round of polling invalidates the files whose ctime is younger than two seconds.
+has_aged() { [ $(($(date +%s) - $(stat -c %Z tree/build/20))) -gt 2 ]; }
+[ -z "$IS_SHARED" ] || await has_aged
+
 coproc guest { exec $AF bash -c 'while read -r line; do eval "$line"; echo .; done'; }
 pid=$guest_PID
 exec 3>&"${guest[1]}" 4<&"${guest[0]}"

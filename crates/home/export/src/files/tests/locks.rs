@@ -104,15 +104,14 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
         let request = request(handle, kind, LOCK_FLOCK | LOCK_ASYNC);
         let bytes = encode(Opcode::SetLock as u32, inode, (0, 0), &[request.as_bytes()]);
         assert!(client.service.is_in_order(&bytes));
-        let (outcome, _) = lock(&client, Opcode::SetLock, inode, request);
-        assert!(matches!(outcome, Outcome::NoReply));
+        lock(&client, Opcode::SetLock, inode, request)
     };
-    behind(first.handle, libc::F_UNLCK);
+    assert!(matches!(behind(first.handle, libc::F_UNLCK).0, Outcome::NoReply));
     try_at_home().unwrap();
     rustix::fs::flock(&at_home, FlockOperation::Unlock).unwrap();
-    // Asynchronous requests cannot report a result, so acquisitions and invalid requests are ignored.
-    behind(first.handle, libc::F_WRLCK);
-    behind(u64::MAX, libc::F_UNLCK);
+    // The node may grant a lock only under a lease. An invalid release is ignored.
+    assert_eq!(behind(first.handle, libc::F_WRLCK).1, Err(Errno::ETIMEDOUT));
+    assert!(matches!(behind(u64::MAX, libc::F_UNLCK).0, Outcome::NoReply));
     try_at_home().unwrap();
 }
 
