@@ -50,6 +50,7 @@ scenarios! {
     short_pools_use_a_node_once_they_have_repeated: "python3";
     surplus_workers_load_their_data_on_nodes: "python3";
     small_workers_stay_and_large_ones_end_without_a_node: "python3";
+    surplus_workers_that_cannot_move_start_at_home: "python3";
     a_pool_returns_when_its_tasks_become_short: "python3";
     #[ignore = "long run"]
     a_spawned_pool_uses_three_nodes: "python3";

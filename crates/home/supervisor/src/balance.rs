@@ -167,6 +167,7 @@ impl Supervisor {
         }
 
         self.report.not_rebalanced(process, why);
+        self.pools.note_refusal(process);
         self.placing.relocated(ticket, None);
     }
 

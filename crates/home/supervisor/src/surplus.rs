@@ -40,8 +40,8 @@ const INSPECTION_INTERVAL: Duration = Duration::from_millis(20);
 /// of its workers.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Interval between those starts, in which the previous worker's memory shows.
-const START_INTERVAL: Duration = Duration::from_millis(250);
+/// The time in which the memory of such a worker shows.
+const LOADING_TIME: Duration = Duration::from_millis(250);
 
 /// The pools that have live workers, by the inode of their newest semaphore.
 #[derive(Debug, Default)]
@@ -64,6 +64,8 @@ struct Pool {
     inspected: Option<Instant>,
     /// When a worker was last sent to a node.
     last_sent: Option<Instant>,
+    /// Whether a waiting worker could not be moved. Its siblings then hardly can, as when all share a `Barrier`.
+    was_refused: bool,
     /// The number of started workers that were at home at that inspection, or have started since.
     at_home: u32,
 }
@@ -89,6 +91,15 @@ impl Start {
 }
 
 impl Pools {
+    /// Records that a move of `process` has failed.
+    pub(crate) fn note_refusal(&mut self, process: Pid) {
+        if let Some(key) = self.members.get(&process)
+            && let Some(pool) = self.by_semaphore.get_mut(key)
+        {
+            pool.was_refused |= pool.surplus.contains_key(&process);
+        }
+    }
+
     /// Forgets a worker that has ended, and its pool with the last one.
     pub(crate) fn remove(&mut self, process: Pid) {
         if let Some(key) = self.members.remove(&process)
@@ -142,12 +153,16 @@ impl Pool {
             // A pool that is larger than the count is so by the user's choice.
             None => self.surplus.len() >= extra_cpus as usize,
             Some(since) => {
-                self.last_sent.map_or(*since, |sent| sent.max(*since)).elapsed() >= WAIT_TIME_MAX
-                    && self
-                        .started
-                        .values()
-                        .all(|start| start.at.elapsed() >= START_INTERVAL)
-                    && self.growth.saturating_mul(u64::from(beyond) + 1) <= spare_memory()
+                let waited = self.last_sent.map_or(*since, |sent| sent.max(*since)).elapsed();
+                // These count twice, because the spare memory does not reflect them yet.
+                let loading = self
+                    .started
+                    .values()
+                    .filter(|start| start.at.elapsed() < LOADING_TIME);
+                let workers = u64::from(beyond) + 1 + loading.count() as u64;
+
+                (self.was_refused && self.has_settled || waited >= WAIT_TIME_MAX)
+                    && self.growth.saturating_mul(workers) <= spare_memory()
             }
         }
     }
