@@ -1,5 +1,4 @@
-// Tests speculative locking of new files. One file is locked right after its creation; for others such a lock
-// is predicted, but they are used differently or not at all. A wrong prediction must not block other lockers.
+// Tests locks on new files. A creator may lock its file first, but must not block others if it does not.
 #include "check.h"
 #include <sys/file.h>
 
@@ -11,13 +10,7 @@ static bool can_lock(const char *name, int how) {
     return locked;
 }
 
-// Creates a file, after creating and immediately locking another so that a lock is predicted for this one
-// too.
 static int make(const char *name) {
-    int before = MUST(open("before", O_RDWR | O_CREAT, 0600));
-    MUST(flock(before, LOCK_EX | LOCK_NB));
-    MUST(close(before));
-    MUST(unlink("before"));
     return MUST(open(name, O_RDWR | O_CREAT, 0600));
 }
 

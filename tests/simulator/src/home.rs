@@ -204,6 +204,11 @@ impl Session {
         let has_reply = match self.files.handle(&request, &mut reply) {
             Outcome::Reply | Outcome::Flush { .. } => true,
             Outcome::NoReply => false,
+            // No script waits for a lock, and the schedule already delays requests.
+            Outcome::Wait(wait) => {
+                wait.run(&mut reply);
+                true
+            }
             other => panic!("no script leads to {other:?}"),
         };
 

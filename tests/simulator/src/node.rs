@@ -261,7 +261,6 @@ impl Node {
         let caller = |thread: &Thread| Caller {
             pid: pid_of(thread.guest),
             has_started: true,
-            program: 1,
             job: pid_of(0),
             scope: state.scope,
         };
@@ -296,7 +295,7 @@ impl Node {
             let activity = &mut state.guests[thread.guest];
             let time = match opcode {
                 Opcode::Open | Opcode::OpenDirectory => Some(state.freshness.open(inode, reply.is_some())),
-                // The node grants only a lock that home has held since the file's creation.
+                // The node grants a lock only while no other process has the file open.
                 Opcode::SetLock if activity.is_locking && reply.is_none() => Some(state.freshness.now),
                 _ => None,
             };
@@ -482,7 +481,6 @@ impl State {
                 Event::SaveWritten(chunks) => self
                     .disk
                     .extend(chunks.into_iter().map(|it| (hash(&it), it.into()))),
-                Event::Deadline => {}
                 task => self.tasks.push_back(task),
             }
         }

@@ -300,7 +300,6 @@ impl<'a> World<'a> {
             Action::Tick => {
                 node.state.borrow_mut().freshness.tick();
                 self.now += Duration::from_secs(1);
-                node.step(Client::handle_timeout);
                 node.step(Client::handle_tick);
                 Some("a second passes".to_owned())
             }

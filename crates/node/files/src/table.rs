@@ -15,7 +15,6 @@ use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::OpenKey;
 use crate::caches::touched::Modifications;
 use crate::contents::{CachedRead, Departure, Fetch};
-use crate::early_locks::PendingCreate;
 use crate::page_snapshots::PageFill;
 use crate::read_ahead::EnlargedRead;
 use crate::spares::Order;
@@ -134,8 +133,6 @@ pub struct PendingOpen {
     pub is_uncached: bool,
     /// Set if later opens can share home's handle.
     pub key: Option<OpenKey>,
-    /// Set if the guest may `flock` the new file next.
-    pub create: Option<PendingCreate>,
     /// Home's reply reflects all writes to the files that guests had closed by this time.
     pub requested_at: Instant,
 }
@@ -151,7 +148,6 @@ impl PendingOpen {
             // Only home knows the file's current end, and thus where an append goes.
             is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0,
             key: None,
-            create: None,
             requested_at,
         }
     }

@@ -62,8 +62,6 @@ pub struct Process {
     /// Hash of the guest's command line as last reported to home. It is used to detect when the guest
     /// rewrites its arguments.
     pub title: u64,
-    /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
-    pub program: u64,
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
@@ -448,7 +446,6 @@ impl Registry {
                 deferral: (Pid::NONE, Default::default()),
                 injected: false,
                 title,
-                program: 0,
                 devices: None,
                 python_module: None,
             },
@@ -466,19 +463,12 @@ impl Registry {
             (
                 parent.duplicates.clone(),
                 parent.sigchld,
-                parent.program,
                 parent.devices.clone(),
                 parent.deferral,
             )
         });
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
-            (
-                child.duplicates,
-                child.sigchld,
-                child.program,
-                child.devices,
-                child.deferral,
-            ) = parents;
+            (child.duplicates, child.sigchld, child.devices, child.deferral) = parents;
             child.python_module = python_module;
         }
     }

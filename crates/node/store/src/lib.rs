@@ -14,7 +14,6 @@
 //!
 //! Several session processes share one store. When it is full, the least recently used pieces are evicted.
 
-pub mod assembler;
 pub mod direct;
 pub mod installed;
 mod quota;

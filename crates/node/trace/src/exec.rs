@@ -58,7 +58,6 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.executed = true;
         process.sigchld.executed();
-        process.program = program;
         process.earlier_statistics = None;
         // The new program has not seen the numbers of a former node.
         process.devices.iter_mut().for_each(Vec::clear);

@@ -39,8 +39,6 @@ shortcuts! {
     NoTerminal "no-terminal",
     /// Repeats a guest's lookup of its own `/proc/PID`.
     OwnProc "own-proc",
-    /// Grants the `flock` that home took when it created the file.
-    EarlyLocks "early-locks",
     /// Completes a `close` that has no error to report and no lock to release.
     LocalClose "local-close",
     /// Completes a `close` whose writes are unconfirmed.

@@ -310,6 +310,7 @@ fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), Ses
     let work = {
         let session = Arc::clone(session);
         move || {
+            wait.yield_to_creator();
             *lock(&thread.tid) = Some(process::thread_id());
             let mut reply = Vec::new();
             if thread.flag.is_set() {

@@ -4,8 +4,13 @@
 //! handle, so it takes these locks itself. POSIX record locks belong to a process, so the guest's deputy
 //! takes them on a duplicate of the server's descriptor, and releases them by closing that duplicate
 //! ([`Outcome::Flush`]).
+//!
+//! Programs create a file, lock it with `flock`, and assume that no other process comes in between; every JVM does so at
+//! startup. That gap is a round trip here, so another guest's `flock` of such a file yields to its creator for a moment.
 
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
 use afield_abi::fuse::{
     FileLock, LOCK_ASYNC, LOCK_FLOCK, LOCK_LEASE, LockReply, LockRequest, Opcode, ReplyHeader,
@@ -16,12 +21,17 @@ use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
 use super::decode::{Reply, Request};
-use super::open::Open;
-use super::{FileService, OpenFiles, Outcome, Result, sys};
+use super::inodes::stat_descriptor;
+use super::open::{Open, OpenFile};
+use super::{FileService, Outcome, Result, Tree, sys};
 pub use afield_abi::fuse::LOCK_OFD;
 
 /// Size in bytes of a FUSE reply that consists only of its header.
 const EMPTY_REPLY_BYTES: u32 = size_of::<ReplyHeader>() as u32;
+
+/// The age up to which an empty file's creator may lock it first, and the interval at which others check whether it has.
+const CREATOR_TIME: Duration = Duration::from_millis(250);
+const CREATOR_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A record lock operation for a deputy to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,12 +48,46 @@ pub enum LockKind {
     Granted,
 }
 
-/// A file-lock request that has to wait for a conflicting lock to be released.
+/// A file-lock request that has to wait for a conflicting lock to be released, or for the file's creator.
 #[derive(Debug)]
 pub struct LockWait {
     unique: u64,
     open: Open,
     what: PendingLock,
+    creator: Option<Creator>,
+}
+
+/// The open file with which a guest has just created a file.
+#[derive(Debug)]
+struct Creator {
+    file: Weak<OpenFile>,
+    /// When others stop waiting for its lock.
+    until: Instant,
+}
+
+impl Creator {
+    /// Returns the creator of `file` on any node, if that has neither locked nor written it.
+    fn of(tree: &Tree, file: &OpenFile) -> Option<Self> {
+        let (tables, identity) = (tree.inodes.chain.peers.all(), &file.inode.0.identity);
+        let creator = tables.iter().find_map(|table| table.find(identity)?.creator());
+        let creator = creator.filter(|creator| !creator.locks.load(Ordering::Relaxed))?;
+
+        let born = stat_descriptor(file)
+            .ok()
+            .filter(|stat| stat.stx_size == 0)?
+            .stx_ctime;
+        let born = Duration::new(born.tv_sec.try_into().ok()?, born.tv_nsec);
+        let age = SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(born)?;
+        Some(Self {
+            file: Arc::downgrade(&creator),
+            until: Instant::now() + CREATOR_TIME.checked_sub(age)?,
+        })
+    }
+
+    fn may_lock(&self) -> bool {
+        let is_unlocked = |file: Arc<OpenFile>| !file.locks.load(Ordering::Relaxed);
+        Instant::now() < self.until && self.file.upgrade().is_some_and(is_unlocked)
+    }
 }
 
 #[derive(Debug)]
@@ -56,6 +100,13 @@ impl LockWait {
     /// Returns the ID of the FUSE request that is waiting for the file lock.
     pub fn unique(&self) -> u64 {
         self.unique
+    }
+
+    /// Waits briefly while the file's creator may be about to lock it. Call before [`run`](Self::run).
+    pub fn yield_to_creator(&self) {
+        while self.creator.as_ref().is_some_and(Creator::may_lock) {
+            std::thread::sleep(CREATOR_INTERVAL);
+        }
     }
 
     /// Blocks until the guest's file lock is acquired, then appends the FUSE reply to `reply`. Run this on a
@@ -120,7 +171,7 @@ pub(super) fn lock(
         return Err(Errno::TIMEDOUT);
     }
 
-    match lock_now(&files.open_files, request, record, opcode, reply) {
+    match lock_now(files, request, record, opcode, reply) {
         Err(errno) if record.flags & LOCK_ASYNC != 0 && !is_granted => {
             tracing::debug!("an unlock that the node has acknowledged failed: {errno}");
             Ok(Outcome::NoReply)
@@ -131,7 +182,7 @@ pub(super) fn lock(
 }
 
 fn lock_now(
-    open_files: &OpenFiles,
+    FileService { tree, open_files, .. }: &FileService,
     request: &Request<'_>,
     record: LockRequest,
     opcode: Opcode,
@@ -147,7 +198,7 @@ fn lock_now(
             Open::File(file) => file.locks.store(true, Ordering::Relaxed),
             Open::Directory(directory) => directory.locks.store(true, Ordering::Relaxed),
         }
-        return flock(request, &record, wait, open);
+        return flock(tree, request, &record, wait, open);
     }
 
     let file = open_files.open_file(record.handle, inode)?;
@@ -185,12 +236,19 @@ fn lock_now(
             unique: request.header.unique,
             open: Open::File(file),
             what: PendingLock::Description(lock),
+            creator: None,
         })),
         result => result.map(|()| Outcome::Reply),
     }
 }
 
-fn flock(request: &Request<'_>, record: &LockRequest, wait: bool, open: Open) -> Result<Outcome> {
+fn flock(
+    tree: &Tree,
+    request: &Request<'_>,
+    record: &LockRequest,
+    wait: bool,
+    open: Open,
+) -> Result<Outcome> {
     let (now, later) = match record.lock.kind as i32 {
         libc::F_RDLCK => (FlockOperation::NonBlockingLockShared, FlockOperation::LockShared),
         libc::F_WRLCK => (
@@ -200,14 +258,24 @@ fn flock(request: &Request<'_>, record: &LockRequest, wait: bool, open: Open) ->
         libc::F_UNLCK => (FlockOperation::NonBlockingUnlock, FlockOperation::Unlock),
         _ => return Err(Errno::INVAL),
     };
-    match rustix::fs::flock(open.lockable()?, now) {
-        Err(Errno::AGAIN) if wait => Ok(Outcome::Wait(LockWait {
-            unique: request.header.unique,
-            open,
-            what: PendingLock::Flock(later),
-        })),
-        result => result.map(|()| Outcome::Reply),
+    let may_yield = record.flags & LOCK_ASYNC == 0 && later != FlockOperation::Unlock;
+    let creator = match &open {
+        Open::File(file) if may_yield => Creator::of(tree, file),
+        _ => None,
+    };
+
+    if creator.is_none() {
+        match rustix::fs::flock(open.lockable()?, now) {
+            Err(Errno::AGAIN) if wait => {}
+            result => return result.map(|()| Outcome::Reply),
+        }
     }
+    Ok(Outcome::Wait(LockWait {
+        unique: request.header.unique,
+        open,
+        what: PendingLock::Flock(if wait { later } else { now }),
+        creator,
+    }))
 }
 
 /// Converts a FUSE lock, with its inclusive range, to a `struct flock`.

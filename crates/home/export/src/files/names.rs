@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    BatchForgetRequest, CREATE_LOCKED, CREATE_SPARES, CreateRequest, EntryReply, ForgetOne, ForgetRequest,
-    LinkRequest, MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest,
-    device_parts,
+    BatchForgetRequest, CREATE_SPARES, CreateRequest, EntryReply, ForgetOne, ForgetRequest, LinkRequest,
+    MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest, device_parts,
 };
 use afield_link::deferred::Spares;
 use afield_linux::Pid;
 use afield_linux::cgroup::LimitFile;
-use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::cache_policy::{Cacheability, cache_timeout};
@@ -341,16 +340,9 @@ impl Names {
                 Ok((file, handle)) => {
                     deferred::assign_inode(&self.tree, &request.header, || layers.stat(&file));
                     self.cache.notify_peers(parent, Some(name));
-                    let locks = record.open_flags & CREATE_LOCKED != 0;
-                    let lock = |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
-                    let locked = locks && handle.lockable().and_then(lock).is_ok();
-                    return self.open_files.created(
-                        (file, handle),
-                        flags,
-                        locked,
-                        Some((parent, name)),
-                        reply,
-                    );
+                    return self
+                        .open_files
+                        .created((file, handle), flags, Some((parent, name)), reply);
                 }
                 Err(Errno::EXIST) if !asked.contains(OFlags::EXCL) => {}
                 Err(errno) => return Err(errno),

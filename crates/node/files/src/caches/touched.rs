@@ -88,11 +88,11 @@ impl Modifications {
                 touched.own.push(inode);
                 if let Ok(write) = request.record::<WriteRequest>()
                     && write.flags & libc::O_APPEND as u32 == 0
-                    // Writeback never extends a file: home truncates it at the end of the file.
-                    && write.write_flags & write_flag::CACHE == 0
                     && let Some(end) = write.offset.checked_add(u64::from(write.size))
                 {
-                    touched.written = Some((inode, end));
+                    // Writeback never extends a file: home truncates it at the end of the file.
+                    let extends = write.write_flags & write_flag::CACHE == 0;
+                    touched.written = Some((inode, if extends { end } else { 0 }));
                 }
             }
             (Opcode::CopyRange | Opcode::CopyRange64, _) => match request.record::<CopyRangeRequest>() {

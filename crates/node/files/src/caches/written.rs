@@ -3,12 +3,21 @@
 //! The kernel drops a file's pages whenever its mtime changes, and reads partly written pages back. A copy here lasts
 //! until home reports a change by another process. Home must allow the node to cache the file.
 //!
-//! The cache is disabled if guests use `inotify`, because they would miss read events.
+//! The data of a file that was empty also goes to the content cache, in chunks.
+//!
+//! No reads are answered if guests use `inotify`, because they would miss those events.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
-/// Maximum total size of the data. The files that were written least recently are dropped first.
+use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, INLINE_BYTES_MAX};
+
+const CHUNK: u64 = CHUNK_BYTES as u64;
+
+/// The distance from the end of an open file beyond which its data goes to the content cache. It bounds the work at `close`.
+const UNSAVED_BYTES_MAX: u64 = 32 << 20;
+
+/// Maximum total size of the data. The files that were written least recently are dropped first, and then the start of the last.
 const BYTES_MAX: usize = 128 << 20;
 
 /// Maximum size of an extent, which bounds the cost of overwriting a part of it.
@@ -37,6 +46,11 @@ struct File {
     extents: BTreeMap<u64, Vec<u8>>,
     /// Whether the rest of the file is zeros, rather than unknown.
     is_whole: bool,
+    /// Whether the data may differ from home's. It is then good only for the content cache, which compares hashes.
+    is_doubtful: bool,
+    /// The offset from which chunks have yet to go to the content cache, if any are to. The first goes last, because
+    /// programs often write a header at the end.
+    unsaved: Option<u64>,
     bytes: usize,
     written_at: u64,
 }
@@ -48,6 +62,39 @@ impl File {
         before_end
             .map(|(start, data)| (*start, &data[..]))
             .take_while(move |(start, data)| start + data.len() as u64 > range.start)
+    }
+
+    fn end(&self) -> u64 {
+        let last = self.extents.last_key_value();
+        last.map_or(0, |(start, data)| start + data.len() as u64)
+    }
+
+    fn read(&self, range: Range<u64>) -> Vec<u8> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        for (start, data) in self.overlapping(range.clone()) {
+            let data = &data[range.start.saturating_sub(start) as usize..];
+            let place = &mut bytes[start.saturating_sub(range.start) as usize..];
+            let length = data.len().min(place.len());
+            place[..length].copy_from_slice(&data[..length]);
+        }
+        bytes
+    }
+
+    /// Returns the chunks that start in `range` and have any data. Home sends a small file with each open, and does not
+    /// hash a very large one.
+    fn chunks(&self, range: Range<u64>) -> Vec<Vec<u8>> {
+        let end = self.end();
+        if end <= INLINE_BYTES_MAX as u64 || end > DATA_BYTES_MAX {
+            return Vec::new();
+        }
+
+        let chunks = range
+            .step_by(CHUNK_BYTES)
+            .map(|start| start..end.min(start + CHUNK));
+        chunks
+            .filter(|chunk| self.overlapping(chunk.clone()).next().is_some())
+            .map(|chunk| self.read(chunk))
+            .collect()
     }
 
     fn insert(&mut self, start: u64, data: Vec<u8>) {
@@ -101,14 +148,21 @@ impl File {
 impl WrittenData {
     /// Begins to keep what guests write to `inode`. If it `is_empty`, the node will know all of it.
     pub fn begin(&mut self, inode: u64, is_empty: bool) {
-        if self.is_disabled || !is_empty && self.files.contains_key(&inode) {
+        if !is_empty && self.files.contains_key(&inode) {
             return;
         }
-        self.forget(inode);
+        self.remove(inode);
         self.files.insert(inode, File::default());
         self.change(inode, |file| {
-            (file.is_whole, file.bytes) = (is_empty, OVERHEAD_BYTES)
+            (file.is_whole, file.bytes) = (is_empty, OVERHEAD_BYTES);
+            file.unsaved = is_empty.then_some(CHUNK);
         });
+    }
+
+    /// Begins to keep what guests write to an empty file, but only for the content cache.
+    pub fn collect(&mut self, inode: u64) {
+        self.begin(inode, true);
+        self.forget(inode);
     }
 
     fn change(&mut self, inode: u64, change: impl FnOnce(&mut File)) {
@@ -117,15 +171,21 @@ impl WrittenData {
         };
         self.bytes -= file.bytes;
         change(file);
+        while file.bytes > BYTES_MAX
+            && let Some((&start, data)) = file.extents.range(CHUNK..).next()
+        {
+            file.is_whole = false;
+            file.remove(start..start + data.len() as u64);
+        }
         self.bytes += file.bytes;
         self.by_age
             .remove(&(std::mem::replace(&mut file.written_at, self.ticks), inode));
         self.by_age.insert((self.ticks, inode));
 
         while self.bytes > BYTES_MAX
-            && let Some(&(_, oldest)) = self.by_age.first()
+            && let Some(&(_, oldest)) = self.by_age.iter().find(|(_, other)| *other != inode)
         {
-            self.forget(oldest);
+            self.remove(oldest);
         }
     }
 
@@ -142,17 +202,24 @@ impl WrittenData {
         self.change(inode, |file| file.remove(size..u64::MAX));
     }
 
+    fn readable(&self, inode: u64) -> Option<&File> {
+        self.files
+            .get(&inode)
+            .filter(|file| !file.is_doubtful && !self.is_disabled)
+    }
+
+    /// Returns whether reads of `inode` may be answered.
     pub fn has(&self, inode: u64) -> bool {
-        self.files.contains_key(&inode)
+        self.readable(inode).is_some()
     }
 
     pub fn is_whole(&self, inode: u64) -> bool {
-        self.files.get(&inode).is_some_and(|file| file.is_whole)
+        self.readable(inode).is_some_and(|file| file.is_whole)
     }
 
     /// Returns the part of `range` that a read would return, if its data is known. `size` is the file's, if that is known.
     pub fn known_part(&self, inode: u64, range: Range<u64>, size: Option<u64>) -> Option<Range<u64>> {
-        let file = self.files.get(&inode)?;
+        let file = self.readable(inode)?;
         let range = range.start..range.end.min(size.unwrap_or(u64::MAX)).max(range.start);
         let overlap =
             |(start, data): (u64, &[u8])| (start + data.len() as u64).min(range.end) - start.max(range.start);
@@ -163,22 +230,64 @@ impl WrittenData {
 
     /// Reads a [known](Self::known_part) range.
     pub fn read(&self, inode: u64, range: Range<u64>) -> Vec<u8> {
-        let mut bytes = vec![0; (range.end - range.start) as usize];
-        for (start, data) in self
-            .files
+        self.files
             .get(&inode)
-            .iter()
-            .flat_map(|file| file.overlapping(range.clone()))
-        {
-            let data = &data[range.start.saturating_sub(start) as usize..];
-            let place = &mut bytes[start.saturating_sub(range.start) as usize..];
-            let length = data.len().min(place.len());
-            place[..length].copy_from_slice(&data[..length]);
-        }
-        bytes
+            .map_or_else(Vec::new, |file| file.read(range))
     }
 
+    /// Returns the next chunks of an open file that are unlikely to change again.
+    pub fn settled_chunks(&mut self, inode: u64) -> Vec<Vec<u8>> {
+        let Some(
+            file @ &mut File {
+                unsaved: Some(start), ..
+            },
+        ) = self.files.get_mut(&inode)
+        else {
+            return Vec::new();
+        };
+        // A linker writes the end of its output early, so the amount of data counts too.
+        let end = file.end().saturating_sub(UNSAVED_BYTES_MAX) / CHUNK * CHUNK;
+        if end <= start || file.is_whole && (file.bytes as u64) < end + UNSAVED_BYTES_MAX / 2 {
+            return Vec::new();
+        }
+
+        file.unsaved = Some(end);
+        file.chunks(start..end)
+    }
+
+    /// Returns the remaining chunks of a file that its last writer has closed.
+    pub fn last_chunks(&mut self, inode: u64) -> Vec<Vec<u8>> {
+        let Some(
+            file @ &mut File {
+                unsaved: Some(start), ..
+            },
+        ) = self.files.get_mut(&inode)
+        else {
+            return Vec::new();
+        };
+        let mut chunks = file.chunks(start..file.end());
+        chunks.extend(file.chunks(0..CHUNK));
+        self.withhold(inode);
+        chunks
+    }
+
+    /// Keeps a file's data out of the content cache.
+    pub fn withhold(&mut self, inode: u64) {
+        self.files.entry(inode).and_modify(|file| file.unsaved = None);
+        if !self.has(inode) {
+            self.remove(inode);
+        }
+    }
+
+    /// Stops answering reads of a file.
     pub fn forget(&mut self, inode: u64) {
+        match self.files.get_mut(&inode) {
+            Some(file) if file.unsaved.is_some() => file.is_doubtful = true,
+            _ => self.remove(inode),
+        }
+    }
+
+    fn remove(&mut self, inode: u64) {
         if let Some(file) = self.files.remove(&inode) {
             self.bytes -= file.bytes;
             self.by_age.remove(&(file.written_at, inode));
@@ -192,7 +301,6 @@ impl WrittenData {
     /// Makes all later reads reach home, where they raise `inotify` events.
     pub fn disable(&mut self) {
         self.is_disabled = true;
-        self.forget_all();
     }
 
     /// Drops the files that have not been written for a while. Call once per second.
@@ -203,7 +311,7 @@ impl WrittenData {
             .first()
             .filter(|(tick, _)| tick + IDLE_TICKS_MAX < self.ticks)
         {
-            self.forget(inode);
+            self.remove(inode);
         }
     }
 }
@@ -245,9 +353,29 @@ mod tests {
                     model[start..start + length].fill(Some(step));
                 }
             }
-            written.forget(7);
+            written.remove(7);
             assert_eq!((written.bytes, written.by_age.len()), (0, 0));
         }
+    }
+
+    #[test]
+    fn each_chunk_of_a_large_file_is_saved_once() {
+        let (mut written, mut saved) = (WrittenData::default(), Vec::new());
+        let describe = |chunk: Vec<u8>| (chunk[0], chunk.len());
+        let count = BYTES_MAX as u64 / CHUNK + 100;
+        written.begin(7, true);
+        for index in 0..count {
+            saved.extend(written.settled_chunks(7).into_iter().map(describe));
+            written.write(7, index * CHUNK, &vec![index as u8; CHUNK_BYTES]);
+        }
+        written.write(7, count * CHUNK, b"end");
+        written.write(7, 0, b"header");
+        saved.extend(written.last_chunks(7).into_iter().map(describe));
+
+        let body = (1..count).map(|index| (index as u8, CHUNK_BYTES));
+        assert!(body.chain([(b'e', 3), (b'h', CHUNK_BYTES)]).eq(saved));
+        assert!(written.bytes <= BYTES_MAX && written.last_chunks(7).is_empty());
+        assert_eq!(written.known_part(7, CHUNK..2 * CHUNK, Some(count * CHUNK)), None);
     }
 
     #[test]

@@ -18,8 +18,6 @@ pub struct Caller {
     pub pid: Pid,
     /// Whether it has executed its first program.
     pub has_started: bool,
-    /// The inode of its program.
-    pub program: u64,
     /// The first process of its job.
     pub job: Pid,
     /// The changes that its job may defer.
@@ -82,8 +80,6 @@ pub enum Event {
     Save(Chunks),
     /// Hash these chunks and add them to the disk cache, before the next request.
     SaveWritten(Vec<Vec<u8>>),
-    /// [`Client::deadline`](crate::Client::deadline) may have become earlier.
-    Deadline,
 }
 
 /// The treatment of the thread that receives a reply. A `Pid` is that thread's ID in the sandbox.

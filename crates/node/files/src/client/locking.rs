@@ -1,16 +1,12 @@
 //! The stages for file locks.
 
-use std::time::Instant;
-
 use afield_abi::fuse::{LOCK_ASYNC, LOCK_FLOCK, LOCK_OFD, LockRequest, Opcode, RequestHeader};
-use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
 use super::Client;
 use super::opens::local_handle;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
-use crate::early_locks::{UnclaimedLock, Use};
 use crate::locks::flock;
 
 impl Client {
@@ -55,57 +51,6 @@ impl Client {
             );
         }
         Some(())
-    }
-
-    /// Grants an exclusive `flock` that home took when it created the file. If the file's first use is no `flock`,
-    /// releases that lock instead.
-    pub(super) fn claim_early_lock(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let request = &exchange.request;
-        let locks = match request.opcode {
-            _ if !self.early_locks.has_unused() => return None,
-            // Reading attributes does not count as using the file.
-            Opcode::GetAttributes | Opcode::Statx => return None,
-            Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
-                let record: LockRequest = request.record().ok()?;
-                (record.flags & LOCK_FLOCK != 0).then_some(record.lock.kind as i32 == libc::F_WRLCK)
-            }
-            _ => None,
-        };
-
-        match self.early_locks.used(request.handle()?, locks) {
-            Use::Other => None,
-            Use::Claimed => {
-                self.note_lock(exchange);
-                exchange.answer(&[])
-            }
-            Use::Unclaimed(lock) => {
-                self.release_early_lock(request.header, &lock);
-                None
-            }
-        }
-    }
-
-    fn release_early_lock(&mut self, header: RequestHeader, lock: &UnclaimedLock) {
-        let header = RequestHeader {
-            inode: lock.inode,
-            pid: Pid::NONE,
-            ..header
-        };
-        let mut record = flock(lock.handle, libc::F_UNLCK);
-        record.flags |= LOCK_ASYNC;
-        self.send_own(header, Opcode::SetLock, record.as_bytes());
-    }
-
-    /// Returns when [`handle_timeout`](Self::handle_timeout) has something to do.
-    pub fn deadline(&self) -> Option<Instant> {
-        self.early_locks.deadline()
-    }
-
-    /// Releases the early locks that no guest has claimed in time.
-    pub fn handle_timeout(&mut self) {
-        for (create, lock) in self.early_locks.overdue(self.now) {
-            self.release_early_lock(create.header, &lock);
-        }
     }
 
     /// Completes an unlock at once. It cannot fail, and home executes it before any later request.

@@ -43,7 +43,6 @@ pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
 use crate::caches::Caches;
 use crate::contents::Contents;
-use crate::early_locks::EarlyLocks;
 use crate::gate::Gate;
 use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
@@ -65,8 +64,7 @@ use crate::write_behind::WriteBehind;
 /// 4. After a frame, pass the [invalidations](Self::poll_invalidations) to the kernel. When it has
 ///    [applied](Self::handle_invalidated) them, handle the [frames that have waited](Self::poll_frame).
 ///
-/// Call [`handle_tick`](Self::handle_tick) once per second, and [`handle_timeout`](Self::handle_timeout) at the
-/// [deadline](Self::deadline).
+/// Call [`handle_tick`](Self::handle_tick) once per second.
 #[derive(Debug)]
 pub struct Client {
     now: Instant,
@@ -92,7 +90,6 @@ pub struct Client {
     write_behind: WriteBehind,
     own_sizes: OwnSizes,
     read_ahead: ReadAhead,
-    early_locks: EarlyLocks,
     lock_leases: LockLeases,
     spares: SpareInodes,
     pub locks: Locks,
@@ -127,7 +124,6 @@ impl Client {
             write_behind: WriteBehind::default(),
             own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
-            early_locks: EarlyLocks::default(),
             lock_leases: LockLeases::default(),
             spares: SpareInodes::default(),
             locks: Locks::default(),

@@ -1,9 +1,8 @@
 //! The stages that open and close files, and that translate the node's file handles into home's.
 
 use afield_abi::fuse::{
-    Attributes, CreateRequest, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD,
-    LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader,
-    open_reply_flag,
+    Attributes, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
+    OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
 };
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
@@ -330,18 +329,8 @@ impl Client {
             .open_key(request)
             .filter(|_| self.uses(Shortcut::CachedOpens));
 
-        match (request.opcode, request.header) {
-            (Opcode::Open | Opcode::OpenDirectory, _) => {
-                self.contents
-                    .iter()
-                    .for_each(|contents| contents.annotate_open(request));
-            }
-            (Opcode::Create, header) if self.uses(Shortcut::EarlyLocks) => {
-                let asking = exchange.context.caller.zip(request.edit::<CreateRequest>());
-                open.create =
-                    asking.and_then(|(caller, create)| self.early_locks.ask(caller.program, header, create));
-            }
-            _ => {}
+        if let (Opcode::Open | Opcode::OpenDirectory, Some(contents)) = (request.opcode, &self.contents) {
+            contents.annotate_open(request);
         }
         open
     }
@@ -365,19 +354,15 @@ impl Client {
         let flags = open.open_flags;
         let has = |flag: u32| flags & flag != 0;
 
-        if let Some(create) = how.create {
-            let is_locked = has(open_reply_flag::LOCKED);
-            self.early_locks
-                .made(create, (inode, open.handle), is_locked, self.now);
-            self.events.extend(is_locked.then_some(Event::Deadline));
-        }
         if let Some(contents) = self.contents.as_mut().filter(|_| !how.is_read_only) {
             contents.opened_for_writing(inode, open, is_new);
+            if is_new && !self.caches.written.has(inode) {
+                self.caches.written.collect(inode);
+            }
         }
 
         open.open_flags &= !(open_reply_flag::BEHIND
             | open_reply_flag::HAS_WRITER
-            | open_reply_flag::LOCKED
             | open_reply_flag::RETAIN
             | open_reply_flag::SINGLE_USE
             | open_reply_flag::STORE_WRITES

@@ -92,7 +92,6 @@ const STAGES: &[Stage] = {
     use Shortcut as S;
     &[
         always(&[GetLock], Client::answer_probe),
-        shortcut(S::EarlyLocks, &[], Client::claim_early_lock),
         always(&[Flush], Client::close_for_init),
         shortcut(S::LocalClose, &[Flush], Client::close_locally),
         shortcut(S::CloseBehind, &[Flush], Client::close_behind),
@@ -204,9 +203,9 @@ impl Client {
         self.own_sizes.note(request);
         if let Some(contents) = &mut self.contents {
             if request.opcode == Opcode::Write && exchange.context.is_retained {
-                contents.discard_written(inode);
+                self.caches.written.withhold(inode);
             }
-            let noted = contents.note(request, self.now);
+            let noted = contents.note(request, &mut self.caches.written, self.now);
             if !noted.chunks.is_empty() {
                 self.events.push(Event::SaveWritten(noted.chunks));
             }

@@ -5,19 +5,19 @@
 //! and caches missing chunks. Chunks are addressed by their hash, so only a file's list of hashes can become stale.
 //!
 //! While a guest has a file open for writing, all reads of the file go to home, because the hashes may be stale. The
-//! `written` module caches the written data.
+//! `changes` module caches the written data.
 //!
 //! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window grows
 //! from 256 KiB to 8 MiB. Reading the disk and hashing are [tasks](Load) for other threads.
 
 mod bandwidth;
+mod changes;
 mod manifest;
 mod pool;
 mod readahead;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod written;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -27,7 +27,6 @@ use std::time::Instant;
 use afield_abi::fuse::{OPEN_HAS_HASHES, OpenRequest, ReadRequest, RequestHeader};
 use afield_fuse::TRANSFER_BYTES_MAX;
 use afield_link::contents::{self, CHUNK_BYTES, ContentInfo, Hash, hash};
-use afield_store::assembler::Assembler;
 use afield_store::writers::Writers;
 use zerocopy::IntoBytes;
 
@@ -115,7 +114,6 @@ pub(crate) struct Contents {
     hashes: usize,
     pool: Pool,
     writers: Writers,
-    assembler: Assembler,
     /// Whether written data may be put on the node's disk. Home allows this if the guests' jobs have no encrypted or
     /// private files.
     is_storable: bool,
@@ -159,7 +157,6 @@ impl Contents {
     /// Drops everything about an inode that the kernel has forgotten.
     pub fn forget(&mut self, inode: u64) {
         self.changed(inode);
-        self.discard_written(inode);
         self.writers.forget(inode);
     }
 

@@ -285,9 +285,6 @@ pub mod open_reply_flag {
     /// Home allows [write-behind](super::write_flag::BEHIND) for the opened file: a guest's write may return
     /// before home has executed it. This afield extension is hidden from the kernel.
     pub const BEHIND: u32 = 1 << 31;
-    /// Home has created the file and [taken an exclusive `flock`](super::CREATE_LOCKED) on it, as the node
-    /// requested. This afield extension is hidden from the kernel.
-    pub const LOCKED: u32 = 1 << 30;
     /// The node may [store the new file's data locally](super::write_flag::RETAINED) instead of sending it
     /// home. Home sets this flag for files in the job's private `/tmp`. It is an afield extension, hidden
     /// from the kernel.
@@ -505,10 +502,6 @@ pub const OPEN_ASYNC: u32 = 1 << 31;
 /// Bit of an [`OpenRequest`]'s `open_flags` that the node sets when it already has the hashes of the file's
 /// contents. Home then need not attach them to its reply.
 pub const OPEN_HAS_HASHES: u32 = 1 << 24;
-
-/// Asks home to take an exclusive `flock` on a file immediately after creating it. The node sets this
-/// afield-specific bit in a [`CreateRequest`]'s `open_flags`.
-pub const CREATE_LOCKED: u32 = 1 << 31;
 
 /// An afield-specific bit in a [`CreateRequest`]'s `open_flags`: a record about spare inodes follows the name.
 pub const CREATE_SPARES: u32 = 1 << 30;

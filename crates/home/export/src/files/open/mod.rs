@@ -429,14 +429,13 @@ impl OpenFiles {
             self.tree
                 .layers_for(request.header.pid)
                 .create_unnamed(&directory.file, flags | make, mode)?;
-        self.created(file, flags, false, None, reply)
+        self.created(file, flags, None, reply)
     }
 
     pub(super) fn created(
         &self,
         (reached, file): (File, Box<dyn Handle>),
         flags: OFlags,
-        locked: bool,
         place: Option<(u64, &std::ffi::CStr)>,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
@@ -466,10 +465,6 @@ impl OpenFiles {
                 }
                 if let Ok(file) = self.open_file(open.handle, inode.id) {
                     inode.set_creator(&file);
-                }
-                if locked && let Ok(file) = self.open_file(open.handle, inode.id) {
-                    open.open_flags |= open_reply_flag::LOCKED;
-                    file.locks.store(true, Ordering::Relaxed);
                 }
                 let entry = inspect().unwrap_or_else(|_| {
                     self.cache

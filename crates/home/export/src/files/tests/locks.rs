@@ -3,8 +3,8 @@
 use std::os::fd::AsRawFd;
 
 use afield_abi::fuse::{
-    CREATE_LOCKED, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_ASYNC, LOCK_FLOCK, LockReply,
-    LockRequest, Opcode, OpenReply, ROOT_INODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
+    CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest,
+    Opcode, OpenReply, ROOT_INODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
 };
 use afield_linux::{Errno, Pid};
 use rustix::fs::FlockOperation;
@@ -76,14 +76,14 @@ fn flock_belongs_to_the_open_file() {
 }
 
 #[test]
-fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
+fn a_creator_locks_first_and_unlocks_without_a_reply() {
     let client = Client::new();
     let create = || {
         let record = CreateRequest {
             flags: (libc::O_RDWR | libc::O_CREAT) as u32,
             mode: libc::S_IFREG | 0o600,
             umask: 0,
-            open_flags: CREATE_LOCKED,
+            open_flags: 0,
         };
         let parts: [&[u8]; 2] = [record.as_bytes(), &z("f")];
         let body = client.call(Opcode::Create, ROOT_INODE, &parts).unwrap();
@@ -91,14 +91,37 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
         let entry: EntryReply = super::record(&body);
         (entry.inode, open)
     };
-    let (inode, first) = create();
-    assert_ne!(first.open_flags & open_reply_flag::LOCKED, 0);
+    let (start, (inode, first)) = (std::time::Instant::now(), create());
+    let (_, second) = create();
+    let flock = |handle| {
+        lock(
+            &client,
+            Opcode::SetLock,
+            inode,
+            request(handle, libc::F_WRLCK, LOCK_FLOCK),
+        )
+    };
+    match flock(second.handle).0 {
+        Outcome::Wait(rival) => {
+            flock(first.handle).1.unwrap();
+            let mut reply = Vec::new();
+            rival.yield_to_creator();
+            rival.run(&mut reply);
+            assert_eq!(super::record::<ReplyHeader>(&reply).error, -libc::EAGAIN);
+        }
+        other => {
+            assert!(
+                start.elapsed().as_millis() > 200,
+                "{other:?} while the file is new"
+            );
+            let unlock = request(second.handle, libc::F_UNLCK, LOCK_FLOCK);
+            lock(&client, Opcode::SetLock, inode, unlock).1.unwrap();
+            flock(first.handle).1.unwrap();
+        }
+    }
     let at_home = std::fs::File::open(client.path("f")).unwrap();
     let try_at_home = || rustix::fs::flock(&at_home, FlockOperation::NonBlockingLockShared);
     assert_eq!(try_at_home(), Err(rustix::io::Errno::AGAIN));
-    // The file already exists, so it is not locked on open.
-    let (_, second) = create();
-    assert_eq!(second.open_flags & open_reply_flag::LOCKED, 0);
 
     let behind = |handle, kind| {
         let request = request(handle, kind, LOCK_FLOCK | LOCK_ASYNC);

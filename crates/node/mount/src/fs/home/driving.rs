@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use afield_abi::fuse::ReplyHeader;
 use afield_files::{Client, Context, Event, Question, Treatment};
@@ -50,14 +50,9 @@ impl Sender {
         self.woken.notify_one();
     }
 
-    fn wait(&self, deadline: Option<Instant>) {
-        let left = deadline.map_or(Duration::MAX, |deadline| {
-            deadline.saturating_duration_since(Instant::now())
-        });
-        let waited = self
-            .woken
-            .wait_timeout_while(lock(&self.is_woken), left, |is_woken| !*is_woken);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+    fn wait(&self) {
+        let waited = self.woken.wait_while(lock(&self.is_woken), |is_woken| !*is_woken);
+        *waited.unwrap_or_else(PoisonError::into_inner) = false;
     }
 }
 
@@ -194,7 +189,6 @@ fn carry_out(shared: &Arc<Shared>, event: Event, has_failed: bool) {
         (Event::Retry(mut request), _) => {
             shared.with_memory(Box::new(move |shared| serve_again(shared, &mut request)))
         }
-        (Event::Deadline, _) => files.home.sender.wake(),
         (Event::Load(load), Some(disk)) => disk.load(load),
         (Event::Digest(digest), Some(disk)) => disk.digest(digest),
         (Event::Save(chunks), Some(disk)) => disk.save(chunks),
@@ -235,16 +229,13 @@ fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
     });
 }
 
-/// Starts the thread that sends requests for [`Sending::Later`], and that watches the client's deadline.
+/// Starts the thread that sends requests for [`Sending::Later`].
 pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let shared = Arc::clone(shared);
     session::start("file requests", move || {
         loop {
-            let deadline = step(&shared, Sending::Now, |client| {
-                client.handle_timeout();
-                client.deadline()
-            });
-            shared.files.home.sender.wait(deadline);
+            step(&shared, Sending::Now, |_| ());
+            shared.files.home.sender.wait();
         }
     })
 }

@@ -160,7 +160,6 @@ impl Home {
         let caller = Caller {
             pid,
             has_started: process.is_none_or(|process| process.executed),
-            program: process.map_or(0, |process| process.program),
             job,
             scope,
         };

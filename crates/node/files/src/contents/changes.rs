@@ -1,18 +1,19 @@
-//! Caches the file data that guests write, so that the node need not fetch it back from home.
+//! Follows guests' changes to files, and passes the [data that they write](WrittenData) on to the content cache.
 //!
-//! When the last writer closes a new file, the node caches the data by content hash. The data is therefore
-//! found even after the file is renamed, linked or copied.
+//! A chunk there is used only if home reports its hash. It therefore outlasts invalidations and sessions, and is found
+//! even after the file is renamed, linked or copied.
 
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    AllocateRequest, Opcode, OpenReply, OpenRequest, ReleaseRequest, SetAttributesRequest, WriteRequest,
-    open_reply_flag, set_flag,
+    Opcode, OpenReply, OpenRequest, ReleaseRequest, SetAttributesRequest, WriteRequest, open_reply_flag,
+    set_flag,
 };
 use afield_link::contents::hash;
 use zerocopy::FromBytes;
 
 use super::Contents;
+use crate::caches::written::WrittenData;
 use crate::request::Request;
 
 /// File size above which the next `open` of a newly written file must go to home.
@@ -38,7 +39,7 @@ impl Contents {
     }
 
     /// Records a request that opens, changes or closes a writable file.
-    pub fn note(&mut self, request: &Request<'_>, now: Instant) -> Noted {
+    pub fn note(&mut self, request: &Request<'_>, written: &mut WrittenData, now: Instant) -> Noted {
         let (inode, mut noted) = (request.header.inode, Noted::default());
         match request.opcode {
             Opcode::Open => {
@@ -49,30 +50,27 @@ impl Contents {
                     self.begin_change(inode);
                 }
                 if flags & libc::O_TRUNC != 0 {
-                    self.assembler.begin(inode);
+                    written.collect(inode);
                 }
             }
             Opcode::SetAttributes => {
                 if let Ok(set) = request.record::<SetAttributesRequest>()
                     && set.valid & set_flag::SIZE != 0
+                    && (set.valid & set_flag::HANDLE == 0 || !self.writers.has_handle(inode, set.handle))
                 {
-                    if set.valid & set_flag::HANDLE == 0 || !self.writers.has_handle(inode, set.handle) {
-                        self.begin_change(inode);
-                    }
-                    self.assembler.resize(inode, set.size);
-                }
-            }
-            Opcode::Allocate => {
-                if let Ok(range @ AllocateRequest { mode: 0, .. }) = request.record() {
-                    self.assembler
-                        .extend(inode, range.offset.saturating_add(range.length));
+                    self.begin_change(inode);
                 }
             }
             Opcode::Write => {
                 if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
                     self.writers
                         .note_size(inode, write.offset.saturating_add(write.size.into()));
-                    noted.chunks = self.assembler.write(inode, write.offset, data);
+                    // Other data is kept once the write is known to succeed, and where it goes.
+                    if write.flags as i32 & libc::O_APPEND != 0 || !written.has(inode) {
+                        written.forget(inode);
+                        written.write(inode, write.offset, data);
+                    }
+                    noted.chunks = written.settled_chunks(inode);
                 }
             }
             Opcode::Release => {
@@ -80,7 +78,7 @@ impl Contents {
                     && flags as i32 & libc::O_ACCMODE != libc::O_RDONLY
                     && self.writers.closed(inode, handle, now)
                 {
-                    noted.chunks = self.assembler.finish(inode);
+                    noted.chunks = written.last_chunks(inode);
                     noted.wants_reopen = self.writers.size_max(inode) > REOPEN_BYTES_MIN;
                 }
             }
@@ -104,21 +102,15 @@ impl Contents {
         self.changed(inode);
     }
 
-    /// Records that home has opened `inode` for writing. If the file `is_new`, the cache collects what guests write.
+    /// Records that home has opened `inode` for writing.
     pub fn opened_for_writing(&mut self, inode: u64, open: &OpenReply, is_new: bool) {
         self.is_storable |= open.open_flags & open_reply_flag::STORE_WRITES != 0;
         if is_new {
             self.begin_change(inode);
-            self.assembler.begin(inode);
         }
         // A retained file's data can reach home after its last close, so home's hashes are never current.
         if open.open_flags & open_reply_flag::RETAIN == 0 {
             self.writers.opened(inode, open.handle);
         }
-    }
-
-    /// Discards the copy of the data that is being written to `inode`.
-    pub fn discard_written(&mut self, inode: u64) {
-        self.assembler.forget(inode);
     }
 }
