@@ -150,6 +150,12 @@ impl Listing {
 
     /// Seeks `directory` to the `readdir` offset `position`, and discards the entries buffered from it.
     fn seek(&mut self, directory: BorrowedFd<'_>, position: u64) -> Result<()> {
+        // If a descriptor's first read is at the end, ext4 also finds the directory empty after a rewind. The node makes
+        // such a read when it has had the entries from a prefetch.
+        if self.position == 0 && position != 0 {
+            self.fill(directory)?;
+        }
+
         self.start = 0;
         self.records.clear();
         self.ended = false;

@@ -79,6 +79,18 @@ fn fill(client: &Client, count: usize) -> BTreeSet<String> {
 }
 
 #[test]
+fn a_first_read_at_the_end_hides_nothing() {
+    let client = Client::new();
+    fill(&client, 3);
+    let [first, second] = [(); 2].map(|()| client.open_directory(ROOT_INODE).unwrap().handle);
+    let all = list_all(&client, first, 4096, false);
+
+    let end = all.last().unwrap().directory.offset;
+    assert_eq!(list(&client, second, end, 4096, false), Ok(Vec::new()));
+    assert_eq!(list_all(&client, second, 4096, false), all);
+}
+
+#[test]
 fn everything_is_listed_once_in_pieces_of_any_size() {
     let client = Client::new();
     let names = fill(&client, 2000);
