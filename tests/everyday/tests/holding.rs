@@ -42,18 +42,43 @@ fn random_changes_have_native_results() {
 fn unpacking_does_not_wait_for_each_file() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
-    let (all, changes) = (&["change", "revalidation"][..], &["change"][..]);
-    for (command, causes) in [
-        ("echo unpacking; mkdir out; tar xf src.tar -C out", all),
-        ("mkdir out; cp -r src out", all),
-        // These stat the directory after each creation, and only home knows its new ctime.
-        ("unzip -q src.zip -d out", changes),
-        ("python3 -S -m zipfile -e src.zip out", changes),
+    // Near the end of each second, a `stat` waits. Without a delay, that could be many.
+    arena.start_delay(Duration::from_millis(5));
+    for command in [
+        "echo unpacking; mkdir out; tar xf src.tar -C out",
+        "mkdir out; cp -r src out",
+        "unzip -q src.zip -d out",
+        "python3 -S -m zipfile -e src.zip out",
+        "git checkout-index -a --prefix=out/",
     ] {
         arena.prepare("rm -rf out");
-        expect_trips(&arena, ("", command), causes, FILES / 3);
+        expect_trips(&arena, ("", command), &["change", "revalidation"], FILES / 3);
         arena.prepare("diff -r -x link src out/src");
     }
+    arena.expect_clean();
+}
+
+#[test]
+fn home_gives_files_the_times_that_the_job_has_seen() {
+    let Some(mut arena) = arena() else { return };
+    arena.start_delay(Duration::from_millis(5));
+    fs::write(arena.work().join("times.py"), script!("holding/times.py")).unwrap();
+
+    arena.prepare("touch before shared");
+    expect_trips(
+        &arena,
+        ("", "python3 -S times.py make > seen"),
+        &["revalidation"],
+        100,
+    );
+    arena.prepare("touch after; python3 -S times.py check < seen");
+
+    // Another job gets home's ctimes.
+    let list = "find d -printf '%p %s %T@ %C@\\n'";
+    arena
+        .run(&job(&arena, "", &format!("{list} > remote")))
+        .expect_exit(0);
+    arena.prepare(&format!("{list} | diff - remote >&2"));
     arena.expect_clean();
 }
 

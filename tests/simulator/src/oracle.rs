@@ -121,6 +121,11 @@ impl Fact {
     }
 }
 
+/// Combines the parts of a time. Those that scripts set have only seconds, and keep their value.
+pub fn mtime(seconds: i64, nanoseconds: u64) -> u64 {
+    nanoseconds << 32 | seconds as u64
+}
+
 fn execute_bits() -> u32 {
     if rustix::process::geteuid().is_root() {
         0o111
@@ -361,7 +366,7 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     let mut state = State {
         mode: status.st_mode,
         links: status.st_nlink as u32,
-        mtime: Some(status.st_mtime as u64),
+        mtime: Some(mtime(status.st_mtime, status.st_mtime_nsec)),
         ..State::default()
     };
     let open = || {

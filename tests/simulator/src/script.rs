@@ -173,7 +173,7 @@ impl Plan {
     }
 }
 
-const EPISODES: u32 = 23;
+const EPISODES: u32 = 24;
 
 impl Author {
     fn directory(&mut self) -> &'static str {
@@ -310,6 +310,24 @@ impl Author {
                 ];
                 self.random.shuffle(&mut rest);
                 [calls, rest.concat()].concat()
+            }
+            23 => {
+                // The calls of a program that looks at the result of each change.
+                let [first, second, _] = NAMES.map(|name| format!("{new}/{name}"));
+                let mut calls = vec![Mkdir(new.into())];
+                for _ in 0..5 {
+                    let (create, tag) = (Open(first.clone(), O_RDWR | O_CREAT | O_TRUNC), self.tag());
+                    let change = match self.random.u8(..6) {
+                        0 => Chmod(None, self.mode()),
+                        1 => SetTime(None, self.tag()),
+                        2 => Truncate(self.random.usize(..2)),
+                        3 => Link(first.clone(), second.clone()),
+                        4 => Rename(first.clone(), second.clone()),
+                        _ => self.write(),
+                    };
+                    calls.extend([create, Write(0, 2, tag), Fstat, change, Fstat, Stat(new.into())]);
+                }
+                calls
             }
             _ => {
                 let create = open(O_WRONLY | O_CREAT | O_TRUNC);

@@ -10,6 +10,8 @@
 //! Home can recall a [`Delegation`] at any time. The node returns it in a `NOTIFY_REPLY`, which follows every request
 //! that it has deferred under it.
 
+use std::time::Duration;
+
 use afield_abi::fuse::RequestHeader;
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -40,6 +42,8 @@ pub enum Delegation {
     Locks(u64),
     /// All unused [spare inodes](Spares).
     Spares,
+    /// The right to [date](DATED) changes.
+    Clock,
 }
 
 /// The encoding of a [`Delegation`].
@@ -57,6 +61,7 @@ impl Delegation {
             Self::Files => (0, 0),
             Self::Locks(inode) => (1, inode),
             Self::Spares => (2, 0),
+            Self::Clock => (3, 0),
         };
         DelegationRecord { kind, inode }
     }
@@ -67,6 +72,7 @@ impl Delegation {
             (0, 0) => Some(Self::Files),
             (1, inode) => Some(Self::Locks(inode)),
             (2, 0) => Some(Self::Spares),
+            (3, 0) => Some(Self::Clock),
             _ => None,
         }
     }
@@ -100,6 +106,21 @@ pub const HOLDS: u16 = 2;
 
 /// Bit in the `padding`: that job would also hold the request's directory, if the user has named it.
 pub const WANTS_DIRECTORY: u16 = 4;
+
+/// Bit in the `padding`: the change gets the node's *date* as its mtime, rather than the time of its arrival.
+///
+/// A `NOTIFY_REPLY` with this bit sets that date, in nanoseconds. From then on, home sends a [`ClockReading`] before each
+/// frame, until the node returns [`Delegation::Clock`].
+pub const DATED: u16 = 8;
+
+/// The state of the clock from which home's files get their times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClockReading {
+    /// The time since the epoch.
+    pub time: Duration,
+    /// The step in which it advances.
+    pub tick: Duration,
+}
 
 /// Returns whether the node has already reported the success of a request.
 pub fn is_deferred(header: &RequestHeader) -> bool {

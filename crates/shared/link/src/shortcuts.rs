@@ -55,6 +55,8 @@ shortcuts! {
     DeferredNames "deferred-names",
     /// Lets a job hold files and directories. It counts the opens and `access` calls that this saves.
     Delegation "delegation",
+    /// Answers `stat` of a held file or directory whose last change is on its way.
+    DatedChanges "dated-changes",
     /// Answers `fstat` of a new file, whose inode home has made in advance.
     SpareInodes "spare-inodes",
     /// Grants the locks of a file that no other process has open.

@@ -390,7 +390,10 @@ impl Kernel {
             for fact in [
                 Fact::Size(size, size),
                 Fact::Links(attributes.links),
-                Fact::Mtime(attributes.mtime.seconds as u64),
+                Fact::Mtime(crate::oracle::mtime(
+                    attributes.mtime.seconds,
+                    attributes.mtime.nanoseconds.into(),
+                )),
             ] {
                 see(fact);
             }

@@ -43,6 +43,7 @@
 //! | [`mounts`] | file systems that can be watched |
 
 mod event;
+pub(crate) mod file_clock;
 mod foreign_files;
 mod kernel_files;
 mod log;

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -75,6 +76,7 @@ pub struct Holder {
     session: u32,
     state: Mutex<State>,
     returned: Condvar,
+    has_clock: AtomicBool,
 }
 
 /// A delegation that a node has been given, and may have returned since.
@@ -147,6 +149,7 @@ impl Holder {
             session,
             state: Mutex::default(),
             returned: Condvar::new(),
+            has_clock: AtomicBool::new(false),
         })
     }
 
@@ -162,6 +165,15 @@ impl Holder {
     pub(crate) fn hold(self: &Arc<Self>, mark: &Mark) {
         let grant = self.grant(Delegation::Files, &lock(&self.state));
         lock(&mark.grants)[0] = Some(grant);
+    }
+
+    /// Lets the node date its changes.
+    pub(crate) fn lend_clock(&self) {
+        self.has_clock.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_clock(&self) -> bool {
+        self.has_clock.load(Ordering::Relaxed)
     }
 
     /// Lets the node grant the locks of `file`, which has this mark and inode ID. Fails if the file is open elsewhere.
@@ -252,6 +264,7 @@ impl Holder {
             Delegation::Files => state.epoch += 1,
             Delegation::Locks(inode) => drop(state.leases.remove(&inode)),
             Delegation::Spares => {}
+            Delegation::Clock => self.has_clock.store(false, Ordering::Relaxed),
         }
         self.returned.notify_all();
     }

@@ -16,7 +16,7 @@ use super::writable_directories::WritableDirectories;
 use super::{
     Candidate, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, Key,
     LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError, Watcher,
-    WriteActivity, Writers, folds_case, notify_watchers, sys,
+    WriteActivity, Writers, file_clock, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -440,6 +440,7 @@ impl Session {
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
         Arc::new(InvalidationSource {
             coherence: Arc::clone(&self.coherence),
+            holder: Arc::clone(&self.holder),
             session: self.number,
         })
     }
@@ -477,6 +478,7 @@ impl Drop for Session {
 #[derive(Debug)]
 struct InvalidationSource {
     coherence: Arc<Coherence>,
+    holder: Arc<Holder>,
     session: u32,
 }
 
@@ -513,6 +515,9 @@ impl Piggyback for InvalidationSource {
         listener
             .recalls
             .retain(|recall| invalidation::append_recall(&mut news.changes, *recall).is_err());
+        if self.holder.has_clock() {
+            invalidation::append_clock(&mut news.changes, file_clock::read());
+        }
     }
 }
 

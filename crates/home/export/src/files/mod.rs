@@ -19,7 +19,7 @@
 //! | `devices` | several home file systems under one mount |
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind` | writes acknowledged before they are executed |
-//! | `deferred` | changes acknowledged before they are executed |
+//! | `deferred`, `dates` | changes acknowledged before they are executed; the times that the node has given them |
 //! | `delegation`, `spares` | the files and locks that a node holds; inodes for the files that it will create |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | `cache_policy` | what nodes may cache |
@@ -39,6 +39,7 @@ mod changes;
 mod contents;
 pub(crate) mod credentials;
 mod data;
+mod dates;
 mod decode;
 mod deferred;
 mod delegation;
@@ -78,7 +79,7 @@ use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LOCK_LEASE, LockRequest,
     OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
-use afield_link::deferred::{Delegation, is_deferred};
+use afield_link::deferred::{DATED, Delegation, is_deferred};
 use afield_linux::Pid;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -222,6 +223,7 @@ pub struct FileService {
     pub deferral: Deferral,
     delegations: Delegations,
     changes: Changes,
+    date: dates::Date,
 }
 
 impl FileService {
@@ -257,6 +259,7 @@ impl FileService {
             deferral: Deferral::new(&tree, &cache, options.speculates),
             delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
+            date: dates::Date::default(),
             tree,
             cache,
             open_files,
@@ -416,8 +419,7 @@ impl FileService {
     }
 
     fn execute(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
-        let (tree, cache, open_files) = (&*self.tree, &*self.cache, &*self.open_files);
-        let header = request.header;
+        let (header, whole) = (request.header, request.clone());
         let _changing = match self.cache.coherence() {
             Some(session) if may_change(opcode) => Some(session.changing()),
             _ => None,
@@ -435,6 +437,16 @@ impl FileService {
             None
         };
 
+        let outcome = self.dispatch(opcode, request, reply)?;
+        if header.padding & DATED != 0 {
+            self.date.apply(&self.tree, &self.cache, opcode, whole);
+        }
+        Ok(outcome)
+    }
+
+    fn dispatch(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
+        let (tree, cache, open_files) = (&*self.tree, &*self.cache, &*self.open_files);
+        let header = request.header;
         match opcode {
             Opcode::Lookup => self.names.lookup(request, reply)?,
             Opcode::Forget => self.names.forget(request)?,
@@ -485,6 +497,7 @@ impl FileService {
                 cache.prepare_lock(header.inode);
                 return locks::lock(self, request, opcode, reply);
             }
+            Opcode::NotifyReply if header.padding & DATED != 0 => self.date.set(cache, request)?,
             Opcode::NotifyReply => self.take_back(request)?,
             Opcode::Interrupt | Opcode::Destroy => {}
             // The session handles `INIT` itself; the others do not apply here.

@@ -9,8 +9,8 @@
 //! | any other creation or `rename` | holds the directory that gets the name | `Delegation` |
 //! | `open` for writing, `ftruncate` | holds the file | `Delegation` |
 //!
-//! Only home's kernel can choose inode numbers and timestamps. The node's replies contain uncacheable
-//! placeholders, so `stat` waits for the real values. Without a [spare inode](crate::spares), a new file's dentry is not
+//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits unless the change is
+//! [dated](super::dating). Without a [spare inode](crate::spares), a new file's dentry is not
 //! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
 
 use std::time::Instant;
@@ -34,6 +34,7 @@ use super::stages::{Exchange, Step};
 use super::{Caller, Client, HomeReply};
 use crate::attribute_changes::attributes_after;
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
+use crate::caches::estimates::Estimate;
 use crate::caches::holdings::{Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
@@ -72,6 +73,8 @@ struct Deferral<'a, 'b> {
     header: RequestHeader,
     body: Vec<u8>,
     order: Order,
+    /// The times of a new inode, if the request is dated.
+    estimate: Option<Estimate>,
     now: Instant,
 }
 
@@ -136,6 +139,13 @@ impl Deferral<'_, '_> {
             .holdings
             .insert_new((directory, inode), self.caller.job, attributes);
         caches.attributes.set(inode, &attributes, self.now);
+        if let Some(mut estimate) = self
+            .estimate
+            .filter(|_| attributes.mode & libc::S_IFMT != libc::S_IFLNK)
+        {
+            (estimate.attributes.mode, estimate.attributes.links) = (attributes.mode, attributes.links);
+            caches.estimates.insert(inode, estimate);
+        }
 
         let mut entry = EntryReply {
             inode,
@@ -394,6 +404,8 @@ impl Deferral<'_, '_> {
         let caches = &mut self.client.caches;
         caches.kernel_cache.moved((from, old), (to, new), false);
         caches.holdings.set_name(to, new, true);
+        // The link counts are unknown.
+        is_directory.then(|| [from, to].map(|parent| caches.estimates.forget(parent)));
         moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
         self.set_absent(from, old);
         Some(Vec::new())
@@ -475,7 +487,7 @@ impl Deferral<'_, '_> {
         client
             .table
             .insert(self.header.unique, Entry::Deferred(unconfirmed));
-        client.outbox.push_back(encode(self.header, &[&self.body]));
+        self.estimate = client.send_change(encode(self.header, &[&self.body]), Some(self.caller), touched);
         // A new name can serve as a lock.
         adds_name.then(|| client.handle_synchronization());
         Some(())
@@ -534,6 +546,7 @@ impl Client {
             header,
             body: request.body().to_vec(),
             order: Order::default(),
+            estimate: None,
         };
         let mut body = match (request.opcode, effect) {
             (Opcode::Create, ReplyEffect::Entry(Some(name))) => deferral.create(&name),
@@ -559,6 +572,7 @@ impl Client {
     /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures
     /// and unexpected results.
     pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
+        self.confirm_changes(request.changes);
         self.spares.received(request.order, &reply.after.spares, self.now);
         if reply.error != 0 {
             request
@@ -578,6 +592,7 @@ impl Client {
         let (caches, now) = (&mut self.caches, self.now);
         for after in &reply.after.inodes {
             let (inode, mut after) = (after.inode, *after);
+            caches.estimates.refine(inode, &after.attributes);
             if request.created == Some(inode) {
                 caches.identify(&after, now);
                 if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {

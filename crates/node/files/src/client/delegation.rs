@@ -4,16 +4,14 @@ use afield_abi::fuse::{
     AccessRequest, FileLock, LOCK_ASYNC, LOCK_LEASE, LockReply, LockRequest, Opcode, RequestHeader,
     SetAttributesRequest, set_flag,
 };
-use afield_link::deferred::{ASSIGNED, DEFERRED, Delegation, Scope};
+use afield_link::deferred::{DEFERRED, Delegation, Scope};
 use afield_link::shortcuts::Shortcut;
 use zerocopy::IntoBytes;
 
-use super::answers::answer_attributes;
 use super::opens::local_handle;
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use super::{Caller, Client};
-use crate::caches::births;
 use crate::lock_leases::Decision;
 use crate::table::Entry;
 
@@ -44,27 +42,12 @@ impl Client {
     /// Answers the `fstat` with which many libraries follow a creation. The times are lower bounds, and the first write
     /// replaces them anyway.
     pub(super) fn describe_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let (inode, cache) = (exchange.inode(), &self.caches.attributes);
-        if !self.write_behind.knows(inode, inode) {
-            return None;
-        }
-        let Some(attributes) = cache.provisional(inode) else {
-            let known = cache.for_page_cache(inode, self.now)?;
-            (known.inode & ASSIGNED != 0 && known.size == 0).then(|| self.spares.missed());
-            return None;
-        };
+        let inode = exchange.inode();
+        let attributes = self.caches.attributes.provisional(inode);
+        let attributes = attributes.filter(|_| self.write_behind.knows(inode, inode))?;
 
         self.spares.hit();
-        if exchange.request.opcode == Opcode::GetAttributes {
-            return answer_attributes(exchange, attributes, 0);
-        }
-        let mut reply = self
-            .caches
-            .births
-            .reply(inode, &attributes)
-            .filter(|_| births::is_plain(&exchange.request))?;
-        reply.valid = 0;
-        exchange.answer(reply.as_bytes())
+        self.answer_once(exchange, attributes)
     }
 
     /// Grants or tests a lock under a lease, or asks for one.
@@ -156,12 +139,12 @@ impl Client {
                 self.caches.holdings.recall(self.caches.changes);
             }
             Delegation::Locks(inode) => drop(self.lock_leases.end(inode)),
-            Delegation::Spares => return,
+            Delegation::Spares | Delegation::Clock => return,
         }
         self.give_back(delegation);
     }
 
-    /// Returns the leases and spare inodes that guests have stopped using.
+    /// Returns the leases, the spare inodes and the clock that guests have stopped using.
     pub(super) fn return_unused(&mut self) {
         for inode in self.lock_leases.trim(self.now) {
             self.give_back(Delegation::Locks(inode));
@@ -169,15 +152,33 @@ impl Client {
         if self.spares.expire(self.now) {
             self.give_back(Delegation::Spares);
         }
+        self.backlog.tick();
+        if self.clock.tick() {
+            self.give_back(Delegation::Clock);
+        }
     }
 
-    fn give_back(&mut self, delegation: Delegation) {
+    /// Stops dating changes for good, because a guest's `inotify` watch would report the setting of their times.
+    pub(super) fn stop_dating(&mut self) {
+        if self.clock.disable() {
+            self.give_back(Delegation::Clock);
+        }
+    }
+
+    pub(super) fn own_header(&self) -> RequestHeader {
         let (uid, gid) = self.owner;
-        let header = RequestHeader {
+        RequestHeader {
             uid,
             gid,
             ..RequestHeader::default()
-        };
-        self.send_own(header, Opcode::NotifyReply, delegation.to_wire().as_bytes());
+        }
+    }
+
+    fn give_back(&mut self, delegation: Delegation) {
+        self.send_own(
+            self.own_header(),
+            Opcode::NotifyReply,
+            delegation.to_wire().as_bytes(),
+        );
     }
 }

@@ -4,13 +4,14 @@
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
 //! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`prefetched`] | the stages |
-//! | [`delegation`] | what the node answers about held files, and their return |
+//! | [`delegation`], [`dating`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outbox`] | the requests to home |
 //! | [`queries`], [`status`] | what the rest of the node asks |
 
 mod answers;
 mod changes;
+mod dating;
 mod deferral;
 mod delegation;
 mod interface;
@@ -41,7 +42,9 @@ use afield_linux::Errno;
 pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
 pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
+use crate::backlog::Backlog;
 use crate::caches::Caches;
+use crate::clock::Clock;
 use crate::contents::Contents;
 use crate::gate::Gate;
 use crate::lock_leases::LockLeases;
@@ -92,6 +95,8 @@ pub struct Client {
     read_ahead: ReadAhead,
     lock_leases: LockLeases,
     spares: SpareInodes,
+    clock: Clock,
+    backlog: Backlog,
     pub locks: Locks,
     pub snapshots: PageSnapshots,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
@@ -126,6 +131,8 @@ impl Client {
             read_ahead: ReadAhead::default(),
             lock_leases: LockLeases::default(),
             spares: SpareInodes::default(),
+            clock: Clock::default(),
+            backlog: Backlog::default(),
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
             readers: HashSet::new(),
@@ -179,7 +186,7 @@ impl Client {
         &self.hits
     }
 
-    /// Returns any frame from home that has just arrived, unless it must wait for an invalidation. A frame that
+    /// Returns any frame from home that has just arrived, unless it must wait for an invalidation or needs nothing more. A frame that
     /// `is_paging` a mapped descriptor never waits, because the invalidation may need it.
     ///
     /// # Errors
@@ -187,7 +194,14 @@ impl Client {
     pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
         // An invalidation may wait for a guest, whose request waits for another node, which waits for this recall.
         if frame.kind == Kind::Invalidate {
-            for delegation in invalidation::decode(&frame.payload)?.recalls {
+            let mut news = invalidation::decode(&frame.payload)?;
+            if let Some(reading) = news.clock.take() {
+                self.clock.read(reading, self.now);
+                if news == Default::default() {
+                    return Ok(None);
+                }
+            }
+            for delegation in news.recalls {
                 self.handle_recall(delegation);
             }
         }

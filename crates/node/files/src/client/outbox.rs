@@ -67,7 +67,7 @@ impl Client {
 
     /// Drops the cached state of what a guest modifies.
     pub(super) fn touch(&mut self, touched: &Modifications) {
-        let resources = self.caches.touch(touched);
+        let resources = self.caches.touch(touched, self.now);
         self.release(resources);
     }
 

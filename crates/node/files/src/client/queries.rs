@@ -139,6 +139,7 @@ impl Client {
     /// guest adds a watch. `reading` is true if that covers open, read or close events.
     pub fn add_watch(&mut self, reading: bool) {
         self.caches.written.disable();
+        self.stop_dating();
         if reading {
             self.caches.opens.close_at_once();
         }

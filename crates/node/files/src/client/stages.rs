@@ -108,6 +108,7 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
         shortcut(S::Delegation, &[Open], Client::defer),
         shortcut(S::Delegation, &[Access], Client::access_held),
+        shortcut(S::DatedChanges, &[GetAttributes, Statx], Client::describe_dated),
         shortcut(S::SpareInodes, &[GetAttributes, Statx], Client::describe_new),
         shortcut(S::LockLeases, &[GetLock, SetLock, SetLockWait], Client::grant_lock),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
@@ -127,6 +128,7 @@ const STAGES: &[Stage] = {
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
         shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
+        always(&[GetAttributes, Statx], Client::note_wait),
 
         // From here on, the request has home's handle, and the caches assume that home will execute it.
         always(&[], Client::translate_handle),

@@ -31,7 +31,7 @@ impl Client {
                 // The guest continues before home replies, so the caches must reflect the write at once.
                 self.keep_data(&exchange.request);
                 self.count(Shortcut::WriteBehind);
-                self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
+                self.send_behind(exchange);
                 return Some(Step::Reply(reply));
             }
             Ok(Some(WriteCompletion::Wait(point))) => {
@@ -43,6 +43,15 @@ impl Client {
         let data = plainly_written(&exchange.request).filter(|_| self.caches.written.has(inode));
         exchange.forwarded.as_mut()?.written = data.map(|(offset, data)| (offset, data.to_vec()));
         self.forward(exchange)
+    }
+
+    fn send_behind(&mut self, exchange: &Exchange<'_, '_>) {
+        let request = for_home(&exchange.request, exchange.pid());
+        self.send_change(
+            request,
+            self.deferring_caller(exchange),
+            &Modifications::default(),
+        );
     }
 
     /// Keeps the data of a `WRITE` that the node answers.
@@ -73,6 +82,7 @@ impl Client {
             return None;
         }
         self.keep_data(&exchange.request);
+        self.clock.skip(self.caches.changes);
         for range in ranges {
             let header = RequestHeader {
                 unique: self.table.new_id(),
@@ -131,10 +141,10 @@ impl Client {
             return None;
         }
 
-        self.outbox.push_back(for_home(&exchange.request, exchange.pid()));
         self.drop_handles(inode);
         self.caches.answers.invalidate_for(exchange.request.opcode, inode);
         self.touch(&Modifications::set(inode));
+        self.send_behind(exchange);
         self.caches.attributes.set(inode, &after, self.now);
         self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);

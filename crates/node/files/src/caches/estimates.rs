@@ -1,0 +1,182 @@
+//! The attributes that held files and directories will have once home has executed their [dated](crate::clock) changes.
+//!
+//! Home sets the times to match, except for the ctime, which only its kernel can set. Programs such as tar take a new ctime or
+//! a larger size for a change. So once a job has seen an estimate, it gets the same ctime and size until the inode does change.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use afield_abi::fuse::{Attributes, SetAttributesRequest, set_flag};
+use afield_linux::Pid;
+
+use super::eviction::make_room;
+
+const INODES_MAX: usize = 1 << 18;
+
+/// The only block size for which the number of blocks is estimated.
+pub const BLOCK_BYTES: u32 = 4096;
+
+/// Every file system stores times up to this one.
+const SECONDS_MAX: u64 = i32::MAX as u64;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Estimate {
+    /// Only the times, the size, the blocks and a directory's links are kept current.
+    pub attributes: Attributes,
+    /// The job that has made the last change, and the logical time of that.
+    pub job: Option<Pid>,
+    pub changed_at: u64,
+    /// Whether home is expected to execute that change within the second of its date.
+    pub is_punctual: bool,
+    /// Set once the job has seen the estimate.
+    pub shown_size: Option<u64>,
+    /// Home's attributes, if they have arrived since the estimate was shown.
+    pub real: Option<Attributes>,
+}
+
+impl Estimate {
+    pub fn is_directory(&self) -> bool {
+        self.attributes.mode & libc::S_IFMT == libc::S_IFDIR
+    }
+
+    pub fn set_atime(&mut self, date: Duration) {
+        (self.attributes.atime, self.attributes.atime_nanoseconds) = (date.as_secs(), date.subsec_nanos());
+    }
+
+    pub fn set_mtime(&mut self, date: Duration) {
+        (self.attributes.mtime, self.attributes.mtime_nanoseconds) = (date.as_secs(), date.subsec_nanos());
+    }
+
+    pub fn set_ctime(&mut self, date: Duration) {
+        (self.attributes.ctime, self.attributes.ctime_nanoseconds) = (date.as_secs(), date.subsec_nanos());
+    }
+
+    /// Applies a write. Returns `None` if the file has a hole, whose blocks only home knows.
+    pub fn write(&mut self, offset: u64, length: u32) -> Option<()> {
+        let Attributes { size, blocks, .. } = self.attributes;
+        (offset <= size && blocks >= size.div_ceil(512)).then_some(())?;
+
+        let size = size.max(offset.checked_add(length.into())?);
+        self.attributes.size = size;
+        self.attributes.blocks = blocks.max(size.checked_next_multiple_of(BLOCK_BYTES.into())? / 512);
+        Some(())
+    }
+
+    pub fn truncate(&mut self) {
+        (self.attributes.size, self.attributes.blocks) = (0, 0);
+    }
+
+    /// Applies a request whose times are explicit. Returns `None` if the result depends on the file system.
+    pub fn set(&mut self, set: &SetAttributesRequest) -> Option<()> {
+        let time =
+            |seconds, nanoseconds| (seconds <= SECONDS_MAX).then(|| Duration::new(seconds, nanoseconds));
+        if set.valid & set_flag::ACCESS_TIME != 0 {
+            self.set_atime(time(set.atime, set.atime_nanoseconds)?);
+        }
+        if set.valid & set_flag::MODIFY_TIME != 0 {
+            self.set_mtime(time(set.mtime, set.mtime_nanoseconds)?);
+        }
+        if set.valid & set_flag::SIZE != 0 {
+            (set.size == 0).then(|| self.truncate())?;
+        }
+        Some(())
+    }
+
+    /// Applies the gain or loss of a subdirectory. Some file systems always report one link.
+    pub fn add_links(&mut self, count: i32) {
+        if self.attributes.links > 1 {
+            self.attributes.links = self.attributes.links.saturating_add_signed(count);
+        }
+    }
+}
+
+/// The estimates, by inode.
+#[derive(Debug, Default)]
+pub struct Estimates {
+    of: HashMap<u64, Estimate>,
+    /// What was known about the inodes that the current request changes.
+    superseded: Vec<(u64, Estimate)>,
+    /// The logical time up to which home has executed all changes.
+    pub confirmed: u64,
+}
+
+impl Estimates {
+    pub fn get_mut(&mut self, inode: u64) -> Option<&mut Estimate> {
+        self.of.get_mut(&inode)
+    }
+
+    pub fn is_shown(&self, inode: u64) -> bool {
+        self.of
+            .get(&inode)
+            .is_some_and(|estimate| estimate.shown_size.is_some())
+    }
+
+    pub fn insert(&mut self, inode: u64, estimate: Estimate) {
+        make_room(&mut self.of, inode, INODES_MAX);
+        self.of.insert(inode, estimate);
+    }
+
+    /// Drops the estimates of the inodes that a request changes, each of which comes with home's attributes if those are cached.
+    pub fn supersede(&mut self, inodes: impl Iterator<Item = (u64, Option<Attributes>)>) {
+        self.superseded.clear();
+        for (inode, real) in inodes {
+            let real = real.map(|attributes| Estimate {
+                attributes,
+                ..Estimate::default()
+            });
+            self.superseded
+                .extend(real.or(self.of.remove(&inode)).map(|before| (inode, before)));
+        }
+    }
+
+    /// Returns what was known before the last call of [`supersede`](Self::supersede).
+    pub fn take_superseded(&mut self) -> Vec<(u64, Estimate)> {
+        std::mem::take(&mut self.superseded)
+    }
+
+    /// Replaces an estimate with home's current attributes. Returns false if it has been shown, and so stays in their place.
+    pub fn settle(&mut self, inode: u64, real: &Attributes) -> bool {
+        let Some(shown) = self
+            .of
+            .get_mut(&inode)
+            .filter(|estimate| estimate.shown_size.is_some())
+        else {
+            self.forget(inode);
+            return true;
+        };
+
+        shown.real = Some(*real);
+        shown.attributes = Attributes {
+            ctime: shown.attributes.ctime,
+            ctime_nanoseconds: shown.attributes.ctime_nanoseconds,
+            ..*real
+        };
+        false
+    }
+
+    /// Takes from outdated attributes of a directory what the node cannot predict.
+    pub fn refine(&mut self, inode: u64, earlier: &Attributes) {
+        if let Some(estimate) = self.of.get_mut(&inode).filter(|it| it.is_directory()) {
+            (estimate.attributes.size, estimate.attributes.blocks) = (earlier.size, earlier.blocks);
+            if earlier.links == 1 {
+                estimate.attributes.links = 1;
+            }
+        }
+    }
+
+    /// Records that a read at home may change the atime.
+    pub fn read(&mut self, inode: u64) {
+        match self.of.get_mut(&inode) {
+            Some(estimate) if estimate.shown_size.is_some() => estimate.real = None,
+            _ => self.forget(inode),
+        }
+    }
+
+    pub fn forget(&mut self, inode: u64) {
+        self.of.remove(&inode);
+    }
+
+    pub fn forget_all(&mut self) {
+        self.of.clear();
+    }
+}
