@@ -109,7 +109,7 @@ impl Node for Server {
     }
 
     fn shortcut_hits(&self) -> Result<Vec<u64>, SessionError> {
-        Ok(self.supervisor.mount.files.home.client().hits().to_vec())
+        Ok(self.supervisor.mount.files.home.cached().hits())
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {

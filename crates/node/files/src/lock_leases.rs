@@ -104,6 +104,12 @@ impl LockLeases {
         }
     }
 
+    /// Returns whether [`end`](Self::end) would give up a lease.
+    pub fn has(&self, inode: u64) -> bool {
+        let mut files = self.0.range((inode, 0)..=(inode, u64::MAX));
+        files.any(|(_, file)| file.state != State::Without)
+    }
+
     /// Gives up the lease of `inode`, because another open file needs it. Returns true if home must be notified.
     pub fn end(&mut self, inode: u64) -> bool {
         let files = self.0.range_mut((inode, 0)..=(inode, u64::MAX));

@@ -25,7 +25,7 @@ use crate::write_behind::SyncPoint;
 const OWN_REQUEST: u64 = 1 << 62;
 
 /// A value that the client's user gets back when home replies to a request.
-pub type Note = Box<dyn Any + Send>;
+pub type Note = Box<dyn Any + Send + Sync>;
 
 #[derive(Debug)]
 pub enum Entry {

@@ -120,7 +120,7 @@ pub(super) fn locate(
         } else {
             location.named = whole;
             if let (Some(base), Some(Anchor::Inode(inode))) = (base, anchor) {
-                location.is_current = supervisor.mount.files.home.client().leads_to(&base, inode);
+                location.is_current = supervisor.mount.files.home.cached().leads_to(&base, inode);
             }
         }
         return Ok(location);

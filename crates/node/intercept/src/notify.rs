@@ -42,8 +42,7 @@ const THREADS_MAX: usize = 16;
 /// A thread looks for a backlog after this many `stat` calls.
 const BACKLOG_INTERVAL: u32 = 4;
 
-/// The time for receiving calls and for handling all but `stat`. One job's threads do either one at a time.
-static RECEIVING_TIME: LockTime = LockTime::new("receiving calls");
+/// The time for handling all calls but `stat`, which one job's threads do one at a time.
 static HANDLING_TIME: LockTime = LockTime::new("ordered calls");
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
@@ -73,30 +72,27 @@ struct SyscallSupervisor {
 impl SyscallSupervisor {
     fn serve(self: Arc<Self>) {
         signal_checks::begin();
-        let mut stat_calls = 0_u32;
+        let (mut stat_calls, mut has_backlog) = (0_u32, false);
         loop {
             let limit = signal_checks::run_due(&self.supervisor);
-            let receive = || {
-                let _time = RECEIVING_TIME.held();
-                self.listener.receive(limit)
-            };
-            match self.receivers.take_turn(limit, receive) {
-                Some(Ok(Received::Call(notification))) if status::is_stat(&notification) => {
+            match self.receivers.receive(&self.listener, limit, &mut has_backlog) {
+                Ok(Received::Call(notification)) if status::is_stat(&notification) => {
                     stat_calls = stat_calls.wrapping_add(1);
                     if stat_calls.is_multiple_of(BACKLOG_INTERVAL) && self.listener.has_call() {
+                        has_backlog = true;
                         self.add_thread();
                     }
                     self.notified(&notification, |call| Ok(status::status(&self.supervisor, &call)));
                 }
-                Some(Ok(Received::Call(notification))) => {
+                Ok(Received::Call(notification)) => {
                     let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
                     self.notified(&notification, |call| {
                         decide(&self.supervisor, &mut forwarder, call)
                     });
                 }
-                None | Some(Ok(Received::TimedOut)) => {}
-                Some(Ok(Received::End)) => break,
-                Some(Err(error)) => {
+                Ok(Received::TimedOut) => {}
+                Ok(Received::End) => break,
+                Err(error) => {
                     warn!("the syscall supervisor is stopping: {error}");
                     break;
                 }

@@ -192,7 +192,7 @@ fn acl_query_inode(
     };
     let node = match way.split().1 {
         b"." => Some(directory),
-        last => home.client().cached_entry(directory, last),
+        last => home.cached().cached_entry(directory, last),
     };
     match node.and_then(|node| home.client().absent_xattr_errno(node, &name)) {
         Some(errno) => Err(errno),
@@ -431,6 +431,6 @@ fn cached_working_directory(supervisor: &Arc<SupervisorState>, tid: Pid, path: &
     let (_, root) = fuse_inode(&place("root")?)?;
     let files = &supervisor.mount.files;
     let leads_there =
-        root == ROOT_INODE && files.mount_points.is_mount(mount) && files.home.client().leads_to(path, node);
+        root == ROOT_INODE && files.mount_points.is_mount(mount) && files.home.cached().leads_to(path, node);
     leads_there.then(|| [path, b"\0"].concat())
 }

@@ -1,15 +1,22 @@
 //! Lets several threads take turns at receiving from one seccomp listener, which has no receive that does not block.
 //!
-//! A thread that finds another one receiving sleeps until it is called for. A job without a backlog therefore uses one
-//! thread, and wakes no other.
+//! While there is a backlog, each thread takes the next call as soon as it is free. Otherwise one thread waits for the
+//! listener, and the others sleep until they are called for. A job without a backlog therefore uses one thread, and wakes no other.
 
+use std::io;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use afield_guests::sys::seccomp::{Listener, Received};
 use afield_linux::lock;
+use afield_meter::LockTime;
+
+static RECEIVING_TIME: LockTime = LockTime::new("receiving calls");
 
 pub(crate) struct Receivers {
     state: Mutex<State>,
+    /// Held from finding a call until it is received, since a second thread would block.
+    receiving: Mutex<()>,
     wanted: Condvar,
     threads_max: usize,
 }
@@ -17,7 +24,7 @@ pub(crate) struct Receivers {
 struct State {
     threads: usize,
     sleeping: usize,
-    is_receiving: bool,
+    is_waiting: bool,
 }
 
 impl Receivers {
@@ -26,19 +33,38 @@ impl Receivers {
         let state = State {
             threads: 1,
             sleeping: 0,
-            is_receiving: false,
+            is_waiting: false,
         };
         Self {
             state: Mutex::new(state),
+            receiving: Mutex::default(),
             wanted: Condvar::new(),
             threads_max,
         }
     }
 
-    /// Calls `receive`, unless another thread is receiving. Then sleeps for up to `limit` instead, and returns `None`.
-    pub fn take_turn<T>(&self, limit: Option<Duration>, receive: impl FnOnce() -> T) -> Option<T> {
+    /// Receives a call. May time out before `limit`. `has_backlog` is the calling thread's expectation, and is updated.
+    pub fn receive(
+        &self,
+        listener: &Listener,
+        limit: Option<Duration>,
+        has_backlog: &mut bool,
+    ) -> io::Result<Received> {
+        let left = match has_backlog {
+            true => None,
+            false => self.take_turn(limit, || listener.wait(limit)).transpose()?,
+        };
+
+        let (_receiving, _time) = (lock(&self.receiving), RECEIVING_TIME.held());
+        let received = listener.receive(left.unwrap_or(Some(Duration::ZERO)))?;
+        *has_backlog = left.is_none() && matches!(received, Received::Call(_));
+        Ok(received)
+    }
+
+    /// Calls `wait`, unless another thread is waiting. Then sleeps for up to `limit` instead, and returns `None`.
+    fn take_turn<T>(&self, limit: Option<Duration>, wait: impl FnOnce() -> T) -> Option<T> {
         let mut state = lock(&self.state);
-        if std::mem::replace(&mut state.is_receiving, true) {
+        if std::mem::replace(&mut state.is_waiting, true) {
             state.sleeping += 1;
             let woken = self.wanted.wait_timeout(state, limit.unwrap_or(Duration::MAX));
             woken.unwrap_or_else(PoisonError::into_inner).0.sleeping -= 1;
@@ -46,9 +72,9 @@ impl Receivers {
         }
         drop(state);
 
-        let received = receive();
-        lock(&self.state).is_receiving = false;
-        Some(received)
+        let waited = wait();
+        lock(&self.state).is_waiting = false;
+        Some(waited)
     }
 
     /// Wakes a sleeping thread. If there is none, may return the number of a new thread that the caller must start.

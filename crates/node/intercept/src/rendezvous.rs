@@ -85,7 +85,7 @@ fn shared_object(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> O
     let may_change = is_writable
         || home_handle(supervisor, call.tid, number as u32).is_some()
         || fuse_inode(&CString::new(link).ok()?)
-            .is_some_and(|(_, inode)| supervisor.mount.files.home.client().is_written_elsewhere(inode));
+            .is_some_and(|(_, inode)| supervisor.mount.files.home.cached().is_written_elsewhere(inode));
     match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
         Mapped::File if !is_writable => Some(Mapped::ChangingFile),
         kind => Some(kind),

@@ -78,7 +78,7 @@ pub(super) fn is_involved(supervisor: &SupervisorState, (pid, leader): (Pid, Pid
 fn carried<'a>(supervisor: &SupervisorState, survey: &'a Survey, pid: Pid) -> Vec<&'a OpenFile> {
     let mut files = survey.carried(pid);
     // Locks on files are in home's kernel, where the survey does not see them.
-    let is_unlocked = |node| !supervisor.mount.files.home.client().locks.has_inode(node);
+    let is_unlocked = |node| !supervisor.mount.files.home.cached().locks.has_inode(node);
     files.retain(|file| {
         file.object.is_memory || inode_of(supervisor, file.tid, file.number).is_some_and(is_unlocked)
     });

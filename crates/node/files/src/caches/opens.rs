@@ -5,6 +5,9 @@
 //! Locking a file requires an unshared handle. Once a change to the file invalidates a handle, the handle is
 //! not reused, and is closed with its last user.
 //!
+//! The node's handle contains the shared one's *slot*, so an open and its release change only counters, and any number
+//! of threads can serve them at once.
+//!
 //! After five seconds without use, a handle is *suspended*: home closes the file, because a process there may
 //! be watching it. The node can still reuse the handle. Home keeps an `O_PATH` descriptor, so it can reopen
 //! the file on the next read even if the file has been unlinked.
@@ -20,6 +23,8 @@
 //! * Each sandbox caches at most 65,536 handles, of which at most 4,096 are open at home.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use afield_abi::fuse::OPEN_FOR_EXECUTION;
 use afield_fuse::tables::{HashMap, HashSet};
@@ -27,11 +32,14 @@ use afield_fuse::tables::{HashMap, HashSet};
 /// Bit that marks a FUSE file handle as allocated by the node rather than by home.
 pub const LOCAL: u64 = 1 << 63;
 
+/// Bit that marks a handle of the node whose lowest 16 bits are a slot.
+const HAS_SLOT: u64 = 1 << 62;
+
 /// Placeholder for the handle of a file that home has not opened yet.
 const PROMISED: u64 = u64::MAX;
 
 /// Maximum number of home file handles cached for reuse.
-const CACHED_HANDLES_MAX: usize = 1 << 16;
+const CACHED_HANDLES_MAX: usize = 1 << u16::BITS;
 
 /// Maximum number of cached files that home keeps open.
 const ACTIVE_HANDLES_MAX: usize = 4096;
@@ -58,16 +66,23 @@ pub type HandleToClose = (u64, OpenKey);
 #[derive(Debug)]
 struct CachedHandle {
     way: OpenKey,
-    users: u32,
+    slot: u16,
+    users: AtomicU64,
     /// True if this cached file handle has been invalidated, so that later opens must not reuse it.
     ended: bool,
     /// The time at which this cached file handle was last used, counted in calls to [`OpenFileCache::trim`].
-    used: u64,
+    used: AtomicU64,
     /// The position of the handle's last use among all opens.
-    order: u64,
+    order: AtomicU64,
 }
 
-#[derive(Debug)]
+impl CachedHandle {
+    fn is_unused(&self) -> bool {
+        self.users.load(Relaxed) == 0
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
 struct LocalHandle {
     home: u64,
     /// True if no other open file may share this file's handle at home.
@@ -105,6 +120,10 @@ pub struct OpenFileCache {
     /// The cached file handles that home currently keeps open. Home closes idle files temporarily, and
     /// reopens them on their next use.
     active: HashSet<u64>,
+    /// The keys of `held`, by slot.
+    slots: Vec<Option<u64>>,
+    free_slots: Vec<u16>,
+    /// The open files that have or await their own handle at home.
     local: HashMap<u64, LocalHandle>,
     /// The dormant files by [`CachedHandle::order`], and the reverse.
     dormant: BTreeMap<u64, OpenKey>,
@@ -113,7 +132,8 @@ pub struct OpenFileCache {
     reopened: usize,
     /// The value of `last` before which [`relieve`](Self::relieve) does not search again.
     next_relief: u64,
-    last: u64,
+    /// The number of opens so far.
+    last: AtomicU64,
     now: u64,
     /// If true, home is asked to close a file as soon as no guest has it open. If false, the file stays open
     /// at home for reuse.
@@ -121,38 +141,59 @@ pub struct OpenFileCache {
 }
 
 impl OpenFileCache {
-    fn add(&mut self, home: u64, own: bool) -> u64 {
-        self.last += 1;
-        let number = LOCAL | self.last;
-        self.local.insert(number, LocalHandle { home, own });
-        number
+    fn find(&self, number: u64) -> Option<LocalHandle> {
+        self.local.get(&number).copied().or_else(|| {
+            let slot = self.slots.get(usize::from(number as u16));
+            let home = (*slot.filter(|_| number & HAS_SLOT != 0)?)?;
+            Some(LocalHandle { home, own: false })
+        })
     }
 
-    pub fn has(&self, way: OpenKey) -> bool {
-        self.by_key.contains_key(&way)
+    /// Returns whether the file has a handle that is not suspended.
+    pub fn is_active(&self, way: OpenKey) -> bool {
+        self.by_key
+            .get(&way)
+            .is_some_and(|home| self.active.contains(home))
+    }
+
+    fn lasting(&self, number: u64) -> Option<&CachedHandle> {
+        if self.at_once || self.local.contains_key(&number) {
+            return None;
+        }
+        self.held.get(&self.find(number)?.home).filter(|held| !held.ended)
     }
 
     /// Returns whether home's handle remains cached when the open file `number` is released.
     pub fn stays_open(&self, number: u64) -> bool {
-        let shared = self
-            .local
-            .get(&number)
-            .filter(|local| !local.own && !self.at_once);
-        shared
-            .and_then(|local| self.held.get(&local.home))
-            .is_some_and(|held| !held.ended)
+        self.lasting(number).is_some()
+    }
+
+    /// Releases an open file whose handle at home [stays open](Self::stays_open).
+    pub fn release_lasting(&self, number: u64) -> Option<()> {
+        self.lasting(number).map(|held| self.remove_user(held))
+    }
+
+    fn remove_user(&self, held: &CachedHandle) {
+        let users = held.users.fetch_sub(1, Relaxed);
+        debug_assert!(users > 0, "the kernel releases each open file once");
+        held.used.store(self.now, Relaxed);
     }
 
     /// Opens a file without contacting home, by reusing a cached open of the same inode with the same flags.
     /// Returns a new FUSE file handle, or `None` on a cache miss.
     pub fn open(&mut self, way: OpenKey) -> Option<u64> {
-        let home = *self.by_key.get(&way)?;
-        let held = self.held.get_mut(&home)?;
-        held.users += 1;
-        (held.used, held.order) = (self.now, self.last);
         // If the handle is suspended, home reopens the file on the next read.
-        self.active.insert(home);
-        Some(self.add(home, false))
+        self.active.insert(*self.by_key.get(&way)?);
+        self.open_active(way)
+    }
+
+    /// Like [`open`](Self::open), for a file that [is active](Self::is_active).
+    pub fn open_active(&self, way: OpenKey) -> Option<u64> {
+        let held = self.held.get(self.by_key.get(&way)?)?;
+        let order = self.last.fetch_add(1, Relaxed);
+        held.users.fetch_add(1, Relaxed);
+        held.order.store(order, Relaxed);
+        Some(LOCAL | HAS_SLOT | order << u16::BITS | u64::from(held.slot))
     }
 
     /// Caches `home`, a FUSE file handle from home. Later opens of the same file with the same flags can
@@ -165,25 +206,40 @@ impl OpenFileCache {
         if is_full || self.by_key.contains_key(&way) || self.held.contains_key(&home) {
             return None;
         }
+
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            (self.slots.len() - 1) as u16
+        });
+        self.slots[usize::from(slot)] = Some(home);
+
         self.remove_dormant(way);
         self.by_key.insert(way, home);
         let held = CachedHandle {
             way,
-            users: 1,
+            slot,
+            users: 0.into(),
             ended: false,
-            used: self.now,
-            order: self.last,
+            used: self.now.into(),
+            order: 0.into(),
         };
         self.held.insert(home, held);
         self.inodes.entry(way.inode).or_default().push(home);
-        self.active.insert(home);
-        Some(self.add(home, false))
+        self.open(way)
     }
 
     /// Allocates a FUSE file handle for a file that home has yet to open. This lets the guest's `open` return
     /// at once. The handle is [bound to home's handle](Self::set_own) when home replies.
     pub fn promise(&mut self) -> u64 {
-        self.add(PROMISED, false)
+        let number = LOCAL | self.last.fetch_add(1, Relaxed);
+        self.local.insert(
+            number,
+            LocalHandle {
+                home: PROMISED,
+                own: false,
+            },
+        );
+        number
     }
 
     /// Returns whether home is still opening the file behind the node-allocated handle `number`. This happens
@@ -204,7 +260,7 @@ impl OpenFileCache {
     /// Translates a node-allocated file handle into home's. Returns `None` if the handle is unknown or home
     /// has not opened the file yet.
     pub fn home(&self, number: u64) -> Option<u64> {
-        let local = self.local.get(&number)?;
+        let local = self.find(number)?;
         (local.home != PROMISED).then_some(local.home)
     }
 
@@ -214,7 +270,8 @@ impl OpenFileCache {
     /// Returns the handle on success. If the handle is still shared, returns the parameters for reopening the
     /// file at home.
     pub fn own(&mut self, number: u64) -> Option<ExclusiveHandle> {
-        let local = self.local.get_mut(&number)?;
+        let found = self.find(number)?;
+        let local = self.local.entry(number).or_insert(found);
         if local.home == PROMISED {
             return None;
         }
@@ -222,7 +279,7 @@ impl OpenFileCache {
             return Some(ExclusiveHandle::Ready(local.home));
         }
         let held = self.held.get_mut(&local.home)?;
-        if held.users > 1 {
+        if held.users.load(Relaxed) > 1 {
             return Some(ExclusiveHandle::NeedsReopen(held.way));
         }
         // The only user takes over the home handle.
@@ -249,7 +306,9 @@ impl OpenFileCache {
     }
 
     fn drop_held(&mut self, home: u64) -> Option<HandleToClose> {
-        let way = self.held.remove(&home)?.way;
+        let CachedHandle { way, slot, .. } = self.held.remove(&home)?;
+        self.slots[usize::from(slot)] = None;
+        self.free_slots.push(slot);
         self.active.remove(&home);
         if let Some(all) = self.inodes.get_mut(&way.inode) {
             all.retain(|other| *other != home);
@@ -269,10 +328,9 @@ impl OpenFileCache {
     /// Records that one open file has stopped using the cached file handle `home`. Returns the handle if it
     /// should now be closed at home.
     fn drop_reference(&mut self, home: u64) -> Option<HandleToClose> {
-        let held = self.held.get_mut(&home)?;
-        held.users -= 1;
-        held.used = self.now;
-        match (held.users, held.ended) {
+        let held = self.held.get(&home)?;
+        self.remove_user(held);
+        match (held.users.load(Relaxed), held.ended) {
             (0, true) => self.drop_held(home),
             (0, false) if self.at_once => self.end(home),
             _ => None,
@@ -288,7 +346,7 @@ impl OpenFileCache {
     /// - `Ok(Some(..))` if home's handle was shared among open files and can now be closed.
     /// - `Ok(None)` if there is nothing to close now.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
-        match self.local.remove(&number) {
+        match self.local.remove(&number).or_else(|| self.find(number)) {
             Some(local) if local.home == PROMISED => Ok(None),
             Some(local) if local.own => Err(local.home),
             Some(local) => Ok(self.drop_reference(local.home)),
@@ -302,7 +360,7 @@ impl OpenFileCache {
         if self.by_key.get(&held.way) == Some(&home) {
             self.by_key.remove(&held.way);
         }
-        if held.users > 0 {
+        if !held.is_unused() {
             return None;
         }
         self.drop_held(home)
@@ -350,7 +408,8 @@ impl OpenFileCache {
             most
         };
 
-        let is_idle = |held: &CachedHandle| !held.ended && held.users == 0 && now - held.used > most;
+        let is_idle =
+            |held: &CachedHandle| !held.ended && held.is_unused() && now - held.used.load(Relaxed) > most;
         let idle = self
             .active
             .iter()
@@ -366,8 +425,8 @@ impl OpenFileCache {
             let mut all: Vec<(u64, u64)> = self
                 .held
                 .iter()
-                .filter(|(home, held)| held.users == 0 && !self.active.contains(home))
-                .map(|(home, held)| (held.used, *home))
+                .filter(|(home, held)| held.is_unused() && !self.active.contains(home))
+                .map(|(home, held)| (held.used.load(Relaxed), *home))
                 .collect();
             let count = all.len().min(CACHED_HANDLES_MAX / 8);
             if count > 0 {
@@ -394,9 +453,8 @@ impl OpenFileCache {
     /// Returns the handle if no guest uses it, so that the caller can release it. `may_reopen` is true if home
     /// allows the file to become dormant.
     pub fn refused(&mut self, home: u64, may_reopen: bool) -> Option<HandleToClose> {
-        if let Some(&CachedHandle { way, order, .. }) =
-            self.held.get(&home).filter(|held| may_reopen && !held.ended)
-        {
+        if let Some(held) = self.held.get(&home).filter(|held| may_reopen && !held.ended) {
+            let (way, order) = (held.way, held.order.load(Relaxed));
             if self.dormant.len() >= CACHED_HANDLES_MAX
                 && let Some((_, oldest)) = self.dormant.pop_first()
             {
@@ -431,27 +489,29 @@ impl OpenFileCache {
 
     /// Caches a handle that no guest uses yet. Returns it if home must close it instead.
     pub fn hold_unused(&mut self, way: OpenKey, home: u64) -> Option<HandleToClose> {
-        let Some(number) = self.hold(way, home) else {
-            return Some((home, way));
-        };
-        self.local.remove(&number);
-        self.drop_reference(home)
+        match self.hold(way, home) {
+            Some(_) => self.drop_reference(home),
+            None => Some((home, way)),
+        }
     }
 
     /// Returns the least recently used handles to suspend at once, if home has nearly as many open as it may.
     /// A guest can open that many files within one period of [`trim`](Self::trim).
     pub fn relieve(&mut self) -> Vec<HandleToClose> {
-        if self.active.len() < ACTIVE_HANDLES_MAX - 2 * REOPENED_MAX || self.last < self.next_relief {
+        let last = self.last.load(Relaxed);
+        if self.active.len() < ACTIVE_HANDLES_MAX - 2 * REOPENED_MAX || last < self.next_relief {
             return Vec::new();
         }
-        self.next_relief = self.last + REOPENED_MAX as u64 / 2;
+        self.next_relief = last + REOPENED_MAX as u64 / 2;
 
         let active = self
             .active
             .iter()
             .filter_map(|home| Some((*home, self.held.get(home)?)));
-        let unused = active.filter(|(_, held)| !held.ended && held.users == 0);
-        let mut unused: Vec<_> = unused.map(|(home, held)| (held.order, home, held.way)).collect();
+        let unused = active.filter(|(_, held)| !held.ended && held.is_unused());
+        let mut unused: Vec<_> = unused
+            .map(|(home, held)| (held.order.load(Relaxed), home, held.way))
+            .collect();
         unused.sort_unstable_by_key(|(order, ..)| *order);
         unused.truncate(ACTIVE_HANDLES_MAX / 4);
 
@@ -500,6 +560,42 @@ mod tests {
         assert_eq!(opens.release(second), Ok(Some((40, WAY))));
         assert_eq!(opens.release(second), Ok(None));
         assert!(opens.held.is_empty() && opens.by_key.is_empty() && opens.local.is_empty());
+    }
+
+    #[test]
+    fn threads_open_and_release_a_shared_handle_at_once() {
+        let mut opens = OpenFileCache::default();
+        let first = opens.hold(WAY, 40).unwrap();
+        let cycle = || {
+            let numbers = Vec::from_iter((0..1000).map(|_| opens.open_active(WAY).unwrap()));
+            assert!(
+                numbers
+                    .iter()
+                    .all(|number| opens.release_lasting(*number).is_some())
+            );
+            numbers
+        };
+        let numbers = std::thread::scope(|scope| {
+            [(); 4]
+                .map(|()| scope.spawn(cycle))
+                .map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(HashSet::from_iter(numbers.concat()).len(), 4000);
+
+        assert!(opens.invalidate(7).is_empty() && !opens.stays_open(first));
+        assert_eq!(opens.release(first), Ok(Some((40, WAY))));
+    }
+
+    #[test]
+    fn a_reused_slot_does_not_affect_its_former_user() {
+        let mut opens = OpenFileCache::default();
+        let locked = opens.hold(WAY, 40).unwrap();
+        assert_eq!(opens.own(locked), Some(ExclusiveHandle::Ready(40)));
+
+        let later = opens.hold(WAY, 41).unwrap();
+        assert_eq!(locked as u16, later as u16);
+        assert!(!opens.stays_open(locked));
+        assert_eq!((opens.release(locked), opens.home(later)), (Err(40), Some(41)));
     }
 
     #[test]

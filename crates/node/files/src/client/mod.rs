@@ -27,6 +27,7 @@ mod status;
 mod writes;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
@@ -67,6 +68,9 @@ use crate::write_behind::WriteBehind;
 ///
 /// Call [`handle_tick`](Self::handle_tick) once per second, and [`handle_timeout`](Self::handle_timeout) at the
 /// [deadline](Self::deadline).
+///
+/// [`handle_local`](Self::handle_local) and [`status`](Self::status) need none of these steps, so that several threads can
+/// call them at once. Their time is as old as the last tick.
 #[derive(Debug)]
 pub struct Client {
     now: Instant,
@@ -82,7 +86,7 @@ pub struct Client {
     /// Whether [`Invalidation::Revalidate`] can be applied.
     can_revalidate: bool,
     disabled: Shortcuts,
-    hits: [u64; Shortcut::ALL.len()],
+    hits: [AtomicU64; Shortcut::ALL.len()],
 
     table: Table,
     gate: Gate,
@@ -119,7 +123,7 @@ impl Client {
             maps_direct_files: false,
             can_revalidate: false,
             disabled: Shortcuts::NONE,
-            hits: [0; Shortcut::ALL.len()],
+            hits: [const { AtomicU64::new(0) }; Shortcut::ALL.len()],
             table: Table::default(),
             gate: Gate::default(),
             caches: Caches::default(),
@@ -174,13 +178,16 @@ impl Client {
     }
 
     /// Counts a request that `shortcut` has answered.
-    pub fn count(&mut self, shortcut: Shortcut) {
-        self.hits[shortcut as usize] += 1;
+    pub fn count(&self, shortcut: Shortcut) {
+        self.hits[shortcut as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts, in the order of [`Shortcut::ALL`].
-    pub fn hits(&self) -> &[u64] {
-        &self.hits
+    pub fn hits(&self) -> Vec<u64> {
+        self.hits
+            .iter()
+            .map(|hits| hits.load(Ordering::Relaxed))
+            .collect()
     }
 
     /// Returns any frame from home that has just arrived, unless it must wait for an invalidation. A frame that

@@ -88,7 +88,9 @@ impl Client {
         let opens = &self.caches.opens;
         match (request.opcode, local_handle(request)) {
             (Opcode::Open | Opcode::OpenDirectory, _) => {
-                self.uses(Shortcut::CachedOpens) && self.open_key(request).is_some_and(|key| opens.has(key))
+                self.uses(Shortcut::CachedOpens)
+                    && self.open_key(request).is_some_and(|key| opens.is_active(key))
+                    && !self.lock_leases.has(request.header.inode)
             }
             (Opcode::Flush | Opcode::Release | Opcode::ReleaseDirectory, Some(handle)) => {
                 self.uses(Shortcut::LocalClose)
@@ -103,27 +105,22 @@ impl Client {
     }
 
     /// Serves a request if it [is local](Self::is_local), and returns the reply. Nearly all requests of a build are, so
-    /// this leaves out the stages that cannot apply.
-    pub fn handle_local(&mut self, request: &Request<'_>) -> Option<LocalReply> {
+    /// this leaves out the stages that cannot apply, and needs no exclusive access.
+    pub fn handle_local(&self, request: &Request<'_>) -> Option<LocalReply> {
         if !self.is_local(request) {
             return None;
         }
 
         match request.opcode {
             Opcode::Open | Opcode::OpenDirectory => {
-                self.end_lock_lease(request.header.inode);
-                let reply = self.reuse_handle(request)?;
+                let key = self.open_key(request)?;
+                let reply = self.reuse_handle(request, key, self.caches.opens.open_active(key)?);
                 self.count(Shortcut::CachedOpens);
-                let idle = self.caches.opens.relieve();
-                self.suspend(idle);
                 return Some(LocalReply::Opened(reply));
             }
             Opcode::Ioctl => return Some(LocalReply::Status(Errno::ENOTTY)),
             Opcode::Flush => self.count(Shortcut::LocalClose),
-            _ => {
-                let unused = self.caches.opens.release(request.handle()?);
-                debug_assert_eq!(unused, Ok(None), "home's handle stays open");
-            }
+            _ => self.caches.opens.release_lasting(request.handle()?)?,
         }
         Some(LocalReply::Status(Errno::SUCCESS))
     }
@@ -165,12 +162,13 @@ impl Client {
     }
 
     pub(super) fn open_cached(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        exchange.answer(self.reuse_handle(&exchange.request)?.as_bytes())
+        let key = self.open_key(&exchange.request)?;
+        let handle = self.caches.opens.open(key)?;
+        exchange.answer(self.reuse_handle(&exchange.request, key, handle).as_bytes())
     }
 
-    fn reuse_handle(&mut self, request: &Request<'_>) -> Option<OpenReply> {
-        let key = self.open_key(request)?;
-        let (handle, mut flags) = (self.caches.opens.open(key)?, cache_flags(key.directory));
+    fn reuse_handle(&self, request: &Request<'_>, key: OpenKey, handle: u64) -> OpenReply {
+        let mut flags = cache_flags(key.directory);
         if self.caches.generated.contains(&key.inode) {
             self.count(Shortcut::KernelFiles);
             flags |= open_reply_flag::DIRECT_IO;
@@ -179,7 +177,7 @@ impl Client {
             self.count(Shortcut::NoFlush);
             flags |= open_reply_flag::NO_FLUSH;
         }
-        Some(open_reply(handle, flags))
+        open_reply(handle, flags)
     }
 
     /// Returns whether a reader's `FLUSH` can be left out. It only releases record locks, which no writer contends for

@@ -39,7 +39,7 @@ fn names_from_end(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 impl Client {
     /// Returns the result of `call`, if the caches know it. Mount points and special files are left to the kernel.
-    pub fn status(&mut self, call: StatCall<'_>) -> Option<Result<Status, Errno>> {
+    pub fn status(&self, call: StatCall<'_>) -> Option<Result<Status, Errno>> {
         // The guest must not learn of a change while the kernel still has the old pages.
         if !self.uses(Shortcut::StatCalls) || self.gate.is_behind() || self.gate.is_invalidating() {
             return None;

@@ -64,6 +64,21 @@ impl Listener {
         }
     }
 
+    /// Waits for up to `limit` until there is something to [`receive`](Self::receive). Returns the limit for that call.
+    pub fn wait(&self, limit: Option<Duration>) -> io::Result<Option<Duration>> {
+        if self.stopped.is_some() {
+            return Ok(limit);
+        }
+
+        let limit = limit
+            .map(Timespec::try_from)
+            .transpose()
+            .map_err(io::Error::other)?;
+        let mut polls = [PollFd::new(&self.inner.0, PollFlags::IN)];
+        rustix::io::retry_on_intr(|| poll(&mut polls, limit.as_ref()))?;
+        Ok(Some(Duration::ZERO))
+    }
+
     /// Returns whether the kernel has a notification that has not been received.
     pub fn has_call(&self) -> bool {
         let mut polls = [PollFd::new(&self.inner.0, PollFlags::IN)];

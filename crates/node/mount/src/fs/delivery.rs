@@ -45,7 +45,7 @@ impl<'a> Delivery<'a> {
             let read = || {
                 files
                     .home
-                    .client()
+                    .cached()
                     .read_by(unique)
                     .filter(|_| frame.kind == Kind::FileReply)
             };
@@ -164,7 +164,7 @@ impl Files {
 
     fn connections_for(&self, invalidation: &Invalidation) -> ConnectionSet {
         self.home
-            .client()
+            .cached()
             .kernel_cache()
             .connections(invalidation.inode())
     }

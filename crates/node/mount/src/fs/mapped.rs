@@ -119,7 +119,7 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
         let of_pages = match request.opcode {
             Opcode::Read => shared.files.home.client().snapshots.filling(request).is_some(),
             Opcode::Write | Opcode::SetAttributes | Opcode::Allocate => {
-                shared.files.home.client().snapshots.has(header.inode)
+                shared.files.home.cached().snapshots.has(header.inode)
             }
             _ => false,
         };
@@ -144,7 +144,7 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     if header.inode & RESERVED_BITS != 0 {
         return false;
     }
-    let is_mappable = || shared.files.home.client().is_mappable(header.inode);
+    let is_mappable = || shared.files.home.cached().is_mappable(header.inode);
     match request.opcode {
         opcode if opcode.changes_names() => true,
         Opcode::SetExtended | Opcode::RemoveExtended | Opcode::SetLock | Opcode::SetLockWait => true,
@@ -166,7 +166,7 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, object: Option<u64>) {
     let mapped = &shared.files.mapped;
     if let Some(handle) = object {
         shared.files.handles.map(handle, pid);
-    } else if !shared.files.home.client().has_mappable() {
+    } else if !shared.files.home.cached().has_mappable() {
         // The file is not in home's tree.
         return;
     }
@@ -192,7 +192,7 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, object: Option<u64>) {
 
 /// Returns the inodes that may have dirty mapped pages.
 fn inodes(shared: &Shared) -> Vec<u64> {
-    let mut inodes = shared.files.home.client().mappable_inodes();
+    let mut inodes = shared.files.home.cached().mappable_inodes();
     inodes.extend(shared.files.handles.mapped.inodes());
     inodes
 }
@@ -206,7 +206,7 @@ pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
 
 fn write_out(shared: &Arc<Shared>) {
     let inodes = inodes(shared);
-    let connections = shared.files.home.client().connections_of(&inodes);
+    let connections = shared.files.home.cached().connections_of(&inodes);
     if let Err(error) = shared.session.write_out(connections) {
         return debug!("mapped files are not written out: {error}");
     }

@@ -240,7 +240,7 @@ impl Files {
             return;
         }
         self.home.client().snapshots.end(inode);
-        let has_mappable = self.home.client().has_mappable();
+        let has_mappable = self.home.cached().has_mappable();
         if !has_mappable && !self.handles.mapped.has_any() {
             self.mapped.end();
         }

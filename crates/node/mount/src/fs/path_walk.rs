@@ -41,7 +41,7 @@ impl GuestPath {
             (_, libc::AT_FDCWD) => inode_of(shared, tid, "cwd")?,
             (_, descriptor) => inode_of(shared, tid, &format!("fd/{descriptor}"))?,
         };
-        shared.files.home.client().kernel_cache().follow(from, way)
+        shared.files.home.cached().kernel_cache().follow(from, way)
     }
 }
 

@@ -35,10 +35,10 @@ impl Files {
     /// Gives the node's kernel the current `attributes` of `inode`. A helper process looks the file up,
     /// and the FUSE reply carries the attributes. Blocks until the lookup has completed.
     pub(super) fn revalidate(&self, revalidator: &mut Revalidator, inode: u64, attributes: Attributes) {
-        if !self.home.client().kernel_cache().is_known(inode) {
+        if !self.home.cached().kernel_cache().is_known(inode) {
             return;
         }
-        let connections = self.home.client().connections_of(&[inode]);
+        let connections = self.home.cached().connections_of(&[inode]);
         *lock(&self.revalidation.current) = Some((inode, attributes));
         let looked = revalidator.process().and_then(|process| {
             self.revalidation.process.store(process.get(), Ordering::SeqCst);

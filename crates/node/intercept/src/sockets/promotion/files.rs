@@ -33,7 +33,7 @@ pub(in crate::sockets) struct SharedFile {
 /// Blocks while the sandbox's init process probes the descriptor.
 pub fn locked_file(supervisor: &SupervisorState, pid: Pid, number: u32) -> std::io::Result<Option<u64>> {
     let home = &supervisor.mount.files.home;
-    if !home.client().locks.has_handles() {
+    if !home.cached().locks.has_handles() {
         return Ok(None);
     }
 

@@ -251,7 +251,7 @@ fn member(shared: &Shared, request: &Request<'_>, directory: u64) -> Option<(Pid
     shared
         .files
         .home
-        .client()
+        .cached()
         .uses(Shortcut::LimitFiles)
         .then_some((tid, pid))
 }

@@ -1,7 +1,8 @@
 //! Passes inputs to the file client, and carries out what it returns.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ReplyHeader;
@@ -11,7 +12,7 @@ use afield_fuse::write_coalescing::WriteCoalescer;
 use afield_link::shortcuts::Shortcut;
 use afield_link::stream::LinkError;
 use afield_linux::{Errno, Pid};
-use afield_meter::LockTime;
+use afield_meter::{Held, LockTime};
 use tracing::debug;
 use zerocopy::FromBytes;
 
@@ -20,6 +21,35 @@ use crate::fs::{Outcome, Request, error_reply, header_of, lock, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
+
+/// Exclusive access to the client, whose duration is counted.
+pub struct Exclusive<'a> {
+    _time: Option<Held<'static>>,
+    client: RwLockWriteGuard<'a, Client>,
+}
+
+impl<'a> Exclusive<'a> {
+    pub fn lock(client: &'a RwLock<Client>) -> Self {
+        Self {
+            client: client.write().unwrap_or_else(PoisonError::into_inner),
+            _time: CLIENT_TIME.held(),
+        }
+    }
+}
+
+impl Deref for Exclusive<'_> {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl DerefMut for Exclusive<'_> {
+    fn deref_mut(&mut self) -> &mut Client {
+        &mut self.client
+    }
+}
 
 /// The thread that sends the requests which an input leaves for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,11 +138,10 @@ pub fn answer_locally<'a>(
     request: &Request<'_>,
     ticket: Ticket<'a>,
 ) -> Option<Ticket<'a>> {
-    let (reply, output) = feed(&shared.files.home, |client| client.handle_local(request));
+    let reply = shared.files.home.cached().handle_local(request);
 
     // The guest that the reply wakes may take this thread's CPU.
     let ticket = reply.is_none().then_some(ticket);
-    finish(shared, Sending::Later, output);
     if let Some(reply) = reply {
         shared.files.reply(&reply.encode(request.header.unique));
     }
@@ -124,7 +153,7 @@ type Output = (Vec<Event>, bool);
 
 fn feed<T>(home: &Home, input: impl FnOnce(&mut Client) -> T) -> (T, Output) {
     let now = Instant::now();
-    let (mut client, _time) = (home.client(), CLIENT_TIME.held());
+    let mut client = home.client();
     client.set_time(now);
     (input(&mut client), (client.poll_events(), client.has_transmit()))
 }
@@ -169,7 +198,7 @@ fn send(shared: &Shared, request: Vec<u8>) -> Result<(), LinkError> {
     let inode = header_of(&request).map_or(0, |header| header.inode);
     if !WriteCoalescer::accepts(&request)
         || home.retained.has(inode)
-        || !home.client().uses(Shortcut::Coalescing)
+        || !home.cached().uses(Shortcut::Coalescing)
     {
         return home.retained.send(shared, request);
     }
@@ -179,7 +208,7 @@ fn send(shared: &Shared, request: Vec<u8>) -> Result<(), LinkError> {
         .coalescer
         .send(&shared.writer, &request, Instant::now())?
     {
-        home.client().count(Shortcut::Coalescing);
+        home.cached().count(Shortcut::Coalescing);
     }
     Ok(())
 }

@@ -12,8 +12,9 @@ mod replies;
 pub mod retained;
 
 use std::collections::HashSet;
+use std::ops::DerefMut;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, Statx, init_flag};
@@ -38,7 +39,7 @@ use crate::session::Shared;
 /// The FUSE driver for home's file tree.
 #[derive(Debug)]
 pub struct Home {
-    client: Mutex<Client>,
+    client: RwLock<Client>,
     sender: driving::Sender,
     /// The inodes of the devices and FIFOs that are mount points in the sandbox. The kernel must see their
     /// real file type. Other devices and FIFOs are presented as regular files, so that opening them reaches
@@ -69,7 +70,7 @@ impl Home {
     pub fn new(ids: Ids, owner: Owner, has_content_cache: bool) -> Self {
         let ids = IdMap::new(ids, owner);
         Self {
-            client: Mutex::new(Client::new(owner, ids, has_content_cache, Instant::now())),
+            client: RwLock::new(Client::new(owner, ids, has_content_cache, Instant::now())),
             sender: driving::Sender::default(),
             mounted: Mutex::default(),
             ids,
@@ -82,9 +83,14 @@ impl Home {
         }
     }
 
-    /// Locks the client for a query, or for a change that sends nothing. Inputs go through [`step`].
-    pub fn client(&self) -> MutexGuard<'_, Client> {
-        lock(&self.client)
+    /// Locks the client for a change that sends nothing. Inputs go through [`step`].
+    pub fn client(&self) -> impl DerefMut<Target = Client> {
+        driving::Exclusive::lock(&self.client)
+    }
+
+    /// Locks the client for a query, which other threads may make at the same time.
+    pub fn cached(&self) -> RwLockReadGuard<'_, Client> {
+        self.client.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Switches shortcuts off. Call before the first guest starts.
@@ -101,8 +107,8 @@ impl Home {
         shortcut: Shortcut,
         answer: impl FnOnce() -> Option<T>,
     ) -> Option<T> {
-        let is_used = self.client().uses(shortcut);
-        is_used.then(answer)?.inspect(|_| self.client().count(shortcut))
+        let is_used = self.cached().uses(shortcut);
+        is_used.then(answer)?.inspect(|_| self.cached().count(shortcut))
     }
 
     /// Records the capabilities negotiated in `FUSE_INIT`.
@@ -131,7 +137,7 @@ impl Home {
 
     /// Returns whether any guest may hold a lock, in which case closes must reach home promptly.
     pub fn has_locks(&self) -> bool {
-        self.client().locks.has_any()
+        self.cached().locks.has_any()
     }
 
     /// Returns whether the user at home is root. Root may perform operations at home that the node's kernel
@@ -251,7 +257,7 @@ impl Driver for Home {
 
         if let (Opcode::Release, Ok(ReleaseRequest { handle, .. })) = (request.opcode, request.record()) {
             files.proc.released(handle);
-            if !self.client().is_mappable(header.inode) {
+            if !self.cached().is_mappable(header.inode) {
                 files.unmapped(header.inode);
             }
         }
@@ -266,12 +272,11 @@ pub fn status(shared: &Arc<Shared>, call: StatCall<'_>) -> Option<Result<(Statx,
         return None;
     }
 
-    Some(
-        match step(shared, Sending::Later, |client| client.status(call))? {
-            Ok(status) => Ok((status.record, files.mount_points.device_of(status.connection)?)),
-            Err(errno) => Err(errno),
-        },
-    )
+    let result = files.home.cached().status(call)?;
+    Some(match result {
+        Ok(status) => Ok((status.record, files.mount_points.device_of(status.connection)?)),
+        Err(errno) => Err(errno),
+    })
 }
 
 /// Records that a guest reads from a pipe, socket or terminal at home.

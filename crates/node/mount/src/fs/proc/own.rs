@@ -91,7 +91,7 @@ pub(super) fn reads_known_directory(shared: &Shared, tid: Pid, link: u64) -> boo
         let leader = shared.guests.leader_of(pid)?;
         let path = link_target(shared, pid, "cwd").ok()?;
         let inode = inode_of(shared, leader, "cwd")?;
-        let is_current = shared.files.home.client().leads_to(&path, inode);
+        let is_current = shared.files.home.cached().leads_to(&path, inode);
         Some(is_current && inode_of(shared, leader, "root")? == ROOT_INODE)
     };
     is_known().unwrap_or(false)
