@@ -7,6 +7,9 @@
 //! The kernel numbers a connection's requests in order, but with gaps. A thread with a request therefore waits for the
 //! reads that began before its own ended, which shows it all earlier requests, and then for those. A request that
 //! changes nothing at home needs no turn, and delays others only until it is recognized.
+//!
+//! No later request can depend on one for which its guest still waits. Such a request may therefore have a *lane*, and
+//! is then not ordered with those in other lanes.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -24,9 +27,23 @@ pub struct Turns {
 #[derive(Debug, Default)]
 struct State {
     next_ticket: u64,
-    /// Each ticket in use, with the ID of its request once that is known to need a turn.
-    tickets: Vec<(u64, Option<u64>)>,
+    /// Each ticket in use, with its request once that is known to need a turn.
+    tickets: Vec<(u64, Option<Place>)>,
     waiters: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    unique: u64,
+    lane: Option<usize>,
+}
+
+impl Place {
+    fn precedes(self, other: Self) -> bool {
+        self.unique < other.unique
+            && connection_of(self.unique) == connection_of(other.unique)
+            && self.lane.zip(other.lane).is_none_or(|(one, other)| one == other)
+    }
 }
 
 /// A thread's place in the order. Drop it when the request has been served, or needs no turn.
@@ -54,7 +71,7 @@ impl Turns {
     }
 
     /// Waits until no ticket `is_earlier`.
-    fn wait_for(&self, mut state: MutexGuard<'_, State>, is_earlier: impl Fn((u64, Option<u64>)) -> bool) {
+    fn wait_for(&self, mut state: MutexGuard<'_, State>, is_earlier: impl Fn((u64, Option<Place>)) -> bool) {
         state.waiters += 1;
         let waited = self
             .changed
@@ -73,20 +90,21 @@ impl Turns {
 }
 
 impl Ticket<'_> {
-    /// Waits until the requests that precede request `unique` on its connection are served.
-    pub fn wait(&self, unique: u64) {
+    /// Waits until the requests that precede request `unique` on its connection are served, except those in other lanes.
+    pub fn wait(&self, unique: u64, lane: Option<usize>) {
+        let place = Place { unique, lane };
         let state = self.turns.change(|state| {
             let own = state
                 .tickets
                 .iter_mut()
                 .filter(|(number, _)| *number == self.number);
-            own.for_each(|(_, request)| *request = Some(unique));
+            own.for_each(|(_, request)| *request = Some(place));
         });
 
         let end = state.next_ticket;
         self.turns.wait_for(state, |(number, request)| match request {
             None => number < end,
-            Some(other) => other < unique && connection_of(other) == connection_of(unique),
+            Some(other) => other.precedes(place),
         });
     }
 }
@@ -105,6 +123,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_request_overtakes_one_in_another_lane() {
+        let turns = Turns::default();
+        let first = turns.begin();
+        first.wait(1, Some(0));
+        turns.begin().wait(2, Some(1));
+    }
+
+    #[test]
     fn requests_are_served_in_the_order_of_the_queue() {
         const COUNT: u64 = 20_000;
         let needs_turn = |unique: &u64| !unique.is_multiple_of(3);
@@ -119,7 +145,7 @@ mod tests {
                     thread::yield_now();
                 }
                 if needs_turn(&unique) {
-                    ticket.wait(unique);
+                    ticket.wait(unique, unique.is_multiple_of(2).then_some(0));
                     lock(&served).push(unique);
                 }
             }

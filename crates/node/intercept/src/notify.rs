@@ -16,7 +16,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::syscalls::{
-    CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
+    self, CLONE3_AT_HOME, Handler, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
 };
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
@@ -39,10 +39,10 @@ use crate::{SupervisorState, control, forward, handlers, paths, status};
 /// Maximum number of threads for one listener.
 const THREADS_MAX: usize = 16;
 
-/// A thread looks for a backlog after this many `stat` calls.
+/// A thread looks for a backlog after this many [independent](independent_handler) calls.
 const BACKLOG_INTERVAL: u32 = 4;
 
-/// The time for handling all calls but `stat`, which one job's threads do one at a time.
+/// The time for handling all other calls, which one job's threads do one at a time.
 static HANDLING_TIME: LockTime = LockTime::new("ordered calls");
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
@@ -64,7 +64,7 @@ struct SyscallSupervisor {
     listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     is_spread: bool,
-    /// Locked while a call is handled. Only `stat`, which changes nothing, is handled by several threads at once.
+    /// Locked while a call is handled. [Independent](independent_handler) calls do not need it.
     forwarder: Mutex<Forwarder>,
     receivers: Receivers,
 }
@@ -72,24 +72,26 @@ struct SyscallSupervisor {
 impl SyscallSupervisor {
     fn serve(self: Arc<Self>) {
         signal_checks::begin();
-        let (mut stat_calls, mut has_backlog) = (0_u32, false);
+        let (mut count, mut has_backlog) = (0_u32, false);
         loop {
             let limit = signal_checks::run_due(&self.supervisor);
             match self.receivers.receive(&self.listener, limit, &mut has_backlog) {
-                Ok(Received::Call(notification)) if status::is_stat(&notification) => {
-                    stat_calls = stat_calls.wrapping_add(1);
-                    if stat_calls.is_multiple_of(BACKLOG_INTERVAL) && self.listener.has_call() {
-                        has_backlog = true;
-                        self.add_thread();
+                Ok(Received::Call(notification)) => match independent_handler(&notification) {
+                    Some(handler) => {
+                        count = count.wrapping_add(1);
+                        if count.is_multiple_of(BACKLOG_INTERVAL) && self.listener.has_call() {
+                            has_backlog = true;
+                            self.add_thread();
+                        }
+                        self.notified(&notification, |call| Ok(handler(&self.supervisor, &call)));
                     }
-                    self.notified(&notification, |call| Ok(status::status(&self.supervisor, &call)));
-                }
-                Ok(Received::Call(notification)) => {
-                    let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
-                    self.notified(&notification, |call| {
-                        decide(&self.supervisor, &mut forwarder, call)
-                    });
-                }
+                    None => {
+                        let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
+                        self.notified(&notification, |call| {
+                            decide(&self.supervisor, &mut forwarder, call)
+                        });
+                    }
+                },
                 Ok(Received::TimedOut) => {}
                 Ok(Received::End) => break,
                 Err(error) => {
@@ -171,6 +173,18 @@ impl SyscallSupervisor {
         });
         let streams = &self.supervisor.mount.files.handles.streams;
         streams.park(&self.supervisor.mount, handle, size, again);
+    }
+}
+
+/// Returns the handler of a frequent call that sends nothing home, so that several threads may handle it at once.
+fn independent_handler(
+    notification: &Notification,
+) -> Option<fn(&Arc<SupervisorState>, &InterceptedCall) -> Verdict> {
+    match syscalls::row(notification.number as u32)?.handler {
+        _ if notification.arch != AUDIT_ARCH => None,
+        Handler::Status => Some(status::status),
+        Handler::Duplicate => Some(control::duplicate),
+        _ => None,
     }
 }
 

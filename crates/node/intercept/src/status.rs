@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
-use afield_abi::syscalls::{self, Handler, nr};
+use afield_abi::syscalls::nr;
 use afield_guests::sys::memory;
-use afield_guests::sys::seccomp::{Answer, Notification};
+use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
-use afield_linux::arch::AUDIT_ARCH;
 use afield_mount::fs::home::{self, StatCall};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
@@ -21,11 +20,6 @@ use crate::locate::{CWD, read_path};
 
 /// The flags with which a cached result is still right.
 const PLAIN_FLAGS: i32 = libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW | libc::AT_NO_AUTOMOUNT;
-
-pub(super) fn is_stat(notification: &Notification) -> bool {
-    let row = syscalls::row(notification.number as u32);
-    notification.arch == AUDIT_ARCH && row.is_some_and(|row| row.handler == Handler::Status)
-}
 
 pub(super) fn status(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
     if let Some(result) = answer_from_cache(supervisor, call) {

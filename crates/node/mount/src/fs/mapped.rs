@@ -225,18 +225,18 @@ fn serve(shared: &Arc<Shared>) {
     loop {
         let mut batch = mapped.wait();
         flush(shared, None);
-        let serving = lock(&shared.files.serving);
-        for bytes in &mut batch {
-            super::serve_held(shared, bytes);
-        }
-        let mut held = lock(&mapped.held);
-        // Requests held in the meantime remain pending.
-        held.uniques = held
-            .requests
-            .iter()
-            .filter_map(|bytes| unique_of(bytes))
-            .collect();
-        drop((held, serving));
+        shared.files.lanes.run(None, || {
+            for bytes in &mut batch {
+                super::serve_held(shared, bytes);
+            }
+            let mut held = lock(&mapped.held);
+            // Requests held in the meantime remain pending.
+            held.uniques = held
+                .requests
+                .iter()
+                .filter_map(|bytes| unique_of(bytes))
+                .collect();
+        });
     }
 }
 

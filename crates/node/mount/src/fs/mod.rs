@@ -35,6 +35,7 @@ pub mod delivery;
 pub mod dev;
 pub mod handles;
 pub mod home;
+mod lanes;
 pub mod mapped;
 pub mod mount_points;
 pub mod path_walk;
@@ -78,6 +79,8 @@ pub enum Outcome {
     Reply(Vec<u8>),
     /// Send the kernel nothing now. The FUSE request is answered later, or needs no reply.
     Later,
+    /// The reply depends on a guest's descriptors, which must not be inspected during a turn.
+    Close(handles::Closing),
 }
 
 /// A handler for FUSE requests. Each implementation serves one range of inode IDs, such as those of home's
@@ -124,7 +127,7 @@ pub struct Files {
     pub connections: Connections,
     readers: readers::Readers,
     /// Held while a request is served, unless that is [local](afield_files::Client::is_local).
-    serving: Mutex<()>,
+    lanes: lanes::Lanes,
     /// The requests on descriptors that await a deputy's reply, by request ID.
     operations: Mutex<HashMap<u64, PendingOperation>>,
     /// The part of the FUSE server that serves home's file tree.
@@ -167,7 +170,7 @@ impl Files {
         Self {
             connections,
             readers: readers::Readers::default(),
-            serving: Mutex::default(),
+            lanes: lanes::Lanes::default(),
             operations: Mutex::default(),
             home: home::Home::new(ids, owner, store.is_some()),
             mount_points: mount_points::MountPoints::default(),
@@ -313,7 +316,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
 }
 
 /// Serves a deferred FUSE request, such as one that had to wait until dirty pages were sent home. The caller
-/// must hold the `serving` lock.
+/// must hold all lanes.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(request) = Request::parse(bytes) {
         complete(
@@ -326,8 +329,7 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
 
 /// Serves a FUSE request that was postponed earlier.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    let _serving = lock(&shared.files.serving);
-    serve_held(shared, bytes);
+    shared.files.lanes.run(None, || serve_held(shared, bytes));
 }
 
 /// Makes the system calls that serving a request has left. They need no turn.
@@ -348,6 +350,7 @@ fn complete(shared: &Arc<Shared>, (opcode, unique): (Opcode, u64), outcome: Resu
     match outcome {
         Ok(Outcome::Reply(reply)) => shared.files.reply(&reply),
         Ok(Outcome::Later) => {}
+        Ok(Outcome::Close(closing)) => closing.postpone(shared),
         Err(errno) => shared.files.reply(&error_reply(unique, errno)),
     }
 }

@@ -115,9 +115,9 @@ impl MountPoints {
 
     /// Translates a device number of this node into home's.
     pub fn home_device(&self, device: u64) -> Option<u64> {
-        self.device_numbers()
-            .into_iter()
-            .find_map(|(home, here)| (here == device).then_some(home))
+        let (points, made) = (lock(&self.points), lock(&self.made));
+        let is_it = |point: &&MountPoint| made.devices.get(point.file_system as usize) == Some(&device);
+        Some(points.iter().find(is_it)?.device)
     }
 
     /// Returns home's number of the file system that serves the files of home's mount `id` on this node: its

@@ -1,21 +1,24 @@
 //! The threads that read the kernel's FUSE requests.
 //!
 //! In a build, nearly all requests open or close a cached file, or follow `/proc/self`. Any number of threads answer
-//! those at once. All other requests are served one at a time,
-//! [in the kernel's order](afield_fuse::turns).
+//! those at once. The others are served [in the kernel's order](afield_fuse::turns), one at a time in each
+//! [lane](super::lanes).
 
 use std::io;
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use afield_fuse::connections::connection_of;
 use afield_fuse::turns::{Ticket, Turns};
 use afield_linux::{Errno, lock};
-use afield_meter::LockTime;
 use rustix::io::Result;
 use tracing::debug;
 
-use super::{REQUEST_BYTES, RESERVED_BITS, Request, complete, error_reply, header_of, home, proc, serve_one};
+use super::lanes::lane_of;
+use super::{
+    Outcome, REQUEST_BYTES, RESERVED_BITS, Request, complete, error_reply, header_of, home, proc, serve_one,
+};
 use crate::session::{self, Shared};
 
 /// A compiler causes a twentieth of its own CPU time here. The rest is a reserve for bursts.
@@ -31,8 +34,6 @@ const TURN_REQUESTS_MAX: usize = 64;
 /// Maximum number of requests that another thread serves before it returns to its own work. The kernel never queues
 /// this many at once, so the limit is reached only if new requests keep arriving.
 const BATCH_REQUESTS_MAX: usize = 4096;
-
-static SERVING_TIME: LockTime = LockTime::new("ordered file requests");
 
 #[derive(Debug)]
 pub(super) struct Readers {
@@ -148,38 +149,50 @@ fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8], is_rea
     match (header_of(bytes), Request::parse(bytes)) {
         (_, Some(request)) if is_reader && proc::reads_self(&request) && files.readers.begin_inspection() => {
             drop(ticket);
-            let result = files
-                .connections
-                .rearm(connection)
-                .map(|()| proc::follow_self(shared, &request.header));
-            files.readers.inspectors.fetch_add(1, Ordering::Relaxed);
-            result?;
+            inspect(shared, connection, || proc::follow_self(shared, &request.header))?;
         }
-        (_, Some(request)) => serve_request(shared, request, ticket),
+        (_, Some(request)) => serve_request(shared, request, ticket, is_reader)?,
         (Some(header), None) => files.reply(&error_reply(header.unique, Errno::ENOSYS)),
         (None, None) => {}
     }
     Ok(true)
 }
 
-fn serve_request(shared: &Arc<Shared>, request: Request<'_>, ticket: Ticket<'_>) {
-    let (files, header) = (&shared.files, request.header);
-    let is_homes =
-        header.inode & RESERVED_BITS == 0 && !files.grafts.is_active() && !files.mount_points.wants(&request);
-    let ticket = match is_homes {
+/// Runs an inspection that has [begun](Readers::begin_inspection), while another reader watches `connection`.
+fn inspect<T>(shared: &Shared, connection: usize, inspection: impl FnOnce() -> T) -> Result<T> {
+    let result = shared.files.connections.rearm(connection).map(|()| inspection());
+    shared.files.readers.inspectors.fetch_add(1, Ordering::Relaxed);
+    result
+}
+
+fn serve_request(
+    shared: &Arc<Shared>,
+    request: Request<'_>,
+    ticket: Ticket<'_>,
+    is_reader: bool,
+) -> Result<()> {
+    let (files, header, opcode) = (&shared.files, request.header, request.opcode);
+    let is_plain = !files.grafts.is_active() && !files.mount_points.wants(&request);
+    let ticket = match is_plain && header.inode & RESERVED_BITS == 0 {
         true => home::answer_locally(shared, &request, ticket),
         false => Some(ticket),
     };
+    let Some(ticket) = ticket else { return Ok(()) };
 
-    let Some(ticket) = ticket else { return };
-    ticket.wait(header.unique);
-    let (turn, opcode) = (
-        (lock(&files.serving), SERVING_TIME.held(), ticket),
-        request.opcode,
-    );
-    if !files.mapped.hold(shared, &request) {
-        let outcome = serve_one(shared, request);
-        drop(turn);
-        complete(shared, (opcode, header.unique), outcome);
+    let lane = lane_of(&request).filter(|_| is_plain && !files.mapped.is_active());
+    ticket.wait(header.unique, lane);
+    let serve = || (!files.mapped.hold(shared, &request)).then(|| serve_one(shared, request));
+    let outcome = files.lanes.run(lane, serve);
+    drop(ticket);
+
+    match outcome {
+        Some(Ok(Outcome::Close(closing))) if is_reader && files.readers.begin_inspection() => {
+            files.reply(&inspect(shared, connection_of(header.unique), || {
+                closing.run(shared)
+            })?);
+        }
+        Some(outcome) => complete(shared, (opcode, header.unique), outcome),
+        None => {}
     }
+    Ok(())
 }

@@ -1,8 +1,8 @@
 //! Closes a socket, pipe or file at home when a guest closes its last descriptor for it.
 //!
-//! A separate thread searches `/proc` for the guest's remaining descriptors. On the FUSE server's thread, the
-//! search could deadlock: reading an `epoll` instance's `/proc` entry blocks while that instance awaits a
-//! FUSE poll reply.
+//! That may take a search of `/proc` for the guest's remaining descriptors. Reading an `epoll` instance's entry there
+//! blocks while that instance awaits a FUSE poll reply. A reader therefore searches only after its turn, and if another
+//! reader is free. Otherwise a separate thread does.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -75,18 +75,51 @@ pub(super) fn flush(
         return Ok(Outcome::Reply(done));
     }
 
-    let asker = Arc::clone(shared);
-    shared.files.handles.closings.submit(Box::new(move || {
-        let is_open = duplicates && has_duplicate(&asker, (handle, inode), (pid, tid))
-            || others.iter().any(|other| holds_inode(*other, inode, &mut None));
+    Ok(Outcome::Close(Closing {
+        unique,
+        file: (handle, inode),
+        caller: (pid, tid),
+        duplicates,
+        others,
+    }))
+}
+
+/// A `FLUSH` by a guest that may have other descriptors for the file.
+#[derive(Debug)]
+pub struct Closing {
+    unique: u64,
+    /// The handle and the inode.
+    file: (u64, u64),
+    /// The process and the thread.
+    caller: (Pid, Pid),
+    /// Whether the thread's own descriptors must be searched.
+    duplicates: bool,
+    /// The threads with another descriptor table.
+    others: Vec<Pid>,
+}
+
+impl Closing {
+    /// Searches the descriptors, and returns the FUSE reply.
+    pub fn run(self, shared: &Shared) -> Vec<u8> {
+        let (handle, inode) = self.file;
+        let is_open = self.duplicates && has_duplicate(shared, self.file, self.caller)
+            || self
+                .others
+                .iter()
+                .any(|other| holds_inode(*other, inode, &mut None));
         let closed = match is_open {
             true => Ok(()),
-            false => close(&asker, handle, (pid, tid)),
+            false => close(shared, handle, self.caller),
         };
-        let reply = closed.map_or_else(|errno| error_reply(unique, errno), |()| done);
-        asker.files.reply(&reply);
-    }));
-    Ok(Outcome::Later)
+        error_reply(self.unique, closed.err().unwrap_or(Errno::SUCCESS))
+    }
+
+    /// Leaves the search and the reply to the [`DescriptorScanner`].
+    pub fn postpone(self, shared: &Arc<Shared>) {
+        let asker = Arc::clone(shared);
+        let task = move || asker.files.reply(&self.run(&asker));
+        shared.files.handles.closings.submit(Box::new(task));
+    }
 }
 
 /// A program that redirects its output again and again keeps the original in one place, so that is remembered.

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use afield_linux::{Errno, Pid};
 
+pub use self::closing::Closing;
 use super::{Driver, HANDLE, HIDDEN, Outcome, Request};
 use crate::facts::CacheEffect;
 use crate::session::Shared;

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use crate::fs::{Outcome, Request, error_reply, header_of, lock, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
+static ORDER_TIME: LockTime = LockTime::new("queueing file requests");
 
 /// Exclusive access to the client, whose duration is counted.
 pub struct Exclusive<'a> {
@@ -54,7 +56,7 @@ impl DerefMut for Exclusive<'_> {
 /// The thread that sends the requests which an input leaves for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sending {
-    /// The calling thread, which serves a request of the kernel, once its turn is over. The reply is `EIO` if sending fails.
+    /// The calling thread, which serves a request of the kernel, once its turn is over.
     Request,
     /// The calling thread.
     Now,
@@ -65,9 +67,10 @@ pub enum Sending {
 /// The state of sending the client's requests.
 #[derive(Debug, Default)]
 pub struct Sender {
-    /// Held from taking requests until the link has them, which keeps them in order. True if a request could not be
-    /// sent since the last request of the kernel.
-    has_failed: Mutex<bool>,
+    /// Held from taking requests until the link has them, which keeps them in order.
+    order: Mutex<()>,
+    /// The number of requests that could not be sent. Modified only under `order`.
+    failures: AtomicU64,
     coalescer: WriteCoalescer,
     /// Whether the background thread has work.
     is_woken: Mutex<bool>,
@@ -93,8 +96,20 @@ impl Sender {
 
 /// Gives the client one input.
 pub fn step<T>(shared: &Arc<Shared>, sending: Sending, input: impl FnOnce(&mut Client) -> T) -> T {
-    let (result, output) = feed(&shared.files.home, input);
-    finish(shared, sending, output);
+    let (result, (events, has_requests)) = feed(&shared.files.home, input);
+    match sending {
+        _ if !has_requests => {}
+        Sending::Later => shared.files.home.sender.wake(),
+        Sending::Request => flush(shared),
+        Sending::Now => {
+            flush(shared);
+            send_held(shared);
+        }
+    }
+
+    for event in events {
+        carry_out(shared, event, false);
+    }
     result
 }
 
@@ -104,7 +119,8 @@ pub fn serve(
     request: &mut Request<'_>,
     context: &mut Context,
 ) -> Result<Outcome, Question> {
-    let unique = request.header.unique;
+    let (unique, sender) = (request.header.unique, &shared.files.home.sender);
+    let failures = sender.failures.load(Ordering::Relaxed);
     let (question, (mut events, has_requests)) = feed(&shared.files.home, |client| {
         client.handle_request(request, context)
     });
@@ -112,7 +128,16 @@ pub fn serve(
         matches!(event, Event::Reply { bytes, treatment: Treatment::Plain } if unique_of(bytes) == unique)
     });
 
-    let has_failed = finish(shared, Sending::Request, (events, has_requests));
+    match has_requests {
+        true => flush(shared),
+        // The reply may show a change whose request another thread is still passing to the link.
+        false => drop(lock(&sender.order)),
+    }
+
+    let has_failed = has_requests && sender.failures.load(Ordering::Relaxed) != failures;
+    for event in events {
+        carry_out(shared, event, has_failed);
+    }
     match reply {
         Some(_) if has_failed => Ok(Outcome::Reply(error_reply(unique, Errno::EIO))),
         Some(Event::Reply { bytes, .. }) => Ok(Outcome::Reply(bytes)),
@@ -158,39 +183,19 @@ fn feed<T>(home: &Home, input: impl FnOnce(&mut Client) -> T) -> (T, Output) {
     (input(&mut client), (client.poll_events(), client.has_transmit()))
 }
 
-/// Returns whether a request could not be sent.
-fn finish(shared: &Arc<Shared>, sending: Sending, (events, has_requests): Output) -> bool {
+/// Passes the client's requests to the link.
+fn flush(shared: &Arc<Shared>) {
     let home = &shared.files.home;
-    let mut has_failed = false;
-    match sending {
-        _ if !has_requests => {}
-        Sending::Later => home.sender.wake(),
-        Sending::Request => has_failed = flush(shared, sending),
-        Sending::Now => {
-            flush(shared, sending);
-            send_held(shared);
-        }
-    }
-    for event in events {
-        carry_out(shared, event, has_failed);
-    }
-    has_failed
-}
-
-/// Passes the client's requests to the link. For [`Sending::Request`], returns whether any has failed, even in another thread.
-fn flush(shared: &Arc<Shared>, sending: Sending) -> bool {
-    let home = &shared.files.home;
-    let mut has_failed = lock(&home.sender.has_failed);
+    let (_order, _time) = (lock(&home.sender.order), ORDER_TIME.held());
     let requests = home.client().poll_transmit();
     for request in requests {
         let unique = header_of(&request).map_or(0, |header| header.unique);
         if let Err(error) = send(shared, request) {
             debug!("sending a file request: {error}");
-            *has_failed = true;
+            home.sender.failures.fetch_add(1, Ordering::Relaxed);
             step(shared, Sending::Later, |client| client.handle_unsent(unique));
         }
     }
-    sending == Sending::Request && std::mem::take(&mut *has_failed)
 }
 
 fn send(shared: &Shared, request: Vec<u8>) -> Result<(), LinkError> {

@@ -33,7 +33,7 @@ pub fn forget(shared: &Arc<Shared>, request: &Request<'_>) {
     let proxies: Vec<ForgetOne> = forgets
         .extract_if(.., |forget| forget.inode & RESERVED_BITS != 0)
         .collect();
-    step(shared, Sending::Now, |client| {
+    step(shared, Sending::Request, |client| {
         for forget in &mut forgets {
             forget.lookups = client.handle_forget(forget.inode, forget.lookups);
         }
@@ -50,5 +50,5 @@ pub fn forget(shared: &Arc<Shared>, request: &Request<'_>) {
     }
     files.proc.forget(forgets.iter().map(|forget| forget.inode));
     forgets.retain(|forget| !home.retained.withholds(shared, forget));
-    step(shared, Sending::Now, |client| client.send_forgets(&forgets));
+    step(shared, Sending::Request, |client| client.send_forgets(&forgets));
 }
