@@ -7,6 +7,7 @@
 //! | FUSE server | reads the FUSE device |
 //! | syscall supervisor (one per job) | receives seccomp notifications |
 //! | tracer | makes all ptrace calls |
+//! | reports | tells home of the programs and exits that the tracer has seen |
 //! | memory | completes system calls that access guest memory when no link thread is free |
 //! | load | measures the machine's load on request |
 //! | starvation, dying | with `priority=idle`: report guests that get no CPU time, and let signalled ones end |

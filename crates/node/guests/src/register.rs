@@ -25,6 +25,8 @@ pub struct Thread {
     pub attached: bool,
     /// Whether the thread is repeating an `execve` of a program that can run only at home.
     pub executes_at_home: bool,
+    /// How often the thread has entered or left `sigtimedwait`. Odd during that call.
+    pub signal_waits: u64,
 }
 
 impl Thread {
@@ -34,6 +36,7 @@ impl Thread {
             call: None,
             attached: false,
             executes_at_home: false,
+            signal_waits: 0,
         }
     }
 }
@@ -387,6 +390,13 @@ impl Registry {
     pub fn leave(&mut self, pid: Pid) {
         if let Some(process) = self.process_mut(pid) {
             process.has_left = true;
+        }
+    }
+
+    /// Records whether a thread is in `sigtimedwait`.
+    pub fn set_awaits_signals(&mut self, tid: Pid, awaits: bool) {
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            thread.signal_waits += (thread.signal_waits & 1) ^ u64::from(awaits);
         }
     }
 

@@ -51,25 +51,28 @@ pub(crate) fn add_python_module(mount: &Shared, tid: Pid, pid: Pid) {
     }
 }
 
-/// Records a guest's new program and reports it to home. Returns its command line.
-pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
-    let program = CString::new(format!("/proc/{tid}/exe")).unwrap_or_default();
-    let program = fuse_inode(&program).map_or(0, |(_, inode)| inode);
+/// Resets what the registry knows about a guest's former program.
+pub(crate) fn begin_program(mount: &Shared, pid: Pid) {
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.executed = true;
         process.sigchld.executed();
-        process.program = program;
         process.earlier_statistics = None;
         // The new program has not seen the numbers of a former node.
         process.devices.iter_mut().for_each(Vec::clear);
     }
+}
 
+/// Records a guest's new program and reports it to home. Returns its command line.
+pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
+    let program = CString::new(format!("/proc/{tid}/exe")).unwrap_or_default();
+    let program = fuse_inode(&program).map_or(0, |(_, inode)| inode);
     let (Some(name), Ok(arguments)) = (name_of(tid), arguments_of(tid)) else {
         debug!("{pid} has ended");
         return Vec::new();
     };
+
     if let Some(process) = mount.guests.lock().process_mut(pid) {
-        process.title = digest(&arguments);
+        (process.program, process.title) = (program, digest(&arguments));
     }
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments

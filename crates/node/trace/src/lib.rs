@@ -12,6 +12,7 @@
 //! * Each part owns the state of one job: `fork`, `migration`, `usage`, `signals`, `result_fixup`, `attached`,
 //!   `quiesce`, `parent_death`, `limits`, `cpu`, `crash` and `stopped_calls`. None of them sees the [`Tracer`].
 //! * `tracees` lists the threads and decides whether a stopped one may run.
+//! * `reports` tells home of programs and exits, on a second thread.
 //! * `injection` runs a script of system calls in a guest, such as those of `filters`, `replacement`,
 //!   `partial_writes` and `open_retry`.
 //!
@@ -45,6 +46,7 @@ mod precopy;
 mod quiesce;
 mod relay;
 mod replacement;
+mod reports;
 mod restarts;
 mod result_fixup;
 mod semaphores;

@@ -1,7 +1,7 @@
 //! Commands that other threads send to the tracer.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,6 +37,8 @@ pub enum Order {
     /// The new guest `pid` has reached its first `execve`. The thread that traces guests must now tell home
     /// whether the start succeeded, even if the guest has already died.
     Executing { pid: Pid },
+    /// Home has been told of the program that thread `tid` has executed, so that may start.
+    Reported { pid: Pid, tid: Pid, arguments: Vec<u8> },
     /// Start tracing (`PTRACE_SEIZE`) a process that the sandbox's init has just created to become guest
     /// `pid`.
     Seize {
@@ -173,6 +175,28 @@ pub enum Order {
     End,
 }
 
+impl Order {
+    /// Returns whether this frequent command is independent of the [reports](crate::reports) in progress.
+    pub(crate) fn may_overtake_reports(&self) -> bool {
+        matches!(
+            self,
+            Self::StoppedCall { .. }
+                | Self::Seize { .. }
+                | Self::Executing { .. }
+                | Self::Reported { .. }
+                | Self::Forked { .. }
+                | Self::Settled { .. }
+                | Self::Signalled { .. }
+                | Self::CheckSignals { .. }
+                | Self::AnswerStopping { .. }
+                | Self::Correct { .. }
+                | Self::ReplyAndStop { .. }
+                | Self::BeginInvalidation
+                | Self::EndInvalidation
+        )
+    }
+}
+
 impl From<FileOrder> for Order {
     fn from(order: FileOrder) -> Self {
         match order {
@@ -305,7 +329,7 @@ impl Orders {
 
         // The contents do not matter: the caller checks the queue and calls `wait` anyway.
         let mut drain = [0; 256];
-        for descriptor in [self.event.as_fd(), self.children.as_fd()] {
+        for descriptor in polls.iter().filter(|poll| !poll.revents().is_empty()) {
             let _ = rustix::io::read(descriptor, &mut drain);
         }
         Ok(())

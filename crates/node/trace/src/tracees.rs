@@ -101,6 +101,8 @@ pub(crate) enum Operation {
     },
     /// `rt_sigtimedwait`, with the address of its siginfo.
     SignalWait(u64),
+    /// A successful `execve`, until its [report](crate::reports) is complete.
+    Exec,
     /// A read of a signalfd.
     SignalRead(Call),
     /// A `seccomp` call that precedes the guest's own call, whose registers these are.

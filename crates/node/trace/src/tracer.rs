@@ -27,6 +27,7 @@ use crate::migration::Migrations;
 use crate::orders::answer_call;
 use crate::parent_death::ParentThreads;
 use crate::quiesce::Quiescence;
+use crate::reports::Reports;
 use crate::result_fixup::Fixups;
 use crate::signals::Signals;
 use crate::stopped_calls::StoppedCalls;
@@ -62,6 +63,7 @@ pub struct Tracer {
     file_limits: FileLimits,
     cpu_requests: CpuRequests,
     crashes: Crashes,
+    reports: Reports,
     stopped_calls: StoppedCalls,
 }
 
@@ -86,6 +88,7 @@ impl Tracer {
             file_limits: FileLimits::default(),
             cpu_requests: CpuRequests::new(Arc::clone(&mount)),
             stopped_calls: StoppedCalls::default(),
+            reports: Reports::start(),
             crashes: Crashes::new(Arc::clone(&handle)),
             mount,
             handle,
@@ -99,22 +102,18 @@ impl Tracer {
         ptrace::leave_exits_to_poll();
 
         loop {
-            let mut is_busy = false;
             while let Some(event) = next_event() {
-                is_busy = true;
                 self.handle_event(event);
             }
             while let Some(order) = self.handle.orders.next() {
-                is_busy = true;
+                if !order.may_overtake_reports() {
+                    self.reports.settle();
+                }
                 if matches!(order, Order::End) {
                     self.mount.writer.shutdown();
                     return;
                 }
                 self.handle_order(order);
-            }
-
-            if !is_busy && let Err(error) = self.handle.orders.wait(self.poll_interval()) {
-                return warn!("the tracer cannot wait: {error}");
             }
 
             self.signals.poll();
@@ -123,6 +122,11 @@ impl Tracer {
             self.tracees.poll();
             self.quiescence.poll(&self.tracees);
             self.debuggers.poll(&self.tracees, &*self.session);
+
+            // This returns at once for any event or command since the last wait.
+            if let Err(error) = self.handle.orders.wait(self.poll_interval()) {
+                return warn!("the tracer cannot wait: {error}");
+            }
         }
     }
 
@@ -164,6 +168,16 @@ impl Tracer {
                 Some(process) => process.executing = true,
                 None => self.handle.started(pid, Err(died())),
             },
+            Order::Reported { pid, tid, arguments } => {
+                // The guest may have been killed meanwhile.
+                if let Some(thread) = tracees.thread_mut(tid).filter(|thread| thread.pid == pid)
+                    && matches!(thread.operation, Some(Operation::Exec))
+                {
+                    thread.operation = None;
+                    exec::add_python_module(&self.mount, tid, pid);
+                    self.cpu_requests.start_program(tracees, tid, pid, &arguments);
+                }
+            }
             Order::Kill { pid } => {
                 self.forks.settle(pid);
                 tracees.kill(pid);
@@ -374,7 +388,10 @@ impl Tracer {
         let tracees = &mut self.tracees;
 
         let operation = match call.number {
-            nr::RT_SIGTIMEDWAIT => Some(Operation::SignalWait(call.arguments[1])),
+            nr::RT_SIGTIMEDWAIT => {
+                self.mount.guests.lock().set_awaits_signals(tid, true);
+                Some(Operation::SignalWait(call.arguments[1]))
+            }
             nr::FLOCK => locks::lock_call(tid, &registers)?,
             nr::SIGNALFD | nr::SIGNALFD4 => match tracees.add_filter(pid, Watch::Reads) {
                 true => Some(signalfd::install_filter(tid, registers)?),
@@ -427,12 +444,15 @@ impl Tracer {
                 return Ok(());
             }
             Some(Operation::Fork { .. }) => return self.forks.call_ended(&mut self.tracees, tid),
-            Some(Operation::SignalWait(address)) => self.signals.wait_ended(tid, pid, address)?,
+            Some(Operation::SignalWait(address)) => {
+                self.mount.guests.lock().set_awaits_signals(tid, false);
+                self.signals.wait_ended(tid, pid, address)?;
+            }
             Some(Operation::SignalRead(call)) => signalfd::read_ended(&self.handle.siginfos, tid, pid, call)?,
             Some(Operation::Installing(registers)) => ptrace::set_registers(tid, &registers.before_call())?,
             Some(Operation::UnlimitedWrite) => self.file_limits.write_ended(&self.mount, tid, pid),
             Some(Operation::Locking(call)) => locks::lock_ended(tid, call)?,
-            Some(Operation::Semaphore(_)) | None => {}
+            Some(Operation::Semaphore(_) | Operation::Exec) | None => {}
         }
 
         self.tracees.resume(tid, Resume::Run(0));
@@ -561,6 +581,7 @@ impl Tracer {
                 .lock()
                 .thread_mut(tid)
                 .and_then(|thread| thread.call.take());
+            guests.lock().set_awaits_signals(tid, false);
             self.forget_thread(tid, pid, call);
             self.tracees.add_thread(pid, tid);
         }
@@ -583,11 +604,17 @@ impl Tracer {
         if !std::mem::replace(&mut process.executed, true) {
             self.handle.started(pid, Ok(()));
         }
-        let arguments = exec::report_program(&self.mount, tid, pid);
-        exec::add_python_module(&self.mount, tid, pid);
+        exec::begin_program(&self.mount, pid);
         self.signals.deliver_buffered(&mut self.tracees, pid);
-        self.cpu_requests
-            .start_program(&mut self.tracees, tid, pid, &arguments);
+
+        if let Some(thread) = self.tracees.thread_mut(tid) {
+            thread.operation = Some(Operation::Exec);
+        }
+        let handle = Arc::clone(&self.handle);
+        self.reports.add(move || {
+            let arguments = exec::report_program(&handle.mount, tid, pid);
+            handle.send(Order::Reported { pid, tid, arguments });
+        });
     }
 
     /// Removes a thread from every part. `call` is the system call that it has forwarded to home, if any.
@@ -633,13 +660,18 @@ impl Tracer {
         let process = self.tracees.remove_process(pid).unwrap_or_default();
         if process.migration == MigrationState::Left {
             // The exit is not reported to home, but the files that it closed must be released there.
-            self.flush_closes();
+            self.reports.settle();
+            flush_closes(&self.mount);
             self.session.forget(pid);
         } else if process.executed {
             // Home may start another guest as soon as it learns of the exit.
             drop(process.seat);
-            self.flush_closes();
-            self.session.ended(pid, event.status, usage_of(&event.usage));
+            let (mount, session) = (Arc::clone(&self.mount), Arc::clone(&self.session));
+            let (status, usage) = (event.status, usage_of(&event.usage));
+            self.reports.add(move || {
+                flush_closes(&mount);
+                session.ended(pid, status, usage);
+            });
         } else {
             drop(process.seat);
             self.session.forget(pid);
@@ -649,14 +681,14 @@ impl Tracer {
             }
         }
     }
+}
 
-    /// Serves all queued FUSE requests, so that home learns which files guests have closed. The kernel
-    /// reports closes asynchronously. Without this call, home could learn of a guest's exit while the guest's
-    /// files still appear open.
-    fn flush_closes(&self) {
-        if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
-            debug!("the FUSE server: {error}");
-        }
+/// Serves all queued FUSE requests, so that home learns which files guests have closed. The kernel
+/// reports closes asynchronously. Without this call, home could learn of a guest's exit while the guest's
+/// files still appear open.
+fn flush_closes(mount: &Arc<Shared>) {
+    if let Err(error) = afield_mount::fs::drain_requests(mount) {
+        debug!("the FUSE server: {error}");
     }
 }
 
