@@ -9,7 +9,7 @@
 //!
 //! Nested locks must be taken in this order. Module names are relative to `fs`.
 //!
-//! - The lock for reading FUSE requests or the lock for delivering frames, then any lock needed for that.
+//! - The `lanes` of FUSE requests or the lock for delivering frames, then any lock needed for that.
 //! - The lock for sending file requests, then the retained files' state, then the file client. No other lock is taken
 //!   while the client is locked.
 //! - `order`, `closed_at`, then `state`, all in `handles::streams::flow`. `order` stays locked during a send, so that

@@ -37,7 +37,7 @@ pub enum Order {
     /// The new guest `pid` has reached its first `execve`. The thread that traces guests must now tell home
     /// whether the start succeeded, even if the guest has already died.
     Executing { pid: Pid },
-    /// Home has been told of the program that thread `tid` has executed, so that may start.
+    /// The program that thread `tid` has executed is reported to home, and may start.
     Reported { pid: Pid, tid: Pid, arguments: Vec<u8> },
     /// Start tracing (`PTRACE_SEIZE`) a process that the sandbox's init has just created to become guest
     /// `pid`.
@@ -181,6 +181,7 @@ impl Order {
         matches!(
             self,
             Self::StoppedCall { .. }
+                | Self::Expect { .. }
                 | Self::Seize { .. }
                 | Self::Executing { .. }
                 | Self::Reported { .. }

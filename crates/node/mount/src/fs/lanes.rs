@@ -2,8 +2,6 @@
 //!
 //! A request that concerns one inode, and for which its guest waits, takes that inode's *lane*. Any other is served alone:
 //! a release or a writeback, on which later requests may depend, an interrupt, or a request with a second inode.
-//!
-//! The lock order is: all lanes, one lane, the sender of requests to home, the file client.
 
 use std::sync::{Mutex, PoisonError, RwLock};
 
