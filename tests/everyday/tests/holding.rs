@@ -83,6 +83,26 @@ fn home_gives_files_the_times_that_the_job_has_seen() {
 }
 
 #[test]
+fn extended_attributes_are_native_and_their_absence_is_known() {
+    let Some(mut arena) = arena() else { return };
+    fs::write(arena.work().join("xattrs.py"), script!("holding/xattrs.py")).unwrap();
+    arena
+        .run(&job(&arena, "", "python3 -S xattrs.py there > remote"))
+        .expect_exit(0);
+    arena.prepare("python3 -S xattrs.py here | diff - remote >&2");
+
+    // These would wait several times for each file.
+    let copy = "mkdir out; (cd out; tar xf ../src.tar; cp -a src copy; install -t . src/a/f*; sed -i '' f*)";
+    let (_, all) = trips(&arena, ("", copy), &[]);
+    let causes = all.as_object().unwrap().values();
+    let waits = causes.flat_map(|cause| {
+        ["listxattr", "getxattr", "setxattr"].map(|call| cause["operations"][call]["trips"].as_u64())
+    });
+    assert!((1..FILES / 2).contains(&waits.flatten().sum()), "{all:#}");
+    arena.expect_clean();
+}
+
+#[test]
 fn a_named_directory_is_held_only_by_that_job() {
     let Some(mut arena) = arena() else { return };
     let script = "rm out/src/a/f*; tar xf src.tar -C out";

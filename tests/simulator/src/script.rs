@@ -95,8 +95,18 @@ impl Plan {
             tag: 100,
             random: random.fork(),
         };
-        let mut script = |_| {
-            let episodes = *random.choice(&[0, 4, 12, 12]).unwrap_or(&0);
+        // A node dates its changes only if others leave its files alone for a while.
+        let is_lopsided = seed % 10 == 7;
+        if is_lopsided {
+            author.kinds.extend([DATING; 12]);
+        }
+        let mut script = |index| {
+            let counts = if is_lopsided && index >= GUESTS {
+                [0, 0, 0, 1]
+            } else {
+                [0, 4, 12, 12]
+            };
+            let episodes = *random.choice(&counts).unwrap_or(&0);
             (0..episodes).flat_map(|_| author.episode()).collect()
         };
         let mut scripts: Vec<_> = (0..=NODES * GUESTS).map(&mut script).collect();
@@ -131,6 +141,9 @@ impl Plan {
             schedule: random.u64(..),
         };
 
+        if is_lopsided {
+            plan.scopes[0] = Scope::Delegation;
+        }
         // Home allows these only on the types of local file systems, which the tree really has.
         if shared.is_some() {
             let off = Shortcut::ALL.iter().copied();
@@ -174,6 +187,7 @@ impl Plan {
 }
 
 const EPISODES: u32 = 24;
+const DATING: u32 = 23;
 
 impl Author {
     fn directory(&mut self) -> &'static str {
@@ -311,7 +325,7 @@ impl Author {
                 self.random.shuffle(&mut rest);
                 [calls, rest.concat()].concat()
             }
-            23 => {
+            DATING => {
                 // The calls of a program that looks at the result of each change.
                 let [first, second, _] = NAMES.map(|name| format!("{new}/{name}"));
                 let mut calls = vec![Mkdir(new.into())];

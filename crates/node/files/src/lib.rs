@@ -40,6 +40,7 @@ mod table;
 mod write_behind;
 
 pub use caches::births::basic_status;
+pub use caches::holdings::ACCESS_ACL;
 pub use client::{
     Awaited, CallKind, Caller, Client, Context, Event, HomeReply, LocalReply, Question, StatCall, Status,
     Treatment,

@@ -13,7 +13,8 @@ use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{self, HIDDEN_PROC};
-use afield_mount::fs::path_walk::GuestPath;
+use afield_mount::fs::home::{self, ACCESS_ACL};
+use afield_mount::fs::path_walk::{GuestPath, inode_of};
 use afield_mount::fs::proc::descriptor_of_link;
 use afield_trace::Watch;
 
@@ -114,6 +115,10 @@ pub(super) fn attribute(
         arguments,
         ..
     } = *call;
+    if let Some(result) = acl_of_open_file(supervisor, call) {
+        return result.map(|()| Verdict::Answer(Answer::Result(0)));
+    }
+
     let (by_path, by_descriptor) = match number {
         nr::FGETXATTR => (nr::GETXATTR, true),
         nr::FSETXATTR => (nr::SETXATTR, true),
@@ -133,6 +138,30 @@ pub(super) fn attribute(
         &call.replaced_by(by_path, arguments),
         (directory, &path),
     )
+}
+
+/// Answers `fgetxattr` or `fsetxattr` of a file's ACL, if the file has none before and after.
+fn acl_of_open_file(supervisor: &SupervisorState, call: &InterceptedCall) -> Option<Result<(), Errno>> {
+    /// The size of an ACL that says no more than a mode.
+    const PLAIN_BYTES: u64 = 28;
+    let (mount, [descriptor, name, value, size, flags, _]) = (&supervisor.mount, call.arguments);
+    let sets = (call.number, size, flags as u32) == (nr::FSETXATTR, PLAIN_BYTES, 0);
+    if !sets && call.number != nr::FGETXATTR || memory::read_string(call.tid, name, 255).ok()? != ACCESS_ACL {
+        return None;
+    }
+
+    let inode = inode_of(mount, call.tid, &format!("fd/{}", descriptor as u32))?;
+    if !sets {
+        return mount
+            .files
+            .home
+            .client()
+            .absent_xattr_errno(inode, ACCESS_ACL)
+            .map(Err);
+    }
+    let mut acl = [0; PLAIN_BYTES as usize];
+    memory::read(call.tid, value, &mut acl).ok()?;
+    home::set_acl(mount, call.pid, inode, &acl).map(Ok)
 }
 
 /// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`

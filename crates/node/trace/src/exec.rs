@@ -72,7 +72,7 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     };
 
     if let Some(process) = mount.guests.lock().process_mut(pid) {
-        (process.program, process.title) = (program, digest(&arguments));
+        process.title = digest(&arguments);
     }
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments

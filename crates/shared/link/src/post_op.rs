@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | inode | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`], [`SPARE`], [`HELD`], [`HAS_ACLS`], [`NO_XATTRS`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -56,8 +56,22 @@ pub const SPARE: u32 = 1 << 9;
 /// Inode flag: the user has named this directory, or one above it, so the caller's job holds it.
 pub const HELD: u32 = 1 << 10;
 
-const ALL_FLAGS: u32 =
-    ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE | DEFERRABLE | SPARE | HELD;
+/// Inode flag, with [`DEFERRABLE`]: the file system supports ACLs, and a new file in this directory has none.
+pub const HAS_ACLS: u32 = 1 << 11;
+
+/// Inode flag, with [`DEFERRABLE`]: the directory has no extended attribute, such as a label, that a new file would get too.
+pub const NO_XATTRS: u32 = 1 << 12;
+
+const ALL_FLAGS: u32 = ENTRIES_WATCHED
+    | NO_CAPABILITIES
+    | EMPTY
+    | HAS_BIRTH_TIME
+    | WRITABLE
+    | DEFERRABLE
+    | SPARE
+    | HELD
+    | HAS_ACLS
+    | NO_XATTRS;
 
 /// Everything that follows a FUSE reply.
 #[derive(Debug, Default, PartialEq, Eq)]

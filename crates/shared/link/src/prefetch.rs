@@ -27,6 +27,9 @@ use crate::wire::WireError;
 /// Maximum name length of a directory entry or extended attribute.
 const NAME_BYTES_MAX: usize = 255;
 
+/// The name under which an empty list of extended attributes counts as an absent attribute. No attribute can have it.
+pub const ANY_XATTR: &std::ffi::CStr = c"*";
+
 const ERRNO_MAX: u32 = 4095;
 
 /// Limit on how far into a file home may tell a node to prefetch, in chunks.

@@ -14,6 +14,7 @@ use afield_abi::fuse::{
     EntryReply, LinkRequest, Opcode, OpenReply, ReplyHeader, RequestHeader, open_reply_flag,
 };
 use afield_link::deferred::{assigned_id, is_deferred};
+use afield_link::post_op::{DEFERRABLE, HAS_ACLS, NO_XATTRS};
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
@@ -65,12 +66,12 @@ impl Deferral {
                 })
     }
 
-    /// Returns whether the node may create files asynchronously in a directory. The node then reports
+    /// Returns the flags with which the node may create files asynchronously in a directory, or 0. The node then reports
     /// success to the guest before home has created the file. This requires that every guest can create any
     /// name there, with a predictable owner and mode.
-    pub(super) fn allows_deferral(&self, inode: u64) -> Result<bool> {
+    pub(super) fn flags_of(&self, inode: u64) -> Result<u32> {
         if !self.has_ample_space(inode) {
-            return Ok(false);
+            return Ok(0);
         }
 
         let (layers, descriptor) = (self.tree.layers(), self.tree.descriptor(inode)?);
@@ -79,15 +80,18 @@ impl Deferral {
         let default_acl = layers.get_xattr(directory, c"system.posix_acl_default", &mut []);
         let owner = self.tree.credentials.own();
         let is_own = (stat.stx_uid, stat.stx_gid) == owner;
-        Ok(
-            (is_own && stat.stx_mode & 0o7700 == 0o700 || stat.stx_mode & 0o7777 == 0o1777)
+        let is_allowed = (is_own && stat.stx_mode & 0o7700 == 0o700 || stat.stx_mode & 0o7777 == 0o1777)
             && matches!(default_acl, Err(Errno::NODATA | Errno::OPNOTSUPP))
             && self.cache.coherence().is_some_and(|session| !session.has_mixed_credentials())
             // Only home can decide whether the data of a private temporary file stays on the node.
             && !directory.is_private()
             && layers.is_tree_writable(directory)?
-            && !sys::has_quota(layers.open_directory(directory, OFlags::empty())?.as_fd(), Some(owner)),
-        )
+            && !sys::has_quota(layers.open_directory(directory, OFlags::empty())?.as_fd(), Some(owner));
+
+        let flag = |is_set: bool, flag: u32| if is_allowed && is_set { flag } else { 0 };
+        Ok(flag(true, DEFERRABLE)
+            | flag(default_acl == Err(Errno::NODATA), HAS_ACLS)
+            | flag(layers.list_xattrs(directory, &mut []) == Ok(0), NO_XATTRS))
     }
 
     /// Examines home's `reply` to a FUSE request. If the request was deferred and has failed, this invalidates the

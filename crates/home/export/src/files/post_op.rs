@@ -57,8 +57,12 @@ impl PostOp<'_> {
 
         let mut after = Vec::new();
         match opcode {
-            Opcode::Create => {
-                after.extend(self.after_creation(inode));
+            Opcode::Create | Opcode::TemporaryFile => {
+                after.extend(
+                    (opcode == Opcode::Create)
+                        .then(|| self.after_creation(inode))
+                        .flatten(),
+                );
                 if let (Ok((entry, rest)), Ok(create)) = (
                     EntryReply::read_from_prefix(body),
                     request.record::<CreateRequest>(),
@@ -147,7 +151,7 @@ impl PostOp<'_> {
     fn hold_directory(&self, pid: Pid, inode: u64, after: &mut [PostOpAttributes]) -> Option<Vec<u8>> {
         let index = after.iter().position(|record| record.inode == inode)?;
         let may_defer =
-            || after[index].flags & ENTRIES_WATCHED != 0 && self.deferral.allows_deferral(inode) == Ok(true);
+            || after[index].flags & ENTRIES_WATCHED != 0 && self.deferral.flags_of(inode).unwrap_or(0) != 0;
         let names = self.delegations.hold_owned(pid, inode, may_defer)?;
 
         after[index].flags |= HELD | DEFERRABLE;
@@ -239,10 +243,7 @@ impl PostOp<'_> {
             && self.deferral.is_enabled
             && self.is_empty(inode).unwrap_or(false)
         {
-            after.flags |= EMPTY;
-            if self.deferral.allows_deferral(inode) == Ok(true) {
-                after.flags |= DEFERRABLE;
-            }
+            after.flags |= EMPTY | self.deferral.flags_of(inode).unwrap_or(0);
         }
         Some(after)
     }
@@ -251,9 +252,7 @@ impl PostOp<'_> {
     /// attributes with its FUSE reply, for the node to cache.
     fn after_creation(&self, inode: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(inode)?;
-        if self.deferral.allows_deferral(inode) == Ok(true) {
-            after.flags |= DEFERRABLE;
-        }
+        after.flags |= self.deferral.flags_of(inode).unwrap_or(0);
         Some(after)
     }
 

@@ -10,7 +10,8 @@ use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse::kernel_cache::KernelCache;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::invalidation::Change;
-use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HELD, PostOpAttributes};
+use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, NO_XATTRS, PostOpAttributes};
+use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::Pid;
 
@@ -30,6 +31,8 @@ const RECORDS_MAX: usize = 1 << 18;
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
 
+pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+
 /// A file, directory or symbolic link about which the node can predict home's replies.
 #[derive(Debug)]
 pub struct Record {
@@ -42,6 +45,8 @@ pub struct Record {
     pub attributes: Attributes,
     /// With a `holder`, the names that this directory may have.
     names: HashSet<Box<[u8]>>,
+    /// Home's latest flags for this directory, or for the one in which the inode was created.
+    flags: u32,
 }
 
 impl Record {
@@ -104,8 +109,27 @@ impl Holdings {
 
     /// Adds the record of an inode that `job` has created in `parent`. A directory must still be empty.
     pub fn insert_new(&mut self, (parent, inode): (u64, u64), job: Pid, attributes: Attributes) {
-        let origin = self.inodes.get(&parent).map_or(parent, |record| record.origin);
+        let (origin, flags) = self
+            .inodes
+            .get(&parent)
+            .map_or((parent, 0), |it| (it.origin, it.flags));
         self.insert(inode, (Some(job), origin), attributes);
+        self.set_flags(inode, flags);
+    }
+
+    fn set_flags(&mut self, inode: u64, flags: u32) {
+        self.inodes.entry(inode).and_modify(|record| record.flags = flags);
+    }
+
+    /// Returns whether a job has created the file `inode` without the extended attribute `name`. Setting any ends its record.
+    pub fn lacks_xattr(&self, inode: u64, name: &[u8]) -> bool {
+        let flag = match name {
+            ACCESS_ACL => HAS_ACLS,
+            _ if name == ANY_XATTR.to_bytes() => NO_XATTRS,
+            _ => return false,
+        };
+        let record = self.inodes.get(&inode);
+        record.is_some_and(|record| record.kind() == libc::S_IFREG && record.flags & flag != 0)
     }
 
     fn insert(&mut self, inode: u64, (holder, origin): (Option<Pid>, u64), attributes: Attributes) {
@@ -119,6 +143,7 @@ impl Holdings {
                 ..attributes
             },
             names: HashSet::new(),
+            flags: 0,
         };
         self.inodes.insert(inode, record);
     }
@@ -268,6 +293,7 @@ impl Holdings {
                 if origin.is_none() {
                     self.insert(inode, (None, inode), directory.attributes);
                 }
+                self.set_flags(inode, directory.flags);
                 self.leases.insert(origin.unwrap_or(inode), now + LEASE_DURATION);
             }
             _ => {

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use afield_abi::fuse::{AccessRequest, GetExtendedRequest, Opcode};
+use afield_link::prefetch::ANY_XATTR;
 use afield_linux::Errno;
 
 use super::eviction::make_room;
@@ -32,7 +33,7 @@ pub enum InodeQuery {
 }
 
 impl InodeQuery {
-    /// Parses a FUSE `ACCESS` or `GETXATTR` request into a cache key. Returns `None` for other requests, and
+    /// Parses a FUSE `ACCESS`, `GETXATTR` or `LISTXATTR` request into a cache key. Returns `None` for other requests, and
     /// for those that cannot be cached.
     pub fn of(request: &Request<'_>) -> Option<Self> {
         match request.opcode {
@@ -43,8 +44,10 @@ impl InodeQuery {
             Opcode::GetExtended => {
                 let name = request.body().get(size_of::<GetExtendedRequest>()..)?;
                 let name = name.strip_suffix(&[0])?;
-                (name.len() <= NAME_BYTES_MAX).then(|| Self::Extended(name.into()))
+                (name.len() <= NAME_BYTES_MAX && name != ANY_XATTR.to_bytes())
+                    .then(|| Self::Extended(name.into()))
             }
+            Opcode::ListExtended => Some(Self::Extended(ANY_XATTR.to_bytes().into())),
             _ => None,
         }
     }

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
-//! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`prefetched`] | the stages |
+//! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
 //! | [`delegation`], [`dating`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outbox`] | the requests to home |
@@ -26,6 +26,7 @@ mod replies;
 mod stages;
 mod status;
 mod writes;
+mod xattrs;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};

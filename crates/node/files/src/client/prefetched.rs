@@ -142,6 +142,8 @@ impl Client {
                     .prefetched
                     .list(exchange.inode(), offset, size as usize, plus)?)
             }
+            // Its prefetched error stands for an empty list.
+            Opcode::ListExtended => return None,
             _ => {
                 let key = PrefetchKey::of(request, self.open_key(request))?;
                 self.caches.prefetched.take(&key)?

@@ -4,13 +4,10 @@ use afield_abi::fuse::Opcode;
 use afield_fuse::connections::ConnectionSet;
 use afield_fuse::kernel_cache::KernelCache;
 use afield_fuse::owners::Owner;
-use afield_linux::Errno;
 
 use super::Client;
 use crate::caches::effects::ReplyEffect;
 use crate::caches::opens::{ExclusiveHandle, LOCAL};
-use crate::caches::prefetch::PrefetchKey;
-use crate::caches::query_cache::InodeQuery;
 use crate::table::Forwarded;
 
 impl Client {
@@ -58,24 +55,6 @@ impl Client {
     pub fn cached_entry(&self, directory: u64, name: &[u8]) -> Option<u64> {
         let inode = self.caches.kernel_cache.cached_entry(directory, name);
         inode.filter(|inode| *inode != 0)
-    }
-
-    /// Returns the errno for reading the extended attribute `name` of `inode`, if home has reported it as absent.
-    pub fn absent_xattr_errno(&mut self, inode: u64, name: &[u8]) -> Option<Errno> {
-        let query = InodeQuery::Extended(name.into());
-        if let Some(errno) = self.caches.answers.get(inode, &query) {
-            return Some(errno);
-        }
-
-        let errno = self
-            .caches
-            .prefetched
-            .take(&PrefetchKey::Query(inode, query.clone()))?
-            .err()?;
-        self.count_prefetched();
-        let generation = self.caches.answers.now();
-        self.caches.answers.learn(inode, query, errno, generation);
-        Some(errno)
     }
 
     /// Returns the FUSE connections on which the kernel may have cached any of these inodes.

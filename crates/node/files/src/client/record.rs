@@ -73,7 +73,14 @@ impl Client {
             let is_vouched = |after: &&PostOpAttributes| after.inode == inode && after.flags & WRITABLE != 0;
             let lasts = !query.checks_write_access() || reply.error == 0 && fresh.iter().any(is_vouched);
             if lasts && !passing && self.caches.kernel_cache.is_watched(inode) {
-                let errno = Errno::from_raw(reply.error.saturating_neg());
+                // An empty list has no body, or one with the size 0.
+                let is_empty = reply.bytes[size_of::<ReplyHeader>()..]
+                    .iter()
+                    .all(|byte| *byte == 0);
+                let errno = match (sent.opcode, reply.error) {
+                    (Opcode::ListExtended, 0) if is_empty => Errno::ENODATA,
+                    (_, error) => Errno::from_raw(error.saturating_neg()),
+                };
                 self.caches.answers.learn(inode, query.clone(), errno, *asked);
             }
             return invalidations;

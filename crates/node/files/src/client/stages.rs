@@ -126,6 +126,7 @@ const STAGES: &[Stage] = {
         shortcut(S::BirthTimes, &[Statx], Client::statx),
         shortcut(S::Queries, &[ReadLink], Client::read_link),
         shortcut(S::Queries, &[Access, GetExtended], Client::answer_query),
+        shortcut(S::Queries, &[ListExtended], Client::list_no_xattrs),
         shortcut(S::NewFiles, &[Read], Client::read_written),
         shortcut(S::IdleTruncation, &[SetAttributes], Client::skip_idle_truncation),
         always(&[GetAttributes, Statx], Client::note_wait),

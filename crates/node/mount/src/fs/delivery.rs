@@ -152,7 +152,7 @@ impl Files {
     }
 
     /// Applies and removes the invalidations that cannot block.
-    fn invalidate_nonblocking(&self, batch: &mut Vec<Invalidation>) {
+    pub(super) fn invalidate_nonblocking(&self, batch: &mut Vec<Invalidation>) {
         // A leading revalidation must run before all invalidations.
         if !matches!(batch.first(), Some(Invalidation::Revalidate { .. })) {
             batch.retain(|invalidation| {

@@ -407,7 +407,10 @@ impl Prefetcher {
             }
             Opcode::GetExtended => {
                 let _: GetExtendedRequest = request.record().ok()?;
-                let name = request.text().ok()?;
+                let name = request
+                    .text()
+                    .ok()
+                    .filter(|name| *name != afield_link::prefetch::ANY_XATTR)?;
                 matches!(errno, libc::ENODATA | libc::EOPNOTSUPP)
                     .then(|| Operation::Extended(name.to_bytes().into()))?
             }

@@ -17,7 +17,7 @@ use afield_abi::fuse::{
     AccessRequest, AttributesReply, GetAttributesRequest, GetExtendedRequest, Opcode, StatxReply,
     StatxRequest,
 };
-use afield_link::prefetch::PrefetchedRequest;
+use afield_link::prefetch::{ANY_XATTR, PrefetchedRequest};
 use afield_link::shortcuts::Shortcut;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
@@ -123,6 +123,7 @@ impl Prefetcher {
                 (Ok(_), Ok(name)) if name != CAPABILITIES => Query::Attribute(name.into()),
                 _ => return Ok(()),
             },
+            Some(Opcode::ListExtended) => Query::Attribute(ANY_XATTR.into()),
             Some(Opcode::Access) => match request.record::<AccessRequest>() {
                 Ok(access) if access.mask == libc::R_OK as u32 => Query::Readable,
                 _ => return Ok(()),
@@ -297,9 +298,13 @@ impl Round<'_> {
         {
             return;
         }
-        if let Err(errno @ (Errno::NODATA | Errno::OPNOTSUPP)) =
-            files.tree.layers().get_xattr(&descriptor.file, name, &mut [])
-        {
+
+        let (layers, file) = (files.tree.layers(), &descriptor.file);
+        let errno = match name == ANY_XATTR {
+            true => (layers.list_xattrs(file, &mut []) == Ok(0)).then_some(Errno::NODATA),
+            false => layers.get_xattr(file, name, &mut []).err(),
+        };
+        if let Some(errno @ (Errno::NODATA | Errno::OPNOTSUPP)) = errno {
             let (inode, name) = (inode.id, name.to_bytes());
             let request = PrefetchedRequest::Xattr { inode, name };
             self.push_reply(inode, request, Err(afield_linux::Errno::from(errno)));

@@ -18,8 +18,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, Statx, init_flag};
+pub use afield_files::{ACCESS_ACL, PROBE_OFFSET, StatCall};
 use afield_files::{Caller, Client, Context, Question};
-pub use afield_files::{PROBE_OFFSET, StatCall};
+use afield_fuse::kernel_cache::Invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
@@ -160,16 +161,7 @@ impl Home {
             return None;
         }
 
-        let register = shared.guests.lock();
-        let process = register.process(pid);
-        let (job, scope) = process.map_or((pid, Default::default()), |process| process.deferral);
-        let caller = Caller {
-            pid,
-            has_started: process.is_none_or(|process| process.executed),
-            job,
-            scope,
-        };
-        Some((tid, caller))
+        Some((tid, describe_caller(shared, pid)))
     }
 
     /// Answers a request for something that the node presents in place of home's file, or prepares it for the client.
@@ -262,6 +254,28 @@ impl Driver for Home {
         }
         Ok(outcome)
     }
+}
+
+fn describe_caller(shared: &Shared, pid: Pid) -> Caller {
+    let register = shared.guests.lock();
+    let process = register.process(pid);
+    let (job, scope) = process.map_or((pid, Default::default()), |process| process.deferral);
+    Caller {
+        pid,
+        has_started: process.is_none_or(|process| process.executed),
+        job,
+        scope,
+    }
+}
+
+/// [Sets the ACL](Client::set_acl) of a file that guest `pid` has open. Returns `None` if home must do that.
+pub fn set_acl(shared: &Arc<Shared>, pid: Pid, inode: u64, acl: &[u8]) -> Option<()> {
+    let (caller, parents) = (describe_caller(shared, pid), Vec::new());
+    step(shared, Sending::Now, |client| client.set_acl(caller, inode, acl))?;
+    shared
+        .files
+        .invalidate_nonblocking(&mut vec![Invalidation::Attributes { inode, parents }]);
+    Some(())
 }
 
 /// Answers a `stat` call from the caches. Returns the file's attributes, and its device number on this node.

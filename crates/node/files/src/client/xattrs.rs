@@ -1,0 +1,102 @@
+//! Answers the calls with which cp, install and sed copy a file's extended attributes and ACL, if it has none.
+
+use afield_abi::fuse::{
+    GetExtendedReply, GetExtendedRequest, Opcode, RequestHeader, SetAttributesRequest, set_flag,
+};
+use afield_link::prefetch::ANY_XATTR;
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Errno;
+use zerocopy::IntoBytes;
+
+use super::stages::{Exchange, Step};
+use super::{Caller, Client, Context};
+use crate::caches::holdings::ACCESS_ACL;
+use crate::caches::prefetch::PrefetchKey;
+use crate::caches::query_cache::InodeQuery;
+use crate::request::{Request, encode};
+
+/// Returns the permissions for which an ACL stands, if it has only the entries for the owner, the group and others.
+fn mode_of(acl: &[u8]) -> Option<u32> {
+    const VERSION: [u8; 4] = 2_u32.to_le_bytes();
+    match acl.strip_prefix(&VERSION)?.as_chunks::<8>() {
+        (
+            &[
+                [0x01, 0, owner @ ..8, 0, ..],
+                [0x04, 0, group @ ..8, 0, ..],
+                [0x20, 0, other @ ..8, 0, ..],
+            ],
+            [],
+        ) => Some(u32::from(owner) << 6 | u32::from(group << 3 | other)),
+        _ => None,
+    }
+}
+
+impl Client {
+    /// Returns the errno for reading the extended attribute `name` of `inode`, if that is known to be absent.
+    pub fn absent_xattr_errno(&mut self, inode: u64, name: &[u8]) -> Option<Errno> {
+        let query = InodeQuery::Extended(name.into());
+        if self.caches.holdings.lacks_xattr(inode, name) {
+            return Some(Errno::ENODATA);
+        }
+        if let Some(errno) = self.caches.answers.get(inode, &query) {
+            return Some(errno);
+        }
+
+        let errno = self
+            .caches
+            .prefetched
+            .take(&PrefetchKey::Query(inode, query.clone()))?
+            .err()?;
+        self.count_prefetched();
+        let generation = self.caches.answers.now();
+        self.caches.answers.learn(inode, query, errno, generation);
+        Some(errno)
+    }
+
+    pub(super) fn list_no_xattrs(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let GetExtendedRequest { size, .. } = exchange.request.record().ok()?;
+        if self.gate.is_behind() || !self.has_service_credentials(&exchange.request.header) {
+            return None;
+        }
+
+        match self.absent_xattr_errno(exchange.inode(), ANY_XATTR.to_bytes())? {
+            Errno::ENODATA if size == 0 => exchange.answer(GetExtendedReply::default().as_bytes()),
+            Errno::ENODATA => exchange.answer(&[]),
+            errno => exchange.fail(errno),
+        }
+    }
+
+    /// Sets the ACL of a file that the caller's job has created and has open, if that amounts to a `chmod`. The kernel's
+    /// attributes of `inode` are then stale. Returns `None` if home must execute the call.
+    pub fn set_acl(&mut self, caller: Caller, inode: u64, acl: &[u8]) -> Option<()> {
+        let (holdings, mode) = (&self.caches.holdings, mode_of(acl)?);
+        // Unlike `chmod`, the call would keep the set-ID bits.
+        let is_plain = holdings.own(inode, caller.job, self.now)?.attributes.mode & 0o7000 == 0;
+        if !is_plain || !holdings.lacks_xattr(inode, ACCESS_ACL) || !self.uses(Shortcut::AttributesBehind) {
+            return None;
+        }
+
+        let header = RequestHeader {
+            opcode: Opcode::SetAttributes as u32,
+            unique: self.table.new_id(),
+            inode,
+            ..self.own_header()
+        };
+        let set = SetAttributesRequest {
+            valid: set_flag::MODE,
+            mode,
+            ..SetAttributesRequest::default()
+        };
+        self.set_behind(&mut Exchange {
+            request: Request::parse(&mut encode(header, &[set.as_bytes()]))?,
+            context: &mut Context {
+                caller: Some(caller),
+                ..Context::default()
+            },
+            ioctl: None,
+            forwarded: None,
+        })?;
+        self.count(Shortcut::AttributesBehind);
+        Some(())
+    }
+}
