@@ -5,6 +5,8 @@ use afield_e2e::{Case, cases, rounds, script};
 cases! {
     /// A running executable cannot be opened for writing, or truncated with `O_RDONLY | O_TRUNC`.
     busy_program: Case::guest(script!("writes/busy_program.sh")).tools(&["python3"]);
+    /// Guests write, lock and execute files at the same time, and each step depends on the release before it.
+    at_the_same_time: Case::guest(script!("writes/at_the_same_time.sh")).tools(&["flock"]).seconds(60);
     writing: Case::program("writing");
     /// Applies every kind of modification to one file at random.
     changed_at_random: Case::program("exercise").arguments(&["1", rounds("500", "50000")]).seconds(600);

@@ -186,6 +186,17 @@ compare 1000
     );
 }
 
+/// pytest redirects its output around each test. That needs none of the threads that all guests share.
+#[test]
+fn redirections_are_served_by_the_readers() {
+    check(
+        r#"
+[ "$(there sh -c 'for _ in $(seq 500); do : >/dev/null; done; echo open')" = open ]
+(($(wakeups closing) + 0 < 100))
+"#,
+    );
+}
+
 /// Requests that block at home, here on leases, do not keep it from serving others.
 #[test]
 fn blocked_requests_do_not_stall_the_session() {

@@ -4,12 +4,13 @@
 //! descriptor, the node needs that handle, which the kernel reveals only in FUSE requests. The sandbox's init therefore
 //! makes a *probe*: it tests the descriptor for a lock at an offset that no program uses.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::BTreeSet;
 
 use afield_abi::fuse::{
     FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockReply, LockRequest, Opcode,
     RequestHeader, ioctl_flag,
 };
+use afield_fuse::tables::{HashMap, HashSet};
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 

@@ -4,11 +4,10 @@
 //! kernel would hide the written data. Appends are not tracked: where they end is unknown, and a size that is too large
 //! could show zeros beyond the end of the file.
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{
     AllocateRequest, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
+use afield_fuse::tables::HashMap;
 
 use crate::request::Request;
 

@@ -7,10 +7,10 @@
 //!
 //! Pages beyond the snapshot limit are written back whole.
 
-use std::collections::HashMap;
 use std::ops::Range;
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest};
+use afield_fuse::tables::HashMap;
 
 use crate::request::Request;
 
@@ -60,7 +60,7 @@ impl PageSnapshots {
         let is_new = |inode: &u64| !self.files.contains_key(inode);
         let new: Vec<u64> = inodes.into_iter().filter(is_new).collect();
         self.files
-            .extend(new.iter().map(|inode| (*inode, HashMap::new())));
+            .extend(new.iter().map(|inode| (*inode, HashMap::default())));
         new
     }
 

@@ -4,10 +4,10 @@
 //! guest did, and keeps the rest for its next reads. The data is used once, and only while no guest can know of
 //! a later change: until any other frame arrives from home or a guest modifies the file, and never for long.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{READ_LOCK_OWNER, ReadRequest};
+use afield_fuse::tables::HashMap;
 
 use crate::request::{Request, data_reply};
 

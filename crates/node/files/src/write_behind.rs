@@ -14,12 +14,13 @@
 //! During a lease, `close` does not wait for home. Without a lease, it waits until the file's writes are
 //! confirmed. `fsync` always waits, as do writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
     RequestHeader, SetAttributesRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, set_flag, write_flag,
 };
+use afield_fuse::tables::HashMap;
 use afield_link::deferred::ASSIGNED;
 use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes};

@@ -1,4 +1,4 @@
-//! Hash tables for what is looked up on every `open` and `stat`, under the file client's lock.
+//! Hash tables for what is looked up under the file client's lock.
 //!
 //! The hash is seeded, but weaker than the standard one. A guest or home that found collisions would slow only its own
 //! session.

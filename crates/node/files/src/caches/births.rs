@@ -1,9 +1,8 @@
 //! Answers `statx` from cached attributes and birth times. The kernel requests the birth time once per file
 //! even if it has valid attributes, and some programs query it for every file.
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{Attributes, Statx, StatxReply, StatxRequest, StatxTime};
+use afield_fuse::tables::HashMap;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{HAS_BIRTH_TIME, PostOpAttributes};
 

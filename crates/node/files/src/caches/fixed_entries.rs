@@ -7,9 +7,8 @@
 //! The node answers the lookups itself, because kernels before Linux 6.2 cannot cache a path to a mount point.
 //! The attributes in its replies are uncacheable, so `stat` still asks home.
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{EntryReply, ROOT_INODE};
+use afield_fuse::tables::HashMap;
 use afield_link::invalidation::Change;
 
 use super::touched::Modifications;

@@ -3,11 +3,11 @@
 //! A job holds what it has created, and the directories that home gives it. It loses an inode when home reports another
 //! process's change to that, and all of them at a recall.
 
-use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Attributes, Opcode, SetAttributesRequest, set_flag};
 use afield_fuse::kernel_cache::KernelCache;
+use afield_fuse::tables::{HashMap, HashSet};
 use afield_link::deferred::NAMES_MAX;
 use afield_link::invalidation::Change;
 use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, NO_XATTRS, PostOpAttributes};
@@ -142,7 +142,7 @@ impl Holdings {
                 flags: 0,
                 ..attributes
             },
-            names: HashSet::new(),
+            names: HashSet::default(),
             flags: 0,
         };
         self.inodes.insert(inode, record);

@@ -1,8 +1,7 @@
 //! A complete directory listing prefetched from home.
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, Entries, EntryReply, ListedEntry, entry_bytes};
+use afield_fuse::tables::HashMap;
 use afield_link::invalidation::FOREVER_SECONDS;
 use zerocopy::IntoBytes;
 
@@ -41,7 +40,7 @@ impl Listing {
     pub fn empty() -> Self {
         Self {
             entries: Vec::new(),
-            names: HashMap::new(),
+            names: HashMap::default(),
             full: true,
             // Unusable for `readdir`: home has not sent the `.` and `..` entries.
             changed: true,

@@ -29,13 +29,13 @@ pub mod query_cache;
 pub mod touched;
 pub mod written;
 
-use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Instant;
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, edit_entries};
 use afield_fuse::TRANSFER_BYTES_MAX;
 use afield_fuse::kernel_cache::KernelCache;
+use afield_fuse::tables::{HashMap, HashSet};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
 use afield_linux::Errno;
@@ -130,7 +130,7 @@ pub struct Caches {
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
     /// Cached symbolic link targets by inode; `links_bytes` is their total length.
-    pub links: afield_fuse::tables::HashMap<u64, Box<[u8]>>,
+    pub links: HashMap<u64, Box<[u8]>>,
     links_bytes: usize,
     /// Whether the node derives entries of `prefetched` from guests' changes.
     pub ignores_own_changes: bool,

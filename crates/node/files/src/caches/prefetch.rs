@@ -4,9 +4,10 @@
 //! that affects it, or a guest makes one. It is used once, for an exactly matching request, as if home had
 //! just replied. Unused replies are released: their lookups are forgotten and their open files are closed.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenReply, open_reply_flag};
+use afield_fuse::tables::{HashMap, HashSet};
 use afield_link::control::OPENED_REPORTED_MAX;
 use afield_link::invalidation::Change;
 use afield_link::prefetch;
@@ -205,7 +206,7 @@ impl CacheEntry {
     /// only under the inode that was found. The parent directory is left out because it may have very many
     /// cached lookups.
     fn inodes(&self) -> HashSet<u64> {
-        let mut inodes = HashSet::new();
+        let mut inodes = HashSet::default();
         if !matches!(self.question, PrefetchKey::Name(..)) {
             inodes.insert(self.question.inode());
         }

@@ -5,9 +5,8 @@
 //! home's kernel does not report. Write checks are therefore cached only for directories whose flags home
 //! polls. Home marks those as [`WRITABLE`](afield_link::post_op::WRITABLE).
 
-use std::collections::HashMap;
-
 use afield_abi::fuse::{AccessRequest, GetExtendedRequest, Opcode};
+use afield_fuse::tables::HashMap;
 use afield_link::prefetch::ANY_XATTR;
 use afield_linux::Errno;
 

@@ -157,7 +157,7 @@ impl Modifications {
 
     /// Returns whether the FUSE request modifies any inode or directory entry.
     pub fn modifies_anything(&self) -> bool {
-        *self != Self::default()
+        self.all || self.data != DataChange::None || self.inodes().next().is_some()
     }
 
     /// Returns all inodes whose attributes the FUSE request is known to change, including parent directories.

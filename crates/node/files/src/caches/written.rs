@@ -7,9 +7,10 @@
 //!
 //! No reads are answered if guests use `inotify`, because they would miss those events.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use afield_fuse::tables::HashMap;
 use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, INLINE_BYTES_MAX};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
@@ -178,8 +179,10 @@ impl WrittenData {
             file.remove(start..start + data.len() as u64);
         }
         self.bytes += file.bytes;
-        self.by_age
-            .remove(&(std::mem::replace(&mut file.written_at, self.ticks), inode));
+        if file.written_at != self.ticks {
+            self.by_age
+                .remove(&(std::mem::replace(&mut file.written_at, self.ticks), inode));
+        }
         self.by_age.insert((self.ticks, inode));
 
         while self.bytes > BYTES_MAX

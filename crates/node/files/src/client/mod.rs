@@ -28,13 +28,14 @@ mod status;
 mod writes;
 mod xattrs;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
 use afield_fuse::kernel_cache::Invalidation;
 use afield_fuse::owners::{IdMap, Owner, Owners};
+use afield_fuse::tables::{HashMap, HashSet};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
@@ -140,9 +141,9 @@ impl Client {
             backlog: Backlog::default(),
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
-            readers: HashSet::new(),
+            readers: HashSet::default(),
             written_elsewhere: BTreeSet::new(),
-            mount_entries: HashMap::new(),
+            mount_entries: HashMap::default(),
             outbox: VecDeque::new(),
             events: Vec::new(),
         }

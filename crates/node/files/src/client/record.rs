@@ -1,6 +1,5 @@
 //! Updates the caches from home's reply to a request for which a guest has waited.
 
-use std::collections::HashMap;
 use std::time::Instant;
 
 use afield_abi::fuse::{
@@ -10,6 +9,7 @@ use afield_abi::fuse::{
 use afield_fuse::OWN_DEVICES;
 use afield_fuse::connections::connection_of;
 use afield_fuse::kernel_cache::{Contents, Invalidation};
+use afield_fuse::tables::HashMap;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{ENTRIES_WATCHED, PostOpAttributes, WRITABLE};

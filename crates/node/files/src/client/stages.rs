@@ -65,15 +65,24 @@ type Handler = fn(&mut Client, &mut Exchange<'_, '_>) -> Option<Step>;
 struct Stage {
     /// The switch and the counter. `None` for a stage that correctness depends on, or that counts for itself.
     shortcut: Option<Shortcut>,
-    /// The requests that reach the stage. Empty for all.
-    opcodes: &'static [Opcode],
+    /// The requests that reach the stage. See [`set_of`].
+    opcodes: u64,
     handler: Handler,
+}
+
+/// Returns a bit for each opcode, or all bits if there are none.
+const fn set_of(opcodes: &[Opcode]) -> u64 {
+    match opcodes {
+        [] => u64::MAX,
+        [last] => 1 << *last as u32,
+        [first, rest @ ..] => 1 << *first as u32 | set_of(rest),
+    }
 }
 
 const fn always(opcodes: &'static [Opcode], handler: Handler) -> Stage {
     Stage {
         shortcut: None,
-        opcodes,
+        opcodes: set_of(opcodes),
         handler,
     }
 }
@@ -81,7 +90,7 @@ const fn always(opcodes: &'static [Opcode], handler: Handler) -> Stage {
 const fn shortcut(shortcut: Shortcut, opcodes: &'static [Opcode], handler: Handler) -> Stage {
     Stage {
         shortcut: Some(shortcut),
-        opcodes,
+        opcodes: set_of(opcodes),
         handler,
     }
 }
@@ -168,9 +177,9 @@ impl Client {
             forwarded: None,
         };
 
-        let opcode = exchange.request.opcode;
+        let opcode = set_of(&[exchange.request.opcode]);
         for stage in STAGES {
-            let applies = stage.opcodes.is_empty() || stage.opcodes.contains(&opcode);
+            let applies = stage.opcodes & opcode != 0;
             if !applies || stage.shortcut.is_some_and(|shortcut| !self.uses(shortcut)) {
                 continue;
             }

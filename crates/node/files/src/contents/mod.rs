@@ -19,13 +19,13 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{OPEN_HAS_HASHES, OpenRequest, ReadRequest, RequestHeader};
 use afield_fuse::TRANSFER_BYTES_MAX;
+use afield_fuse::tables::HashMap;
 use afield_link::contents::{self, CHUNK_BYTES, ContentInfo, Hash, hash};
 use afield_store::writers::Writers;
 use zerocopy::IntoBytes;

@@ -95,6 +95,9 @@ impl<'a> Delivery<'a> {
     /// Passes the client's invalidations to the kernel. With `may_wait`, they are often complete on return.
     fn invalidate(&mut self, may_wait: bool) {
         let files = &self.shared.files;
+        if !files.home.cached().is_invalidating() {
+            return;
+        }
         let Some(mut batch) = files.home.client().poll_invalidations() else {
             return;
         };

@@ -162,10 +162,10 @@ impl Home {
 fn history(seed: u64) {
     let mut home = Home {
         random: fastrand::Rng::with_seed(seed),
-        versions: HashMap::new(),
-        names: HashMap::new(),
-        counted: HashMap::new(),
-        open: HashSet::new(),
+        versions: HashMap::default(),
+        names: HashMap::default(),
+        counted: HashMap::default(),
+        open: HashSet::default(),
         handles: 0,
     };
     let mut early = PrefetchCache::default();
