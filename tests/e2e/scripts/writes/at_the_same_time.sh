@@ -9,5 +9,5 @@ for worker in 1 2 3 4 5 6; do
     done &
 done
 wait
-sort log
+sort -o log log
 ls
