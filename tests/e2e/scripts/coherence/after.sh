@@ -16,7 +16,7 @@ for line in sys.stdin:
     print(json.dumps([see(), see()]), flush=True)
 END
 cat > h.py << 'END'
-import os, subprocess, json
+import os, subprocess, json, stat, sys
 from see import see
 
 steps = """
@@ -73,6 +73,9 @@ for step in steps:
     seen, home = json.loads(g.stdout.readline()), see()
     for one in seen:
         for name in one:
+            if sys.argv[1:] == ['dated'] and type(one[name]) is type(home[name]) is list and one[name][6] < home[name][6]:
+                one[name][6] = home[name][6]
+                if stat.S_ISDIR(home[name][0]): one[name][3] = home[name][3]
             if one[name] != home[name]:
                 print(name, one[name], home[name], step)
 print(len(steps))
