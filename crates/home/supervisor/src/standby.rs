@@ -11,9 +11,14 @@ use afield_confine::jail::Broker;
 use afield_home_sys::process::{self, Forked};
 use afield_linux::{Pid, pidfd, seccomp};
 use afield_proto::runtime::RuntimeDir;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::lending;
+
+const START_TIME_MAX: Timespec = Timespec {
+    tv_sec: 1,
+    tv_nsec: 0,
+};
 
 /// A standby process for answering a job's seccomp notifications. It takes over when the afield process that
 /// normally answers them exits or is killed.
@@ -40,16 +45,30 @@ impl Standby {
             "delayed",
             rustix::fs::MemfdFlags::CLOEXEC,
         )?);
+        let (closed, closing) = io::pipe()?;
         match process::fork()? {
-            Forked::Parent(pid) => Ok(Self { pid, delayed }),
+            Forked::Parent(pid) => {
+                // Until it has run, the new process holds the job's descriptors, which must close with the job.
+                drop(closing);
+                if let Err(errno) = poll(&mut [PollFd::new(&closed, PollFlags::IN)], Some(&START_TIME_MAX)) {
+                    tracing::debug!("waiting for the standby process: {errno}");
+                }
+                Ok(Self { pid, delayed })
+            }
             Forked::Child => {
                 process::new_session();
                 process::default_signals();
                 let _ = rustix::process::chdir("/");
                 let _ = std::fs::write("/proc/self/comm", "afield-standby");
-                let mut own = [listener.as_raw_fd(), supervisor.as_raw_fd(), delayed.as_raw_fd()];
+                let mut own = [
+                    listener.as_raw_fd(),
+                    supervisor.as_raw_fd(),
+                    delayed.as_raw_fd(),
+                    closing.as_raw_fd(),
+                ];
                 own.sort_unstable();
                 process::close_all_but(&own);
+                drop(closing);
                 // Without the socket, programs below this filter run at home.
                 let offer = runtime.and_then(|runtime| lending::offer(runtime).ok());
                 serve_after_supervisor(listener, supervisor, delayed, offer.as_ref(), broker);
@@ -81,7 +100,7 @@ impl Standby {
 
 fn is_unused(listener: BorrowedFd<'_>) -> bool {
     let mut polls = [PollFd::from_borrowed_fd(listener, PollFlags::IN)];
-    let now = rustix::event::Timespec {
+    let now = Timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
