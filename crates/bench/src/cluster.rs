@@ -102,6 +102,7 @@ impl Cluster {
             nodes: Vec::new(),
         };
         cluster.create_directory("home", &cluster.directory.join("home"))?;
+        cluster.create_directory("home", &cluster.lock_times("home"))?;
         Ok(cluster)
     }
 
@@ -127,7 +128,7 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Returns the directory in which the node `name` records how long its locks are held.
+    /// Returns the directory in which the node `name`, or "home", records how long its locks are held.
     pub fn lock_times(&self, name: &str) -> PathBuf {
         self.directory.join(name).join("locks")
     }
@@ -189,6 +190,9 @@ impl Cluster {
     /// Sets the environment of `command` so that it uses this cluster's home.
     pub fn enter(&self, command: &mut Command) {
         enter(&self.directory, "home", command);
+        if self.accounts.counts_lock_times {
+            command.env(afield_meter::VARIABLE, self.lock_times("home"));
+        }
     }
 
     /// Returns the temporary directory that is removed with the cluster.

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -79,8 +78,7 @@ pub fn measure<T>(testbed: &Testbed, work: impl FnOnce() -> io::Result<T>) -> io
         }
     };
 
-    let locks = &testbed.cluster.lock_times(&testbed.nodes[0].name);
-    let (mut before, locks_before) = (Threads::new(), read_locks(locks)?);
+    let (mut before, locks_before) = (Threads::new(), read_locks(testbed)?);
     sample(&mut before);
     let mut after = before.clone();
     let result = std::thread::scope(|scope| {
@@ -99,19 +97,28 @@ pub fn measure<T>(testbed: &Testbed, work: impl FnOnce() -> io::Result<T>) -> io
         thread.cpu_ns = thread.cpu_ns.saturating_sub(earlier);
     }
     let mut parts = group(after.into_values());
-    parts.extend(read_locks(locks)?.into_iter().map(|(name, total_ns)| Part {
-        side: Side::Node,
+    parts.extend(read_locks(testbed)?.into_iter().map(|(lock, total_ns)| Part {
+        side: lock.0,
         threads: 0,
-        ms: total_ns.saturating_sub(locks_before.get(&name).copied().unwrap_or(0)) as f64 / 1e6,
-        name,
+        ms: total_ns.saturating_sub(locks_before.get(&lock).copied().unwrap_or(0)) as f64 / 1e6,
+        name: lock.1,
     }));
     parts.retain(|part| part.ms > 0.0);
     parts.sort_by(|one, other| other.ms.total_cmp(&one.ms));
     Ok((result, parts))
 }
 
-fn read_locks(directory: &Path) -> io::Result<HashMap<String, u64>> {
-    afield_meter::read(directory).map(HashMap::from_iter)
+fn read_locks(testbed: &Testbed) -> io::Result<HashMap<(Side, String), u64>> {
+    let mut locks = HashMap::new();
+    for (side, machine) in [(Side::Home, "home"), (Side::Node, &*testbed.nodes[0].name)] {
+        let totals = afield_meter::read(&testbed.cluster.lock_times(machine))?;
+        locks.extend(
+            totals
+                .into_iter()
+                .map(|(name, total_ns)| ((side, name), total_ns)),
+        );
+    }
+    Ok(locks)
 }
 
 /// Updates `threads` with those of `process`. Threads that have just ended keep their last sample.

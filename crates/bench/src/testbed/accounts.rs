@@ -53,6 +53,15 @@ impl User {
         command.uid(self.uid).gid(self.gid);
     }
 
+    /// Returns the part of root's `PATH` that this user can reach. A node cannot cache that the rest is denied.
+    pub fn search_path(self) -> io::Result<std::ffi::OsString> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        Self::act(Some(self), || {
+            let reachable = std::env::split_paths(&path).filter(|directory| directory.try_exists().is_ok());
+            std::env::join_paths(reachable).map_err(io::Error::other)
+        })
+    }
+
     pub fn give(self, path: &Path) -> io::Result<()> {
         std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid))
     }

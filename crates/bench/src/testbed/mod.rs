@@ -257,6 +257,9 @@ impl Testbed {
     pub fn afield(&self, arguments: &[&str]) -> Result<Command, Failure> {
         let mut command = self.home.command_as(self.cluster.accounts.home, own_program()?)?;
         self.cluster.enter(command.args(arguments));
+        if let Some(user) = self.cluster.accounts.home {
+            command.env("PATH", user.search_path()?);
+        }
         Ok(command)
     }
 

@@ -45,7 +45,8 @@ impl Readers {
 pub(crate) fn start(session: &Arc<Session>, count: usize) -> io::Result<()> {
     for _ in 0..count {
         let (reading, threads) = (Arc::clone(session), &session.serving.threads);
-        spawn("link", move || requests::read_link(&reading))?;
+        let name = format!("link {}", threads.load(Ordering::Relaxed));
+        spawn(&name, move || requests::read_link(&reading))?;
         threads.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
