@@ -16,6 +16,8 @@ cases! {
 }
 
 cases! {
+    /// The guest does not wait for its deputy, but the agent reads `/proc` only afterwards.
+    umask_in_status: Case::guest("for mask in $(seq 20 27); do umask $mask; { read line; read line; } < /proc/$$/status; echo $line; done");
     umask: Case::home("umask 027; $AF sh -c 'umask; touch f; mkdir d'; umask 0; $AF sh -c 'umask; touch g; mkdir e'");
     directory: Case::home("mkdir -p a/b; cd a/b; $AF sh -c 'pwd; /bin/pwd; cd ..; /bin/pwd; touch here'");
     /// A guest inherits changed resource limits. The test starts the agent before changing them, because the
@@ -89,6 +91,7 @@ cases! {
     /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
     /// the deputy's threads have.
     stop_from_home: Case::home_bash(script!("start/stop_from_home.sh")).stderr("[1]+");
+    stop_of_a_child: Case::home(script!("start/stop_of_a_child.sh"));
     exec_into_afield: Case::home("exec $AF sh -c 'echo $1; exit 9' x y").exits(9);
     afield_in_subshells:
         Case::home("x=$($AF echo one; $AF echo two); echo $x; ( $AF false ) || echo failed; $AF true && echo worked");

@@ -414,6 +414,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn set(&self, _: Pid, _: afield_link::control::Setting) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn ignores(&self, _: Pid, _: u32, _: bool) -> Result<(), ()> {
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The main loop of a deputy.
 
+use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use afield_export::files::rights;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::{proc, signals};
+use afield_link::control::Setting;
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
@@ -15,6 +17,7 @@ use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, LossCause, Lost, ToDeputy};
 use afield_proto::runtime::RuntimeDir;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::Mode;
 
 use crate::mirror::Mirror;
 use crate::operations::open;
@@ -223,6 +226,10 @@ impl MainLoop {
                         .log(format!("disposition of signal {signal}: {error}"));
                 }
             }
+            ToDeputy::Set(setting) => {
+                deputy.apply(setting);
+                deputy.channel.send_message(id, &FromDeputy::Applied);
+            }
             ToDeputy::Name(name) => set_comm(&name),
             ToDeputy::Title(arguments) => self.set_cmdline(deputy, &arguments),
             ToDeputy::ParentThreadExited => {
@@ -428,10 +435,10 @@ impl MainLoop {
     }
 }
 
-/// Sets the main thread's command name.
+/// Sets the command name. The caller must be the main thread.
 pub(crate) fn set_comm(name: &[u8]) {
     let name = name.split(|&byte| byte == 0).next().unwrap_or_default();
-    let _ = proc::write("self/comm", &name[..name.len().min(15)]);
+    let _ = rustix::thread::set_name(&CString::new(name).unwrap_or_default());
 }
 
 /// Chroots into `place` if `core_pattern` is an absolute path, so that the deputy's core dump does not
@@ -447,6 +454,22 @@ fn chroot_for_core_dump(place: &Path) {
 }
 
 impl Deputy {
+    fn apply(&self, setting: Setting) {
+        match setting {
+            Setting::Umask(mask) => _ = rustix::process::umask(Mode::from_bits_truncate(mask)),
+            Setting::NoChildStops(is_set) => {
+                let flags = if is_set { libc::SA_NOCLDSTOP } else { 0 };
+                let result = self
+                    .signals
+                    .dispositions()
+                    .set_ignored(libc::SIGCHLD, false, flags);
+                if let Err(error) = result {
+                    self.channel.log(format!("disposition of SIGCHLD: {error}"));
+                }
+            }
+        }
+    }
+
     /// Terminates the deputy with the guest's wait status.
     fn die(&self, status: i32) -> ! {
         // The deputy's core dump could overwrite the guest's, so redirect it. The agent deletes it.

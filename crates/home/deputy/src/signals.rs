@@ -9,7 +9,7 @@
 //! - `SIGTSTP`, `SIGTTIN` and `SIGTTOU` affect job control. A change matters only to the deputy's later
 //!   calls, so the node reports it without waiting.
 //! - `SIGCHLD` determines what happens when a child exits or stops. A child can do so at any time, so the
-//!   node waits until home has applied a change such as `SA_NOCLDWAIT`.
+//!   node waits until home has applied a change such as `SA_NOCLDWAIT`, which decides whether it becomes a zombie.
 
 use std::collections::HashMap;
 use std::io;

@@ -301,10 +301,19 @@ impl Outgoing {
         descriptor: Option<OwnedFd>,
     ) -> Result<(), FrameError> {
         let head = frame::encode_head(kind, id, payload.len())?;
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len());
-        bytes.extend_from_slice(&head);
-        bytes.extend_from_slice(payload);
+        let bytes = [&head, payload].concat();
         self.pending_bytes += bytes.len();
+
+        // Small frames share a write, and so wake the peer once.
+        if let Some(last) = self
+            .pieces
+            .back_mut()
+            .filter(|_| descriptor.is_none() && !self.held)
+            && last.bytes.len() + bytes.len() <= READ_BYTES
+        {
+            last.bytes.extend(bytes);
+            return Ok(());
+        }
         self.pieces.push_back(QueuedFrame {
             bytes,
             start: 0,

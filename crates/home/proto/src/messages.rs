@@ -360,8 +360,8 @@ pub enum ToSupervisor {
         usage: Usage,
     },
     /// An event in the life of one of the job's guests, such as a fork, migration or exit. The first field is
-    /// the guest's pid.
-    Guest(Pid, GuestEvent),
+    /// the guest's pid, and the last is the time of the event, whose report may be late.
+    Guest(Pid, GuestEvent, std::time::SystemTime),
     /// The numbers of bytes that home has sent to and received from one of the job's nodes.
     Traffic(Traffic),
 }
@@ -529,6 +529,8 @@ pub enum ToDeputy {
         /// The effective, permitted and inheritable capabilities after the exec, if they changed.
         capabilities: Option<[u64; 3]>,
     },
+    /// The guest has changed a setting. The reply is [`FromDeputy::Applied`].
+    Set(afield_link::control::Setting),
     /// The guest has started or stopped ignoring a signal.
     Ignores {
         /// The signal, one of the job-control stop signals.
@@ -805,6 +807,8 @@ pub enum FromDeputy {
     Locked(Result<LockRecord, Errno>),
     /// Reply to [`ToDeputy::Unlock`] (same `id`).
     Unlocked,
+    /// Reply to [`ToDeputy::Set`] (same `id`).
+    Applied,
     /// Requests an `O_PATH` descriptor of a file that the guest has open through FUSE. The deputy holds the
     /// descriptor so that tools such as `lsof` show the file.
     ///

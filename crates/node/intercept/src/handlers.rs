@@ -9,6 +9,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::Answer;
+use afield_link::control::Setting;
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
 
@@ -116,6 +117,13 @@ fn by_handler(
         Handler::Priority => {
             let is_about_one = threads::targets_single_thread(supervisor, number, &mut call.arguments, tid);
             return Ok(is_about_one.then_some(EXECUTE));
+        }
+        Handler::Umask => {
+            let sent = supervisor
+                .mount
+                .home
+                .set(pid, Setting::Umask(arguments[0] as u32));
+            sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE))?
         }
         Handler::Timer => {
             supervisor.note_timer(pid);

@@ -6,6 +6,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
+use afield_link::control::Setting;
 use afield_linux::proc::Stat;
 use afield_linux::{Errno, Pid};
 use afield_trace::Order;
@@ -48,8 +49,8 @@ pub(super) fn has_executed(supervisor: &Arc<SupervisorState>, pid: Pid) -> bool 
 /// Handles `rt_sigaction` by reporting the new signal disposition to home. Used only for signals whose
 /// disposition home's kernel must know.
 ///
-/// The guest waits for home's reply only for `SIGCHLD`. That disposition must be in effect before a
-/// child's deputy exits or stops.
+/// The guest waits for home's reply only if the change concerns whether children become zombies. That must be in effect
+/// before a child's deputy exits.
 pub(super) fn set_action(
     supervisor: &Arc<SupervisorState>,
     forwarder: &mut Forwarder,
@@ -85,6 +86,13 @@ pub(super) fn set_action(
     }
     match known == wanted {
         true => Ok(EXECUTE),
+        false if known.keeps_zombies() && wanted.keeps_zombies() => {
+            let sent = supervisor
+                .mount
+                .home
+                .set(pid, Setting::NoChildStops(wanted.flags != 0));
+            sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE))
+        }
         false => forwarder.forward(
             &call.replaced_by(nr::RT_SIGACTION, arguments),
             ReplyAction::Execute,

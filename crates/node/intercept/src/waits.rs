@@ -223,8 +223,16 @@ pub fn ended(supervisor: &SupervisorState, pid: Pid, status: i32, usage: Usage) 
     let _order = supervisor.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = supervisor.families.lock().ended(pid, status, usage);
-    afield_mount::fs::home::report_opened(&supervisor.mount);
-    if let Err(error) = supervisor.mount.home.exit(pid, status, usage) {
+    let mount = &supervisor.mount;
+    mount
+        .writer
+        .holding(|| afield_mount::fs::home::report_opened(mount));
+    let report = || mount.home.exit(pid, status, usage);
+    let reported = match ended.parent {
+        Some(_) => mount.writer.holding(report),
+        None => report(),
+    };
+    if let Err(error) = reported {
         debug!("notifying home: {error}");
     }
     ask_home(supervisor, &ended.to_forward);
@@ -273,7 +281,10 @@ pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply:
 /// child. If guest memory must be written, returns a task that does so.
 fn answer(supervisor: &SupervisorState, pid: Pid, id: u64, found: WaitResult) -> Option<MemoryTask> {
     if let WaitResult::Ended(end, true) = found
-        && let Err(error) = supervisor.mount.home.reap(pid, end.pid)
+        && let Err(error) = supervisor
+            .mount
+            .writer
+            .holding(|| supervisor.mount.home.reap(pid, end.pid))
     {
         debug!("notifying home: {error}");
     }

@@ -5,21 +5,21 @@
 //! the socket: what accumulates during one write goes out with the next.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use afield_linux::lock;
 use afield_meter::LockTime;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
+};
 
 use crate::frame::Frame;
 
 /// Maximum time for which a [scheduled](Coalescer::schedule) frame is held.
 const DELAY_MAX: Duration = Duration::from_millis(1);
-
-/// How long the background thread keeps polling while it has nothing to send. After that, it sleeps until a new frame
-/// wakes it, which costs about as much as one poll.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Maximum total size of the held frames.
 const HELD_BYTES_MAX: usize = 128 << 10;
@@ -34,18 +34,16 @@ pub struct Coalescer {
     /// Held while frames are sent, so that no other frame overtakes them. Locked before `state`.
     sending: Mutex<()>,
     state: Mutex<State>,
-    changed: Condvar,
+    /// Wakes the background thread. Most frames leave with another one, and then cost no wake-up. Set under `state`.
+    timer: OnceLock<OwnedFd>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     held: Vec<Frame>,
     held_bytes: usize,
-    /// When the background thread sends them.
-    due: Option<Instant>,
+    is_scheduled: bool,
     has_flusher: bool,
-    /// Whether that thread sleeps without a timeout.
-    sleeps: bool,
     is_ended: bool,
 }
 
@@ -56,16 +54,20 @@ impl Coalescer {
             return;
         }
 
-        let (_sending, _time) = (lock(&self.sending), SENDING_TIME.held());
+        let sending = (lock(&self.sending), SENDING_TIME.held());
         let frames = {
             let mut state = lock(&self.state);
-            (state.held_bytes, state.due) = (0, None);
+            state.held_bytes = 0;
             std::mem::take(&mut state.held)
         };
         send(&frames);
 
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         self.has_frames.store(!state.held.is_empty(), Ordering::SeqCst);
+        drop(sending);
+        if state.held.is_empty() && std::mem::take(&mut state.is_scheduled) && !state.is_ended {
+            self.set_timer(Duration::ZERO);
+        }
     }
 
     /// Lets `extend` append data to the last held frame. Returns false if there is none, or if `extend` does.
@@ -98,20 +100,30 @@ impl Coalescer {
     /// Makes the background thread release the held frames shortly.
     pub fn schedule(&self) {
         let mut state = lock(&self.state);
-        if state.held.is_empty() || state.due.is_some() {
-            return;
+        if !state.held.is_empty() && !std::mem::replace(&mut state.is_scheduled, true) {
+            self.set_timer(DELAY_MAX);
         }
+    }
 
-        state.due = Some(Instant::now() + DELAY_MAX);
-        let sleeps = state.sleeps;
-        drop(state);
-        if sleeps {
-            self.changed.notify_one();
-        }
+    /// A `delay` of zero stops the timer.
+    fn set_timer(&self, delay: Duration) {
+        let time = Itimerspec {
+            it_interval: Default::default(),
+            it_value: delay.try_into().unwrap_or_default(),
+        };
+        let result =
+            (self.timer.get()).map(|timer| timerfd_settime(timer, TimerfdTimerFlags::empty(), &time));
+        debug_assert!(
+            !matches!(result, Some(Err(_))),
+            "the timer and the time are valid"
+        );
     }
 
     /// Starts the background thread, which passes due frames to `send`. Call only once.
     pub fn start_flusher(self: &Arc<Self>, send: impl Fn(&[Frame]) + Send + 'static) -> io::Result<()> {
+        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
+        self.timer.get_or_init(|| timer);
+
         let hold = Arc::clone(self);
         std::thread::Builder::new()
             .name("frame flusher".to_owned())
@@ -127,8 +139,9 @@ impl Coalescer {
 
     /// Refuses further frames, and stops the background thread.
     pub fn end(&self) {
-        lock(&self.state).is_ended = true;
-        self.changed.notify_one();
+        let mut state = lock(&self.state);
+        state.is_ended = true;
+        self.set_timer(DELAY_MAX);
     }
 
     pub fn is_ended(&self) -> bool {
@@ -137,27 +150,12 @@ impl Coalescer {
 
     /// Returns false once the coalescer has ended.
     fn wait_until_due(&self) -> bool {
-        let (mut state, mut busy_at) = (lock(&self.state), Instant::now());
-        while !state.is_ended {
-            let now = Instant::now();
-            let timeout = match state.due {
-                Some(due) if due <= now => return true,
-                Some(due) => {
-                    busy_at = now;
-                    due - now
-                }
-                None if now < busy_at + IDLE_TIMEOUT => DELAY_MAX,
-                None => Duration::MAX,
-            };
+        let expires = |timer| rustix::io::retry_on_intr(|| rustix::io::read(timer, &mut [0; 8])).is_ok();
+        let has_expired = self.timer.get().is_some_and(expires);
 
-            state.sleeps = timeout == Duration::MAX;
-            (state, _) = self
-                .changed
-                .wait_timeout(state, timeout)
-                .unwrap_or_else(PoisonError::into_inner);
-            state.sleeps = false;
-        }
-        false
+        let mut state = lock(&self.state);
+        state.is_scheduled = false;
+        has_expired && !state.is_ended
     }
 }
 

@@ -337,6 +337,17 @@ pub trait Home {
     /// Reports that guest `pid` has waited for a CPU for seconds, because it has idle priority and the node is busy.
     #[maybe]
     fn starves(&self, pid: Pid);
+    /// Reports that a guest has changed a setting. All later requests from the node see the change.
+    #[maybe]
+    fn set(&self, pid: Pid, setting: Setting);
+}
+
+/// A setting of a process that both kernels hold, and whose change cannot fail.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
+pub enum Setting {
+    Umask(u32),
+    /// Whether `SIGCHLD` has `SA_NOCLDSTOP`. Exited children remain zombies.
+    NoChildStops(bool),
 }
 
 /// Why a guest may need a different CPU model from its node's.

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::frame::Kind;
+use crate::frame::{Frame, Kind};
 
 /// Updates, such as cache invalidations, to send just before another frame. Each non-empty payload becomes a
 /// frame of its own.
@@ -11,20 +11,24 @@ use crate::frame::Kind;
 pub struct PiggybackFrames {
     /// Invalidations for the node's caches, to send as an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
+    /// Replies that were queued before `changes` were collected.
+    pub replies: Vec<Frame>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
 }
 
 impl PiggybackFrames {
-    /// Returns the kind and payload of each extra frame to send, such as a cache invalidation. The frames are
+    /// Returns the kind, id and payload of each extra frame to send, such as a cache invalidation. The frames are
     /// in sending order, and empty ones are skipped.
-    pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
-        [
-            (Kind::Invalidate, &self.changes[..]),
-            (Kind::Streams, &self.streams[..]),
-        ]
-        .into_iter()
-        .filter(|(.., payload)| !payload.is_empty())
+    pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, u64, &[u8])> {
+        std::iter::once((Kind::Invalidate, 0, &self.changes[..]))
+            .chain(
+                self.replies
+                    .iter()
+                    .map(|reply| (reply.kind, reply.id, &reply.payload[..])),
+            )
+            .chain([(Kind::Streams, 0, &self.streams[..])])
+            .filter(|(.., payload)| !payload.is_empty())
     }
 }
 

@@ -3,7 +3,8 @@
 //! One thread at a time reads frames, in link order. A thread with lengthy work to do for a frame releases
 //! the reader, and another thread takes the following frames. Idle threads sleep on one edge-triggered
 //! `epoll`, so each arrival wakes one of them directly. If they waited for the previous thread instead, it
-//! would have to wake them, costing an extra context switch per frame.
+//! would have to wake them, costing an extra context switch per frame. A thread receives and decrypts before
+//! its turn.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -11,11 +12,15 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, MutexGuard, TryLockError};
 
+use afield_meter::LockTime;
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use rustix::io::Errno;
 
+use crate::carrier::Carrier;
 use crate::frame::Frame;
 use crate::stream::{LinkError, Reader};
+
+static TURN_TIME: LockTime = LockTime::new("ordered frames");
 
 /// The action that a reader thread takes after handling a frame.
 #[derive(Debug)]
@@ -33,6 +38,7 @@ pub enum Next<T> {
 #[derive(Debug)]
 pub struct SharedReader {
     reader: Mutex<Reader>,
+    carrier: Option<Carrier>,
     epoll: OwnedFd,
     /// Eventfd that wakes one of the threads waiting to read the link. It is needed because data that is
     /// already buffered raises no epoll event.
@@ -57,6 +63,7 @@ impl SharedReader {
         epoll::add(&epoll, reader.socket(), epoll::EventData::new_u64(0), socket)?;
         epoll::add(&epoll, &wake, epoll::EventData::new_u64(1), edge)?;
         Ok(Self {
+            carrier: reader.carrier(),
             reader: Mutex::new(reader),
             epoll,
             wake,
@@ -68,7 +75,16 @@ impl SharedReader {
 
     /// Reads frames from the link and passes them to `each` in order. Returns `Some(value)` as soon as `each`
     /// returns `Leave(value)`, or `None` once reading has stopped for all threads.
-    pub fn next<T>(&self, mut each: impl FnMut(Result<Frame, LinkError>) -> Next<T>) -> Option<T> {
+    pub fn next<T>(&self, each: impl FnMut(Result<Frame, LinkError>) -> Next<T>) -> Option<T> {
+        self.next_or_else(each, || {})
+    }
+
+    /// Like [`next`](Self::next), but calls `before_sleep` whenever the thread has given up its turn to wait for frames.
+    pub fn next_or_else<T>(
+        &self,
+        mut each: impl FnMut(Result<Frame, LinkError>) -> Next<T>,
+        before_sleep: impl Fn(),
+    ) -> Option<T> {
         // A thread returning from other work has consumed no wakeup: new arrivals woke other threads.
         let mut signalled = false;
         loop {
@@ -86,7 +102,12 @@ impl SharedReader {
                 }
                 signalled = true;
             }
+
+            before_sleep();
             self.wait();
+            if self.carrier.as_ref().is_some_and(Carrier::receive) {
+                self.wake_next();
+            }
             signalled = true;
         }
     }
@@ -101,7 +122,7 @@ impl SharedReader {
         signalled: bool,
         each: &mut impl FnMut(Result<Frame, LinkError>) -> Next<T>,
     ) -> Next<T> {
-        let mut trusts = !signalled;
+        let (mut trusts, _time) = (!signalled, TURN_TIME.held());
         loop {
             trusts &= !self.closing.load(Ordering::SeqCst);
             let next = match reader.read_frame_now(trusts) {

@@ -5,6 +5,7 @@
 //! deadlocking on full buffers, *a node's reader never writes to the link*, so home's writes can always make
 //! progress.
 
+use std::cell::Cell;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -152,10 +153,18 @@ impl Reader {
     ///
     /// Setting `trusts` saves a system call on a socketpair: if the previous read emptied the socket, it is
     /// assumed to be still empty. This is safe only if the caller is woken whenever new data arrives.
-    pub fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
+    /// A carrier's socket is left to [`Carrier::receive`].
+    pub(crate) fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         match &mut self.half {
             Half::Direct(direct) => direct.read_frame_now(trusts),
-            Half::Carried { carrier, .. } => Ok(carrier.read_frame_now()?),
+            Half::Carried { carrier, .. } => Ok(carrier.received_frame()?),
+        }
+    }
+
+    pub(crate) fn carrier(&self) -> Option<Carrier> {
+        match &self.half {
+            Half::Direct(_) => None,
+            Half::Carried { carrier, .. } => Some(carrier.clone()),
         }
     }
 
@@ -312,6 +321,11 @@ impl Drop for WriterShared {
     }
 }
 
+thread_local! {
+    /// Whether the thread is in [`Writer::holding`].
+    static IS_HOLDING: Cell<bool> = const { Cell::new(false) };
+}
+
 /// The writing half of a link. Clones write to the same link.
 #[derive(Debug, Clone)]
 pub struct Writer {
@@ -322,7 +336,21 @@ impl Writer {
     /// Writes a frame whose payload is the concatenation of `parts`. Blocks while the buffers are full,
     /// because the peer is slow or the connection is down.
     pub fn write_frame(&self, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), LinkError> {
+        if IS_HOLDING.get() {
+            let payload = parts.concat();
+            return self.hold_frame(Frame { kind, id, payload });
+        }
         self.write(Class::Ordered, kind, id, parts, None)
+    }
+
+    /// Holds and schedules the frames that `send` writes to this link. For reports that others are about to follow.
+    pub fn holding<T>(&self, send: impl FnOnce() -> T) -> T {
+        let was_holding = IS_HOLDING.replace(true);
+        let result = send();
+        IS_HOLDING.set(was_holding);
+
+        self.schedule_held();
+        result
     }
 
     /// Writes a data frame, immediately followed by any cache invalidations from the callback
@@ -358,7 +386,7 @@ impl Writer {
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
         match self.shared.held.hold(frame) {
             Ok(()) => Ok(()),
-            Err(Frame { kind, id, payload }) => self.write_frame(kind, id, &[&payload]),
+            Err(Frame { kind, id, payload }) => self.write(Class::Ordered, kind, id, &[&payload], None),
         }
     }
 
@@ -451,8 +479,8 @@ impl Writer {
     /// Writes pending updates, such as cache invalidations, ahead of the next frame. The caller must hold the
     /// write lock.
     fn write_before(pair: &UnixStream, around: &FrameHooks<'_>) -> Result<(), LinkError> {
-        for (kind, payload) in around.before().frames() {
-            write_pair(pair, kind, 0, &[payload])?;
+        for (kind, id, payload) in around.before().frames() {
+            write_pair(pair, kind, id, &[payload])?;
         }
         Ok(())
     }

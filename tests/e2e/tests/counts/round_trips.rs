@@ -12,6 +12,7 @@ modes! {
     warm in warm_runs_need_few_round_trips;
     served in serving_needs_no_round_trips;
     listed in listing_needs_few_round_trips;
+    settings in settings_need_no_round_trips;
     warm_start in a_job_waits_for_nothing_but_its_start;
 }
 
@@ -75,6 +76,32 @@ fn trips(arena: &Arena, pid: i32) -> Value {
     let outcome = arena.run(&arena.afield(&["explain", "--json", &pid.to_string()]));
     outcome.expect_exit(0);
     serde_json::from_slice(&outcome.stdout).expect("JSON")
+}
+
+fn settings_need_no_round_trips(mode: Mode) {
+    if !need("settings", "perl") {
+        return;
+    }
+    let _exclusive = crate::exclusive();
+    let mut arena = Arena::undisturbed(mode);
+    arena.start_node();
+
+    let script = "umask 027; sigaction SIGCHLD, POSIX::SigAction->new('DEFAULT', undef, $_) for SA_NOCLDSTOP, 0; \
+                  getpriority 0, 0; print $$";
+    let mut job = Job::new(Duration::from_secs(60));
+    job.arguments = arena.prefix();
+    job.arguments
+        .extend(["perl", "-MPOSIX", "-e", script].map(Into::into));
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let explained = trips(
+        &arena,
+        String::from_utf8_lossy(&outcome.stdout).parse().expect("a pid"),
+    );
+    let operations = &explained["all"]["causes"]["home_call"]["operations"];
+    let counts = ["umask", "rt_sigaction", "getpriority"].map(|call| operations[call]["trips"].as_u64());
+    assert_eq!(counts, [None, None, Some(1)]);
 }
 
 fn of(explained: &Value, cause: &str) -> u64 {

@@ -444,6 +444,10 @@ fn call_every_procedure(s: &mut Scene) {
             "exit" => home.exit(afield_linux::Pid::new(pid), libc::SIGKILL, Default::default()),
             "stop" => home.stop(afield_linux::Pid::new(pid), libc::SIGSTOP as u32, false),
             "ignores" => home.ignores(afield_linux::Pid::new(pid), libc::SIGTSTP as u32, true),
+            "set" => home.set(
+                afield_linux::Pid::new(pid),
+                afield_link::control::Setting::Umask(0),
+            ),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
             "starves" => home.starves(afield_linux::Pid::new(pid)),
             "crashes" => home.crashes(afield_linux::Pid::new(own), u64::MAX),

@@ -3,9 +3,11 @@
 //! A guest's unlock call returns before its deputy has released the lock. The guest might then tell another
 //! process that the lock is free. Home therefore delays the node's later requests until the lock is released.
 //! Requests to the unlocking deputy are not delayed, because a deputy handles its requests in order.
+//!
+//! A change to a [setting](afield_link::control::Setting) delays requests in the same way.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +27,8 @@ pub(crate) struct Unlocks {
     pending: Mutex<HashMap<u64, Pid>>,
     count: AtomicUsize,
     changed: Condvar,
+    /// The last id of a change to a setting. Those of file requests are far higher.
+    setting_last: AtomicU64,
 }
 
 impl Unlocks {
@@ -33,6 +37,13 @@ impl Unlocks {
         let mut pending = lock(&self.pending);
         pending.insert(id, deputy);
         self.count.store(pending.len(), Ordering::Release);
+    }
+
+    /// Registers a change to a setting as pending, and returns its id.
+    pub fn expect_setting(&self, deputy: Pid) -> u64 {
+        let id = self.setting_last.fetch_add(1, Ordering::Relaxed) + 1;
+        self.expect(id, deputy);
+        id
     }
 
     /// Marks the unlock request `id` as complete, because its deputy has released the record lock or exited.
@@ -44,13 +55,17 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
+    pub fn is_pending(&self) -> bool {
+        self.count.load(Ordering::Acquire) > 0
+    }
+
     /// Delays a node's request until pending record lock releases have completed. A guest unlocks without
     /// waiting, and its deputy releases the lock later.
     ///
     /// `asked` returns the pid of the deputy that will execute the delayed request. That deputy's own
     /// releases are not awaited, since it handles messages in order.
     pub fn settle(&self, asked: impl FnOnce() -> Option<Pid>) {
-        if self.count.load(Ordering::Acquire) == 0 {
+        if !self.is_pending() {
             return;
         }
 

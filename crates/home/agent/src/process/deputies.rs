@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -65,12 +65,12 @@ pub struct DeputyEntry {
     pub status: Mutex<EntryStatus>,
     /// The guest's round trips to home so far.
     pub tally: Mutex<Tally>,
-    /// `/proc/PID/stat`, kept open to guard against pid reuse.
-    stat: Option<File>,
+    /// Whether the deputy has sent anything since the last search for stopped deputies.
+    pub has_reported: AtomicBool,
     /// The deputy's CPU time and nice value when `stat` last showed that it was not stopped.
     last_running: Mutex<Option<(Duration, i8)>>,
-    /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
-    wchan: Option<File>,
+    /// `/proc/PID/wchan`, which shows where the main thread sleeps. Opened on first use.
+    wchan: OnceLock<Option<File>>,
     /// An eventfd that the deputy increments when it dequeues signals or readiness events for its guest. The
     /// agent decrements the eventfd after forwarding them to the node.
     announced: OnceLock<OwnedFd>,
@@ -104,9 +104,9 @@ impl DeputyEntry {
             incoming: Mutex::new(incoming),
             status: Mutex::default(),
             tally: Mutex::default(),
-            stat: File::open(format!("/proc/{pid}/stat")).ok(),
+            has_reported: AtomicBool::new(true),
             last_running: Mutex::default(),
-            wchan: File::open(format!("/proc/{pid}/wchan")).ok(),
+            wchan: OnceLock::new(),
             announced: OnceLock::new(),
             watching: OnceLock::new(),
             listener: AtomicU64::new(0),
@@ -196,6 +196,18 @@ impl DeputyEntry {
             bytes if bytes <= PENDING_BYTES_MAX => Ok(false),
             _ => Err(SendError::Flood),
         }
+    }
+
+    /// Queues a frame, which is sent with the next one or by [`flush`](Self::flush).
+    pub fn queue(&self, kind: Kind, id: u64, payload: &[u8]) -> Result<(), SendError> {
+        self.commands_sent.fetch_add((id == 0).into(), Ordering::AcqRel);
+        let mut outgoing = lock(&self.outgoing);
+        if outgoing.pending_bytes() > PENDING_BYTES_MAX {
+            return Err(SendError::Flood);
+        }
+        outgoing
+            .push(kind, id, payload, None)
+            .map_err(|error| SendError::Channel(error.into()))
     }
 
     /// Returns the sequence number of the last one-way message sent to the deputy. Returns `None` if the
@@ -316,7 +328,10 @@ impl DeputyEntry {
     fn is_polling(&self) -> bool {
         let mut bytes = [0u8; 64];
         let read = |file: &File| file.read_at(&mut bytes, 0).ok();
-        match self.wchan.as_ref().and_then(read).map(|count| &bytes[..count]) {
+        let wchan = self
+            .wchan
+            .get_or_init(|| File::open(format!("/proc/{}/wchan", self.pid)).ok());
+        match wchan.as_ref().and_then(read).map(|count| &bytes[..count]) {
             Some(place) => place.windows(4).any(|part| part == b"poll"),
             None => false,
         }
@@ -365,9 +380,10 @@ impl DeputyEntry {
             return Some((false, nice));
         }
 
-        let mut bytes = [0u8; 512];
-        let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
-        let stat = afield_home_sys::proc::Stat::parse(&bytes[..count])?;
+        // The pid of a dead deputy may have been reused.
+        let stat = afield_home_sys::proc::Stat::of(self.pid)
+            .ok()
+            .filter(|_| !self.is_dead())?;
         let (is_stopped, nice) = (stat.is_in("T"), stat.field(19)?);
         *last_running = cpu.filter(|_| !is_stopped).map(|cpu| (cpu, nice));
         Some((is_stopped, nice))

@@ -120,6 +120,11 @@ impl Exiting {
         self.changed.notify_all();
     }
 
+    /// Returns whether [`settle`](Self::settle) may wait.
+    pub fn is_pending(&self) -> bool {
+        self.any.load(Ordering::Acquire) || self.waiter.try_lock().is_err()
+    }
+
     /// Waits, with a timeout, until deputies have caught up with their guests. When a guest starts, exits or
     /// is reaped on the node, the same happens to its deputy slightly later.
     pub fn settle(&self) {

@@ -41,6 +41,8 @@ pub struct Job {
     pub(crate) waits: Mutex<Option<Waits>>,
     /// Whether any process of the job, other than its first, has called `execve`.
     executes: AtomicBool,
+    /// Whether each of its processes is known to get `SIGCHLD` when a child stops.
+    reports_stops: AtomicBool,
     /// The thread that monitors the job's activity on its node.
     pub(crate) monitor: OnceLock<Thread>,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
@@ -77,10 +79,19 @@ impl Job {
             denials: ShownDenials::default(),
             refusals: Mutex::default(),
             executes: AtomicBool::new(false),
+            reports_stops: AtomicBool::new(false),
             monitor: OnceLock::new(),
             lost_with: OnceLock::new(),
             holdings: OnceLock::new(),
         })
+    }
+
+    pub(crate) fn reports_stops(&self) -> bool {
+        self.reports_stops.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_reports_stops(&self, reports: bool) {
+        self.reports_stops.store(reports, Ordering::Relaxed);
     }
 
     /// Registers the calling thread as the one that monitors the job's activity on its node. It is unparked

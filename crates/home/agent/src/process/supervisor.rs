@@ -107,20 +107,32 @@ impl Supervisor {
 
     /// Sends `message` without blocking. If it is lost, the supervisor only plans with older data.
     pub(crate) fn send(&self, message: &ToSupervisor) {
+        self.queue(message);
+        self.flush();
+    }
+
+    /// Sends the queued messages.
+    pub(crate) fn flush(&self) {
+        match lock(&self.outgoing).flush(self.socket.as_fd()) {
+            Ok(_) | Err(ChannelError::Closed) => {}
+            Err(error) => tracing::warn!("a supervisor misses a message: {error}"),
+        }
+    }
+
+    /// Sends `message` with the next one, or when the nodes are next sampled.
+    pub(crate) fn queue(&self, message: &ToSupervisor) {
         let mut outgoing = lock(&self.outgoing);
         if outgoing.pending_bytes() > PENDING_MAX {
             return tracing::debug!("a supervisor is not reading, and misses a message");
         }
 
         let payload = wire::encode(message).map_err(ChannelError::from);
-        match payload.and_then(|payload| outgoing.send(self.socket.as_fd(), Kind::Control, 0, &payload, None))
-        {
-            Ok(()) | Err(ChannelError::Closed) => {}
-            Err(error) => tracing::warn!("a supervisor misses a message: {error}"),
+        if let Err(error) = payload.and_then(|payload| Ok(outgoing.push(Kind::Control, 0, &payload, None)?)) {
+            tracing::warn!("a supervisor misses a message: {error}");
         }
     }
 
-    /// Reports an exiting program's resource usage to the supervisor of its `--spread` job.
+    /// Queues an exiting program's resource usage for the supervisor of its `--spread` job.
     pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage, children: &Usage) {
         let job = &deputy.job_record;
         let (of_descendants, _) = job.exited_totals();
@@ -141,7 +153,7 @@ impl Supervisor {
             descendants_memory_bytes: children.resident_kib_max << 10,
             can_rerun: job.is_repeatable_step(),
         };
-        self.send(&ToSupervisor::Used(used));
+        self.queue(&ToSupervisor::Used(used));
     }
 
     /// Reports a guest's resource usage to the supervisor of its `--spread` job. Called when the guest exits
@@ -153,11 +165,16 @@ impl Supervisor {
         usage.add(children);
         // Processes above the supervisor are outside the job, and their usage is not corrected.
         let top = afield_home_sys::process::peer_of(self.socket.as_fd()).map_or(Pid::NONE, |(pid, _)| pid);
-        let pids = std::iter::successors(Some(pid), |&pid| (pid != top).then(|| parent(pid)).flatten());
-        let lineage = pids
-            .take(ANCESTORS_MAX)
-            .map_while(|pid| Some((pid, proc::start_time(pid)?)))
-            .collect();
+        let read = |pid: Pid| {
+            let stat = proc::Stat::of(pid).ok()?;
+            Some(((pid, stat.field(22)?), stat.field::<Pid>(4)?))
+        };
+        let lineage = std::iter::successors(read(pid), |&((pid, _), parent)| {
+            (pid != top).then(|| read(parent))?
+        })
+        .take(ANCESTORS_MAX)
+        .map(|(process, _)| process)
+        .collect();
         self.send(&ToSupervisor::Charge { lineage, usage });
     }
 
@@ -173,7 +190,7 @@ impl Supervisor {
     /// Sends queued messages to the supervisor of this `--spread` job, then sleeps for `time`. Returns
     /// `false` if that process disconnects.
     pub(crate) fn wait(&self, time: Duration) -> bool {
-        let _ = lock(&self.outgoing).flush(self.socket.as_fd());
+        self.flush();
         let mut polls = [PollFd::new(&self.socket, PollFlags::RDHUP)];
         matches!(
             poll(&mut polls, Timespec::try_from(time).ok().as_ref()),

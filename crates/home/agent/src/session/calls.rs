@@ -88,6 +88,9 @@ pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), Ses
     if let CallContext::AclOf(inode) = context {
         prefetch::sibling_acls(session, inode)?;
     }
+    if number == nr::RT_SIGACTION {
+        deputy.job_record.set_reports_stops(false);
+    }
     if number == nr::INOTIFY_ADD_WATCH {
         session.files.cache.watch(header.arguments[2].get() as u32);
     }

@@ -1,7 +1,7 @@
 //! Sends frames and control messages to deputies.
 
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
@@ -19,6 +19,8 @@ use crate::process::deputies::DeputyEntry;
 pub(crate) struct Channels {
     poller: Arc<Poller>,
     deputies: Arc<DeputyTable>,
+    /// The deputies with [queued](Self::queue) frames.
+    queued: Arc<Mutex<Vec<Arc<DeputyEntry>>>>,
 }
 
 impl Channels {
@@ -26,6 +28,7 @@ impl Channels {
         Self {
             poller: Arc::clone(poller),
             deputies: Arc::clone(deputies),
+            queued: Arc::default(),
         }
     }
 
@@ -41,6 +44,38 @@ impl Channels {
             self.await_writable(entry);
         }
         Ok(())
+    }
+
+    /// Queues a frame until the deputy's next one, or until [`send_queued`](Self::send_queued).
+    pub(super) fn queue(
+        &self,
+        entry: &Arc<DeputyEntry>,
+        kind: Kind,
+        id: u64,
+        payload: &[u8],
+    ) -> Result<(), SessionError> {
+        entry.queue(kind, id, payload)?;
+        lock(&self.queued).push(Arc::clone(entry));
+        Ok(())
+    }
+
+    pub(super) fn queue_message(
+        &self,
+        entry: &Arc<DeputyEntry>,
+        id: u64,
+        message: &ToDeputy,
+    ) -> Result<(), SessionError> {
+        self.queue(entry, Kind::Control, id, &afield_link::wire::encode(message)?)
+    }
+
+    pub(super) fn send_queued(&self) {
+        let queued = std::mem::take(&mut *lock(&self.queued));
+        for entry in queued {
+            // Errors surface as EOF on the channel.
+            if matches!(entry.flush(), Ok(false)) {
+                self.await_writable(&entry);
+            }
+        }
     }
 
     /// Has the event loop send the frames that are queued for a deputy.

@@ -1,7 +1,7 @@
 //! Reports guests' starts, `execve` calls, migrations and exits to the event log and, with `--spread`, to the
 //! supervisor of the job's programs.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::lock;
@@ -130,7 +130,15 @@ pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
 /// Sends an event about a guest to its job's supervisor, if there is one.
 pub(super) fn notify(deputy: &DeputyEntry, event: GuestEvent) {
     if let Some(supervisor) = &deputy.job_record.supervisor {
-        supervisor.send(&ToSupervisor::Guest(deputy.pid, event));
+        // The others only go into the job's report, which is not worth a wake-up each.
+        let is_urgent = matches!(
+            event,
+            GuestEvent::Moved { .. } | GuestEvent::Lost | GuestEvent::Vanished
+        );
+        supervisor.queue(&ToSupervisor::Guest(deputy.pid, event, SystemTime::now()));
+        if is_urgent {
+            supervisor.flush();
+        }
     }
 }
 
@@ -138,7 +146,7 @@ pub(super) fn notify(deputy: &DeputyEntry, event: GuestEvent) {
 /// on the home machine, whose traffic is not counted.
 pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
     if let Some(status) = session.writer.status() {
-        supervisor.send(&ToSupervisor::Traffic(Traffic {
+        supervisor.queue(&ToSupervisor::Traffic(Traffic {
             session: session.number,
             sent_bytes: status.traffic.bytes_out,
             received_bytes: status.traffic.bytes_in,

@@ -6,24 +6,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
-use afield_link::control::NodeClient;
-use afield_link::stream::Writer;
 use afield_proto::messages::{LossCause, ToDeputy};
 use afield_rpc::CallError;
-use afield_rpc::endpoint::Remote;
-use afield_streams::table::Streams;
 
-use super::deputy_table::DeputyTable;
 use super::events::Event;
 use super::{
     EndReason, Ready, Session, SessionError, dying, exits, fencing, from_deputies, reachability, readers,
-    requests, spares,
+    requests, spares, stops,
 };
 use crate::process::deputies::DeputyEntry;
 
-/// Interval between checks for deputies stopped by another process. The agent must poll, because it is not
-/// notified of such stops.
+/// Interval between checks for deputies stopped by another process.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
+
+/// Interval at which all deputies are examined, to find those that another process has reniced.
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 
 /// Interval between attempts to send a node its pending I/O updates. These updates carry read-ahead data,
 /// readiness and write credit for descriptors held at home.
@@ -50,6 +47,7 @@ const EVENTS: usize = 64;
 pub(crate) struct EventLoop {
     pub session: Arc<Session>,
     watched: Instant,
+    swept: Instant,
     trimmed: Instant,
     owners_checked: Instant,
     space_checked: Instant,
@@ -91,6 +89,7 @@ impl EventLoop {
         Self {
             session: Arc::clone(session),
             watched: now,
+            swept: now,
             trimmed: now,
             owners_checked: now,
             space_checked: now,
@@ -114,6 +113,8 @@ impl EventLoop {
         }
 
         if is_due(&mut self.watched, WATCH_PERIOD) {
+            // A reader may be blocked, as on a stalled mount.
+            requests::send_queued(session);
             readers::relieve(session);
             reachability::check(session)?;
             dying::settle(session);
@@ -121,7 +122,7 @@ impl EventLoop {
                 Some(silence) => session.events.emit(Event::Silent(silence))?,
                 None => fencing::confirm(session),
             }
-            watch(&session.deputies, &session.streams, &session.node)?;
+            stops::watch(session, is_due(&mut self.swept, SWEEP_PERIOD))?;
             spares::recall_idle(session)?;
             session.sent_pages.expire(&session.writer)?;
         }
@@ -210,48 +211,6 @@ fn flush(deputy: &DeputyEntry) -> bool {
     deputy.flush().unwrap_or(true)
 }
 
-/// Polls for deputies that another process has stopped, continued or reniced.
-fn watch(
-    deputies: &DeputyTable,
-    streams: &Streams,
-    node: &NodeClient<Remote<Writer>>,
-) -> Result<(), SessionError> {
-    for deputy in deputies.all() {
-        let pid = deputy.pid;
-        {
-            let status = lock(&deputy.status);
-            if !status.stop.is_polled() || !status.phase.has_started() || status.mobility.is_moving() {
-                continue;
-            }
-        }
-        let Some((stopped, nice)) = deputy.read_state() else {
-            continue;
-        };
-
-        let (other_nice, other_stop) = {
-            let mut status = lock(&deputy.status);
-            let other_nice = std::mem::replace(&mut status.sent.nice, nice) != nice;
-            // The deputy may have been asked to stop itself since the check above.
-            (other_nice, status.stop.observe(stopped))
-        };
-        if other_nice {
-            node.priority(pid, nice)?;
-        }
-
-        // The stop reaches the guest late, so it may have printed since the previous poll.
-        if stopped {
-            streams.stop_awaiting(pid);
-        }
-        if other_stop {
-            match stopped {
-                true => node.hold(pid)?,
-                false => node.release(pid)?,
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Kills guests that have no deputy. This is a safety net, since each deputy's death is normally reported
 /// at once.
 pub(crate) fn kill_orphans(session: &Arc<Session>) -> Result<(), SessionError> {
@@ -318,6 +277,7 @@ fn handle_stream_events(session: &Arc<Session>) -> Result<(), SessionError> {
     while let Some(waiting) = session.streams.next_free() {
         let id = waiting.id;
         requests::pass_on(session, waiting.kind, id, waiting.payload)?;
+        session.channels.send_queued();
         if session.streams.was_cancelled(id) {
             requests::cancel(session, id)?;
         }

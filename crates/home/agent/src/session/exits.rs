@@ -50,6 +50,36 @@ pub(crate) fn unfork(session: &Session, parent: Pid, pid: Pid) -> Result<(), Ses
 }
 
 pub(crate) fn exit(session: &Session, exit: Exit) -> Result<(), SessionError> {
+    let result = queue_exit(session, exit);
+    session.channels.send_queued();
+    finish_queued(session);
+    result
+}
+
+/// The exit of a spread job's program, which its supervisor has yet to learn of. No later frame depends on it.
+#[derive(Debug)]
+pub(super) struct QueuedExit {
+    deputy: Arc<DeputyEntry>,
+    status: i32,
+    total: Usage,
+    children: Usage,
+}
+
+/// Reports the queued exits to the supervisors, and then lets their deputies exit.
+pub(super) fn finish_queued(session: &Session) {
+    let queued = std::mem::take(&mut *lock(&session.queued_exits));
+    for exit in queued {
+        if let Some(supervisor) = &exit.deputy.job_record.supervisor {
+            supervisor.charge(exit.deputy.pid, exit.total, &exit.children);
+        }
+        session.end_on_error(dismiss(session, &exit.deputy, exit.status));
+        session.channels.send_queued();
+        session.serving.finish();
+    }
+}
+
+/// Handles a guest's exit, and leaves the messages to deputies [queued](Channels::queue).
+pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionError> {
     if session.streams.defer_exit(exit) || fencing::defers_exit(session, exit) {
         return Ok(());
     }
@@ -79,13 +109,23 @@ pub(crate) fn exit(session: &Session, exit: Exit) -> Result<(), SessionError> {
         && send_usage(session, parent, pid, total, &children)?
     {
         session.guests.exiting.expect_exit(pid);
+    } else if let Some(supervisor) = deputy
+        .job_record
+        .supervisor
+        .as_ref()
+        .filter(|_| pid != deputy.job)
+    {
+        // This may be the job's last guest.
+        supervisor.flush();
     }
 
-    if deputy.pid == deputy.job
-        && let Some(supervisor) = &deputy.job_record.supervisor
-    {
+    let supervisor = deputy
+        .job_record
+        .supervisor
+        .as_ref()
+        .filter(|_| pid == deputy.job);
+    if let Some(supervisor) = supervisor {
         supervisor.report_usage(&deputy, &usage, &children);
-        supervisor.charge(pid, total, &children);
     }
 
     home_calls::name_refusals(session, &deputy, status)?;
@@ -102,17 +142,36 @@ pub(crate) fn exit(session: &Session, exit: Exit) -> Result<(), SessionError> {
     dying::reassign_files(session, &deputy);
     // The deputy may have been killed just now.
     dying::exited(session, pid);
+    if supervisor.is_none() {
+        return dismiss(session, &deputy, status);
+    }
+
+    // The session's end waits for this as for a file request.
+    session.serving.begin();
+    lock(&session.queued_exits).push(QueuedExit {
+        deputy,
+        status,
+        total,
+        children,
+    });
+    Ok(())
+}
+
+/// Makes a deputy exit like its guest.
+fn dismiss(session: &Session, deputy: &Arc<DeputyEntry>, status: i32) -> Result<(), SessionError> {
     deputy.open_exit_gate();
 
     if let Some(node) = deputy.job_record.lost_with.get()
-        && (pid, status) == (deputy.job, 0)
+        && (deputy.pid, status) == (deputy.job, 0)
     {
         let text = afield_proto::text::lost_workers(&format!("node {node}"));
         let status = libc::W_EXITCODE(afield_home_sys::process::EXIT_OWN_FAILURE.into(), 0);
-        session.channels.tell(&deputy, &ToDeputy::Notice(text))?;
-        return session.channels.tell(&deputy, &ToDeputy::Exit { status });
+        session.channels.tell(deputy, &ToDeputy::Notice(text))?;
+        return session.channels.tell(deputy, &ToDeputy::Exit { status });
     }
-    session.channels.tell(&deputy, &ToDeputy::Exit { status })
+    session
+        .channels
+        .queue_message(deputy, 0, &ToDeputy::Exit { status })
 }
 
 /// Sends the resource usage of the exiting guest `pid` to its parent's deputy. The parent may run on any
@@ -125,18 +184,18 @@ fn send_usage(
     children: &Usage,
 ) -> Result<bool, SessionError> {
     usage.add(children);
-    let tell = |session: &Session, parent: &DeputyEntry| {
+    let tell = |session: &Session, parent: &Arc<DeputyEntry>| {
         lock(&parent.status).usage.child_exited(pid, usage);
         session
             .channels
-            .tell(parent, &ToDeputy::ChildUsage { pid, usage })
+            .queue_message(parent, 0, &ToDeputy::ChildUsage { pid, usage })
     };
     if let Some(parent) = session.deputy(parent) {
         return tell(session, &parent).map(|()| true);
     }
 
     if let Some((parent, session)) = session.peers.find_guest(parent)
-        && let Err(error) = tell(&session, &parent)
+        && let Err(error) = tell(&session, &parent).map(|()| session.channels.send_queued())
     {
         // The error concerns the other session and must not end this one.
         debug!("node {}: {error}", session.name);
@@ -157,7 +216,7 @@ pub(crate) fn reap(
     };
     lock(&deputy.status).usage.child_reaped(pid);
     guests.exiting.expect_reap(parent, pid);
-    channels.tell(&deputy, &ToDeputy::Reap { pid })
+    channels.queue_message(&deputy, 0, &ToDeputy::Reap { pid })
 }
 
 /// Cleans up after a dead deputy: kills its guest and fails its outstanding requests.

@@ -1,6 +1,7 @@
 //! Reads the channels of deputies, and passes their replies and messages on to the node.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_abi::syscalls::nr;
 use afield_home_sys::thread::lock;
@@ -30,6 +31,7 @@ pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
         return Ok(());
     }
 
+    deputy.has_reported.store(true, Ordering::Relaxed);
     let received = match incoming.receive(deputy.channel(), false) {
         Ok(received) => received,
         Err(ChannelError::Io(_)) => Received::End,
@@ -193,6 +195,7 @@ pub(crate) fn handle_message(
         FromDeputy::Inherited { handle } => session.streams.inherited(pid, handle),
         FromDeputy::Done => session.streams.confirm(deputy.pid, deputy.confirm()),
         FromDeputy::Locked(result) => record_locks::finish_lock(session, id, result)?,
+        FromDeputy::Applied => session.guests.unlocks.done(id),
         FromDeputy::Unlocked => record_locks::finish_unlock(session, id)?,
         FromDeputy::RequestPathFd { node } => {
             let way = session.files.tree.cached_path_descriptor(node);

@@ -1,7 +1,8 @@
 //! A session: one connection from home to a node, shared by all jobs on that node.
 //!
-//! Several threads take turns reading the connection. A thread passes a frame to its deputy before the next
-//! thread reads, so deputies get frames in order. A thread that reads a FUSE request ends its turn before
+//! Several threads take turns reading the connection. A thread sends or queues a frame for its deputy before the next
+//! thread reads, so deputies get frames in order. What it has queued is written after its turn.
+//! A thread that reads a FUSE request ends its turn before
 //! serving the request, so FUSE requests run concurrently. In the other direction, one event loop thread
 //! forwards each deputy's messages to the node in order.
 //!
@@ -11,6 +12,7 @@
 //! |---|---|---|
 //! | `DeputyTable`, `PendingRequests`, `Poller`, `Peers` | tables | |
 //! | `Replies` | answers the node in place of a deputy | the link |
+//! | `QueuedReplies` | holds the replies of a turn until it is over | the file service |
 //! | `Mounts` | announces home's mount points | the file service |
 //! | `Events` | queues reports to the layers above | `Poller` |
 //! | `Channels` | sends to deputies | `Poller`, `DeputyTable` |
@@ -46,6 +48,7 @@ mod operations;
 mod pending;
 mod poller;
 mod prefetch;
+mod queued_replies;
 pub(crate) mod reachability;
 pub(crate) mod readers;
 mod record_locks;
@@ -57,12 +60,13 @@ pub(crate) mod shared;
 pub(crate) mod spares;
 pub(crate) mod start;
 mod starvation;
+mod stops;
 mod streams;
 pub(crate) mod table;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use afield_dial::nodes::Connection;
 use afield_export::coherence::Coherence;
@@ -99,6 +103,7 @@ pub use self::pending::Outstanding;
 use self::pending::PendingRequests;
 use self::poller::Poller;
 pub use self::poller::Ready;
+use self::queued_replies::QueuedReplies;
 use self::reachability::Reachability;
 use self::readers::Readers;
 use self::replies::Replies;
@@ -241,6 +246,8 @@ pub struct Session {
     pub(crate) channels: Channels,
     pub(crate) notices: Notices,
     pub(crate) replies: Replies,
+    queued_replies: Arc<QueuedReplies>,
+    queued_exits: Mutex<Vec<exits::QueuedExit>>,
     buffering: Buffering,
     pub(crate) guests: GuestTables,
     pub(crate) pending: Arc<PendingRequests>,
@@ -335,7 +342,9 @@ impl Session {
         let events = Events::new(&poller);
 
         let guests = GuestTables::default();
+        let queued_replies = Arc::new(QueuedReplies::new(&files));
         writer.set_piggyback(Arc::new(LinkPiggyback {
+            replies: Arc::clone(&queued_replies),
             facts: Arc::clone(&guests.facts),
             files: files.cache.coherence().map(|session| session.piggyback()),
             streams: Arc::clone(&streams),
@@ -369,6 +378,8 @@ impl Session {
             channels,
             notices,
             replies,
+            queued_replies,
+            queued_exits: Mutex::default(),
             buffering,
             guests,
             pending,
@@ -429,6 +440,7 @@ impl Session {
 
     /// Registers the new deputy of a process that arrives from home or from a checkpoint.
     pub(crate) fn register_running(&self, entry: &Arc<DeputyEntry>) -> Result<(), JoinError> {
+        entry.job_record.set_reports_stops(false);
         let pins = self.files.names.starts.end_start(entry.pid);
         lock(&entry.status).directory.pins = pins;
         lock(&entry.status).phase.start();

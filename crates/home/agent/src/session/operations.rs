@@ -213,7 +213,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
     if op == Some(HandleOp::Close) {
         session
             .channels
-            .deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
+            .queue(&deputy, Kind::Handle, frame.id, &frame.payload)?;
         for writer in writers {
             session.buffering.delay_writes(writer, &deputy)?;
         }

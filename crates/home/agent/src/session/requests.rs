@@ -1,13 +1,15 @@
 //! Handles frames from the node. Several threads take turns reading the link.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
-use afield_export::files::{FileService, is_record_lock};
+use afield_export::files::{FileService, Outcome, is_record_lock};
 use afield_home_sys::thread::lock;
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::shared_reader::Next;
+use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
 use afield_linux::{Errno, Pid};
 use afield_streams::table::Cancelled;
@@ -20,16 +22,46 @@ use super::notices::Notices;
 use super::pending::PendingRequests;
 use super::record_locks::{self, PendingLock};
 use super::server::Server;
-use super::{Outstanding, Session, SessionError, admission, calls, fencing, operations, prefetch};
+use super::{
+    Outstanding, Session, SessionError, admission, calls, exits, fencing, operations, prefetch,
+    queued_replies,
+};
 use crate::stats::file_trips::cause_of_file;
+
+/// Maximum number of frames, and of their bytes, that a thread handles before it sends what they have left queued.
+const BATCH_FRAMES_MAX: usize = 32;
+const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// Reads requests from the node and serves them until the connection ends. Several threads run this loop,
 /// taking turns to read.
 pub(crate) fn read_link(session: &Arc<Session>) {
     let mut reply = Vec::new();
     while let Some(request) = next_file_request(session) {
+        // The queued replies can leave with a prompt one.
+        if !matches!(opcode_of(&request), Some(Opcode::Lookup | Opcode::GetAttributes)) {
+            send_queued(session);
+        }
         session.end_on_error(serve_file(session, request, &mut reply));
+        send_queued(session);
     }
+    send_queued(session);
+}
+
+/// Makes the writes that were left for after a turn.
+pub(super) fn send_queued(session: &Session) {
+    session.channels.send_queued();
+    exits::finish_queued(session);
+    session.end_on_error(session.queued_replies.send(&session.writer));
+}
+
+fn opcode_of(request: &Frame) -> Option<Opcode> {
+    Opcode::from_wire(RequestHeader::ref_from_prefix(&request.payload).ok()?.0.opcode)
+}
+
+fn is_close(frame: &Frame) -> bool {
+    frame.kind == Kind::Handle
+        && wire::split::<HandleHeader>(&frame.payload, "operation")
+            .is_ok_and(|(header, _)| header.op.get() == HandleOp::Close as u32)
 }
 
 /// Executes and answers a FUSE request from the node, while another thread reads the node's next frames.
@@ -75,9 +107,24 @@ fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Re
 /// Returns the node's next FUSE request that can be served concurrently. All frames before it are handled
 /// here, in arrival order. Returns `None` once the connection to the node has ended.
 fn next_file_request(session: &Arc<Session>) -> Option<Frame> {
-    session.turns.next(|frame| {
+    let batch = Cell::new((0, 0));
+    let end_batch = || {
+        batch.take();
+        send_queued(session);
+    };
+
+    let handle = |frame: Result<Frame, LinkError>| {
         if session.is_over() {
             return Next::Stop;
+        }
+
+        let (frames, bytes) = batch.get();
+        batch.set((
+            frames + 1,
+            bytes + frame.as_ref().map_or(0, |frame| frame.payload.len()),
+        ));
+        if frames >= BATCH_FRAMES_MAX || bytes >= BATCH_BYTES_MAX {
+            end_batch();
         }
 
         match frame
@@ -100,13 +147,19 @@ fn next_file_request(session: &Arc<Session>) -> Option<Frame> {
                 }
             }
         }
-    })
+    };
+    session.turns.next_or_else(handle, end_batch)
 }
 
 /// Handles one frame from the node, while no thread can read the next. Frames are thus handled in arrival
 /// order. If the frame is a FUSE request that may run out of order, it is returned for the caller to
 /// serve concurrently.
 fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, SessionError> {
+    // A request may depend on what is queued for deputies, and the waits below do.
+    let is_report = frame.kind == Kind::Control || is_close(&frame) && !session.guests.exiting.is_pending();
+    if !is_report || session.guests.unlocks.is_pending() {
+        session.channels.send_queued();
+    }
     session.guests.unlocks.settle(|| deputy_of(&frame));
     if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
         session.guests.exiting.settle();
@@ -126,14 +179,20 @@ fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, S
             session.serving.finish();
             lost_writes::check_file(session, &frame.payload, &reply)?;
             count_file(&session.deputies, &session.files, &frame, &reply);
-            record_locks::finish_file(
-                session,
-                frame.id,
-                requester_pid(&frame.payload),
-                outcome,
-                validity,
-                &mut reply,
-            )?;
+
+            let is_complete = match outcome {
+                Outcome::Flush { pid, .. } => session
+                    .deputy(pid)
+                    .is_none_or(|deputy| lock(&deputy.status).locks.is_empty()),
+                _ => matches!(outcome, Outcome::Reply),
+            };
+            if is_complete && reply.len() <= queued_replies::BYTES_MAX {
+                session.pending.remove(frame.id);
+                session.queued_replies.push(frame.id, reply, validity);
+            } else {
+                let asker = requester_pid(&frame.payload);
+                record_locks::finish_file(session, frame.id, asker, outcome, validity, &mut reply)?;
+            }
             prefetch::after_ordered_request(session, &frame.payload)?;
         }
         Kind::Call => calls::pass_call(session, &frame)?,
@@ -191,10 +250,7 @@ fn note_file(pending: &PendingRequests, frame: &Frame) -> Result<(), SessionErro
         )));
     }
 
-    let opcode = RequestHeader::ref_from_prefix(&frame.payload)
-        .ok()
-        .and_then(|(header, _)| Opcode::from_wire(header.opcode));
-    match opcode {
+    match opcode_of(frame) {
         Some(Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait) => {
             pending.insert(frame.id, Outstanding::File(PendingLock::Beginning(false)))
         }

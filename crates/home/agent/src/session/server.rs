@@ -6,7 +6,7 @@ use std::sync::Arc;
 use afield_home_sys::thread::lock;
 use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
-    NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM,
+    NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
 use afield_link::wire::{self, Usage};
 use afield_linux::{Errno, Pid};
@@ -62,7 +62,7 @@ impl Home for Server<'_> {
         let id = self.session.pending.insert_unnumbered(what)?;
         self.session.streams.forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
-        self.session.channels.send_message(&deputy, id, &message, None)
+        self.session.channels.queue_message(&deputy, id, &message)
     }
 
     fn forked(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
@@ -95,7 +95,7 @@ impl Home for Server<'_> {
             arguments,
             capabilities: self.session.files.callers.executes(pid, no_root),
         };
-        self.session.channels.tell(&deputy, &executed)
+        self.session.channels.queue_message(&deputy, 0, &executed)
     }
 
     fn name(&self, pid: Pid, name: Vec<u8>) -> Result<(), SessionError> {
@@ -113,6 +113,20 @@ impl Home for Server<'_> {
         self.session
             .channels
             .tell_pid(pid, &ToDeputy::Ignores { signal, ignored })
+    }
+
+    fn set(&self, pid: Pid, setting: Setting) -> Result<(), SessionError> {
+        let Some(deputy) = self.session.deputy(pid) else {
+            return Ok(());
+        };
+        if setting == Setting::NoChildStops(true) {
+            deputy.job_record.set_reports_stops(false);
+        }
+
+        let id = self.session.guests.unlocks.expect_setting(pid);
+        self.session
+            .channels
+            .send_message(&deputy, id, &ToDeputy::Set(setting), None)
     }
 
     fn title(&self, pid: Pid, arguments: Vec<u8>) -> Result<(), SessionError> {
@@ -134,7 +148,7 @@ impl Home for Server<'_> {
         };
         self.session.files.tree.layers_for(pid).exited();
         lost_writes::exiting(self.session, pid);
-        exits::exit(self.session, Exit { pid, status, usage })
+        exits::queue_exit(self.session, Exit { pid, status, usage })
     }
 
     fn reap(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {

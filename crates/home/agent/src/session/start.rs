@@ -58,7 +58,9 @@ pub(crate) fn started(
     if has_started {
         event_log::notify(deputy, GuestEvent::Started);
     }
-    session.channels.tell(deputy, &ToDeputy::Spawned(result))?;
+    session
+        .channels
+        .queue_message(deputy, 0, &ToDeputy::Spawned(result))?;
     if has_started {
         super::admission::confine(session, deputy)?;
     }
@@ -75,6 +77,7 @@ pub fn start_job(
     incoming: Incoming,
 ) -> Result<(), SessionError> {
     let pid = job.pid;
+    job.set_reports_stops(request.spawn.ignored & afield_home_sys::signals::only(libc::SIGCHLD) == 0);
     let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
     entry.verbose = request.verbose;
     lock(&entry.status).mobility.stays = request.stay;

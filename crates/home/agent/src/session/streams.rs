@@ -16,6 +16,7 @@ use tracing::{debug, warn};
 
 use super::channels::Channels;
 use super::pending::PendingRequests;
+use super::queued_replies::QueuedReplies;
 use super::table::Peers;
 use super::{Outstanding, SessionError, descriptors};
 use crate::process::deputies::DeputyEntry;
@@ -25,6 +26,7 @@ use crate::process::facts::Facts;
 /// do read-ahead data and state changes for sockets and pipes.
 #[derive(Debug)]
 pub(crate) struct LinkPiggyback {
+    pub replies: Arc<QueuedReplies>,
     pub facts: Arc<Facts>,
     pub files: Option<Arc<dyn Piggyback>>,
     pub streams: Arc<Streams>,
@@ -33,10 +35,12 @@ pub(crate) struct LinkPiggyback {
 impl Piggyback for LinkPiggyback {
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
         self.streams.piggyback(news, |news| {
-            self.facts.piggyback(&mut news.changes);
-            if let Some(files) = &self.files {
-                files.piggyback(about, news);
-            }
+            self.replies.piggyback(news, |news, has_replies| {
+                self.facts.piggyback(&mut news.changes);
+                if let Some(files) = &self.files {
+                    files.piggyback(about.filter(|_| !has_replies), news);
+                }
+            });
         });
     }
 }

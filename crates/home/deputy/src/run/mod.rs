@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_dial::login::ssh::connect_on_terminal;
-use afield_export::files::rights::Rights;
 use afield_home_sys::{interrupt, process, signals};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
@@ -28,6 +27,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_proto::start::{self, StartError};
 use afield_proto::text::strip_os_error_codes;
 use rustix::fs::{Mode, OFlags};
+use rustix::thread::{CapabilitySet, capabilities};
 use thiserror::Error;
 
 use crate::rerun::initial::InitialState;
@@ -285,6 +285,7 @@ struct Snapshot {
     ignored: u64,
     blocked: u64,
     ids: [u32; 6],
+    ipc_owner: bool,
     childless: bool,
     environment: Vec<CString>,
     inventory: Inventory,
@@ -303,6 +304,7 @@ impl Snapshot {
             ignored: signals::ignored(),
             blocked: signals::blocked(),
             ids: process::ids(),
+            ipc_owner: capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_OWNER)),
             childless: process::is_childless(),
             environment: process::environment(),
             inventory,
@@ -333,7 +335,7 @@ impl Snapshot {
             ignored: self.ignored,
             blocked: self.blocked,
             ids: self.ids,
-            ipc_owner: Rights::of(Pid::current()).is_some_and(|rights| rights.owns_ipc()),
+            ipc_owner: self.ipc_owner,
             childless: self.childless,
             clocks_ns: [0; 2],
             cpus: Vec::new(),

@@ -451,7 +451,10 @@ impl Names {
             // The node may hold an unused prefetched open.
             self.cache.invalidate(inode.id);
         }
-        if !inode.is_unwatchable() && !super::allows_write_behind(directory) {
+
+        // Only root may ask for the quota of another user, such as the owner of `/tmp`.
+        let owner = Some(self.tree.credentials.own()).filter(|(uid, _)| *uid != 0);
+        if !inode.is_unwatchable() && !super::write_behind::has_room(directory, owner) {
             self.frees_in_order.store(true, Ordering::Relaxed);
         }
     }

@@ -52,8 +52,13 @@ const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.
 pub fn allows_write_behind(file: impl AsFd) -> bool {
+    has_room(file, None)
+}
+
+/// Like [`allows_write_behind`], with the quota of `owner` instead of the file's owner.
+pub(super) fn has_room(file: impl AsFd, owner: Option<(u32, u32)>) -> bool {
     rustix::fs::fstatfs(&file).is_ok_and(|figures| has_ample_blocks(&figures))
-        && !sys::has_quota(file.as_fd(), None)
+        && !sys::has_quota(file.as_fd(), owner)
 }
 
 /// Returns true for a known local file system with enough free space for write-behind. The free space must

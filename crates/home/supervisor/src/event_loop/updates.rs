@@ -128,12 +128,12 @@ impl Supervisor {
                         self.used.insert(used.pid, used);
                     }
                 }
-                Ok(Some(ToSupervisor::Guest(process, GuestEvent::Lost))) => {
+                Ok(Some(ToSupervisor::Guest(process, GuestEvent::Lost, _))) => {
                     if let Some(notice) = self.report.lost(process) {
                         self.print(&notice);
                     }
                 }
-                Ok(Some(ToSupervisor::Guest(process, event))) => {
+                Ok(Some(ToSupervisor::Guest(process, event, time))) => {
                     if let GuestEvent::Moved {
                         node,
                         pause,
@@ -143,7 +143,8 @@ impl Supervisor {
                     {
                         self.follow_move(process, node, pause, was_waiting);
                     }
-                    self.report.guest(process, event);
+                    self.report
+                        .guest(process, event, time.elapsed().unwrap_or_default());
                 }
                 Ok(Some(ToSupervisor::Notice(text))) => self.print(&text),
                 Ok(Some(ToSupervisor::Traffic(traffic))) => self.report.traffic(traffic),

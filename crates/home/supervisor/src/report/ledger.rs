@@ -222,7 +222,8 @@ impl Ledger {
         let Some(run) = self.running.get_mut(&known) else {
             return;
         };
-        let machine = run.machine;
+        // The event's time comes from a clock that can be set.
+        let (machine, now) = (run.machine, now.max(run.ready));
         let next = |command, origin, start| Run {
             is_fork: origin == Origin::Forked,
             origin,

@@ -215,7 +215,7 @@ impl Reporter {
     pub fn lost(&mut self, pid: Pid) -> Option<String> {
         let run = self.ledger.running.get(&pid);
         let machine = run.filter(|run| matches!(run.origin, Origin::Moved(_)))?.machine;
-        self.guest(pid, GuestEvent::Lost);
+        self.guest(pid, GuestEvent::Lost, Duration::ZERO);
 
         let Machine { name, lost, .. } = &self.ledger.machines[machine];
         (*lost == 1).then(|| format!("node {name} is gone; the workers that had moved there cannot run again, and exit with status 125"))
@@ -292,8 +292,8 @@ impl Reporter {
         }
     }
 
-    pub fn guest(&mut self, pid: Pid, event: GuestEvent) {
-        self.ledger.apply(pid, event, self.now());
+    pub fn guest(&mut self, pid: Pid, event: GuestEvent, age: Duration) {
+        self.ledger.apply(pid, event, self.now().saturating_sub(age));
     }
 
     pub fn traffic(&mut self, traffic: Traffic) {

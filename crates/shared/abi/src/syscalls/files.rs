@@ -212,6 +212,7 @@ pub(super) const ROWS: &[Row] = &[
         )])
         .note("a process moves home to execute a memfd or another file that is open only there"),
     call(nr::UMASK, Both)
+        .handler(Handler::Umask)
         .shaped([Value])
         .note("the node's kernel includes it in file requests to home"),
     call(nr::USTAT, Never(Errno::ENOSYS)).note("device numbers are home's; obsolete"),

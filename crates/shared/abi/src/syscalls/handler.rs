@@ -41,6 +41,8 @@ pub enum Handler {
     /// Handles `wait4` and `waitid`.
     Wait,
 
+    /// Handles `umask`.
+    Umask,
     /// Handles `kill` and `rt_sigqueueinfo`.
     Signal,
     /// Handles `rt_sigaction`.

@@ -11,10 +11,12 @@
 //! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
 //! eavesdropper has chosen, and the compressed length would then reveal the secrets.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use zstd::bulk::{Compressor, Decompressor};
 
 use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Kind};
 use crate::resume::{Time, Traffic};
@@ -152,6 +154,12 @@ impl Policy {
     }
 }
 
+thread_local! {
+    // A new context costs more than a small frame, partly for a `cpuid` that a hypervisor intercepts.
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
 /// Compresses a frame into a [`Kind::Compressed`] payload, and returns it with the CPU time spent. The
 /// payload is `None` if compression saves no space.
 pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>, Duration) {
@@ -159,7 +167,7 @@ pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>
     let (began, plain) = (cpu_time(), parts.concat());
     let head = frame::encode_head(kind, id, plain.len()).ok();
     let payload = head
-        .zip(zstd::bulk::compress(&plain, LEVEL).ok())
+        .zip(COMPRESSOR.with_borrow_mut(|context| context.as_mut()?.compress(&plain).ok()))
         .filter(|(_, body)| HEADER_BYTES + body.len() < plain.len())
         .map(|(head, body)| [&head[..], &body].concat());
     (payload, cpu_time().saturating_sub(began))
@@ -169,7 +177,7 @@ pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>
 pub(super) fn decompress(payload: &[u8]) -> Result<Frame, FrameError> {
     let (head, body) = payload.split_first_chunk().ok_or(FrameError::Compression)?;
     let frame::Head { kind, id, length } = frame::decode_head(head)?;
-    match zstd::bulk::decompress(body, length) {
+    match DECOMPRESSOR.with_borrow_mut(|context| context.decompress(body, length)) {
         Ok(payload) if payload.len() == length && is_eligible(kind, length) => {
             Ok(Frame { kind, id, payload })
         }

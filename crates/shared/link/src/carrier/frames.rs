@@ -1,9 +1,9 @@
 //! Writes and reads the frames of a [`Carrier`].
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, epoll, poll};
+use afield_meter::LockTime;
+use rustix::event::epoll;
 
 use super::handshake::timespec;
 use super::{BULK_BYTES_MIN, Carrier, CarrierError, compression, piggyback_class};
@@ -11,6 +11,12 @@ use crate::frame::{Frame, Kind};
 use crate::invalidation;
 use crate::piggyback::FrameHooks;
 use crate::resume::Class;
+
+/// Maximum number of reads from the connection before their frames are handled. The second usually finds nothing.
+const PULLS_MAX: usize = 2;
+
+static READING_TIME: LockTime = LockTime::new("reading the link");
+static WRITING_TIME: LockTime = LockTime::new("writing the link");
 
 /// When a frame is passed to the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +63,7 @@ impl Carrier {
         if length >= BULK_BYTES_MIN {
             self.shared.poll_acknowledgements();
         }
-        let mut inner = self.shared.lock();
+        let (mut inner, _time) = (self.shared.lock(), WRITING_TIME.held());
         if !inner.core.has_capacity(class, length) {
             // Earlier frames may be waiting for this one.
             self.shared.pump(&mut inner);
@@ -73,8 +79,8 @@ impl Carrier {
             inner = self.shared.wait_for_capacity(inner);
             waited = true;
         }
-        for (kind, payload) in around.before().frames() {
-            inner.core.send(piggyback_class(kind), kind, 0, &[payload])?;
+        for (kind, id, payload) in around.before().frames() {
+            inner.core.send(piggyback_class(kind), kind, id, &[payload])?;
         }
         inner.core.send(class, kind, id, parts)?;
         if let Some(payload) = around.after() {
@@ -116,19 +122,39 @@ impl Carrier {
     /// Sends pending updates, such as cache invalidations, immediately. Normally they wait to accompany the
     /// next outgoing frame. Returns false if the send queue is too full.
     pub(crate) fn try_flush_piggyback(&self, around: &FrameHooks<'_>) -> Result<bool, CarrierError> {
-        let mut inner = self.shared.lock();
+        let (mut inner, _time) = (self.shared.lock(), WRITING_TIME.held());
         if let Some(over) = &inner.close_reason {
             return Err(over.clone().into());
         }
         // Most updates are far smaller than the maximum, and must not wait for that much room.
         let has_room = inner.core.has_capacity(Class::Fence, invalidation::BYTES_MAX / 8);
         if has_room {
-            for (kind, payload) in around.before().frames() {
-                inner.core.send(piggyback_class(kind), kind, 0, &[payload])?;
+            for (kind, id, payload) in around.before().frames() {
+                inner.core.send(piggyback_class(kind), kind, id, &[payload])?;
             }
             self.shared.pump(&mut inner);
         }
         Ok(has_room)
+    }
+
+    /// Reads and decrypts what has arrived, for [`received_frame`](Self::received_frame). Returns true if there may be more.
+    pub(crate) fn receive(&self) -> bool {
+        let (mut buffer, _time) = (self.shared.lock_read_buffer(), READING_TIME.held());
+        (0..PULLS_MAX).all(|_| self.shared.pull(&mut buffer))
+    }
+
+    /// Returns the next frame that has been taken from the socket.
+    pub(crate) fn received_frame(&self) -> Result<Option<Frame>, CarrierError> {
+        if let Some(frame) = self.take_frame()? {
+            return Ok(Some(frame));
+        }
+
+        // A handshake may have read more than it needed.
+        self.shared.clear_arrived(&mut self.shared.lock());
+        match self.is_drained() {
+            true => Ok(None),
+            false => self.read_frame_now(),
+        }
     }
 
     /// Returns the next frame if one has arrived, without blocking.
@@ -195,20 +221,9 @@ impl Carrier {
         }
     }
 
-    /// Returns true if the link has nothing to read. Returns false if a frame is queued, bytes are waiting on
-    /// the connection, or the home-node session has ended.
-    pub fn is_drained(&self) -> bool {
-        let stream = {
-            let inner = self.shared.lock();
-            if inner.core.has_frame() || inner.close_reason.is_some() {
-                return false;
-            }
-            match &inner.stream {
-                Some(stream) => Arc::clone(stream),
-                None => return true,
-            }
-        };
-        let mut polls = [PollFd::from_borrowed_fd(stream.socket(), PollFlags::IN)];
-        !stream.has_buffered() && matches!(poll(&mut polls, Some(&timespec(Duration::ZERO))), Ok(0))
+    /// Returns true if [`received_frame`](Self::received_frame) has nothing to report.
+    pub(crate) fn is_drained(&self) -> bool {
+        let inner = self.shared.lock();
+        !inner.core.has_frame() && inner.close_reason.is_none() && !inner.has_buffered()
     }
 }

@@ -433,6 +433,10 @@ fn nonce() -> io::Result<Nonce> {
 }
 
 impl Inner {
+    fn has_buffered(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.has_buffered())
+    }
+
     fn handle_probe(&mut self, id: u64, now: Time) -> Result<(), FrameError> {
         if id % 2 == 1 {
             let (_, least) = self.core.round_trip().unwrap_or_default();

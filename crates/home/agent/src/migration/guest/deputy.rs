@@ -41,6 +41,12 @@ impl Migration<'_> {
             return Err(Refusal::temporary("it is being moved already"));
         }
         status.mobility.buffered = Some(Vec::new());
+        // The supervisor must know a process before it sees it at home.
+        self.deputy
+            .job_record
+            .supervisor
+            .iter()
+            .for_each(|supervisor| supervisor.flush());
         Ok(())
     }
 

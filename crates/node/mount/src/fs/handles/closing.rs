@@ -114,7 +114,16 @@ fn close(shared: &Shared, handle: u64, (pid, tid): (Pid, Pid)) -> Result<(), Err
     }
     let handles = &shared.files.handles;
     if !handles.is_seekable(handle) || !handles.mapped.keeps(handle, (pid, tid)) {
-        Operation::new(HandleOp::Close, handle).send(shared, pid, 0)?;
+        let send = || Operation::new(HandleOp::Close, handle).send(shared, pid, 0);
+        match is_exiting(tid) {
+            true => shared.writer.holding(send)?,
+            false => send()?,
+        }
     }
     Ok(())
+}
+
+/// An exiting thread gives up its memory before its files. Unlike `stat`, `statm` does not wait for an `execve`.
+fn is_exiting(tid: Pid) -> bool {
+    afield_linux::proc::read(&format!("{tid}/statm")).is_ok_and(|sizes| sizes.starts_with("0 "))
 }

@@ -1,0 +1,63 @@
+//! The replies to file requests that home has executed in order, until they are written to the link.
+//!
+//! They precede whichever frame is written next, so their order is kept. Those of one turn share a check for changed files
+//! and a write, for which the next turn does not wait.
+
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_export::files::{FileService, Validity};
+use afield_home_sys::thread::lock;
+use afield_link::frame::{Frame, Kind};
+use afield_link::piggyback::PiggybackFrames;
+use afield_link::stream::{LinkError, Writer};
+
+/// Maximum size of a queued reply. Piggybacked frames do not wait for room on the link.
+pub(super) const BYTES_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct QueuedReplies {
+    /// Weak, because the file service refers to the link.
+    files: Weak<FileService>,
+    replies: Mutex<Vec<(Frame, Option<Validity>)>>,
+}
+
+impl QueuedReplies {
+    pub(super) fn new(files: &Arc<FileService>) -> Self {
+        Self {
+            files: Arc::downgrade(files),
+            replies: Mutex::default(),
+        }
+    }
+
+    pub(super) fn push(&self, id: u64, payload: Vec<u8>, validity: Option<Validity>) {
+        let kind = Kind::FileReply;
+        lock(&self.replies).push((Frame { kind, id, payload }, validity));
+    }
+
+    /// Writes the replies. Blocks while the link is full.
+    pub(super) fn send(&self, writer: &Writer) -> Result<(), LinkError> {
+        let is_empty = lock(&self.replies).is_empty();
+        if is_empty || writer.try_flush_piggyback()? {
+            return Ok(());
+        }
+        writer.write_frame(Kind::Invalidate, 0, &[])
+    }
+
+    /// Moves the replies to `news`. `add_updates` adds what must precede them, and is told whether there are any.
+    pub(super) fn piggyback(
+        &self,
+        news: &mut PiggybackFrames,
+        add_updates: impl FnOnce(&mut PiggybackFrames, bool),
+    ) {
+        let replies = std::mem::take(&mut *lock(&self.replies));
+        add_updates(news, !replies.is_empty());
+
+        for (reply, validity) in replies {
+            let (kind, mut payload) = (Kind::Invalidate, Vec::new());
+            if let Some(files) = self.files.upgrade() {
+                files.cache.trailer(validity, &mut payload);
+            }
+            news.replies.extend([reply, Frame { kind, id: 0, payload }]);
+        }
+    }
+}
