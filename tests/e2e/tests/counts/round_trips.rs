@@ -78,7 +78,7 @@ fn trips(arena: &Arena, pid: i32) -> Value {
     serde_json::from_slice(&outcome.stdout).expect("JSON")
 }
 
-fn settings_need_no_round_trips(mode: Mode) {
+fn settings(mode: Mode) {
     if !need("settings", "perl") {
         return;
     }
