@@ -70,4 +70,4 @@ pub mod upgrade;
 pub mod wire;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 44;
+pub const PROTOCOL: u32 = 45;
