@@ -11,7 +11,7 @@ use afield_link::frame::{Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::stream::{LinkError, Writer};
 
-/// Maximum size of a queued reply. Piggybacked frames do not wait for room on the link.
+/// Maximum size of a queued reply. Piggybacked frames do not wait for free space on the link.
 pub(super) const BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl QueuedReplies {
         writer.write_frame(Kind::Invalidate, 0, &[])
     }
 
-    /// Moves the replies to `news`. `add_updates` adds what must precede them, and is told whether there are any.
+    /// Moves the replies to `news`. `add_updates` adds what must precede them; its flag is true if there are any.
     pub(super) fn piggyback(
         &self,
         news: &mut PiggybackFrames,

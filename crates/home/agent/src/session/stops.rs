@@ -1,6 +1,6 @@
 //! Finds the deputies that another process has stopped, continued or reniced.
 //!
-//! The kernel reports a stop only to the parent, and a new priority to nobody. A parent that is a deputy forwards
+//! The kernel reports a stop only to the parent, and never a new priority. A parent that is a deputy forwards
 //! the `SIGCHLD`, so its children need no polling while it sends nothing.
 
 use std::collections::HashSet;
