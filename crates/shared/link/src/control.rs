@@ -233,7 +233,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 12)]
+#[interface(name = "afield.home", version = 13)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.

@@ -3,6 +3,9 @@
 //! A guest can see its child exit before the child's deputy has exited at home. Without the delay, the
 //! guest's next system call could find that deputy still alive, or not yet reaped. Requests also wait while a
 //! new child's pre-forked deputy is being set up.
+//!
+//! That stops the whole session. The children of a build step that could run again are known only to that step, so
+//! their exits delay only the requests that can reveal a process: calls and lookups.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -34,6 +37,8 @@ pub struct Exiting {
     /// True if home might have to wait for a deputy to start, exit or be reaped before serving the node's
     /// next request. While this is false, home need not lock `pending` to check.
     any: AtomicBool,
+    /// Whether any of those changes concerns more than a build step.
+    is_public: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
     /// Held while `settle` waits for deputies to start, exit or be reaped. Otherwise a concurrent call would
@@ -94,6 +99,12 @@ impl Exiting {
     pub fn expect_activation(&self, parent: Pid, pid: Pid) {
         lock(&self.pending).settling.insert(pid, parent);
         self.any.store(true, Ordering::Release);
+        self.publish();
+    }
+
+    /// Makes requests of all kinds wait for the changes that are expected so far.
+    pub fn publish(&self) {
+        self.is_public.store(true, Ordering::Release);
     }
 
     /// Records that the pre-forked deputy `pid` is ready to serve its new guest. The deputy has received all
@@ -120,9 +131,9 @@ impl Exiting {
         self.changed.notify_all();
     }
 
-    /// Returns whether [`settle`](Self::settle) may wait.
-    pub fn is_pending(&self) -> bool {
-        self.any.load(Ordering::Acquire) || self.waiter.try_lock().is_err()
+    /// Returns whether a change has been [published](Self::publish) since the last call.
+    pub fn take_published(&self) -> bool {
+        self.is_public.swap(false, Ordering::Acquire)
     }
 
     /// Waits, with a timeout, until deputies have caught up with their guests. When a guest starts, exits or

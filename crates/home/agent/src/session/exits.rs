@@ -109,6 +109,9 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
         && send_usage(session, parent, pid, total, &children)?
     {
         session.guests.exiting.expect_exit(pid);
+        if !deputy.job_record.is_repeatable_step() {
+            session.guests.exiting.publish();
+        }
     } else if let Some(supervisor) = deputy
         .job_record
         .supervisor
@@ -216,6 +219,9 @@ pub(crate) fn reap(
     };
     lock(&deputy.status).usage.child_reaped(pid);
     guests.exiting.expect_reap(parent, pid);
+    if !deputy.job_record.is_repeatable_step() {
+        guests.exiting.publish();
+    }
     channels.queue_message(&deputy, 0, &ToDeputy::Reap { pid })
 }
 

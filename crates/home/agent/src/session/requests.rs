@@ -67,6 +67,10 @@ fn is_close(frame: &Frame) -> bool {
 /// Executes and answers a FUSE request from the node, while another thread reads the node's next frames.
 /// `reply` is a reusable buffer in which the answer is built.
 fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
+    if opcode_of(&request) == Some(Opcode::Lookup) {
+        session.guests.exiting.settle();
+    }
+
     reply.clear();
     let validity = session.files.cache.begin();
     let outcome = reporting(session, requester_pid(&request.payload), || {
@@ -155,13 +159,19 @@ fn next_file_request(session: &Arc<Session>) -> Option<Frame> {
 /// order. If the frame is a FUSE request that may run out of order, it is returned for the caller to
 /// serve concurrently.
 fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, SessionError> {
+    let awaits_deputies = match frame.kind {
+        Kind::Call => true,
+        Kind::File | Kind::Handle | Kind::Streams => session.guests.exiting.take_published(),
+        _ => false,
+    };
+
     // A request may depend on what is queued for deputies, and the waits below do.
-    let is_report = frame.kind == Kind::Control || is_close(&frame) && !session.guests.exiting.is_pending();
+    let is_report = frame.kind == Kind::Control || is_close(&frame) && !awaits_deputies;
     if !is_report || session.guests.unlocks.is_pending() {
         session.channels.send_queued();
     }
     session.guests.unlocks.settle(|| deputy_of(&frame));
-    if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
+    if awaits_deputies {
         session.guests.exiting.settle();
     }
     match frame.kind {
