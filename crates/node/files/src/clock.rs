@@ -1,7 +1,7 @@
 //! The clock from which the node [dates](afield_link::deferred::DATED) changes to held files.
 //!
-//! Tools such as make compare times, so a date must fall between the times of all earlier and all later changes, whoever
-//! makes them. Three rules ensure that:
+//! Tools such as make compare times, so a date must fall between the times of all earlier and all later changes by any
+//! process. Three rules ensure that:
 //!
 //! * It is not before home's latest [reading](ClockReading), which precedes every frame.
 //! * It is not after home's clock, because the node advances a reading only by the time since its arrival.

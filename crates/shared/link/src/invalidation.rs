@@ -89,7 +89,7 @@ const TAG_PROCESS_INFO: u8 = 5;
 /// Wire tag of an entry in [`Invalidations::recalls`].
 const TAG_RECALL: u8 = 6;
 
-/// Wire tag of [`Invalidations::clock`], and the size of that entry, for which a full payload still has room.
+/// Wire tag of [`Invalidations::clock`], and the size of that entry, which may follow a full payload.
 const TAG_CLOCK: u8 = 7;
 const CLOCK_BYTES: usize = size_of::<Head>() + size_of::<U32>();
 

@@ -94,7 +94,7 @@ impl Estimate {
 #[derive(Debug, Default)]
 pub struct Estimates {
     of: HashMap<u64, Estimate>,
-    /// What was known about the inodes that the current request changes.
+    /// The earlier attributes of the inodes that the current request changes.
     superseded: Vec<(u64, Estimate)>,
     /// The logical time up to which home has executed all changes.
     pub confirmed: u64,

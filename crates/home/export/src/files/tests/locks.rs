@@ -4,7 +4,7 @@ use std::os::fd::AsRawFd;
 
 use afield_abi::fuse::{
     CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest,
-    Opcode, OpenReply, ROOT_INODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
+    Opcode, OpenReply, ROOT_INODE, ReleaseRequest, ReplyHeader, release_flag,
 };
 use afield_linux::{Errno, Pid};
 use rustix::fs::FlockOperation;
