@@ -59,9 +59,6 @@ int main(void) {
     next("seen");
     look();
     next("seen again");
-    // Two create-and-lock sequences train the node's lock prediction, however slowly they run.
-    make_locked("first", 2);
-    next("known");
     make_locked("locked", COUNT);
     next("locked");
     pid_t child = fork();

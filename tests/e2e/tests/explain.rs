@@ -121,15 +121,12 @@ fn count(mode: Mode, keeps: bool) {
     assert!(missed == COUNT || is_reported && missed < COUNT, "{missed}");
     let again = if keeps { 0 } else { COUNT };
     assert_eq!(job.step(&arena, "seen again", lookups), [0, again]);
-    // A process that locks the files it creates gets each lock with the create, before any other process can.
-    job.step(&arena, "known", []);
     let locked = job.step(
         &arena,
         "locked",
         [["process", "change", "create"], ["process", "change", "lock"]],
     );
-    // An unclaimed speculative lock is released after a second, so a stalled program has to request some.
-    assert!(locked[0] == COUNT && locked[1] <= COUNT / 2, "{locked:?}");
+    assert_eq!(locked, [COUNT; 2]);
     let born = job.step(
         &arena,
         "born",

@@ -8,7 +8,8 @@ use afield_abi::fuse::{
     OpenRequest, ROOT_INODE, Rename2Request, RenameRequest,
 };
 use afield_link::post_op::{
-    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HAS_BIRTH_TIME, NO_CAPABILITIES, NO_XATTRS,
+    PostOpAttributes,
 };
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
@@ -31,8 +32,11 @@ fn check_post_op(client: &Client, after: &[PostOpAttributes]) -> Vec<(u64, u32)>
         assert_eq!(Ok(after.attributes), client.attributes(after.inode));
         // The file systems used for tests record birth times.
         assert!(after.flags & HAS_BIRTH_TIME != 0 && after.birth > 0);
-        // `DEFERRABLE` depends on this machine's free space.
-        (after.inode, after.flags & !(HAS_BIRTH_TIME | DEFERRABLE))
+        // These depend on this machine's file system and its free space.
+        (
+            after.inode,
+            after.flags & !(HAS_BIRTH_TIME | DEFERRABLE | HAS_ACLS | NO_XATTRS),
+        )
     };
     after.iter().map(one).collect()
 }
