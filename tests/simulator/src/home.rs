@@ -63,6 +63,8 @@ pub struct Session {
     pub upward: VecDeque<Upward>,
     unstarted: Vec<Vec<u8>>,
     executed: Vec<Executed>,
+    /// The requests that were executed in order. Their replies precede the next frame.
+    queued: Vec<Executed>,
     /// The frames for the node, each with the latest time that it can tell of.
     downward: VecDeque<(Frame, usize)>,
     /// The inode numbers of the files whose creation was deferred.
@@ -111,6 +113,7 @@ impl Session {
             upward: VecDeque::new(),
             unstarted: Vec::new(),
             executed: Vec::new(),
+            queued: Vec::new(),
             downward: VecDeque::new(),
             numbers: HashMap::new(),
             confirmed: Vec::new(),
@@ -160,11 +163,11 @@ impl Session {
             .as_ref()
             .map_or(String::new(), |failure| format!(": {failure}"));
 
-        self.reply(&executed);
         let mut batches = Vec::new();
         let Ok(()) = self
             .prefetcher
             .prefetch_spent_directory(&executed.request, collect(&mut batches));
+        self.queued.extend(executed.reply.is_some().then_some(executed));
         self.send_batches(batches, history.now);
         Some(format!("executes {text} in order"))
     }
@@ -185,8 +188,13 @@ impl Session {
         Some(text)
     }
 
-    /// Sends the reply to one of them.
+    /// Sends the queued replies, or else the reply to one of those requests.
     pub fn finish(&mut self, choice: usize, now: usize) -> Option<String> {
+        if !self.queued.is_empty() {
+            self.flush(None, now);
+            return Some("sends the queued replies".to_owned());
+        }
+
         let executed = self.executed.remove(choice.checked_rem(self.executed.len())?);
         let (request, reply) = (&executed.request, executed.reply.as_deref().unwrap_or_default());
         let mut batches = Vec::new();
@@ -272,12 +280,32 @@ impl Session {
         self.push_changes(payload, now);
     }
 
-    /// Sends the pending invalidations. Returns whether there were any.
+    /// Sends the pending invalidations and the queued replies. Returns whether there were any.
     pub fn flush(&mut self, hot: Option<u64>, now: usize) -> bool {
         let mut news = PiggybackFrames::default();
         let session = self.files.cache.coherence().expect("caching");
-        session.piggyback().piggyback(hot, &mut news);
-        self.push_changes(news.changes, now)
+        let queued = std::mem::take(&mut self.queued);
+        session
+            .piggyback()
+            .piggyback(hot.filter(|_| queued.is_empty()), &mut news);
+        let has_any = self.push_changes(news.changes, now) || !queued.is_empty();
+
+        for Executed {
+            request,
+            reply,
+            validity,
+            time,
+        } in queued
+        {
+            let (id, mut trailer) = (
+                header_of(&request).expect("a request").unique | FILE_ID,
+                Vec::new(),
+            );
+            self.push((Kind::FileReply, id, reply.unwrap_or_default()), time);
+            self.files.cache.trailer(validity, &mut trailer);
+            self.push_changes(trailer, time);
+        }
+        has_any
     }
 
     fn push_changes(&mut self, payload: Vec<u8>, now: usize) -> bool {

@@ -261,6 +261,13 @@ impl Table {
         parked.map(|(unique, _)| *unique).collect()
     }
 
+    /// Returns whether home has yet to confirm a deferred change to `inode`.
+    pub fn has_deferred(&self, inode: u64) -> bool {
+        let changes =
+            |entry: &Entry| matches!(entry, Entry::Deferred(request) if request.changed.contains(&inode));
+        self.entries.values().any(changes)
+    }
+
     pub fn deferred_count(&self) -> usize {
         self.deferred
     }

@@ -47,6 +47,7 @@ impl Client {
     fn has_executed_all(&self, inode: u64) -> bool {
         !self.gate.is_behind()
             && self.write_behind.is_confirmed(inode)
+            && !self.table.has_deferred(inode)
             && self.table.in_flight().all(|request| request.inode != inode)
     }
 
