@@ -53,7 +53,6 @@ pub struct Clock {
     is_seen: bool,
     /// The logical time of the last undated change, until home has executed it.
     undated: Option<u64>,
-    is_disabled: bool,
 }
 
 impl Clock {
@@ -63,7 +62,7 @@ impl Clock {
 
     /// Records that a guest waits for the attributes of a held file. Returns true if home must begin to send readings.
     pub fn missed(&mut self) -> bool {
-        (self.waits, self.idle_ticks) = (self.waits.saturating_add((!self.is_disabled).into()), 0);
+        (self.waits, self.idle_ticks) = (self.waits.saturating_add(1), 0);
         self.waits == PATIENCE
     }
 
@@ -78,16 +77,9 @@ impl Clock {
         self.idle_ticks > IDLE_TICKS_MAX && self.stop()
     }
 
-    /// Stops the clock for good. Returns whether it was running.
-    pub fn disable(&mut self) -> bool {
-        self.is_disabled = true;
-        self.stop()
-    }
-
     fn stop(&mut self) -> bool {
         let stopped = Self {
             undated: self.undated,
-            is_disabled: self.is_disabled,
             ..Self::default()
         };
         std::mem::replace(self, stopped).is_running()

@@ -44,7 +44,10 @@ def make():
             seen |= {directory: describe(directory) for directory in ["d", "d/e"]}
         os.fsync(shared.fileno())
 
+    # Neither a listing nor an open for writing is a change.
     os.listdir("d")
+    for name in list(seen)[-20:]:
+        open(name, "r+b").close()
     assert seen == {name: describe(name) for name in seen}
     assert os.stat("d").st_mtime_ns <= time.time_ns()
     print(json.dumps([seen, order]))

@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use afield_abi::fuse::{Attributes, SetAttributesRequest, set_flag};
+use afield_abi::fuse::{Attributes, SetAttributesRequest, Statx, set_flag};
 use afield_linux::Pid;
 
+use super::births::basic_status;
 use super::eviction::make_room;
 
 const INODES_MAX: usize = 1 << 18;
@@ -32,6 +33,8 @@ pub struct Estimate {
     pub shown_size: Option<u64>,
     /// Home's attributes, if they have arrived since the estimate was shown.
     pub real: Option<Attributes>,
+    /// Whether home must be asked if the inode has changed since.
+    pub is_doubtful: bool,
 }
 
 impl Estimate {
@@ -116,16 +119,24 @@ impl Estimates {
         self.of.insert(inode, estimate);
     }
 
-    /// Drops the estimates of the inodes that a request changes, each of which comes with home's attributes if those are cached.
-    pub fn supersede(&mut self, inodes: impl Iterator<Item = (u64, Option<Attributes>)>) {
+    /// Outdates the estimates of the inodes that a request may change, each of which comes with home's attributes if those
+    /// are cached. If it `is_open`, the request changes nothing, or else the mtime.
+    pub fn supersede(&mut self, inodes: impl Iterator<Item = (u64, Option<Attributes>)>, is_open: bool) {
         self.superseded.clear();
         for (inode, real) in inodes {
             let real = real.map(|attributes| Estimate {
                 attributes,
                 ..Estimate::default()
             });
+            let estimate = self.of.get(&inode).copied().filter(|it| !it.is_doubtful);
             self.superseded
-                .extend(real.or(self.of.remove(&inode)).map(|before| (inode, before)));
+                .extend(real.or(estimate).map(|before| (inode, before)));
+
+            // Without home's ctime, a change to nothing else could not be recognized.
+            match self.of.get(&inode).is_some_and(|it| it.real.is_some()) || is_open {
+                true => self.doubt(inode),
+                false => self.forget(inode),
+            }
         }
     }
 
@@ -134,18 +145,30 @@ impl Estimates {
         std::mem::take(&mut self.superseded)
     }
 
+    /// Returns the estimate that a job has seen, if home's attributes show no change since. Otherwise drops it.
+    pub fn review(&mut self, inode: u64, real: &Statx) -> Option<&mut Estimate> {
+        let shown = self.of.get(&inode)?;
+        let state = |it: &Statx| (it.mtime, it.mode, it.uid, it.gid, it.links);
+        let is_same = shown
+            .shown_size
+            .is_some_and(|size| shown.is_directory() || size == real.size)
+            && state(&basic_status(&shown.attributes)) == state(real)
+            && shown
+                .real
+                .is_none_or(|earlier| basic_status(&earlier).ctime == real.ctime);
+        if !is_same {
+            self.forget(inode);
+        }
+        self.of.get_mut(&inode)
+    }
+
     /// Replaces an estimate with home's current attributes. Returns false if it has been shown, and so stays in their place.
     pub fn settle(&mut self, inode: u64, real: &Attributes) -> bool {
-        let Some(shown) = self
-            .of
-            .get_mut(&inode)
-            .filter(|estimate| estimate.shown_size.is_some())
-        else {
-            self.forget(inode);
+        let Some(shown) = self.review(inode, &basic_status(real)) else {
             return true;
         };
 
-        shown.real = Some(*real);
+        (shown.real, shown.is_doubtful) = (Some(*real), false);
         shown.attributes = Attributes {
             ctime: shown.attributes.ctime,
             ctime_nanoseconds: shown.attributes.ctime_nanoseconds,
@@ -164,10 +187,10 @@ impl Estimates {
         }
     }
 
-    /// Records that a read at home may change the atime.
-    pub fn read(&mut self, inode: u64) {
+    /// Records that the attributes may have changed. Home also reports files that others have only opened or read.
+    pub fn doubt(&mut self, inode: u64) {
         match self.of.get_mut(&inode) {
-            Some(estimate) if estimate.shown_size.is_some() => estimate.real = None,
+            Some(estimate) if estimate.shown_size.is_some() => estimate.is_doubtful = true,
             _ => self.forget(inode),
         }
     }
@@ -176,7 +199,10 @@ impl Estimates {
         self.of.remove(&inode);
     }
 
-    pub fn forget_all(&mut self) {
-        self.of.clear();
+    pub fn doubt_all(&mut self) {
+        self.of.retain(|_, estimate| {
+            estimate.is_doubtful = true;
+            estimate.shown_size.is_some()
+        });
     }
 }

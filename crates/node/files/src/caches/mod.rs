@@ -150,6 +150,7 @@ impl Caches {
             touched
                 .inodes()
                 .map(|inode| (inode, self.attributes.get(inode, now))),
+            touched.is_open,
         );
         for inode in touched.inodes() {
             self.changed.note(inode, self.changes);
@@ -160,7 +161,7 @@ impl Caches {
             }
         }
         if touched.is_all() {
-            self.estimates.forget_all();
+            self.estimates.doubt_all();
             self.written.forget_all();
             self.changed.note_all(self.changes);
         }
@@ -191,7 +192,7 @@ impl Caches {
         self.changes += 1;
         self.read.note(inode, self.changes);
         self.attributes.read(inode);
-        self.estimates.read(inode);
+        self.estimates.doubt(inode);
     }
 
     /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
@@ -362,7 +363,7 @@ impl Caches {
             Change::Everything => {
                 self.answers.forget_all();
                 self.attributes.forget_all();
-                self.estimates.forget_all();
+                self.estimates.doubt_all();
                 self.written.forget_all();
                 self.links.clear();
                 self.links_bytes = 0;
@@ -381,6 +382,7 @@ impl Caches {
     pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.prefetched.forgotten(inode);
         self.births.forget(inode);
+        self.estimates.forget(inode);
         self.generated.remove(&inode);
         self.holdings.remove(inode);
         self.fixed_entries.forget(inode);
@@ -397,7 +399,7 @@ impl Caches {
     /// Drops a file's attributes, and the data that guests have written to it.
     pub fn forget_data(&mut self, inode: u64) {
         self.attributes.forget(inode);
-        self.estimates.forget(inode);
+        self.estimates.doubt(inode);
         self.written.forget(inode);
     }
 

@@ -3,23 +3,35 @@
 use std::time::Duration;
 
 use afield_abi::fuse::{
-    Attributes, GET_HANDLE, GetAttributesRequest, Opcode, OpenRequest, RequestHeader, SetAttributesRequest,
-    WriteRequest, set_flag, write_flag,
+    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, Opcode, OpenRequest, RequestHeader,
+    SetAttributesRequest, StatxReply, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{ASSIGNED, DATED, Scope};
 use afield_link::shortcuts::Shortcut;
-use zerocopy::IntoBytes;
+use afield_linux::Pid;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::answers::answer_attributes;
 use super::stages::{Exchange, Step};
 use super::{Caller, Client};
-use crate::caches::births;
+use crate::caches::births::{self, basic_status};
 use crate::caches::estimates::{BLOCK_BYTES, Estimate};
 use crate::caches::touched::Modifications;
 use crate::request::Request;
+use crate::table::Forwarded;
 
 /// The time allowed for home's threads to be scheduled, besides the predicted delay.
 const SLACK: Duration = Duration::from_millis(5);
+
+/// Maximum length of a list of jobs. One that moves away leaves no notice.
+const JOBS_MAX: usize = 64;
+
+pub(super) fn remember(jobs: &mut Vec<Pid>, job: Pid) {
+    if !jobs.contains(&job) {
+        jobs.truncate(JOBS_MAX - 1);
+        jobs.insert(0, job);
+    }
+}
 
 /// Replaces "now" in a request with `date`.
 fn make_explicit(set: &mut SetAttributesRequest, date: Duration) {
@@ -89,7 +101,7 @@ impl Client {
         // Only the holder may choose an inode's mtime. Linking, renaming and unlinking leave a file's own as it is.
         let parents = || touched.names().iter().map(|(directory, _)| *directory);
         let job = caller
-            .filter(|caller| caller.scope == Scope::Delegation)
+            .filter(|caller| caller.scope == Scope::Delegation && !self.watching_jobs.contains(&caller.job))
             .map(|caller| caller.job);
         let is_holder = |job: &_| {
             parents()
@@ -149,40 +161,71 @@ impl Client {
     /// Answers a `stat` from an estimate. The kernel must not cache that, because other jobs get home's attributes.
     pub(super) fn describe_dated(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (inode, request) = (exchange.inode(), &exchange.request);
-        let (is_statx, is_shown) = (
-            request.opcode == Opcode::Statx,
-            self.caches.estimates.is_shown(inode),
-        );
         // The kernel passes a file handle only when it needs the size, which a later stage has.
-        if !is_statx && request.record::<GetAttributesRequest>().ok()?.flags & GET_HANDLE != 0 {
-            return None;
-        }
+        let is_stat = match request.opcode {
+            Opcode::Statx => births::is_plain(request),
+            _ => request.record::<GetAttributesRequest>().ok()?.flags & GET_HANDLE == 0,
+        };
+        let estimate = *self.caches.estimates.get_mut(inode).filter(|_| is_stat)?;
+        let (job, real) = (
+            exchange.context.caller?.job,
+            estimate.real.filter(|_| !estimate.is_doubtful),
+        );
 
-        let job = exchange.context.caller.map(|caller| caller.job);
-        let estimate = *self.caches.estimates.get_mut(inode)?;
-        let attributes = match estimate.real {
-            _ if is_statx && !births::is_plain(request) => None,
-            _ if estimate.job == job => self.show(inode, estimate),
-            // The job that has seen the estimate may still be running.
-            real => real.filter(|_| self.clock.is_running()),
-        };
-        let Some(attributes) = attributes.map(|it| Attributes { flags: 0, ..it }) else {
-            if is_shown {
+        let attributes = match estimate.job {
+            Some(holder) if holder == job => self.show(inode, estimate)?,
+            Some(holder) if self.dating_jobs.contains(&holder) => real?,
+            _ => {
                 self.caches.estimates.forget(inode);
-                estimate
-                    .real
-                    .inspect(|real| self.caches.attributes.learn(inode, real, true, self.now));
+                self.caches.attributes.learn(inode, &real?, true, self.now);
+                return None;
             }
-            return None;
         };
-        self.answer_once(exchange, attributes)
+        self.answer_once(
+            exchange,
+            Attributes {
+                flags: 0,
+                ..attributes
+            },
+        )
+    }
+
+    /// Keeps home's reply to a `GETATTR` or `STATX` from contradicting an estimate that the caller's job has seen.
+    pub(super) fn uphold_estimate(&mut self, sent: &Forwarded, body: &mut [u8]) -> Option<()> {
+        let estimates = &mut self.caches.estimates;
+        if sent.opcode == Opcode::GetAttributes {
+            let (
+                AttributesReply {
+                    valid, attributes, ..
+                },
+                _,
+            ) = AttributesReply::mut_from_prefix(body).ok()?;
+            let shown = estimates.review(sent.inode, &basic_status(attributes))?;
+            *valid = 0;
+            attributes.size = shown.shown_size.filter(|_| shown.job == sent.job)?;
+            (attributes.ctime, attributes.ctime_nanoseconds) =
+                (shown.attributes.ctime, shown.attributes.ctime_nanoseconds);
+        } else if sent.opcode == Opcode::Statx {
+            let (StatxReply { valid, statx, .. }, _) = StatxReply::mut_from_prefix(body).ok()?;
+            let shown = estimates.review(sent.inode, statx)?;
+            *valid = 0;
+            statx.size = shown.shown_size.filter(|_| shown.job == sent.job)?;
+            statx.ctime = basic_status(&shown.attributes).ctime;
+        }
+        Some(())
+    }
+
+    /// Records that guest `pid` has exited. If it was a job's first, its estimates end when another job looks at them.
+    pub fn handle_exit(&mut self, pid: Pid) {
+        self.dating_jobs.retain(|job| *job != pid);
+        self.watching_jobs.retain(|job| *job != pid);
     }
 
     /// Completes an estimate, unless the guest has to wait for home's attributes.
     fn show(&mut self, inode: u64, estimate: Estimate) -> Option<Attributes> {
         let caches = &mut self.caches;
         if let Some(size) = estimate.shown_size {
-            return Some(Attributes {
+            return (!estimate.is_doubtful).then_some(Attributes {
                 size,
                 ..estimate.attributes
             });
@@ -234,6 +277,7 @@ impl Client {
                 },
             );
             self.clock.hit();
+            estimate.job.inspect(|job| remember(&mut self.dating_jobs, *job));
             (!estimate.is_directory()).then(|| self.spares.hit());
             attributes
         })
@@ -259,9 +303,9 @@ impl Client {
             self.caches.estimates.forget(inode);
         }
 
-        let caller = self
-            .deferring_caller(exchange)
-            .filter(|caller| caller.scope == Scope::Delegation)?;
+        let caller = self.deferring_caller(exchange).filter(|caller| {
+            caller.scope == Scope::Delegation && !self.watching_jobs.contains(&caller.job)
+        })?;
         let record = self.caches.holdings.own(inode, caller.job, self.now)?;
         if record.kind() == libc::S_IFREG && record.attributes.inode & ASSIGNED != 0 {
             self.spares.missed();

@@ -158,13 +158,6 @@ impl Client {
         }
     }
 
-    /// Stops dating changes for good, because a guest's `inotify` watch would report the setting of their times.
-    pub(super) fn stop_dating(&mut self) {
-        if self.clock.disable() {
-            self.give_back(Delegation::Clock);
-        }
-    }
-
     pub(super) fn own_header(&self) -> RequestHeader {
         let (uid, gid) = self.owner;
         RequestHeader {

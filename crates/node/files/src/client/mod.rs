@@ -40,7 +40,7 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::WireError;
-use afield_linux::Errno;
+use afield_linux::{Errno, Pid};
 
 pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
 pub use self::opens::LocalReply;
@@ -103,6 +103,9 @@ pub struct Client {
     spares: SpareInodes,
     clock: Clock,
     backlog: Backlog,
+    /// The running jobs that have seen an estimate, and those that use `inotify`, which would report the setting of times.
+    dating_jobs: Vec<Pid>,
+    watching_jobs: Vec<Pid>,
     pub locks: Locks,
     pub snapshots: PageSnapshots,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
@@ -139,6 +142,8 @@ impl Client {
             spares: SpareInodes::default(),
             clock: Clock::default(),
             backlog: Backlog::default(),
+            dating_jobs: Vec::new(),
+            watching_jobs: Vec::new(),
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
             readers: HashSet::default(),

@@ -4,6 +4,7 @@ use afield_abi::fuse::Opcode;
 use afield_fuse::connections::ConnectionSet;
 use afield_fuse::kernel_cache::KernelCache;
 use afield_fuse::owners::Owner;
+use afield_linux::Pid;
 
 use super::Client;
 use crate::caches::effects::ReplyEffect;
@@ -115,10 +116,10 @@ impl Client {
     }
 
     /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Call before a
-    /// guest adds a watch. `reading` is true if that covers open, read or close events.
-    pub fn add_watch(&mut self, reading: bool) {
+    /// guest of `job` adds a watch. `reading` is true if that covers open, read or close events.
+    pub fn add_watch(&mut self, job: Pid, reading: bool) {
         self.caches.written.disable();
-        self.stop_dating();
+        super::dating::remember(&mut self.watching_jobs, job);
         if reading {
             self.caches.opens.close_at_once();
         }

@@ -109,6 +109,7 @@ impl Client {
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         self.keep_written(sent, body, &fresh);
+        self.uphold_estimate(sent, body);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);

@@ -268,6 +268,12 @@ fn describe_caller(shared: &Shared, pid: Pid) -> Caller {
     }
 }
 
+/// Records that guest `pid` is about to [add an `inotify` watch](Client::add_watch).
+pub fn add_watch(shared: &Shared, pid: Pid, reading: bool) {
+    let job = describe_caller(shared, pid).job;
+    shared.files.home.client().add_watch(job, reading);
+}
+
 /// [Sets the ACL](Client::set_acl) of a file that guest `pid` has open. Returns `None` if home must do that.
 pub fn set_acl(shared: &Arc<Shared>, pid: Pid, inode: u64, acl: &[u8]) -> Option<()> {
     let (caller, parents) = (describe_caller(shared, pid), Vec::new());
