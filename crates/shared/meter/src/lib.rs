@@ -4,12 +4,14 @@
 //! Nothing is counted unless the variable [`VARIABLE`] names a directory. There, each lock has a file with its
 //! name, which holds the total in nanoseconds as a little-endian `u64`.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
@@ -18,6 +20,10 @@ pub const VARIABLE: &str = "AFIELD_LOCK_TIMES";
 
 /// The file is updated whenever the total passes a multiple of this.
 const STEP_NS: u64 = 250_000;
+
+/// Reading the CPU clock takes longer than many locks are held. Periods below this are therefore measured in elapsed
+/// time, which can only count too much.
+const EXCESS_MAX: Duration = Duration::from_micros(20);
 
 /// The total for one lock.
 #[derive(Debug)]
@@ -47,7 +53,8 @@ impl LockTime {
         Some(Held {
             file: file.as_ref()?,
             total_ns: &self.total_ns,
-            since_ns: thread_cpu_ns(),
+            since_ns: recent_cpu_ns(),
+            since: Instant::now(),
         })
     }
 }
@@ -58,11 +65,17 @@ pub struct Held<'a> {
     file: &'a File,
     total_ns: &'a AtomicU64,
     since_ns: u64,
+    since: Instant,
 }
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {
-        let held_ns = thread_cpu_ns().saturating_sub(self.since_ns);
+        let elapsed = self.since.elapsed();
+        let mut held_ns = elapsed.as_nanos() as u64;
+        if elapsed >= EXCESS_MAX {
+            held_ns = held_ns.min(thread_cpu_ns().saturating_sub(self.since_ns));
+        }
+
         let before = self.total_ns.fetch_add(held_ns, Ordering::Relaxed);
         let total = before + held_ns;
         if total / STEP_NS > before / STEP_NS
@@ -71,6 +84,18 @@ impl Drop for Held<'_> {
             tracing::debug!("cannot record a lock's time: {error}");
         }
     }
+}
+
+/// Returns the thread's CPU time as of at most [`EXCESS_MAX`] ago.
+fn recent_cpu_ns() -> u64 {
+    thread_local! {
+        static LAST: Cell<Option<(u64, Instant)>> = const { Cell::new(None) };
+    }
+
+    let recent = LAST.get().filter(|(_, time)| time.elapsed() < EXCESS_MAX);
+    let reading = recent.unwrap_or_else(|| (thread_cpu_ns(), Instant::now()));
+    LAST.set(Some(reading));
+    reading.0
 }
 
 fn thread_cpu_ns() -> u64 {
@@ -109,6 +134,7 @@ mod tests {
 
         let (start, held) = (thread_cpu_ns(), lock.held());
         compute();
+        std::thread::sleep(Duration::from_millis(1));
         drop(held);
         let (_, total) = read(directory.path()).unwrap()[0];
         assert!((STEP_NS..=thread_cpu_ns() - start).contains(&total));
