@@ -96,6 +96,7 @@ fn capacity() {
         assert!(parts.iter().any(|part| part["name"] == "tracer"), "{figure:#}");
         let busiest = parts[0]["ms"].as_f64().expect("a number");
         assert!((number("projected_fills") * busiest - number("guests_ms")).abs() < 0.01);
+        assert!(number("projected_node_fills") >= number("projected_fills"));
     }
 }
 

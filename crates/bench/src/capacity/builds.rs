@@ -9,7 +9,7 @@ use std::time::Duration;
 use afield_linux::proc;
 
 use super::figure::{Figure, Run};
-use super::serial::{self, Part};
+use super::serial::{self, Part, Side};
 use super::timeline::Placements;
 use super::{Ids, Workload};
 use crate::figure::median;
@@ -201,6 +201,7 @@ impl Setup<'_> {
             .parts
             .retain(|part| how != Run::Spread || !JOB_LOCKS.contains(&&*part.name));
         build.parts.iter_mut().for_each(|part| part.ms /= programs);
+        let fills = |busiest: &Part| ms(guests) / busiest.ms;
         Ok(Figure {
             tool: self.workload.tool,
             run: how,
@@ -212,7 +213,8 @@ impl Setup<'_> {
             node_ms: usage.node_overhead.map(ms),
             home_ms: ms(home - placements.tool_cpu),
             tool_ms: (how == Run::Spread).then(|| ms(placements.tool_cpu)),
-            projected_fills: build.parts.first().map(|busiest| ms(guests) / busiest.ms),
+            projected_fills: build.parts.first().map(fills),
+            projected_node_fills: build.parts.iter().find(|part| part.side == Side::Node).map(fills),
             projected_feeds: guests / home,
             serial_parts: build.parts,
             seconds: build.seconds,

@@ -7,8 +7,8 @@ use super::serial::Part;
 use crate::spread::name;
 use crate::trips::Tool;
 
-pub const HEAD: &str = "                            measured, in ms of CPU time per program     projected       measured\n\
-                        run     ids      node CPUs  guests    node  share    home    tool   fills  feeds    busy  of native";
+pub const HEAD: &str = "                            measured, in ms of CPU time per program     projected              measured\n\
+                        run     ids      node CPUs  guests    node  share    home    tool   fills  alone  feeds    busy  of native";
 
 /// Number of serial parts that are printed below a row.
 const PARTS_SHOWN: usize = 5;
@@ -47,6 +47,8 @@ pub struct Figure {
     pub serial_parts: Vec<Part>,
     /// The number of the node's CPUs that guests keep busy when the busiest serial part has a CPU to itself.
     pub projected_fills: Option<f64>,
+    /// The same without home's parts.
+    pub projected_node_fills: Option<f64>,
     /// The number of the node's CPUs that guests keep busy when home uses one CPU.
     pub projected_feeds: f64,
     pub seconds: f64,
@@ -63,7 +65,7 @@ impl Figure {
         };
         let share = self.node_ms.map(|node| 100.0 * node / self.guests_ms);
         let mut rows = format!(
-            "{:<7} {:<8} {:>9} {:>7.1} {:>7} {:>6} {:>7.1} {:>7} {:>7} {:>6.0} {:>7.1} {:>10}",
+            "{:<7} {:<8} {:>9} {:>7.1} {:>7} {:>6} {:>7.1} {:>7} {:>7} {:>6} {:>6.0} {:>7.1} {:>10}",
             format!("{:?}", self.run).to_lowercase(),
             self.ids.map_or("-".to_owned(), name),
             self.node_cpus,
@@ -73,6 +75,7 @@ impl Figure {
             self.home_ms,
             cell(self.tool_ms, 1),
             cell(self.projected_fills, 0),
+            cell(self.projected_node_fills, 0),
             self.projected_feeds,
             self.busy_cpus,
             cell(self.native_seconds.map(|native| native / self.seconds), 2),

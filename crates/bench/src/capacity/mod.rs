@@ -163,7 +163,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
 
     options.print_row(
         "\n`fills` and `feeds` are projections: the CPUs that one node can keep busy, and that one CPU at home can.\n\
-         `busy` is how many CPUs the guests did keep busy.",
+         `alone` is `fills` without home's serial parts. `busy` is how many CPUs the guests did keep busy.",
     )?;
     if options.json {
         let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
