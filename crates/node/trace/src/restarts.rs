@@ -36,6 +36,15 @@ pub(crate) fn has_failed_by_stop(registers: &Registers) -> bool {
     registers.result() == Errno::EINTR.negated() && registers.system_call().is_some_and(is_affected)
 }
 
+/// Returns whether the signal for which a thread has stopped with `registers` may have changed the result of a call.
+pub(crate) fn may_be_disturbed(registers: &Registers) -> bool {
+    let may_be_partial = |number| TIMED.contains(&number);
+    let is_interrupted = [Errno::EINTR.negated(), RESTART_SYS].contains(&registers.result());
+    registers
+        .system_call()
+        .is_some_and(|number| is_interrupted || may_be_partial(number))
+}
+
 /// Changes the result of an interrupted FUSE operation from `EINTR` to `ERESTARTSYS`, so that the call
 /// restarts as it would natively. The FUSE server cannot return that code itself.
 pub(crate) fn allow_restart(tid: Pid) -> io::Result<()> {

@@ -43,6 +43,9 @@ use crate::{Handle, Session, log_failure, restarts, siginfo};
 /// notification.
 const TIMER_POLL: Duration = Duration::from_millis(5);
 
+/// With many such threads, the interval is this long for each. That keeps the checks to about a tenth of the tracer's time.
+const TIMER_POLL_PER_THREAD: Duration = Duration::from_micros(100);
+
 /// Maximum number of signals buffered for a process that cannot receive them yet.
 const EARLY_SIGNALS_MAX: usize = 4096;
 
@@ -51,6 +54,7 @@ pub(crate) struct Signals {
     handle: Arc<Handle>,
     session: Arc<dyn Session>,
     recent: RecentSignals,
+    next_poll: Option<Instant>,
 }
 
 impl Signals {
@@ -59,6 +63,7 @@ impl Signals {
             handle,
             session,
             recent: RecentSignals::default(),
+            next_poll: None,
         }
     }
 
@@ -156,14 +161,20 @@ impl Signals {
     }
 
     pub fn poll_interval(&self) -> Option<Duration> {
-        (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL)
+        Some(self.next_poll?.saturating_duration_since(Instant::now()))
     }
 
     /// Interrupts forwarded calls whose thread has a pending timer signal.
-    pub fn poll(&self) {
-        for tid in self.session.threads_under_timer() {
-            self.check(tid);
+    pub fn poll(&mut self) {
+        let start = Instant::now();
+        if self.next_poll.is_some_and(|due| start < due) {
+            return;
         }
+
+        let threads = self.session.threads_under_timer();
+        threads.iter().for_each(|tid| self.check(*tid));
+        let interval = TIMER_POLL.max(TIMER_POLL_PER_THREAD * threads.len() as u32);
+        self.next_poll = (!threads.is_empty()).then(|| start + interval);
     }
 
     /// Returns whether a guest's signal came from a non-guest process on the node. A batch system or service

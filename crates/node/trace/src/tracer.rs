@@ -521,7 +521,11 @@ impl Tracer {
         }
 
         log_failure(tid, "restoring a siginfo", self.signals.restore_siginfo(tid, pid));
-        if signal != libc::SIGCONT && State::of(tid).is_ok_and(|state| state.drops(signal)) {
+        // Reading the disposition is expensive, and Go preempts its threads with signals.
+        if restarts::may_be_disturbed(&ptrace::registers(tid)?)
+            && signal != libc::SIGCONT
+            && State::of(tid).is_ok_and(|state| state.drops(signal))
+        {
             // Another guest sent an ignored signal. The thread stopped for it only because it is traced.
             tracees.request_hidden_stop(tid);
             tracees.resume(tid, Resume::Run(0));

@@ -24,8 +24,11 @@ impl Fields {
     /// Returns all values of a key.
     pub fn values<'a>(&'a self, key: &str) -> impl Iterator<Item = &'a str> {
         // The kernel escapes newlines in the command name in `status`, so the name cannot imitate a key.
-        let value = move |line: &'a str| Some(line.strip_prefix(key)?.trim_start().strip_prefix(':')?.trim());
-        self.0.lines().filter_map(value)
+        self.0.match_indices(key).filter_map(|(start, key)| {
+            let (before, rest) = (&self.0[..start], &self.0[start + key.len()..]);
+            let value = rest.lines().next()?.trim_start().strip_prefix(':')?;
+            (before.is_empty() || before.ends_with('\n')).then(|| value.trim())
+        })
     }
 
     pub fn text(&self, key: &str) -> Option<&str> {
