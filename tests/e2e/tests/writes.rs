@@ -96,6 +96,8 @@ cases! {
     /// Home sees everything that a guest stores into a mapped file, even if the dirty data exceeds the
     /// write-behind limit.
     much_is_stored: Case::home_bash(script!("writes/much_is_stored.sh")).with_program("storing_much");
+    /// Six guests store at the same time, each between home's bytes of the same pages. Other guests, which map nothing, tell home.
+    many_mappings: Case::home_bash(script!("writes/many_mappings.sh")).tools(&["python3"]);
     /// `cp` and `tar` skip what `SEEK_DATA` calls a hole.
     stores_are_not_holes: Case::guest(
         r#"python3 -Sc 'import mmap, os

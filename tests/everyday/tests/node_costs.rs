@@ -101,11 +101,10 @@ fetches_little '/usr/bin/python3 -S link.py'
     );
 }
 
-/// The node sends a linker's mapped output file to home in whole pages. Sending only the changed bytes would
-/// take many small writes, because the zeros in object code look unchanged in a new file. The output
-/// resembles a symbol table; sparser stores are sent exactly, because another process may own the gaps.
+/// The zeros in a linker's output look unchanged in a new file, which leaves many small ranges to send home. The first
+/// half of this output resembles a symbol table. The second has fewer ranges, which are sent exactly.
 #[test]
-fn a_linkers_mapped_output_is_written_in_whole_pages() {
+fn a_linkers_mapped_output_takes_few_frames() {
     check(
         r#"
 cat >out.c <<END
@@ -116,7 +115,7 @@ int main(int count, char **names) {
     int file = open(names[1], O_RDWR | O_CREAT, 0644), size = 1 << 20;
     if (ftruncate(file, size)) return 1;
     char *out = mmap(0, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-    for (int at = 0; at < size; at += 24) out[at] = at % 251 + 1;
+    for (int at = 0; at < size; at += at < size / 2 ? 24 : 80) out[at] = at % 251 + 1;
 }
 END
 cc -o ld.test out.c
@@ -126,6 +125,52 @@ there ./ld.test remote
 (($(frames) - before < 1000))
 ./ld.test native
 cmp native remote
+"#,
+    );
+}
+
+/// cargo keeps a lock file open for reading and writing. Requests must wait for writeback only while a file is mapped.
+#[test]
+fn requests_are_not_held_after_a_mapping_has_ended() {
+    check(
+        r#"
+cat >m.py <<'END'
+import mmap, os, sys
+lock, out = open('lock', 'w+'), open('out', 'w+')
+out.truncate(1)
+memory = mmap.mmap(out.fileno(), 1)
+if sys.argv[1] == 'closed': memory.close(); out.close()
+for _ in range(100): os.mkdir('d'); os.rmdir('d')
+END
+there /usr/bin/python3 -S m.py closed
+(($(wakeups mapped) + 0 == 0))
+there /usr/bin/python3 -S m.py open
+(($(wakeups mapped) > 0))
+"#,
+    );
+}
+
+/// `go build` has a thread waiting for each compiler, and the compilers signal themselves. A signal must not make the tracer
+/// examine all those threads.
+#[test]
+fn signals_cost_the_tracer_nothing_per_waiting_thread() {
+    check(
+        r#"
+cat >s.py <<'END'
+import os, signal, threading
+signal.signal(signal.SIGURG, lambda *_: None)
+signal.alarm(1000)
+reader, writer = os.pipe()
+if (child := os.fork()) == 0: os.read(reader, 1); os._exit(0)
+for _ in range(60): threading.Thread(target=os.waitid, args=(os.P_PID, child, os.WEXITED | os.WNOWAIT)).start()
+for _ in range(2000): signal.raise_signal(signal.SIGURG)
+os.write(writer, b'x')
+END
+now_ms() { date +%s%3N; }
+start=$(now_ms) reads=$(count tracer syscr)
+there /usr/bin/python3 -S s.py
+# Polling makes at most 20 reads per millisecond.
+(($(count tracer syscr) - reads < 2000 * 10 + 20 * ($(now_ms) - start)))
 "#,
     );
 }

@@ -11,7 +11,7 @@ use afield_files::contents::Found;
 use afield_files::request::{Request, error_reply, header_of};
 use afield_files::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
 use afield_fuse::kernel_cache::Invalidation;
-use afield_link::contents::{Hash, hash};
+use afield_link::contents::Hash;
 use afield_link::deferred::Scope;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
@@ -266,6 +266,7 @@ impl Node {
         };
         let mut context = Context {
             caller: thread.map(caller),
+            copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
             ..Context::default()
         };
         let local_reply = local.and_then(|_| state.client.handle_local(&request));
@@ -478,9 +479,7 @@ impl State {
                     }
                 }
                 Event::Save(chunks) => self.disk.extend(chunks),
-                Event::SaveWritten(chunks) => self
-                    .disk
-                    .extend(chunks.into_iter().map(|it| (hash(&it), it.into()))),
+                Event::SaveWritten(chunks) => self.disk.extend(chunks.iter().map(|it| it.to_chunk())),
                 task => self.tasks.push_back(task),
             }
         }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest, write_flag};
 use afield_export::files::Tree;
 use afield_link::deferred::{assigned_id, is_deferred};
+use afield_link::write_ranges;
 use zerocopy::FromBytes;
 
 use crate::files::Store;
@@ -81,14 +82,10 @@ impl Salvage {
                 self.bytes += data.len();
                 let file = self.open(tree, header.inode)?;
                 let appends = write.flags & libc::O_APPEND as u32 != 0;
-                file.write_all_at(
-                    data,
-                    if appends {
-                        file.metadata()?.len()
-                    } else {
-                        write.offset
-                    },
-                )
+                for (offset, data) in write_ranges::decode(&write, data).map_err(io::Error::other)? {
+                    file.write_all_at(data, if appends { file.metadata()?.len() } else { offset })?;
+                }
+                Ok(())
             }
             _ => Ok(()),
         }

@@ -38,10 +38,10 @@ pub fn read(
     let opens = start_notifier(&server.supervisor.mount, notices)?;
     let (ended, end) = channel();
 
-    for _ in 0..READERS {
+    for index in 1..=READERS {
         let (turns, free) = (Arc::clone(&turns), Arc::clone(&free));
         let (server, endpoint, ended) = (Arc::clone(&server), Arc::clone(endpoint), ended.clone());
-        start("link", move || {
+        start(&format!("link {index}"), move || {
             let supervisor = &server.supervisor;
             while let Some(task) = turns.next(|frame| {
                 let taken = frame.map_err(SessionError::from);

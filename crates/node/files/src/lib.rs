@@ -41,6 +41,7 @@ mod write_behind;
 
 pub use caches::births::basic_status;
 pub use caches::holdings::ACCESS_ACL;
+pub use caches::written::Excerpt;
 pub use client::{
     Awaited, CallKind, Caller, Client, Context, Event, HomeReply, LocalReply, Question, StatCall, Status,
     Treatment,

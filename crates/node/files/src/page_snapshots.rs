@@ -78,6 +78,11 @@ impl PageSnapshots {
         self.files.contains_key(&inode)
     }
 
+    /// Returns the inodes for which snapshots are enabled.
+    pub fn inodes(&self) -> Vec<u64> {
+        self.files.keys().copied().collect()
+    }
+
     /// Returns the inode and byte range of a FUSE read whose data needs a snapshot. Snapshots are used to
     /// detect later stores through `mmap`. Returns `None` if the read bypasses the page cache or snapshots
     /// are not enabled for the file.
@@ -176,24 +181,56 @@ fn parts(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> 
     })
 }
 
+/// Returns each maximal range in which all bytes of two slices differ.
+fn differing_runs<'a>(before: &'a [u8], after: &'a [u8]) -> impl Iterator<Item = Range<usize>> + 'a {
+    const ONES: u64 = u64::MAX / 0xff;
+
+    // Returns the position of the next byte that `differs`, or else of the next equal one.
+    let find = move |mut at: usize, differs: bool| {
+        while let (Some(one), Some(other)) = (before[at..].first_chunk(), after[at..].first_chunk()) {
+            let bits = u64::from_le_bytes(*one) ^ u64::from_le_bytes(*other);
+            // In the second case, the lowest bit that is set lies in the first zero byte.
+            let found = if differs {
+                bits
+            } else {
+                bits.wrapping_sub(ONES) & !bits & ONES << 7
+            };
+            if found != 0 {
+                return at + (found.trailing_zeros() / u8::BITS) as usize;
+            }
+            at += size_of::<u64>();
+        }
+        (at..after.len())
+            .find(|&at| (before[at] != after[at]) == differs)
+            .unwrap_or(after.len())
+    };
+
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let start = find(end, true);
+        end = find(start, false);
+        (start < end).then_some(start..end)
+    })
+}
+
 /// Returns the ranges in which two slices of equal length differ. Nearby ranges are merged if there would be
 /// too many.
 fn differences(before: &[u8], after: &[u8]) -> Vec<Range<usize>> {
-    let mut places: Vec<Range<usize>> = Vec::new();
-    let changed = before.iter().zip(after).enumerate();
-    for (at, _) in changed.filter(|(_, (before, after))| before != after) {
-        match places.last_mut() {
-            Some(last) if last.end == at => last.end += 1,
-            _ => places.push(at..at + 1),
-        }
-    }
+    let mut runs = differing_runs(before, after);
+    let mut places: Vec<Range<usize>> = runs.by_ref().take(PARTS_MAX + 1).collect();
 
     // A new page that is being filled, as by a linker, would otherwise take dozens of small writes.
-    let mut gap = if before.iter().all(|&byte| byte == 0) {
-        PAGE_BYTES
-    } else {
-        3
-    };
+    if places.len() > PARTS_MAX && [0; PAGE_BYTES].starts_with(before) {
+        places.truncate(1);
+        places[0].end = after
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .map_or(0, |last| last + 1);
+        return places;
+    }
+
+    places.extend(runs);
+    let mut gap = 3;
     while places.len() > PARTS_MAX {
         let mut joined: Vec<Range<usize>> = Vec::new();
         for place in places {
@@ -265,6 +302,24 @@ mod tests {
         assert_eq!(ends(every(2)), [(0, 4095)]);
         assert!(every(17).len() <= PARTS_MAX);
         assert!(differences(&before, &before).is_empty());
+    }
+
+    #[test]
+    fn runs_are_exactly_the_differing_bytes() {
+        for seed in 0..2000 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let (before, share) = (
+                Vec::from_iter((0..random.usize(..70)).map(|_| random.u8(..))),
+                random.f32(),
+            );
+            let change = |byte: &u8| byte ^ u8::from(random.f32() < share) << random.u8(..8);
+            let after = Vec::from_iter(before.iter().map(change));
+
+            let runs = Vec::from_iter(differing_runs(&before, &after));
+            assert!(runs.is_sorted_by(|one, next| one.end < next.start), "seed {seed}");
+            let expected = (0..before.len()).filter(|&at| before[at] != after[at]);
+            assert!(runs.into_iter().flatten().eq(expected), "seed {seed}");
+        }
     }
 
     #[test]

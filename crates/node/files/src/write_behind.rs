@@ -117,8 +117,6 @@ pub struct WriteBehind {
     /// Number of asynchronous file writes that home has acknowledged. This is also the sequence number of the
     /// first write in `sent`.
     confirmed: u64,
-    /// Number of open files that allow shared writable mappings.
-    mappable: usize,
     /// Number of open files that were created without waiting for home.
     deferred: usize,
     /// The asynchronous writes sent since the last acknowledgement request, as `(bytes, count)`. When either
@@ -225,7 +223,6 @@ impl WriteBehind {
     /// executed them. `is_mappable` is true if the file is open read-write, which allows shared writable
     /// mappings.
     pub fn opened(&mut self, handle: u64, inode: u64, may: bool, is_mappable: bool, now: Instant) {
-        self.mappable += usize::from(is_mappable);
         let entry = self.inodes.entry(inode).or_default();
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
@@ -245,7 +242,6 @@ impl WriteBehind {
         let Some(file) = self.files.remove(&handle) else {
             return;
         };
-        self.mappable -= usize::from(file.is_mappable);
         self.deferred -= usize::from(handle & ASSIGNED != 0);
         if let Some(inode) = self.inodes.get_mut(&file.inode) {
             inode.files -= 1;
@@ -266,11 +262,6 @@ impl WriteBehind {
         self.inodes
             .get(&inode)
             .is_none_or(|inode| inode.last <= self.confirmed)
-    }
-
-    /// Returns whether any open file allows shared writable mappings.
-    pub fn has_mappable(&self) -> bool {
-        self.mappable > 0
     }
 
     /// Returns the inodes that guests have open read-write. Guests can modify these inodes through shared

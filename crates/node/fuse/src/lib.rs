@@ -2,6 +2,7 @@
 //!
 //! * [`connections`]: reads requests from the FUSE devices and writes replies.
 //! * [`turns`]: restores the kernel's order among requests that several threads have read.
+//! * [`rounds`]: lets threads share a flush.
 //! * [`write_coalescing`]: merges small consecutive writes.
 //! * [`owners`]: handles file owners that the guests' user namespace cannot represent.
 //! * [`grafts`]: adds the node's device and driver files to the tree that guests see.
@@ -14,6 +15,7 @@ pub mod kernel_cache;
 pub mod notifier;
 pub mod owners;
 pub mod revalidator;
+pub mod rounds;
 pub mod tables;
 pub mod turns;
 pub mod write_coalescing;

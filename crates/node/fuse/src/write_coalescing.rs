@@ -17,7 +17,7 @@ use afield_linux::lock;
 use zerocopy::FromBytes;
 
 /// Size of the headers that precede the data in a write request.
-const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();
+pub const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();
 
 /// Maximum interval between writes that are coalesced.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(1);

@@ -178,7 +178,7 @@ fn by_handler(
         Handler::QueueAccess => queue_access::access_queue(supervisor, call)?,
         Handler::Pipe => home_objects::use_pipe_buffers(supervisor, call)?,
         Handler::Program => home_objects::execute_descriptor(supervisor, call)?,
-        Handler::Readiness => home_objects::watch_readiness(supervisor, call)?,
+        Handler::Readiness => home_objects::watch_readiness(supervisor, call),
         Handler::Segment
             if arguments[0] as i32 != libc::IPC_PRIVATE && arguments[2] as i32 & libc::IPC_CREAT == 0 =>
         {

@@ -9,7 +9,8 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::mapped;
+use afield_mount::fs::mapped::{self, Backing};
+use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
 
 use super::control::{self, SIOCGIFCONF};
@@ -51,10 +52,7 @@ pub(crate) fn accept(
 }
 
 /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
-pub(crate) fn watch_readiness(
-    supervisor: &Arc<SupervisorState>,
-    call: &InterceptedCall,
-) -> Result<Verdict, Errno> {
+pub(crate) fn watch_readiness(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
     let (tid, arguments) = (call.tid, call.arguments);
     let number = arguments[2] as u32;
     if arguments[1] as i32 == libc::EPOLL_CTL_ADD
@@ -62,7 +60,7 @@ pub(crate) fn watch_readiness(
         && descriptors::is_plain_file(supervisor, tid, number)
         && !control::is_pollable_synthetic(tid, number)
     {
-        return Err(Errno::EPERM);
+        return Verdict::Answer(Answer::Result(Errno::EPERM.negated()));
     }
     let mut events = [0; 4];
     if memory::read(tid, arguments[3], &mut events).is_ok()
@@ -71,7 +69,7 @@ pub(crate) fn watch_readiness(
     {
         supervisor.mount.files.handles.want_edges(handle);
     }
-    Ok(EXECUTE)
+    EXECUTE
 }
 
 /// Handles `copy_file_range`, which is valid only for regular files.
@@ -164,11 +162,10 @@ pub(crate) fn map(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> 
         look_up(tid, number as u32).is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
     if is_writable {
         // Non-seekable objects were rejected above.
-        mapped::note(
-            &supervisor.mount,
-            call.pid,
-            home_handle(supervisor, tid, number as u32),
-        );
+        let object = home_handle(supervisor, tid, number as u32).map(Backing::Object);
+        let inode = || inode_of(&supervisor.mount, tid, &format!("fd/{}", number as u32)).map(Backing::Inode);
+        let file = object.or_else(inode).unwrap_or(Backing::Unknown);
+        mapped::note(&supervisor.mount, call.pid, file);
     }
     if let Some(verdict) = rendezvous::map_at_home(supervisor, call) {
         return verdict;

@@ -34,7 +34,7 @@ use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{InterceptedCall, Verdict, respond};
 use crate::receivers::Receivers;
-use crate::{SupervisorState, control, forward, handlers, paths, status};
+use crate::{SupervisorState, control, forward, handlers, home_objects, paths, status};
 
 /// Maximum number of threads for one listener.
 const THREADS_MAX: usize = 16;
@@ -86,6 +86,7 @@ impl SyscallSupervisor {
                         self.notified(&notification, |call| Ok(handler(&self.supervisor, &call)));
                     }
                     None => {
+                        self.flush_mappings(&notification);
                         let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
                         self.notified(&notification, |call| {
                             decide(&self.supervisor, &mut forwarder, call)
@@ -117,6 +118,22 @@ impl SyscallSupervisor {
         }
     }
 
+    /// Any process that observes a call must also see the guest's earlier stores to mapped files.
+    fn flush_mappings(self: &Arc<Self>, notification: &Notification) {
+        let mount = &self.supervisor.mount;
+        if mount.files.mapped.is_active()
+            && notification.number as u32 != nr::MMAP
+            && let Some(pid) = mount.guests.pid_of(notification.tid)
+            && !mount.guests.is_injected(pid)
+        {
+            // Calls that wait at the same time share a flush.
+            if self.listener.has_call() {
+                self.add_thread();
+            }
+            mapped::flush(mount, Some(pid));
+        }
+    }
+
     fn notified(
         self: &Arc<Self>,
         notification: &Notification,
@@ -136,10 +153,6 @@ impl SyscallSupervisor {
             return answer(Answer::Continue);
         }
 
-        // Any process that observes this call must also see the guest's earlier stores to mapped files.
-        if self.supervisor.mount.files.mapped.is_active() && notification.number as u32 != nr::MMAP {
-            mapped::flush(&self.supervisor.mount, Some(pid));
-        }
         let call = InterceptedCall {
             listener: &self.listener,
             notification,
@@ -166,6 +179,7 @@ impl SyscallSupervisor {
         let again = Box::new(move |_: &Arc<_>| {
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
+                syscalls.flush_mappings(&notification);
                 syscalls.notified(&notification, |call| {
                     decide(&syscalls.supervisor, &mut forwarder, call)
                 });
@@ -183,6 +197,7 @@ fn independent_handler(
     match syscalls::row(notification.number as u32)?.handler {
         _ if notification.arch != AUDIT_ARCH => None,
         Handler::Status => Some(status::status),
+        Handler::Readiness => Some(home_objects::watch_readiness),
         Handler::Duplicate => Some(control::duplicate),
         _ => None,
     }

@@ -21,8 +21,11 @@ use crate::frame::Frame;
 /// Maximum time for which a [scheduled](Coalescer::schedule) frame is held.
 const DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// Maximum total size of the held frames.
-const HELD_BYTES_MAX: usize = 128 << 10;
+/// The total size of held frames from which waiting for more saves nothing.
+const BATCH_BYTES: usize = 128 << 10;
+
+/// Maximum total size of the held frames. It lets each of several threads hold a large one, and release its locks before the write.
+const HELD_BYTES_MAX: usize = 16 << 20;
 
 static SENDING_TIME: LockTime = LockTime::new("sending file requests");
 
@@ -95,6 +98,10 @@ impl Coalescer {
         state.held_bytes = bytes;
         self.has_frames.store(true, Ordering::SeqCst);
         Ok(())
+    }
+
+    pub fn has_full_batch(&self) -> bool {
+        lock(&self.state).held_bytes >= BATCH_BYTES
     }
 
     /// Makes the background thread release the held frames shortly.

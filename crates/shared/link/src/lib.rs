@@ -8,6 +8,7 @@
 //! * [`shortcuts`]: the ways in which a node avoids round trips for files.
 //! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
+//! * [`write_ranges`]: the modified bytes of mapped pages.
 //! * [`identity`]: inode numbers, and paths that start at an open file.
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
@@ -68,6 +69,7 @@ pub mod stream;
 pub mod streams;
 pub mod upgrade;
 pub mod wire;
+pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 45;
+pub const PROTOCOL: u32 = 46;

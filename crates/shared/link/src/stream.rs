@@ -401,6 +401,11 @@ impl Writer {
         }
     }
 
+    /// Returns whether so much is held that it should be sent rather than scheduled.
+    pub fn has_full_batch(&self) -> bool {
+        self.shared.held.has_full_batch()
+    }
+
     /// Writes the held frames after a millisecond, or with the next other frame.
     pub fn schedule_held(&self) {
         self.shared.held.schedule();

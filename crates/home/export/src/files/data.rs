@@ -7,6 +7,8 @@ use afield_abi::fuse::{
     PollRequest, READ_LOCK_OWNER, ReadRequest, SYNC_DATA_ONLY, SeekReply, SeekRequest, SyncRequest,
     WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag,
 };
+use afield_link::write_ranges;
+use afield_linux::arch::PAGE_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, IoSlice, ReadWriteFlags};
@@ -57,28 +59,20 @@ pub(super) fn write(
 
     let data = request.data(record.size)?;
     let file = open_files.open_file(record.handle, request.header.inode)?;
-    // Writeback of a mapped page must never extend the file, even if it has been truncated.
-    let data = match record.write_flags & write_flag::CACHE != 0 {
-        true => clip_to_file_size(&file, data, record.offset)?,
-        false => {
-            check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
-            data
-        }
-    };
-
     let is_behind = record.write_flags & write_flag::BEHIND != 0;
     let asks = record.write_flags & write_flag::WANTS_REPLY != 0;
     let began = (asks || is_behind).then(write_behind::WriteTimer::now);
-    let mut count = match data.len() {
-        0 => 0,
-        _ => write_at(&file, data, record.offset, record.flags)?,
-    };
-    // With write-behind, the caller cannot retry a short write.
-    while is_behind && count < data.len() {
-        count += match write_at(&file, &data[count..], record.offset + count as u64, record.flags)? {
-            0 => return Err(Errno::IO),
-            more => more,
-        };
+
+    let mut size = record.size;
+    if record.write_flags & write_flag::CACHE != 0 {
+        write_back(&file, &record, data)?;
+    } else {
+        check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
+        // With write-behind, the caller cannot retry a short write.
+        match is_behind || data.is_empty() {
+            true => write_all_at(&file, data, record.offset, record.flags)?,
+            false => size = write_at(&file, data, record.offset, record.flags)? as u32,
+        }
     }
 
     let is_slow = began.is_some_and(|began| began.was_slow());
@@ -87,12 +81,7 @@ pub(super) fn write(
     }
     let is_ample = asks && !is_slow && write_behind::allows_write_behind(&file);
     reply.record(&WriteReply {
-        // Data discarded beyond the end of the file counts as written.
-        size: if count == data.len() {
-            record.size
-        } else {
-            count as u32
-        },
+        size,
         padding: if is_ample { WRITE_BEHIND_ALLOWED } else { 0 },
     });
     Ok(Outcome::Reply)
@@ -234,14 +223,33 @@ fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
     }
 }
 
-/// Clips `data` so that writing it at `offset` does not extend the file.
-fn clip_to_file_size<'a>(file: &OpenFile, data: &'a [u8], offset: u64) -> Result<&'a [u8]> {
-    let end = match file.handle.contents() {
-        Some(contents) => contents.size()?,
-        None => stat_descriptor(file)?.stx_size,
-    };
-    let length = end.saturating_sub(offset).min(data.len() as u64);
-    Ok(&data[..length as usize])
+/// Writes mapped pages back. That must never extend the file, even if it has been truncated.
+fn write_back(file: &OpenFile, record: &WriteRequest, data: &[u8]) -> Result<()> {
+    let (mut page, mut end) = (None, 0);
+    for (offset, data) in write_ranges::decode(record, data).map_err(|_| Errno::INVAL)? {
+        // Another process may truncate the file meanwhile.
+        if page.replace(offset / PAGE_BYTES) != page {
+            end = match file.handle.contents() {
+                Some(contents) => contents.size()?,
+                None => stat_descriptor(file)?.stx_size,
+            };
+        }
+
+        let length = end.saturating_sub(offset).min(data.len() as u64);
+        write_all_at(file, &data[..length as usize], offset, record.flags)?;
+    }
+    Ok(())
+}
+
+fn write_all_at(file: &OpenFile, data: &[u8], offset: u64, flags: u32) -> Result<()> {
+    let mut count = 0;
+    while count < data.len() {
+        count += match write_at(file, &data[count..], offset.saturating_add(count as u64), flags)? {
+            0 => return Err(Errno::IO),
+            more => more,
+        };
+    }
+    Ok(())
 }
 
 /// Reads until the requested size or end of file, because the node's kernel treats a short read as end of file.

@@ -163,7 +163,8 @@ pub(super) fn note_mapped(supervisor: &SupervisorState, pid: Pid, files: &[Inher
         };
 
         if flags as i32 & libc::O_ACCMODE == libc::O_RDWR {
-            mapped::note(&supervisor.mount, pid, handle);
+            let file = handle.map_or(mapped::Backing::Unknown, mapped::Backing::Object);
+            mapped::note(&supervisor.mount, pid, file);
         } else if let Some(handle) = handle {
             supervisor.mount.files.handles.set_mapper(handle, pid);
         }

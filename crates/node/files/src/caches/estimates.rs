@@ -3,10 +3,10 @@
 //! Home sets the times to match, except for the ctime, which only its kernel can set. Programs such as tar take a new ctime or
 //! a larger size for a change. So once a job has seen an estimate, it gets the same ctime and size until the inode does change.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use afield_abi::fuse::{Attributes, SetAttributesRequest, Statx, set_flag};
+use afield_fuse::tables::HashMap;
 use afield_linux::Pid;
 
 use super::births::basic_status;

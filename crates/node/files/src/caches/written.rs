@@ -9,9 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
+use afield_abi::fuse::ReplyHeader;
 use afield_fuse::tables::HashMap;
-use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, INLINE_BYTES_MAX};
+use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash};
+use zerocopy::IntoBytes;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -44,7 +47,7 @@ pub struct WrittenData {
 #[derive(Debug, Default)]
 struct File {
     /// By offset. They do not overlap.
-    extents: BTreeMap<u64, Vec<u8>>,
+    extents: BTreeMap<u64, Arc<Vec<u8>>>,
     /// Whether the rest of the file is zeros, rather than unknown.
     is_whole: bool,
     /// Whether the data may differ from home's. It is then good only for the content cache, which compares hashes.
@@ -56,12 +59,59 @@ struct File {
     written_at: u64,
 }
 
+/// A copy of a range of a file. It shares the file's extents, so the bytes can be copied without the client's lock.
+#[derive(Debug)]
+pub struct Excerpt {
+    range: Range<u64>,
+    /// The extents that overlap the range, last first.
+    extents: Vec<(u64, Arc<Vec<u8>>)>,
+}
+
+impl Excerpt {
+    pub fn size(&self) -> usize {
+        (self.range.end - self.range.start) as usize
+    }
+
+    /// Returns `prefix`, followed by the data.
+    fn join(&self, prefix: &[u8]) -> Vec<u8> {
+        let length = prefix.len() + self.size();
+        let mut bytes = Vec::with_capacity(length);
+        bytes.extend_from_slice(prefix);
+        for (start, data) in self.extents.iter().rev() {
+            bytes.resize(prefix.len() + start.saturating_sub(self.range.start) as usize, 0);
+            let data = &data[self.range.start.saturating_sub(*start) as usize..];
+            bytes.extend_from_slice(&data[..data.len().min(length - bytes.len())]);
+        }
+        bytes.resize(length, 0);
+        bytes
+    }
+
+    /// Builds the reply to a read of the range.
+    pub(crate) fn to_reply(&self, unique: u64) -> Vec<u8> {
+        let length = (size_of::<ReplyHeader>() + self.size()) as u32;
+        self.join(
+            ReplyHeader {
+                length,
+                error: 0,
+                unique,
+            }
+            .as_bytes(),
+        )
+    }
+
+    /// Returns the data with its hash.
+    pub fn to_chunk(&self) -> (Hash, Arc<[u8]>) {
+        let data = self.join(&[]);
+        (hash(&data), data.into())
+    }
+}
+
 impl File {
     /// Returns the extents that overlap `range`, last first.
-    fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = (u64, &[u8])> {
+    fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = (u64, &Arc<Vec<u8>>)> {
         let before_end = self.extents.range(..range.end).rev();
         before_end
-            .map(|(start, data)| (*start, &data[..]))
+            .map(|(start, data)| (*start, data))
             .take_while(move |(start, data)| start + data.len() as u64 > range.start)
     }
 
@@ -70,20 +120,15 @@ impl File {
         last.map_or(0, |(start, data)| start + data.len() as u64)
     }
 
-    fn read(&self, range: Range<u64>) -> Vec<u8> {
-        let mut bytes = vec![0; (range.end - range.start) as usize];
-        for (start, data) in self.overlapping(range.clone()) {
-            let data = &data[range.start.saturating_sub(start) as usize..];
-            let place = &mut bytes[start.saturating_sub(range.start) as usize..];
-            let length = data.len().min(place.len());
-            place[..length].copy_from_slice(&data[..length]);
-        }
-        bytes
+    fn read(&self, range: Range<u64>) -> Excerpt {
+        let share = |(start, data)| (start, Arc::clone(data));
+        let extents = self.overlapping(range.clone()).map(share).collect();
+        Excerpt { range, extents }
     }
 
     /// Returns the chunks that start in `range` and have any data. Home sends a small file with each open, and does not
     /// hash a very large one.
-    fn chunks(&self, range: Range<u64>) -> Vec<Vec<u8>> {
+    fn chunks(&self, range: Range<u64>) -> Vec<Excerpt> {
         let end = self.end();
         if end <= INLINE_BYTES_MAX as u64 || end > DATA_BYTES_MAX {
             return Vec::new();
@@ -93,22 +138,22 @@ impl File {
             .step_by(CHUNK_BYTES)
             .map(|start| start..end.min(start + CHUNK));
         chunks
-            .filter(|chunk| self.overlapping(chunk.clone()).next().is_some())
             .map(|chunk| self.read(chunk))
+            .filter(|chunk| !chunk.extents.is_empty())
             .collect()
     }
 
     fn insert(&mut self, start: u64, data: Vec<u8>) {
         if !data.is_empty() {
             self.bytes += OVERHEAD_BYTES + data.len();
-            self.extents.insert(start, data);
+            self.extents.insert(start, Arc::new(data));
         }
     }
 
     fn remove(&mut self, range: Range<u64>) {
         let starts: Vec<u64> = self.overlapping(range.clone()).map(|(start, _)| start).collect();
         for start in starts {
-            let mut data = self.extents.remove(&start).unwrap_or_default();
+            let mut data = Arc::unwrap_or_clone(self.extents.remove(&start).unwrap_or_default());
             self.bytes -= OVERHEAD_BYTES + data.len();
 
             let tail = data.split_off((range.end - start).min(data.len() as u64) as usize);
@@ -119,10 +164,32 @@ impl File {
         }
     }
 
+    /// Adds `data` directly after the last extent. The extents grow in size, so that none has to be reallocated.
+    fn append(&mut self, mut offset: u64, mut data: &[u8]) {
+        while let Some(mut last) = self.extents.last_entry() {
+            let extent = Arc::make_mut(last.get_mut());
+            let (part, rest) = data.split_at(data.len().min(extent.capacity() - extent.len()));
+            extent.extend_from_slice(part);
+            self.bytes += part.len();
+            if rest.is_empty() {
+                return;
+            }
+
+            (offset, data) = (offset + part.len() as u64, rest);
+            let capacity = data.len().max(2 * extent.len()).min(EXTENT_BYTES_MAX);
+            self.extents
+                .insert(offset, Arc::new(Vec::with_capacity(capacity)));
+            self.bytes += OVERHEAD_BYTES;
+        }
+    }
+
     fn write(&mut self, offset: u64, data: &[u8]) {
-        // Programs mostly overwrite a record or append one.
+        // Programs mostly append a record or overwrite one.
+        if offset > 0 && offset == self.end() {
+            return self.append(offset, data);
+        }
         if let Some((start, extent)) = self.extents.range_mut(..=offset).next_back()
-            && let Some(place) = extent
+            && let Some(place) = Arc::make_mut(extent)
                 .get_mut((offset - start) as usize..)
                 .and_then(|it| it.get_mut(..data.len()))
         {
@@ -134,7 +201,7 @@ impl File {
             && extent.len() + data.len() <= EXTENT_BYTES_MAX
         {
             self.bytes += data.len();
-            return extent.extend_from_slice(data);
+            return Arc::make_mut(extent).extend_from_slice(data);
         }
 
         for (start, part) in (offset..)
@@ -154,7 +221,10 @@ impl WrittenData {
         }
         self.remove(inode);
         self.files.insert(inode, File::default());
+        self.by_age.insert((self.ticks, inode));
+        let ticks = self.ticks;
         self.change(inode, |file| {
+            file.written_at = ticks;
             (file.is_whole, file.bytes) = (is_empty, OVERHEAD_BYTES);
             file.unsaved = is_empty.then_some(CHUNK);
         });
@@ -182,8 +252,8 @@ impl WrittenData {
         if file.written_at != self.ticks {
             self.by_age
                 .remove(&(std::mem::replace(&mut file.written_at, self.ticks), inode));
+            self.by_age.insert((self.ticks, inode));
         }
-        self.by_age.insert((self.ticks, inode));
 
         while self.bytes > BYTES_MAX
             && let Some(&(_, oldest)) = self.by_age.iter().find(|(_, other)| *other != inode)
@@ -224,22 +294,21 @@ impl WrittenData {
     pub fn known_part(&self, inode: u64, range: Range<u64>, size: Option<u64>) -> Option<Range<u64>> {
         let file = self.readable(inode)?;
         let range = range.start..range.end.min(size.unwrap_or(u64::MAX)).max(range.start);
-        let overlap =
-            |(start, data): (u64, &[u8])| (start + data.len() as u64).min(range.end) - start.max(range.start);
+        let overlap = |(start, data): (u64, &Arc<Vec<u8>>)| {
+            (start + data.len() as u64).min(range.end) - start.max(range.start)
+        };
         let is_covered =
             || file.overlapping(range.clone()).map(overlap).sum::<u64>() == range.end - range.start;
         (file.is_whole && size.is_some() || is_covered()).then_some(range.clone())
     }
 
     /// Reads a [known](Self::known_part) range.
-    pub fn read(&self, inode: u64, range: Range<u64>) -> Vec<u8> {
-        self.files
-            .get(&inode)
-            .map_or_else(Vec::new, |file| file.read(range))
+    pub fn read(&self, inode: u64, range: Range<u64>) -> Option<Excerpt> {
+        Some(self.files.get(&inode)?.read(range))
     }
 
     /// Returns the next chunks of an open file that are unlikely to change again.
-    pub fn settled_chunks(&mut self, inode: u64) -> Vec<Vec<u8>> {
+    pub fn settled_chunks(&mut self, inode: u64) -> Vec<Excerpt> {
         let Some(
             file @ &mut File {
                 unsaved: Some(start), ..
@@ -259,7 +328,7 @@ impl WrittenData {
     }
 
     /// Returns the remaining chunks of a file that its last writer has closed.
-    pub fn last_chunks(&mut self, inode: u64) -> Vec<Vec<u8>> {
+    pub fn last_chunks(&mut self, inode: u64) -> Vec<Excerpt> {
         let Some(
             file @ &mut File {
                 unsaved: Some(start), ..
@@ -343,7 +412,7 @@ mod tests {
                     written.known_part(7, start as u64..(start + length) as u64, Some(model.len() as u64));
                 let expected: Option<Vec<u8>> = expected.iter().copied().collect();
                 assert!(
-                    known.map(|range| written.read(7, range)) == expected,
+                    known.map(|range| written.read(7, range).unwrap().join(&[])) == expected,
                     "seed {seed}"
                 );
 
@@ -351,6 +420,7 @@ mod tests {
                     written.resize(7, start as u64);
                     model.resize(start, hole);
                 } else {
+                    let start = if random.bool() { model.len() } else { start };
                     written.write(7, start as u64, &vec![step; length]);
                     model.resize(model.len().max(start + length), hole);
                     model[start..start + length].fill(Some(step));
@@ -364,7 +434,7 @@ mod tests {
     #[test]
     fn each_chunk_of_a_large_file_is_saved_once() {
         let (mut written, mut saved) = (WrittenData::default(), Vec::new());
-        let describe = |chunk: Vec<u8>| (chunk[0], chunk.len());
+        let describe = |chunk: Excerpt| (chunk.join(&[])[0], chunk.size());
         let count = BYTES_MAX as u64 / CHUNK + 100;
         written.begin(7, true);
         for index in 0..count {

@@ -8,6 +8,7 @@ use afield_link::wire::WireError;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
 
+use crate::caches::written::Excerpt;
 use crate::contents::{Chunks, Digest, Load};
 use crate::table::Note;
 
@@ -56,6 +57,8 @@ pub struct Context {
     pub is_unshared: bool,
     /// The reply from that data, if the request reads it.
     pub retained_reply: Option<Vec<u8>>,
+    /// A copy of the request if it is a `WRITE`. It saves making one under the client's lock.
+    pub copy: Option<Vec<u8>>,
     /// If this is set, no prefetched reply is used.
     pub note: Option<Note>,
 
@@ -78,8 +81,8 @@ pub enum Event {
     Digest(Digest),
     /// Add these chunks to the disk cache.
     Save(Chunks),
-    /// Hash these chunks and add them to the disk cache, before the next request.
-    SaveWritten(Vec<Vec<u8>>),
+    /// Hash these chunks and add them to the disk cache. Later loads should find them.
+    SaveWritten(Vec<Excerpt>),
 }
 
 /// The treatment of the thread that receives a reply. A `Pid` is that thread's ID in the sandbox.

@@ -1,6 +1,7 @@
 //! Queues requests for home: those of the kernel, and the client's own that release what home holds for the node.
 
 use afield_abi::fuse::{BatchForgetRequest, ForgetOne, Opcode, ReleaseRequest, RequestHeader, release_flag};
+use afield_fuse::write_coalescing::WRITE_HEAD_BYTES;
 use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
@@ -23,6 +24,29 @@ pub fn for_home(request: &Request<'_>, pid: Pid) -> Vec<u8> {
     )
 }
 
+impl Exchange<'_, '_> {
+    /// Like [`for_home`], but uses the [copy](super::Context::copy) of a write.
+    pub fn for_home(&mut self) -> Vec<u8> {
+        let Some(mut copy) = self
+            .context
+            .copy
+            .take()
+            .filter(|copy| copy.len() >= WRITE_HEAD_BYTES)
+        else {
+            return for_home(&self.request, self.pid());
+        };
+
+        // The stages may have changed anything but the data.
+        let header = RequestHeader {
+            pid: self.pid(),
+            ..self.request.header
+        };
+        copy[..WRITE_HEAD_BYTES].copy_from_slice(&self.request.bytes[..WRITE_HEAD_BYTES]);
+        copy[..size_of::<RequestHeader>()].copy_from_slice(header.as_bytes());
+        copy
+    }
+}
+
 impl Client {
     /// Sends a [tracked](Self::track) request home, and awaits the reply.
     pub(super) fn forward(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
@@ -32,11 +56,7 @@ impl Client {
         );
         let mut forwarded = exchange.forwarded.take()?;
         forwarded.note = exchange.context.note.take();
-        self.send(
-            exchange.unique(),
-            forwarded,
-            for_home(&exchange.request, exchange.pid()),
-        );
+        self.send(exchange.unique(), forwarded, exchange.for_home());
         Some(Step::Taken)
     }
 

@@ -102,10 +102,6 @@ impl Client {
         self.write_behind.is_mappable(inode)
     }
 
-    pub fn has_mappable(&self) -> bool {
-        self.write_behind.has_mappable()
-    }
-
     pub fn mappable_inodes(&self) -> Vec<u64> {
         self.write_behind.mappable_inodes()
     }

@@ -8,7 +8,7 @@ use super::stages::{Exchange, Step};
 use super::{Client, Event};
 use crate::contents::{self, CachedRead, Chunks, Departure, Digest, Fetch, Load, LoadPurpose, Reader};
 use crate::read_ahead;
-use crate::request::{Request, data_reply};
+use crate::request::Request;
 use crate::table::{Entry, Forwarded, Purpose};
 
 impl Client {
@@ -22,9 +22,8 @@ impl Client {
         let data = self
             .caches
             .written
-            .read(inode, self.caches.written_range(inode, &read, self.now)?);
-        let reply = data_reply(exchange.unique(), &[&data]);
-        Some(self.answer_read(exchange, reply))
+            .read(inode, self.caches.written_range(inode, &read, self.now)?)?;
+        Some(self.answer_read(exchange, data.to_reply(exchange.unique())))
     }
 
     fn answer_read(&mut self, exchange: &Exchange<'_, '_>, reply: Vec<u8>) -> Step {

@@ -1,19 +1,20 @@
 //! The stages that change an open file.
 
 use afield_abi::fuse::{CopyRangeRequest, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_fuse::write_coalescing::WRITE_HEAD_BYTES;
 use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
+use afield_link::write_ranges;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::Client;
 use super::answers::answer_attributes;
 use super::opens::local_handle;
-use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use crate::attribute_changes::attributes_after;
 use crate::caches::touched::Modifications;
-use crate::request::{Request, encode};
+use crate::request::Request;
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
 
@@ -45,8 +46,8 @@ impl Client {
         self.forward(exchange)
     }
 
-    fn send_behind(&mut self, exchange: &Exchange<'_, '_>) {
-        let request = for_home(&exchange.request, exchange.pid());
+    fn send_behind(&mut self, exchange: &mut Exchange<'_, '_>) {
+        let request = exchange.for_home();
         self.send_change(
             request,
             self.deferring_caller(exchange),
@@ -83,18 +84,22 @@ impl Client {
         }
         self.keep_data(&exchange.request);
         self.clock.skip(self.caches.changes);
-        for range in ranges {
+        if !ranges.is_empty() {
+            let size = write_ranges::size(&ranges) as u32;
             let header = RequestHeader {
+                length: WRITE_HEAD_BYTES as u32 + size,
                 unique: self.table.new_id(),
                 pid: Pid::NONE,
                 ..header
             };
             let record = WriteRequest {
-                offset: record.offset + range.start as u64,
-                size: range.len() as u32,
+                size,
+                write_flags: record.write_flags | write_flag::RANGES,
                 ..record
             };
-            let mut part = encode(header, &[record.as_bytes(), &data[range]]);
+            let mut part = [header.as_bytes(), record.as_bytes()].concat();
+            write_ranges::append(&mut part, data, &ranges);
+
             let completion = self.write_behind.write(&mut Request::parse(&mut part)?, self.now);
             debug_assert!(
                 matches!(completion, Ok(Some(WriteCompletion::Answer(_)))),

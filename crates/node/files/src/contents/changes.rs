@@ -9,11 +9,10 @@ use afield_abi::fuse::{
     Opcode, OpenReply, OpenRequest, ReleaseRequest, SetAttributesRequest, WriteRequest, open_reply_flag,
     set_flag,
 };
-use afield_link::contents::hash;
 use zerocopy::FromBytes;
 
 use super::Contents;
-use crate::caches::written::WrittenData;
+use crate::caches::written::{Excerpt, WrittenData};
 use crate::request::Request;
 
 /// File size above which the next `open` of a newly written file must go to home.
@@ -26,7 +25,7 @@ const REOPEN_BYTES_MIN: u64 = 256 << 10;
 #[derive(Debug, Default)]
 pub struct Noted {
     /// Written chunks for the disk cache.
-    pub chunks: Vec<Vec<u8>>,
+    pub chunks: Vec<Excerpt>,
     /// Whether the file's next `open` must go to home.
     pub wants_reopen: bool,
 }
@@ -87,7 +86,8 @@ impl Contents {
 
         if !self.is_storable {
             for chunk in noted.chunks.drain(..) {
-                self.pool.add(hash(&chunk), chunk.into());
+                let (hash, data) = chunk.to_chunk();
+                self.pool.add(hash, data);
             }
         }
         noted

@@ -11,7 +11,7 @@ use afield_meter::LockTime;
 
 use super::{HANDLE, RESERVED_BITS, Request};
 
-const LANES: usize = 16;
+pub const LANES: usize = 16;
 
 macro_rules! lane_times {
     ($($number:literal)*) => { [$(LockTime::new(concat!("file requests in lane ", $number))),*] };

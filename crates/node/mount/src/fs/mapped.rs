@@ -5,9 +5,9 @@
 //! writeback. So while a writable shared mapping may exist, the node forces writeback with `syncfs`. The
 //! sandbox's init makes that call, because the FUSE server must hold no file open in the sandbox's root.
 //!
-//! Forwarded system calls and most FUSE requests wait for the flush. FUSE requests wait on a separate thread,
-//! because the FUSE server's thread must stay free to serve the writeback. Two kinds of FUSE request do not
-//! wait:
+//! Forwarded system calls and most FUSE requests wait for the flush. All that arrive during one flush share the
+//! next. FUSE requests wait on a separate thread for each [lane](super::lanes), because the readers must stay
+//! free to serve the writeback. Two kinds of FUSE request do not wait:
 //!
 //! - Requests that have no visible effect.
 //! - Changes to files that may be mapped. These can block writeback until they are answered, so waiting could
@@ -15,15 +15,17 @@
 //!
 //! Writeback never extends a file: home discards the part of a page that lies beyond the file's current end.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use afield_abi::fuse::{InterruptRequest, Opcode, OpenRequest, WriteRequest, write_flag};
+use afield_fuse::rounds::Rounds;
 use afield_linux::Pid;
 use tracing::{debug, warn};
 
-use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, lock};
+use super::lanes::LANES;
+use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, complete, lock, serve_one};
 use crate::fs::delivery::Delivery;
 use crate::session::{self, Shared};
 
@@ -34,25 +36,38 @@ const DRAIN_ROUNDS_MAX: usize = 256;
 /// Holds back FUSE requests until dirty mapped pages have been sent home.
 #[derive(Debug, Default)]
 pub struct MappingBarrier {
-    /// True if a guest may have a writable `MAP_SHARED` mapping of a file at home, and so may have dirty
-    /// pages that home has not seen.
+    /// Whether any file has page snapshots, which means that it may have dirty pages. Modified only under the
+    /// client's lock.
     active: AtomicBool,
     held: Mutex<Held>,
-    /// Wakes the thread that sends dirty mapped pages home. Signalled when a FUSE request is added to `held`
-    /// to wait for those pages.
-    more: Condvar,
+    /// Wakes the thread of each of [`Held::queues`].
+    more: [Condvar; LANES],
+    flushes: Rounds,
 }
 
 #[derive(Debug, Default)]
 struct Held {
-    /// The raw FUSE requests that wait for dirty mapped pages to be sent home, in order of arrival.
-    requests: Vec<Vec<u8>>,
-    /// The IDs of the FUSE requests that wait for writeback of mapped pages. This includes requests already
-    /// taken from `requests` but not yet served.
-    uniques: HashSet<u64>,
-    /// True once the flush thread has been started. That thread sends dirty mapped pages home, then serves
-    /// the FUSE requests that were waiting for the flush.
-    is_served: bool,
+    /// The requests that wait for a flush, in order of arrival. A queue exists once its thread has started.
+    queues: [Option<Vec<HeldRequest>>; LANES],
+    /// The queue of each request that has not been served, by its ID.
+    places: HashMap<u64, usize>,
+}
+
+#[derive(Debug)]
+struct HeldRequest {
+    bytes: Vec<u8>,
+    lane: Option<usize>,
+}
+
+/// The file of a new mapping.
+#[derive(Debug, Clone, Copy)]
+pub enum Backing {
+    /// An open file that the guest got from a process at home.
+    Object(u64),
+    /// An inode of home's tree.
+    Inode(u64),
+    /// Any file of home's tree that guests have open for reading and writing.
+    Unknown,
 }
 
 impl MappingBarrier {
@@ -61,41 +76,51 @@ impl MappingBarrier {
         self.active.load(Ordering::SeqCst)
     }
 
-    /// Records that guests can no longer have writable `MAP_SHARED` mappings of home's files. FUSE requests
-    /// therefore need not wait for dirty pages to be sent home.
-    pub fn end(&self) {
-        self.active.store(false, Ordering::SeqCst);
-    }
-
     /// Delays a FUSE request until guests' dirty mapped pages have been sent home. This is needed only if
     /// such pages may exist and other processes can observe the request's effect. Returns true if the request
     /// was delayed.
-    pub fn hold(&self, shared: &Shared, request: &Request<'_>) -> bool {
-        let mut held = lock(&self.held);
-        // While any request is held, later ones queue behind it.
-        if !self.is_active() && held.uniques.is_empty() || !held.is_served {
+    pub fn hold(&self, shared: &Arc<Shared>, request: &Request<'_>, lane: Option<usize>) -> bool {
+        let Some(place) = self.place_of(shared, request, lane) else {
             return false;
-        }
-        let holds = match request.opcode {
-            Opcode::Interrupt => request
-                .record::<InterruptRequest>()
-                .is_ok_and(|interrupt| held.uniques.contains(&interrupt.unique)),
-            _ => is_externally_visible(shared, request),
         };
-        if holds {
-            held.uniques.insert(request.header.unique);
-            held.requests.push(request.bytes.to_vec());
-            self.more.notify_one();
+
+        let bytes = request.bytes.to_vec();
+        let mut held = lock(&self.held);
+        if held.queues[place].is_none() {
+            let (name, shared) = (format!("mapped {place}"), Arc::clone(shared));
+            if let Err(error) = session::start(&name, move || serve(&shared, place)) {
+                warn!("cannot defer requests during writeback of mapped files: {error}");
+                return false;
+            }
         }
-        holds
+
+        held.places.insert(request.header.unique, place);
+        held.queues[place]
+            .get_or_insert_default()
+            .push(HeldRequest { bytes, lane });
+        drop(held);
+        self.more[place].notify_one();
+        true
     }
 
-    fn wait(&self) -> Vec<Vec<u8>> {
-        let mut held = lock(&self.held);
-        while held.requests.is_empty() {
-            held = self.more.wait(held).unwrap_or_else(PoisonError::into_inner);
+    /// Returns the queue in which `request` must wait, if any.
+    fn place_of(&self, shared: &Shared, request: &Request<'_>, lane: Option<usize>) -> Option<usize> {
+        if request.opcode == Opcode::Interrupt {
+            let InterruptRequest { unique } = request.record().ok()?;
+            return lock(&self.held).places.get(&unique).copied();
         }
-        std::mem::take(&mut held.requests)
+
+        // A request must not overtake a held one of its lane.
+        let place = lane.unwrap_or(0);
+        let is_holding = self.is_active() || lock(&self.held).places.values().any(|other| *other == place);
+        (is_holding && is_externally_visible(shared, request)).then_some(place)
+    }
+
+    fn wait(&self, place: usize) -> Vec<HeldRequest> {
+        let is_empty = |held: &mut Held| held.queues[place].as_ref().is_none_or(Vec::is_empty);
+        let waited = self.more[place].wait_while(lock(&self.held), is_empty);
+        let mut held = waited.unwrap_or_else(PoisonError::into_inner);
+        held.queues[place].replace(Vec::new()).unwrap_or_default()
     }
 }
 
@@ -117,7 +142,7 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
             return false;
         }
         let of_pages = match request.opcode {
-            Opcode::Read => shared.files.home.client().snapshots.filling(request).is_some(),
+            Opcode::Read => shared.files.home.cached().snapshots.filling(request).is_some(),
             Opcode::Write | Opcode::SetAttributes | Opcode::Allocate => {
                 shared.files.home.cached().snapshots.has(header.inode)
             }
@@ -159,53 +184,54 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     }
 }
 
-/// Starts tracking dirty pages for a new writable `MAP_SHARED` mapping of guest `pid`. If the guest got the
-/// descriptor from a process at home, `object` is the open file's handle. If the guest opened the file by
-/// path, `object` is `None`.
-pub fn note(shared: &Arc<Shared>, pid: Pid, object: Option<u64>) {
-    let mapped = &shared.files.mapped;
-    if let Some(handle) = object {
-        shared.files.handles.map(handle, pid);
-    } else if !shared.files.home.cached().has_mappable() {
-        // The file is not in home's tree.
+/// Starts tracking dirty pages for a new writable `MAP_SHARED` mapping of guest `pid`.
+pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) {
+    let files = &shared.files;
+    if let Backing::Object(handle) = file {
+        files.handles.set_mapper(handle, pid);
+    }
+
+    let mut client = files.home.client();
+    let inodes = match file {
+        Backing::Object(handle) => vec![HANDLE | handle],
+        Backing::Inode(inode) if client.is_mappable(inode) => vec![inode],
+        _ => client.mappable_inodes(),
+    };
+    let new = client.snapshots.begin(inodes);
+    if new.is_empty() {
+        return;
+    }
+    files.mapped.active.store(true, Ordering::SeqCst);
+    drop(client);
+
+    // Have the pages reread, so that they are snapshotted before the first store.
+    Delivery::begin(shared).invalidate_pages(new);
+}
+
+/// Handles the release of an open file. If no other one of `inode` can be mapped for writing, stops tracking its pages.
+pub(super) fn released(shared: &Shared, inode: u64) {
+    let files = &shared.files;
+    if !files.mapped.is_active() {
         return;
     }
 
-    let mut held = lock(&mapped.held);
-    if !held.is_served {
-        let serving = Arc::clone(shared);
-        match session::start("mapped", move || serve(&serving)) {
-            Ok(()) => held.is_served = true,
-            Err(error) => warn!("cannot defer requests during writeback of mapped files: {error}"),
-        }
+    let mut client = files.home.client();
+    if !client.is_mappable(inode) {
+        client.snapshots.end(inode);
+        let is_active = !client.snapshots.inodes().is_empty();
+        files.mapped.active.store(is_active, Ordering::SeqCst);
     }
-    mapped.active.store(true, Ordering::SeqCst);
-    drop(held);
-
-    // Have the pages reread, so that they are snapshotted before the first store.
-    let inodes = inodes(shared);
-    let new = shared.files.home.client().snapshots.begin(inodes);
-    if !new.is_empty() {
-        Delivery::begin(shared).invalidate_pages(new);
-    }
-}
-
-/// Returns the inodes that may have dirty mapped pages.
-fn inodes(shared: &Shared) -> Vec<u64> {
-    let mut inodes = shared.files.home.cached().mappable_inodes();
-    inodes.extend(shared.files.handles.mapped.inodes());
-    inodes
 }
 
 /// Sends all dirty mapped pages home before process `pid` does something that other processes can observe.
 /// Must not be called on the FUSE server thread.
 pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
-    write_out(shared);
+    shared.files.mapped.flushes.join(|| write_out(shared));
     shared.files.handles.mapped.await_others(pid);
 }
 
 fn write_out(shared: &Arc<Shared>) {
-    let inodes = inodes(shared);
+    let inodes = shared.files.home.cached().snapshots.inodes();
     let connections = shared.files.home.cached().connections_of(&inodes);
     if let Err(error) = shared.session.write_out(connections) {
         return debug!("mapped files are not written out: {error}");
@@ -220,26 +246,22 @@ fn write_out(shared: &Arc<Shared>) {
     }
 }
 
-fn serve(shared: &Arc<Shared>) {
+fn serve(shared: &Arc<Shared>, place: usize) {
     let mapped = &shared.files.mapped;
     loop {
-        let mut batch = mapped.wait();
+        let batch = mapped.wait(place);
         flush(shared, None);
-        shared.files.lanes.run(None, || {
-            for bytes in &mut batch {
-                super::serve_held(shared, bytes);
-            }
-            let mut held = lock(&mapped.held);
-            // Requests held in the meantime remain pending.
-            held.uniques = held
-                .requests
-                .iter()
-                .filter_map(|bytes| unique_of(bytes))
-                .collect();
-        });
-    }
-}
 
-fn unique_of(bytes: &[u8]) -> Option<u64> {
-    super::header_of(bytes).map(|header| header.unique)
+        for HeldRequest { mut bytes, lane } in batch {
+            let Some(request) = Request::parse(&mut bytes) else {
+                continue;
+            };
+            let (opcode, unique) = (request.opcode, request.header.unique);
+            let outcome = shared.files.lanes.run(lane, || {
+                lock(&mapped.held).places.remove(&unique);
+                serve_one(shared, request)
+            });
+            complete(shared, (opcode, unique), outcome);
+        }
+    }
 }

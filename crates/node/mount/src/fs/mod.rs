@@ -235,20 +235,6 @@ impl Files {
         }
     }
 
-    /// Stops tracking the dirty pages of `inode`. Called when guests can no longer have a shared
-    /// writable mapping of the file.
-    fn unmapped(&self, inode: u64) {
-        self.handles.mapped.end(inode);
-        if !self.mapped.is_active() {
-            return;
-        }
-        self.home.client().snapshots.end(inode);
-        let has_mappable = self.home.cached().has_mappable();
-        if !has_mappable && !self.handles.mapped.has_any() {
-            self.mapped.end();
-        }
-    }
-
     /// Returns the inode that the pending FUSE request `unique` pages in or writes back. Returns `None`
     /// unless the request is paging I/O on a memory-mapped file that a deputy holds open.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
@@ -315,21 +301,13 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
     contents::start(shared)
 }
 
-/// Serves a deferred FUSE request, such as one that had to wait until dirty pages were sent home. The caller
-/// must hold all lanes.
-fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    if let Some(request) = Request::parse(bytes) {
-        complete(
-            shared,
-            (request.opcode, request.header.unique),
-            serve_one(shared, request),
-        );
-    }
-}
-
 /// Serves a FUSE request that was postponed earlier.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
-    shared.files.lanes.run(None, || serve_held(shared, bytes));
+    if let Some(request) = Request::parse(bytes) {
+        let (opcode, unique) = (request.opcode, request.header.unique);
+        let outcome = shared.files.lanes.run(None, || serve_one(shared, request));
+        complete(shared, (opcode, unique), outcome);
+    }
 }
 
 /// Makes the system calls that serving a request has left. They need no turn.
@@ -342,7 +320,7 @@ fn complete(shared: &Arc<Shared>, (opcode, unique): (Opcode, u64), outcome: Resu
         Access | Open | OpenDirectory | Read | SetLock | SetLockWait => true,
         _ => matches!(outcome, Ok(Outcome::Later)),
     };
-    match is_awaited {
+    match is_awaited || shared.writer.has_full_batch() {
         true => home::send_held(shared),
         false => shared.writer.schedule_held(),
     }

@@ -63,10 +63,15 @@ impl Readers {
     }
 }
 
+/// Returns the number of readers on this machine.
+pub(super) fn count() -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    (cpus / CPUS_PER_READER).clamp(*READERS.start(), *READERS.end())
+}
+
 /// Starts the threads, which run until the file system is unmounted.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
-    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let count = (cpus / CPUS_PER_READER).clamp(*READERS.start(), *READERS.end());
+    let count = count();
     shared
         .files
         .readers
@@ -179,9 +184,9 @@ fn serve_request(
     };
     let Some(ticket) = ticket else { return Ok(()) };
 
-    let lane = lane_of(&request).filter(|_| is_plain && !files.mapped.is_active());
+    let lane = lane_of(&request).filter(|_| is_plain);
     ticket.wait(header.unique, lane);
-    let serve = || (!files.mapped.hold(shared, &request)).then(|| serve_one(shared, request));
+    let serve = || (!files.mapped.hold(shared, &request, lane)).then(|| serve_one(shared, request));
     let outcome = files.lanes.run(lane, serve);
     drop(ticket);
 

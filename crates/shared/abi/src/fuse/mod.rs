@@ -399,6 +399,8 @@ pub mod write_flag {
     /// These writes carry no file handle. Home replies only to the last one, which is empty and ends the
     /// upload.
     pub const SPILL: u32 = 1 << 27;
+    /// The data of this [writeback](CACHE) is a list of ranges, in the format of `afield_link::write_ranges`.
+    pub const RANGES: u32 = 1 << 26;
 }
 
 /// Bit of [`WriteReply::padding`] with which home allows [write-behind](write_flag::BEHIND) for later writes

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `contents` (several) | load chunks from the disk cache, or data from identical files that the node has installed or mounted |
 //! | `cache writer` | hashes received data |
+//! | `written data` | hashes what guests have written |
 //! | `disk` | writes chunks to the disk cache |
 
 mod queue;
@@ -14,8 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use afield_files::Excerpt;
 use afield_files::contents::{Chunks, Digest, Found, Load};
-use afield_link::contents::{Hash, hash};
+use afield_link::contents::Hash;
 use afield_store::Store;
 use tracing::warn;
 
@@ -24,14 +26,14 @@ use super::home::{Sending, step};
 use super::lock;
 use crate::session::{self, Shared};
 
-/// Number of threads that read from the disk cache.
-const READERS: usize = 2;
-
-/// Their number if they also read from a shared file system, whose latency is higher.
+/// Number of threads that load chunks if they also read from a shared file system, whose latency is high.
 const DIRECT_READERS: usize = 16;
 
 /// Maximum number of bytes that wait to be written to the disk cache. Data that does not fit is not cached.
 const UNSAVED_BYTES_MAX: usize = 64 << 20;
+
+/// Maximum time for which a load waits until written chunks are hashed. It then asks home.
+const HASHING_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait at exit for writes to the disk cache. A working disk finishes much sooner.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
@@ -43,6 +45,7 @@ pub struct DiskCache {
     /// The file client bounds these two.
     loads: Queue<Load>,
     digests: Queue<Digest>,
+    written: Queue<Vec<Excerpt>>,
     writes: Queue<Chunks>,
     /// The chunks in `writes`. Loads find them here until they are on disk.
     unsaved: Mutex<HashMap<Hash, Arc<[u8]>>>,
@@ -56,6 +59,7 @@ impl DiskCache {
             store,
             loads: Queue::default(),
             digests: Queue::default(),
+            written: Queue::default(),
             writes: Queue::default(),
             unsaved: Mutex::default(),
             is_full: AtomicBool::new(false),
@@ -80,14 +84,33 @@ impl DiskCache {
         }
     }
 
-    /// Hashes on the calling thread, so that an immediate read finds the chunks.
-    pub(super) fn save_written(&self, chunks: Vec<Vec<u8>>) {
-        self.save(
-            chunks
-                .into_iter()
-                .map(|chunk| (hash(&chunk), chunk.into()))
-                .collect(),
-        );
+    /// Queues written chunks for hashing, unless too many wait.
+    pub(super) fn save_written(&self, chunks: Vec<Excerpt>) {
+        if self.written.weight() < UNSAVED_BYTES_MAX {
+            let bytes = chunks.iter().map(Excerpt::size).sum();
+            self.written.push(chunks, bytes);
+        }
+    }
+
+    fn hash_written(&self, chunks: &[Excerpt]) {
+        self.save(chunks.iter().map(Excerpt::to_chunk).collect());
+    }
+
+    /// Looks for the chunks of `load`, also among those that guests have just written.
+    fn load_chunks(&self, load: &mut Load) {
+        let is_hashing = self.written.is_busy();
+        self.find(load);
+
+        if is_hashing
+            && load
+                .chunks
+                .iter()
+                .any(|chunk| matches!(chunk.found, Found::Nothing))
+        {
+            let until = Instant::now() + HASHING_TIME_MAX;
+            self.written.finish(until, |chunks| self.hash_written(&chunks));
+            self.find(load);
+        }
     }
 
     /// Tries every chunk even after a miss, so that corrupt ones are removed now and replaced by the fetch.
@@ -151,13 +174,14 @@ impl DiskCache {
 
     /// Returns whether any file data has yet to reach the disk.
     pub fn is_busy(&self) -> bool {
-        self.digests.is_busy() || self.writes.is_busy()
+        self.digests.is_busy() || self.written.is_busy() || self.writes.is_busy()
     }
 
     /// Writes all queued chunks to the disk. Gives up after `FINISH_TIME_MAX`. Call before exiting.
     pub fn finish(&self, shared: &Arc<Shared>) {
         let until = Instant::now() + FINISH_TIME_MAX;
         self.digests.finish(until, |digest| run_digest(shared, digest));
+        self.written.finish(until, |chunks| self.hash_written(&chunks));
         self.writes.finish(until, |chunks| self.write(shared, &chunks));
     }
 }
@@ -175,7 +199,7 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let readers = if disk.store.direct.is_enabled() {
         DIRECT_READERS
     } else {
-        READERS
+        super::readers::count()
     };
     let start = |name: &str, body: fn(&Arc<Shared>, &DiskCache)| {
         let shared = Arc::clone(shared);
@@ -184,16 +208,19 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
         })
     };
 
-    for _ in 0..readers {
-        start("contents", |shared, disk| {
+    for index in 1..=readers {
+        start(&format!("contents {index}"), |shared, disk| {
             disk.loads.serve(|mut load| {
-                disk.find(&mut load);
+                disk.load_chunks(&mut load);
                 step(shared, Sending::Now, |client| client.handle_loaded(&load));
             })
         })?;
     }
     start("cache writer", |shared, disk| {
         disk.digests.serve(|digest| run_digest(shared, digest))
+    })?;
+    start("written data", |_, disk| {
+        disk.written.serve(|chunks| disk.hash_written(&chunks))
     })?;
     // At a low priority, this thread would starve during a build, and its queue would overflow.
     start("disk", |shared, disk| {

@@ -5,7 +5,7 @@
 //! Guests' stores are sent home before any operation that could reveal them ([`crate::fs::mapped`]), and only
 //! the modified bytes are sent ([`afield_files::page_snapshots`]).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -48,8 +48,6 @@ pub struct MappedObjects {
     /// True if the kernel may have cached pages of a memory-mapped file listed in `filled`. This flag can be
     /// read without locking `filled`.
     any: AtomicBool,
-    /// The inodes with shared writable mappings.
-    stored: Mutex<HashSet<u64>>,
     /// For each open file at home, by handle, the pids of the guests that have closed it but still have it
     /// mapped.
     kept: Mutex<HashMap<u64, Vec<Pid>>>,
@@ -60,15 +58,9 @@ pub struct MappedObjects {
 }
 
 impl MappedObjects {
-    /// Records that a file has a shared writable mapping.
-    pub fn begin(&self, inode: u64) {
-        lock(&self.stored).insert(inode);
-    }
-
     /// Stops tracking the mapped pages of `inode`. Called when guests can no longer have the file
     /// memory-mapped.
     pub fn end(&self, inode: u64) {
-        lock(&self.stored).remove(&inode);
         lock(&self.filled).remove(&inode);
     }
 
@@ -90,16 +82,6 @@ impl MappedObjects {
     /// close it.
     pub(super) fn keepers(&self, handle: u64) -> Vec<Pid> {
         lock(&self.kept).remove(&handle).unwrap_or_default()
-    }
-
-    /// Returns the inodes with shared writable mappings.
-    pub fn inodes(&self) -> Vec<u64> {
-        lock(&self.stored).iter().copied().collect()
-    }
-
-    /// Returns whether any file has a shared writable mapping.
-    pub fn has_any(&self) -> bool {
-        !lock(&self.stored).is_empty()
     }
 
     /// Records that the node's page cache holds pages of the memory-mapped `inode`.

@@ -105,7 +105,8 @@ fn release_handle(shared: &Shared, handle: u64) {
     {
         debug!("closing object {handle}: {errno}");
     }
-    shared.files.unmapped(HANDLE | handle);
+    handles.mapped.end(HANDLE | handle);
+    crate::fs::mapped::released(shared, HANDLE | handle);
     for pid in handles.mapped.keepers(handle) {
         if let Err(errno) = Operation::new(HandleOp::Close, handle).send(shared, pid, 0) {
             debug!("closing object {handle}: {errno}");

@@ -249,14 +249,7 @@ impl Handles {
         })
     }
 
-    /// Records that guest `pid` is creating a shared writable mapping of the open file `handle` at home. That
-    /// guest's deputy will write back the dirty pages.
-    pub fn map(&self, handle: u64, pid: Pid) {
-        self.set_mapper(handle, pid);
-        self.mapped.begin(HANDLE | handle);
-    }
-
-    /// Records that guest `pid` maps the open file `handle` at home, so that its deputy can supply the pages.
+    /// Records that guest `pid` maps the open file `handle` at home, so that its deputy can read and write the pages.
     pub fn set_mapper(&self, handle: u64, pid: Pid) {
         self.change(handle, |known| known.mapper = pid);
     }

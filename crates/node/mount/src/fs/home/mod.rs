@@ -34,7 +34,7 @@ use super::call_kind::call_kind;
 use super::connections::Connections;
 use super::deferred::{self, Inspection};
 use super::owners::{IdMap, Ids, Owner};
-use super::{Driver, Outcome, Request, data_reply, dev, lock, proc};
+use super::{Driver, Outcome, Request, data_reply, dev, lock, mapped, proc};
 use crate::session::Shared;
 
 /// The FUSE driver for home's file tree.
@@ -229,6 +229,7 @@ impl Driver for Home {
             caller,
             is_mounter: files.mount_points.is_mounter(header.pid),
             is_building: files.mount_points.is_building(),
+            copy: (request.opcode == Opcode::Write).then(|| request.bytes.to_vec()),
             ..Context::default()
         };
         if let Some(outcome) = self.present(shared, &mut request, tid, &mut context)? {
@@ -248,9 +249,7 @@ impl Driver for Home {
 
         if let (Opcode::Release, Ok(ReleaseRequest { handle, .. })) = (request.opcode, request.record()) {
             files.proc.released(handle);
-            if !self.cached().is_mappable(header.inode) {
-                files.unmapped(header.inode);
-            }
+            mapped::released(shared, header.inode);
         }
         Ok(outcome)
     }

@@ -29,6 +29,7 @@ use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
+use afield_link::write_ranges;
 use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -502,20 +503,18 @@ impl Retained {
             return Err(Errno::NOSPC.into());
         }
         let size = self.data.metadata()?.len();
-        let (offset, length) = if record.write_flags & write_flag::CACHE != 0 {
-            // Writeback of a mapped page never extends the file.
-            (
-                record.offset,
-                data.len().min(size.saturating_sub(record.offset) as usize),
-            )
-        } else if record.flags & libc::O_APPEND as u32 != 0 {
-            (size, data.len())
-        } else {
-            (record.offset, data.len())
-        };
-        self.data
-            .write_all_at(&data[..length], offset)
-            .map(|()| (offset, size))
+        if record.write_flags & write_flag::CACHE != 0 {
+            for (offset, data) in write_ranges::decode(record, data).map_err(io::Error::other)? {
+                // Writeback of a mapped page never extends the file.
+                let length = data.len().min(size.saturating_sub(offset) as usize);
+                self.data.write_all_at(&data[..length], offset)?;
+            }
+            return Ok((record.offset, size));
+        }
+
+        let appends = record.flags & libc::O_APPEND as u32 != 0;
+        let offset = if appends { size } else { record.offset };
+        self.data.write_all_at(data, offset).map(|()| (offset, size))
     }
 
     /// Records the result of repeating a change that has succeeded at home.
