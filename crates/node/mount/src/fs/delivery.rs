@@ -6,6 +6,7 @@
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
 use afield_fuse::kernel_cache::Invalidation;
 use afield_fuse::notifier::{KernelNotifier, NotifierDescriptors};
@@ -19,18 +20,28 @@ use super::revalidator::Revalidator;
 use super::{Files, lock};
 use crate::session::{Shared, TracerCommand};
 
+/// Maximum time for which a call waits for a delayed invalidation.
+const SETTLING_TIME_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Delays {
+    /// Whether an invalidation has outlasted its wait. The notifier's thread then has the queued frames delivered.
+    is_delayed: bool,
+    /// The number of such delays that have ended.
+    ended: u64,
+}
+
 /// The right to handle frames from home.
 #[derive(Debug)]
 pub struct Delivery<'a> {
     shared: &'a Arc<Shared>,
-    /// Whether an invalidation has outlasted its wait. The notifier's thread then has the queued frames delivered.
-    is_delayed: MutexGuard<'a, bool>,
+    delays: MutexGuard<'a, Delays>,
 }
 
 impl<'a> Delivery<'a> {
     pub fn begin(shared: &'a Arc<Shared>) -> Self {
-        let is_delayed = lock(&shared.files.delivery);
-        Self { shared, is_delayed }
+        let delays = lock(&shared.files.delivery);
+        Self { shared, delays }
     }
 
     /// Returns a frame that has just arrived, unless it must wait for an invalidation.
@@ -92,6 +103,13 @@ impl<'a> Delivery<'a> {
         self.invalidate(true);
     }
 
+    /// Gives up the right, and waits until the kernel has applied the invalidations so far.
+    pub(super) fn settle(self) {
+        let (ended, condition) = (self.delays.ended, &self.shared.files.delay_ended);
+        let goes_on = |delays: &mut Delays| delays.is_delayed && delays.ended == ended;
+        drop(condition.wait_timeout_while(self.delays, SETTLING_TIME_MAX, goes_on));
+    }
+
     /// Passes the client's invalidations to the kernel. With `may_wait`, they are often complete on return.
     fn invalidate(&mut self, may_wait: bool) {
         let files = &self.shared.files;
@@ -105,9 +123,9 @@ impl<'a> Delivery<'a> {
             files.invalidate_nonblocking(&mut batch);
         }
 
-        if batch.is_empty() || files.barrier.apply(batch, may_wait && !*self.is_delayed) {
+        if batch.is_empty() || files.barrier.apply(batch, may_wait && !self.delays.is_delayed) {
             files.home.client().handle_invalidated();
-        } else if !std::mem::replace(&mut *self.is_delayed, true) {
+        } else if !std::mem::replace(&mut self.delays.is_delayed, true) {
             self.shared.session.order(TracerCommand::HoldStopped);
         }
     }
@@ -125,7 +143,9 @@ impl<'a> Delivery<'a> {
         drop(client);
 
         if frame.is_none() && !is_invalidating {
-            *self.is_delayed = false;
+            self.delays.is_delayed = false;
+            self.delays.ended += 1;
+            self.shared.files.delay_ended.notify_all();
             self.shared.session.order(TracerCommand::ReleaseStopped);
         }
         frame

@@ -191,21 +191,24 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) {
         files.handles.set_mapper(handle, pid);
     }
 
+    let mut delivery = Delivery::begin(shared);
     let mut client = files.home.client();
     let inodes = match file {
         Backing::Object(handle) => vec![HANDLE | handle],
         Backing::Inode(inode) if client.is_mappable(inode) => vec![inode],
         _ => client.mappable_inodes(),
     };
-    let new = client.snapshots.begin(inodes);
-    if new.is_empty() {
+    if inodes.is_empty() {
         return;
     }
+    let new = client.snapshots.begin(inodes);
     files.mapped.active.store(true, Ordering::SeqCst);
     drop(client);
 
-    // Have the pages reread, so that they are snapshotted before the first store.
-    Delivery::begin(shared).invalidate_pages(new);
+    // Have the pages reread, so that they are snapshotted before the first store. A page without a snapshot would be
+    // written back whole, over the changes of other processes.
+    delivery.invalidate_pages(new);
+    delivery.settle();
 }
 
 /// Handles the release of an open file. If no other one of `inode` can be mapped for writing, stops tracking its pages.

@@ -46,7 +46,7 @@ mod terminal;
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 
 use afield_abi::fuse::{
     CopyRangeRequest, EXPIRE_ONLY_MINOR, InitReply, InitRequest, InterruptRequest, Opcode, ROOT_INODE,
@@ -153,7 +153,8 @@ pub struct Files {
     /// The part of the FUSE server that serves process-specific `/proc` entries, such as `/proc/self`.
     pub proc: proc::Proc,
     /// Held while a frame from home is handled; see [`delivery::Delivery`].
-    delivery: Mutex<bool>,
+    delivery: Mutex<delivery::Delays>,
+    delay_ended: Condvar,
     barrier: barrier::Barrier,
     revalidation: revalidate::Revalidation,
 }
@@ -182,6 +183,7 @@ impl Files {
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
             delivery: Mutex::default(),
+            delay_ended: Condvar::new(),
             barrier: barrier::Barrier::default(),
             revalidation: revalidate::Revalidation::default(),
         }

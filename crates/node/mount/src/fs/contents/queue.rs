@@ -86,6 +86,7 @@ impl<T> Queue<T> {
                 work(thing);
                 inside = lock(&self.inside);
                 inside.taken -= 1;
+                self.done.notify_all();
                 continue;
             }
             if left.is_zero() {
