@@ -14,6 +14,9 @@ use afield_simulator::simulate;
 /// Number of seeds that run by default, in about a minute.
 const SEEDS: u64 = 1000;
 
+/// Later seeds that have found a fault. They run by default too.
+const FAULT_SEEDS: [u64; 2] = [1270, 5258];
+
 /// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files, copies,
 /// other mounts, a link, or large directories.
 const UNCOVERED: &str = "limit-files no-terminal own-proc retained-files fixed-entries no-flush dormant-files birth-times \
@@ -29,7 +32,7 @@ fn guests_see_what_native_processes_could() {
     let start = Instant::now();
     let seeds: Box<dyn Iterator<Item = u64>> =
         match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
-            (None, None) => Box::new(0..SEEDS),
+            (None, None) => Box::new((0..SEEDS).chain(FAULT_SEEDS)),
             (Some(seed), None) => Box::new(seed..=seed),
             (seed, Some(seconds)) => {
                 let first = seed.unwrap_or_else(|| fastrand::u64(..1 << 48));

@@ -306,9 +306,7 @@ impl Success<'_> {
                 let _is_recorded = caches.kernel_cache.cache_entry(directory, name, entry.inode);
             }
         }
-        if sent.opcode == Opcode::Lookup {
-            caches.expire_if_stale(entry, sent.sent_at);
-        }
+        caches.expire_if_stale(entry, sent.sent_at);
         if sent.is_building {
             cache_briefly(entry);
         }
