@@ -138,6 +138,19 @@ impl PageSnapshots {
         }
     }
 
+    /// Applies an `fallocate` that has zeroed `range`. The kernel zeroes cached pages in place, so a later store of the old
+    /// value would otherwise look like no change.
+    pub fn zeroed(&mut self, inode: u64, range: Range<u64>) {
+        for (number, page) in self.files.get_mut(&inode).into_iter().flatten() {
+            let within = |offset: u64| {
+                offset
+                    .saturating_sub(number * PAGE_BYTES as u64)
+                    .min(PAGE_BYTES as u64) as usize
+            };
+            page[within(range.start)..within(range.end)].fill(0);
+        }
+    }
+
     /// Returns the ranges of `data` that guests have modified through `mmap`.
     ///
     /// `data` holds pages that the kernel is writing back. Each page is compared with its earlier snapshot,

@@ -107,6 +107,8 @@ pub enum Purpose {
     Confirms(SyncPoint),
     /// A read of pages that may be mapped, which need a snapshot.
     Fill(PageFill),
+    /// An `fallocate` that zeroes this range.
+    Zeroes(std::ops::Range<u64>),
     Enlarged(EnlargedRead),
     /// A read whose data goes into the content cache.
     Chunks(CachedRead),

@@ -141,6 +141,7 @@ impl Client {
             }
             Purpose::Confirms(point) => self.write_behind.confirmed(point),
             Purpose::Fill(fill) if error == 0 => self.snapshots.filled(fill, reply.body()),
+            Purpose::Zeroes(range) if error == 0 => self.snapshots.zeroed(request.inode, range),
             Purpose::Enlarged(read) if error == 0 => {
                 let wanted =
                     self.read_ahead

@@ -2,7 +2,7 @@
 //!
 //! Requests that home does not notice usually take [`Client::handle_local`] instead.
 
-use afield_abi::fuse::{FileIoctl, Opcode, ReleaseRequest};
+use afield_abi::fuse::{AllocateRequest, FileIoctl, Opcode, ReleaseRequest};
 use afield_fuse::kernel_cache::Contents;
 use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::shortcuts::Shortcut;
@@ -306,6 +306,13 @@ impl Client {
             }
             Opcode::Flush | Opcode::Sync => {
                 Purpose::Confirms(self.write_behind.sync_point(exchange.request.handle()?))
+            }
+            Opcode::Allocate => {
+                let AllocateRequest {
+                    offset, length, mode, ..
+                } = exchange.request.record().ok()?;
+                let zeroes = mode as i32 & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0;
+                zeroes.then(|| Purpose::Zeroes(offset..offset.saturating_add(length)))?
             }
             opcode if is_ioctl || opcode == Opcode::SetLockWait => Purpose::Lock {
                 is_interrupted: false,
