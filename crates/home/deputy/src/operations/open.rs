@@ -16,7 +16,7 @@ use crate::workers::{Worker, Workers};
 
 /// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
 /// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
-/// since opening a file such as a FIFO may block.
+/// since opening a file such as a FIFO may block. The reply has a byte for the file's kind, and then its size.
 pub(crate) fn open(
     channel: &Arc<Channel>,
     open_files: &Arc<OpenFiles>,
@@ -45,9 +45,10 @@ pub(crate) fn open(
 
             let result =
                 opened.and_then(|opened| crate::handles::set_offset(&opened, offset).map(|()| opened));
-            let mut kind = 0;
+            let (mut kind, mut size) = (0, 0);
             let result = result.map(|opened| {
                 connections::report_fifo(&channel, handle, opened.as_fd());
+                size = rustix::fs::fstat(&opened).map_or(0, |status| status.st_size);
                 let mut handles = open_files.lock();
                 handles.insert(handle, opened);
                 kind = match handles.get(handle).map(|opened| opened.kind) {
@@ -57,7 +58,7 @@ pub(crate) fn open(
                 };
                 handle as i64
             });
-            channel.answer_operation(id, result, &[kind]);
+            channel.answer_operation(id, result, &[&[kind][..], &size.to_le_bytes()].concat());
         }
     };
     if let Err(errno) = workers.submit(id, Box::new(work)) {

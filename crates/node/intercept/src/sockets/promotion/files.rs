@@ -173,6 +173,13 @@ impl Promotion {
                 self.turn.made.push(handle);
                 return self.fail(supervisor, call, Refusal::Directory(node));
             }
+
+            // `mmap` does not ask for the size, and an access beyond it raises `SIGBUS`.
+            let size = reply
+                .data
+                .last_chunk()
+                .map_or(0, |size| u64::from_le_bytes(*size));
+            supervisor.mount.files.handles.set_size(handle, size);
             self.made_file(supervisor, call, thing, (handle, flags, offset));
         };
         let how = u64::from(flags & REOPEN_FLAGS);
