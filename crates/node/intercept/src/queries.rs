@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::{filters, threads, waits};
 use crate::SupervisorState;
-use crate::forward::Forwarder;
+use crate::forward::{Forwarder, migrate_home_for};
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
@@ -60,6 +60,10 @@ pub(crate) fn control_process(
         libc::PR_SET_PDEATHSIG => {
             let then = ReplyAction::Continue(Box::new(waits::watch_parent));
             forwarder.forward(call, then).map(Some)
+        }
+        // Only root could then still see the guest's descriptors in `/proc`.
+        libc::PR_SET_DUMPABLE if call.arguments[1] == 0 && !rustix::process::geteuid().is_root() => {
+            migrate_home_for(supervisor, call, ReplyAction::Answer).map(Some)
         }
         libc::PR_SET_NAME => set_name(supervisor, call).map(Some),
         _ => {

@@ -90,6 +90,9 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
         Class::Never(errno) if syscalls::migrates_home(header.number.get()) => Some(errno),
         // The node forwards these calls only when it cannot handle them itself.
         _ if matches!(header.number.get(), nr::PTRACE | nr::CLONE3) => Some(Errno::EPERM),
+        _ if (header.number.get(), arguments[0] as i32) == (nr::PRCTL, libc::PR_SET_DUMPABLE) => {
+            Some(Errno::EPERM)
+        }
         _ if header.number.get() == nr::TEE => Some(Errno::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(Errno::EBADF),
         _ if matches!(header.number.get(), nr::EXECVE | nr::EXECVEAT) => Some(Errno::EACCES),
@@ -103,7 +106,7 @@ fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     let flags = header.arguments[0].get();
     match header.number.get() {
-        nr::PTRACE | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
+        nr::PTRACE | nr::PRCTL | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
         nr::UNSHARE | nr::CLONE | nr::CLONE3 if flags & libc::CLONE_NEWUSER as u64 != 0 => true,
         nr::CLONE3 if flags & CLONE_INTO_CGROUP != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),

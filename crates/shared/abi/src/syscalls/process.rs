@@ -138,9 +138,9 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::PRCTL, Node).handler(Handler::ProcessControl).rules(&[
         rule(
             0,
-            Equal(libc::PR_SET_NAME as u32),
+            Any(&[libc::PR_SET_NAME as u32, libc::PR_SET_DUMPABLE as u32]),
             Event(Notify),
-            "option is PR_SET_NAME",
+            "option is PR_SET_NAME or PR_SET_DUMPABLE",
         ),
         rule(
             0,
