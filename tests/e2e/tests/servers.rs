@@ -113,7 +113,8 @@ cases! {
 cases! {
     postgres [long_unprivileged]: postgres();
     ssh_client [long_unprivileged]: ssh("", "$AF");
-    ssh_server [unprivileged]: ssh("$AF", "");
+    /// `sftp-server` moves home to clear `PR_SET_DUMPABLE`.
+    ssh_server [unprivileged]: ssh("$AF", "").comes_home();
     /// ssh connection multiplexing works: later `ssh` clients pass their descriptors to the master `ssh` over
     /// a UNIX socket.
     ssh_shared [unprivileged]: at_home(&format!("{NAMED}\n{SSH}\n{}{SSH_CLEAN}", script!("servers/ssh_shared.sh")))

@@ -364,3 +364,16 @@ sys.exit(first.wait())' "${prefix[@]}"
 "#,
     );
 }
+
+/// The node must keep seeing the descriptors of a guest that cannot move home.
+#[test]
+fn a_guest_that_stays_dumpable_is_reported() {
+    check(
+        r#"
+$afield run --stay "${prefix[@]:2}" /usr/bin/python3 -Sc 'import ctypes, socket
+assert ctypes.CDLL(None).prctl(4, None) == 0
+socket.socket().bind(("127.0.0.1", 0))' 2>said
+grep PR_SET_DUMPABLE said
+"#,
+    );
+}

@@ -90,8 +90,9 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
         Class::Never(errno) if syscalls::migrates_home(header.number.get()) => Some(errno),
         // The node forwards these calls only when it cannot handle them itself.
         _ if matches!(header.number.get(), nr::PTRACE | nr::CLONE3) => Some(Errno::EPERM),
+        // `sftp-server` exits if this fails, so the user is warned instead.
         _ if (header.number.get(), arguments[0] as i32) == (nr::PRCTL, libc::PR_SET_DUMPABLE) => {
-            Some(Errno::EPERM)
+            Some(Errno::SUCCESS)
         }
         _ if header.number.get() == nr::TEE => Some(Errno::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(Errno::EBADF),
@@ -176,7 +177,7 @@ fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
 /// Remembers a refused call, in case the job fails.
 pub(crate) fn record_refusal(guest: &DeputyEntry, call: u32, errno: Errno, obstacle: Obstacle) {
     // [`refuse`] reports these at once.
-    if matches!(call, nr::EXECVE | nr::EXECVEAT) {
+    if matches!(call, nr::EXECVE | nr::EXECVEAT | nr::PRCTL) {
         return;
     }
 
@@ -245,6 +246,9 @@ pub(crate) fn refuse(
             "process {pid} cannot come home to execute a descriptor that is open only there, or a 32-bit or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
         );
         session.notices.notice_once(pid, text)?;
+    } else if number == nr::PRCTL {
+        let text = "a process stays open to debuggers and core dumps, because it cannot come home to clear PR_SET_DUMPABLE; if it holds secrets, run it with `--on home`";
+        session.notices.notice_once(pid, text.to_owned())?;
     } else if !LOCKING.contains(&number) {
         session.notices.unsupported(pid, number, errno)?;
     }
