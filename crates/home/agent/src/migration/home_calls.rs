@@ -51,12 +51,12 @@ pub(crate) fn call_home(
     session: &Arc<Session>,
     call: HomeCall,
 ) -> Result<(), SessionError> {
-    let (id, errno) = (call.id, call.errno);
+    let (pid, id, refusal) = (call.guest.pid, call.id, (call.number, call.errno));
     let (migrator, source) = (Arc::clone(migrator), Arc::clone(session));
 
     let started = small_thread("home call").spawn(move || bring(&source, &migrator, &call));
     if started.is_err() && session.pending.remove(id).is_some() {
-        return session.replies.fail_call(id, errno);
+        return refuse(session, pid, id, refusal);
     }
     Ok(())
 }
