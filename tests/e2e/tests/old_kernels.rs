@@ -1,4 +1,4 @@
-//! Kernels that lack features. `tests/machines/try` boots a real one.
+//! Kernels that lack features. `tests/external/machines/try` boots a real one.
 
 use afield_abi::syscalls::nr;
 use afield_e2e::{Arena, Case, Mode, cases, need};

@@ -4,7 +4,7 @@
 //! instruction stands in for one that only the node lacks. This works because afield migrates the process
 //! before delivering `SIGILL` in either case.
 //!
-//! For tests on emulated CPUs, see `tests/machines/try`.
+//! For tests on emulated CPUs, see `tests/external/machines/try`.
 
 use std::time::Duration;
 

@@ -1,0 +1,104 @@
+//! Tests `--private-tmp`, which gives a job its own `/tmp`. The files in that directory stay on the node.
+
+use afield_e2e::Place;
+
+use crate::layers::transcript::{check, transcripts};
+
+transcripts! {
+    files_are_private_and_removed: r#"
+        outer=$(mktemp -p /tmp); trap 'rm $outer' EXIT; mkfifo ready go
+        run --private-tmp sh -ec 'test ! -e $1; echo inner > $1; echo $TMPDIR; mkdir -p /tmp/a/b; chmod 500 /tmp/a
+            (cd /tmp/a; /bin/pwd); : > ready; : < go; mv $1 result' - $outer &
+        : < ready; store=$(echo /tmp/afield-private-*$outer); test -e $store; : > go; wait $!
+        cat $outer result
+        while test -e ${store%$outer}; do sleep 0.05; done"#
+        => "/tmp\n/tmp/a\ninner\n";
+
+    sockets_and_passed_files_work: r#"
+        run --private-tmp python3 - <<'END'
+import os, socket, tempfile
+server, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+server.bind('/tmp/socket'); server.listen(); client.connect(server.getsockname())
+file = tempfile.TemporaryFile(buffering=0); file.write(b'passed')
+socket.send_fds(client, [b'x'], [file.fileno()])
+print(server.getsockname(), os.pread(socket.recv_fds(server.accept()[0], 1, 1)[1][0], 9, 0))
+END"#
+        => "/tmp/socket b'passed'\n";
+
+    the_working_directory_has_its_visible_path: r#"
+        AFIELD_FILES_CACHE=false run --private-tmp sh -c 'cd /tmp; mkdir a; cd a; /bin/pwd; readlink /proc/self/cwd'"#
+        => "/tmp/a\n/tmp/a\n";
+
+    random_changes_match_an_ordinary_file: r#"
+        run --private-tmp python3 - <<'END'
+import mmap, os, random
+def apply(path):
+    random.seed(1); fd = os.open(path, os.O_RDWR | os.O_CREAT)
+    for _ in range(300):
+        at, data = random.randrange(3 << 19), random.randbytes(random.randrange(1, 9000))
+        kind = random.randrange(12)
+        if kind == 0: os.truncate(path, at)
+        elif kind == 1: os.posix_fallocate(fd, at, len(data))
+        elif kind < 5:
+            with open(path, 'wb' if kind == 2 else 'ab') as file: file.write(data)
+        elif kind < 8 and at + len(data) <= os.fstat(fd).st_size:
+            with mmap.mmap(fd, 0) as view: view[at:at + len(data)] = data
+        else: os.pwrite(fd, data, at)
+        if random.randrange(8) == 0:
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED); yield hash(os.pread(fd, 1 << 22, 0))
+print(list(apply('/tmp/file')) == list(apply('file')))
+END"#
+        => "True\n";
+}
+
+#[test]
+fn data_stays_on_the_node_and_follows_the_job() {
+    let script = r#"
+        name=$(basename $(mktemp -u)); mkfifo in out
+        afield run --on $NODE --private-tmp --audit log sh -c 'mkdir /tmp/$1; cd /tmp/$1; cp /bin/dash .; exec ./dash' - $name < in > out &
+        exec 3> in 4< out
+        ask() { echo "$1" >&3; read -r answer <&4; echo $answer; }
+        at_home() { tr -d '\0' < /tmp/afield-private-*/tmp/$name/$1 | wc -c; }
+        ask 'seq 400000 > a; touch -d @7 a; chmod 400 a; echo unlinked > u; exec 5< u 6> open; rm u; echo 1 >&6; echo made'
+        at_home a
+        afield move $! node2 >&2
+        ask 'echo 2 >&6; seq 400000 | cmp - a && echo $(stat -c "%Y %a" a; cat open - <&5)'
+        ask 'cp a b; echo copied'
+        at_home b
+        afield move $! $NODE >&2
+        ask 'cmp a b; echo $?'
+        exec 3>&-; wait $!
+        grep -c "$name/a\",\"access\":\"read" log"#;
+    check(
+        "private_tmp",
+        Place::Tcp,
+        script,
+        "made\n0\n7 400 1 2 unlinked\ncopied\n0\n0\n1\n",
+    );
+}
+
+#[test]
+fn the_node_frees_deleted_files() {
+    let script = r#"
+        mkfifo ready go
+        run --private-tmp sh -c 'seq 99999 > /tmp/f; : > ready; : < go; rm /tmp/f; : < ready' &
+        : < ready; tmp=$AFIELD_E2E/node-tmp
+        kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); $AS_NODE tail -1 ${kept:?}; : > go
+        while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done
+        : > ready; wait $!"#;
+    check("private_tmp", Place::Tcp, script, "99999\n");
+}
+
+#[test]
+fn the_next_job_removes_the_files_of_a_killed_agent() {
+    let script = r#"
+        mkfifo ready; name=left-$$
+        run --private-tmp sh -c ": > /tmp/$name; : > ready; exec sleep 600" & : < ready
+        file=$(echo /tmp/afield-private-*/tmp/$name)
+        run --private-tmp true; test -e $file; store=${file%/tmp/*}; exec 3< $store
+        kill -KILL $(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); wait $! || echo $?
+        # Wait for the lock: the dying agent holds it at first, and another test's agent while it removes the files.
+        flock 3; flock -u 3
+        run --private-tmp true 3<&-; flock 3; test ! -e $store"#;
+    check("private_tmp", Place::Embedded, script, "125\n");
+}

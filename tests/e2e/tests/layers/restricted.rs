@@ -1,0 +1,297 @@
+//! Tests nodes configured with `restrict = true`.
+//!
+//! Also tests whether a job can get around its file access restrictions by bypassing home's file server.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, need};
+
+/// Shell functions for the tests of restricted nodes.
+///
+/// `fails TEXT COMMAND…` expects the command to fail and print `TEXT`.
+///
+/// `grant LINE` appends a setting to home's configuration for the restricted node.
+///
+/// `reader PREFIX…` starts a job that looks for `~/.ssh/id` on request. `ask visible` or `ask hidden` asserts
+/// what that job finds.
+const PRELUDE: &str = r#"
+mkdir ~/.ssh; echo secret > ~/.ssh/id
+fails() { text=$1; shift; if out=$("$@" 2>&1); then exit 1; fi; echo "$out" | grep -qF -- "$text"; }
+grant() { echo "$1" >> $XDG_CONFIG_HOME/afield/config.toml; }
+reader() {
+    rm -f in out; mkfifo in out
+    "$@" sh -c 'while read x; do test -e ~/.ssh/id && echo visible || echo hidden; done' < in > out & job=$!
+    exec 3> in 4< out
+}
+ask() { echo >&3; read answer <&4; test $answer = $1; }
+runs_on() { afield ps | grep -w $job | grep -qw $1; }
+finish() { exec 3>&- 4<&-; wait $job; }
+"#;
+
+/// Script that exercises UNIX sockets, descriptor passing, inotify, ACLs, FIFOs and terminals without leaving
+/// its working directory.
+pub const LOCAL_IPC: &str = r#"
+cat > ipc.py <<'END'
+import ctypes, os, socket, struct
+os.mkdir('d'); os.chdir('d')
+for name in 'relative', os.path.abspath('absolute'):
+    server, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+    assert not os.path.exists(name)
+    server.bind(name); server.listen(); client.connect(server.getsockname())
+    assert server.getsockname() == name and os.path.exists(name)
+    with open('file', 'w') as file: file.write('data')
+    socket.send_fds(client, [b'x'], [os.open('.', os.O_RDONLY)])
+    assert 'file' in os.listdir(socket.recv_fds(server.accept()[0], 1, 1)[1][0])
+datagrams = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+datagrams.bind('datagrams'); datagrams.sendto(b'x', 'datagrams'); assert datagrams.recv(1) == b'x'
+libc = ctypes.CDLL(None); events = libc.inotify_init()
+assert libc.inotify_add_watch(events, b'.', 0x100) > 0
+os.mkfifo('fifo'); assert os.read(events, 4096)
+fifo = os.open('fifo', os.O_RDWR); os.write(fifo, b'x'); assert os.read(fifo, 1) == b'x'
+acl = struct.pack('<I' + 'HHi' * 3, 2, 1, 7, -1, 4, 0, -1, 32, 0, -1)
+os.setxattr('file', 'system.posix_acl_access', acl); assert os.stat('file').st_mode & 0o777 == 0o700
+assert all(map(os.isatty, os.openpty()))
+END
+"#;
+
+/// Runs a script at home as an unprivileged user, with two nodes. `node` is configured with `restrict =
+/// true`, and `node2` is unrestricted.
+pub fn check(tools: &[&str], script: &str) {
+    check_as(Mode::TCP, tools, script);
+}
+
+/// Like [`check`], in another mode.
+pub fn check_as(mode: Mode, tools: &[&str], script: &str) {
+    if !mode.is_wanted("restricted") || !tools.iter().all(|tool| need("restricted", tool)) {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena.start_more_nodes(script.contains("node2").into());
+    let script = format!(
+        "PATH={}:$PATH; ADDRESS={}; {PRELUDE} grant [node.node]; grant \"address = '$ADDRESS'\"; grant 'restrict = true'; set -x; {script}",
+        arena.bin().display(),
+        arena.node_address()
+    );
+    let job = Job {
+        arguments: ["bash", "-ec", &script].map(Into::into).into(),
+        ..Job::new(Duration::from_secs(180))
+    };
+    let outcome = arena.run(&job);
+    eprintln!("{}", outcome.message());
+    outcome.expect_exit(0);
+    arena.expect_clean();
+}
+
+/// Runs a function of `programs/preset.sh`.
+fn preset(tools: &[&str], name: &str) {
+    check(
+        tools,
+        &format!("\n{}{name}", include_str!("../../programs/layers/preset.sh")),
+    );
+}
+
+#[test]
+fn builds_get_caches_of_their_own() {
+    preset(&["go", "ccache"], "own_caches");
+}
+
+#[test]
+fn git_works_in_a_linked_worktree_and_a_submodule() {
+    preset(&["git"], "outer_repositories");
+}
+
+#[test]
+fn a_virtual_environment_finds_its_interpreter() {
+    preset(&["python3"], "virtual_environments");
+}
+
+#[test]
+fn the_commands_environment_and_the_users_packages_are_readable() {
+    preset(&["python3"], "user_packages");
+}
+
+#[test]
+fn git_keeps_its_global_ignore_file_but_not_its_secrets() {
+    preset(&["git"], "global_git_settings");
+}
+
+#[test]
+fn a_shared_cargo_target_directory_needs_a_grant() {
+    preset(&[], "shared_target");
+}
+
+#[test]
+fn denials_suggest_only_grants_that_work_and_are_safe() {
+    preset(&[], "advice");
+}
+
+#[test]
+fn a_spread_job_keeps_what_it_leaves_in_temporary_directories() {
+    preset(&[], "leftovers");
+}
+
+#[test]
+fn denials_are_grouped_by_directory() {
+    preset(&[], "grouped_denials");
+}
+
+#[test]
+fn a_denial_is_reported_once_with_the_setting_that_allows_it() {
+    check(
+        &["python3"],
+        r#"
+        sleep 600 & other=$!; trap 'kill $other' EXIT
+        touch ~/notes
+        for command in 'cat ~/notes' 'touch ~/new' 'python3 -c "import socket; socket.socket()"' "kill -CONT $other"; do
+            # The command's own message is written in pieces, and afield's may arrive between them.
+            fails 'to allow it' afield run --on node sh -c "($command; $command) 2> /dev/null"
+            test $(echo "$out" | grep -c '^afield:') = 1
+            remedy=$(echo "$out" | grep '^afield:' | cut -d'`' -f2)
+            case $remedy in afield*) $remedy;; *) grant "$remedy";; esac
+            afield run --on node sh -c "$command"
+        done"#,
+    );
+}
+
+#[test]
+fn the_restriction_follows_the_node_under_any_name_and_configuration() {
+    check(
+        &[],
+        r#"
+        afield run --on node2 cat ~/.ssh/id
+        fails 'may not read' afield run --on node cat ~/.ssh/id
+        fails 'may not read' afield run --on $ADDRESS cat ~/.ssh/id
+        (cd ~; fails 'may not read' afield run --on node cat .ssh/id)
+        mv $XDG_CONFIG_HOME/afield/config.toml ../other.toml
+        afield run --on node cat ~/.ssh/id
+        fails 'may not read' afield --config ../other.toml run --on node cat ~/.ssh/id"#,
+    );
+}
+
+#[test]
+fn a_node_cannot_widen_the_grant_of_later_jobs() {
+    check(
+        &["git"],
+        r#"
+        git init -q; mkdir sub; echo other > $TMPDIR/other
+        (cd sub; afield run --on node sh -ec "ln -s ~/.ssh ../bin; echo x > $TMPDIR/own; cat $TMPDIR/own; rm $TMPDIR/own \$(mktemp)")
+        PATH=$PWD/bin:$PATH fails 'No such file' afield run --on node cat bin/id
+        fails 'No such file' afield run --on node cat $TMPDIR/other; rm $TMPDIR/other
+        fails denied afield run --on node mkdir $TMPDIR/afield-tmp-of-another-tree
+        fails Read-only afield run --on node touch .git/hooks/pre-commit
+        fails Read-only afield run --on node --audit log rm log
+        fails busy afield run --on node mv .git old
+        grant "write = ['/']"
+        fails Read-only afield run --on node touch $XDG_CONFIG_HOME/afield/config.toml
+        fails 'No such file' afield run --on node ls $AFIELD_RUNTIME_DIR"#,
+    );
+}
+
+#[test]
+fn a_spread_build_needs_only_the_preset() {
+    check(
+        &["gcc", "make"],
+        r#"
+        echo 'int main(void) { return 0; }' | tee a.c > b.c
+        make a b; mkdir native; mv a b native
+        export AFIELD_GO=cc1,as,stat
+        wait_for_node='while stat $AFIELD_RUNTIME_DIR > /dev/null 2>&1; do :; done'
+        afield run --spread --on node sh -c "$wait_for_node; make -j2 a b 2> errors"
+        cat errors; test ! -s errors; cmp a native/a; cmp b native/b
+        afield log | grep 'on node.*cc1'"#,
+    );
+}
+
+#[test]
+fn a_process_keeps_its_view_wherever_it_moves() {
+    check(
+        &[],
+        r#"
+        for options in '--on node' "--on home --hide $HOME/.ssh"; do
+            reader afield run $options; ask hidden
+            afield move $job node2; runs_on node2; ask hidden
+            afield move $job home; runs_on embedded; ask hidden
+            fails 'directly at home' afield move $job home
+            afield move $job node; runs_on node; ask hidden; finish
+        done
+        for start in env 'afield run --on node2'; do
+            reader $start; ask visible
+            afield move $job node; ask hidden
+            afield move $job home; runs_on embedded; ask hidden; finish
+        done"#,
+    );
+}
+
+#[test]
+fn a_drain_neither_lifts_nor_adds_a_restriction() {
+    check(&[], afield_e2e::script!("restricted/drain.sh"));
+}
+
+#[test]
+fn a_confined_job_cannot_leave_its_view() {
+    check(
+        &["python3"],
+        r#"
+        for options in '--on node' "--hide $HOME/.ssh"; do
+            fails 'No such file' afield run $options afield run cat ~/.ssh/id
+            fails 'outer `afield run`' afield run $options afield run --on home cat ~/.ssh/id
+            fails 'No such file' afield run $options env -i $(command -v afield) run --on home /bin/cat ~/.ssh/id
+            fails 'unshare failed' afield run $options unshare -U cat ~/.ssh/id
+            fails 'cat: ' afield run $options cat /proc/$$/root$HOME/.ssh/id
+            fails 'cat: ' afield run $options cat /proc/$$/environ
+        done
+        fails 'on a restricted node cannot move' afield run --on node unshare -U true
+        fails 'Permission denied' afield run --no-network python3 -c 'import socket; socket.socket()'
+        echo data > input; fails 'denied' afield run --read-only . sh -c 'echo x > /dev/stdin' < input
+        fails 'cannot add layers' afield run afield run --no-network true
+        fails 'with --spread' afield run --spread --no-network true
+        fails 'No such file' afield run --hide mistyped true
+        grant '[layers]'; grant "hide = ['~/.ssh']"
+        fails 'No such file' afield run cat ~/.ssh/id"#,
+    );
+}
+
+#[test]
+fn processes_of_a_confined_job_communicate() {
+    let script = r#"
+        for start in env 'afield run --on node' 'afield run --allow . --no-network'; do
+            $start python3 ipc.py; rm -r d
+            $start sh -c 'sleep 600 & kill $!; wait; timeout 0.1 sleep 600; echo $? > /dev/stdout' > ~/status
+            grep 124 ~/status
+        done
+        afield run --on node --scratch python3 ipc.py; test ! -e d
+        afield run --on node sh -c 'kill 0; sleep 600' || test $? = 143
+        afield run --on node sh -c 'trap "seen=\$i" USR1; for i in $(seq 50); do kill -USR1 0; [ "$seen" = $i ] || exit 1; done'"#;
+    check(&["python3"], &format!("{LOCAL_IPC}{script}"));
+}
+
+#[test]
+fn a_node_is_added_with_a_restriction() {
+    check(&[], afield_e2e::script!("restricted/add_node.sh"));
+}
+
+#[test]
+fn a_checkpoint_cannot_lift_a_restriction() {
+    check(
+        &[],
+        r#"
+        reader afield run --on node; ask hidden
+        afield move $job home
+        fails 'would not be confined' afield checkpoint $job; ask hidden; finish"#,
+    );
+}
+
+#[test]
+fn a_job_with_periodic_checkpoints_never_reaches_a_restricted_node() {
+    check(
+        &[],
+        r#"
+        reader afield run --on node2 --checkpoint-every 1h sh -c '"$@"; :' -; ask visible
+        for pid in $job $(pgrep -P $job); do fails 'with --checkpoint-every' afield move $pid node; done
+        AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config $AS_NODE afield node drain; ask visible
+        fails 'with --checkpoint-every' afield move $job node; ask visible; finish
+        : > other.toml
+        fails 'with --checkpoint-every' afield --config other.toml run --on node --checkpoint-every 1h true"#,
+    );
+}
