@@ -110,13 +110,6 @@ cases! {
     attributes_after_changes: Case::home("python3 h.py; rm -rf w __pycache__")
         .setup(AFTER)
         .tools(&["python3"])
-        .env("AFIELD_FILES_SHORTCUTS_OFF", "dated-changes")
-        .seconds(60)
-        .stderr("onetwothree");
-    /// The same if the node chooses the times, except that a ctime and a directory's size may lag.
-    attributes_after_dated_changes [remote]: Case::home("python3 h.py dated; rm -rf w __pycache__")
-        .setup(AFTER)
-        .tools(&["python3"])
         .seconds(60)
         .stderr("onetwothree");
     /// A guest creates, renames and removes files in `/tmp`, a sticky directory owned by another user.

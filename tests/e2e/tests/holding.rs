@@ -1,4 +1,4 @@
-//! Tests the files, directories and locks that a job holds.
+//! Tests the trees that a job holds under `--own`.
 
 use std::fs;
 use std::time::Duration;
@@ -19,11 +19,11 @@ fn random_changes_have_native_results() {
         let files = "find . -type f -exec md5sum {} + | sort";
         format!("(cd {tree}; chmod -R u+rwX .; find . -printf '%p %y %m %n %l\\n' | sort; {files})")
     };
-    for options in ["", "--own there"] {
+    for (options, is_old) in [("", false), ("--own there", false), ("--own there", true)] {
         let seed = random.number();
         let churn = |tree: &str| format!("python3 -S churn.py {tree} {seed} 600");
         arena.prepare("rm -rf here there");
-        if !options.is_empty() {
+        if is_old {
             arena.prepare("for tree in here there; do python3 -S churn.py $tree 1 100 > /dev/null; done");
         }
         arena.prepare(&format!("{} > native", churn("here")));
@@ -42,7 +42,6 @@ fn random_changes_have_native_results() {
 fn unpacking_does_not_wait_for_each_file() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
-    // Near the end of each second, a `stat` waits. Without a delay, that could be many.
     arena.start_delay(Duration::from_millis(5));
     for command in [
         "echo unpacking; mkdir out; tar xf src.tar -C out",
@@ -52,33 +51,9 @@ fn unpacking_does_not_wait_for_each_file() {
         "git checkout-index -a --prefix=out/",
     ] {
         arena.prepare("rm -rf out");
-        expect_trips(&arena, ("", command), &["change", "revalidation"], FILES / 3);
+        expect_trips(&arena, ("--own out", command), &["change"], FILES / 3);
         arena.prepare("diff -r -x link src out/src");
     }
-    arena.expect_clean();
-}
-
-#[test]
-fn home_gives_files_the_times_that_the_job_has_seen() {
-    let Some(mut arena) = arena() else { return };
-    arena.start_delay(Duration::from_millis(5));
-    fs::write(arena.work().join("times.py"), script!("holding/times.py")).unwrap();
-
-    arena.prepare("touch before shared");
-    expect_trips(
-        &arena,
-        ("", "python3 -S times.py make > seen"),
-        &["revalidation"],
-        100,
-    );
-    arena.prepare("touch after; python3 -S times.py check < seen");
-
-    // Another job gets home's ctimes.
-    let list = "find d -printf '%p %s %T@ %C@\\n'";
-    arena
-        .run(&job(&arena, "", &format!("{list} > remote")))
-        .expect_exit(0);
-    arena.prepare(&format!("{list} | diff - remote >&2"));
     arena.expect_clean();
 }
 
@@ -123,7 +98,7 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
     let Some(mut arena) = arena() else { return };
     arena.install_program("deferred_failure");
 
-    let exclusive = job(&arena, "", "exec ../bin/deferred_failure exclusive");
+    let exclusive = job(&arena, "--own d", "exec ../bin/deferred_failure exclusive");
     let outcome = race(&arena, &exclusive, "echo theirs > d/contested");
     outcome.expect_exit(125);
     assert_eq!(
@@ -134,7 +109,10 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
     let message = outcome.message();
     let (_, rest) = message.split_once("is saved in \"").expect(&message);
     let (store, _) = rest.split_once('"').expect(&message);
-    assert!(message.contains("contested\": File exists"), "{message}");
+    assert!(
+        message.contains("contested\": another process has changed"),
+        "{message}"
+    );
     arena.prepare(&format!(
         "until grep -qsx result '{store}/1-contested'; do sleep 0.01; done"
     ));
@@ -142,17 +120,14 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
 }
 
 #[test]
-fn without_delegation_a_job_gets_its_errors_itself() {
+fn by_default_a_job_gets_its_errors_itself() {
     let Some(mut arena) = arena() else { return };
     arena.start_delay(Duration::from_millis(1));
-    let mut writer = job(
+    let writer = job(
         &arena,
         "",
         "mkdir d; n=0; while echo > d/$n; do n=$((n + 1)); done",
     );
-    writer
-        .environment
-        .push(("AFIELD_FILES_SHORTCUTS_OFF".into(), "delegation".into()));
 
     let writer = arena.start(&writer);
     arena.prepare("until [ -e d/20 ]; do sleep 0.01; done; chmod a-w d");
@@ -182,42 +157,59 @@ for round in range(3):
     arena.expect_clean();
 }
 
+/// Each of these leaves the job's own request free to succeed.
 #[test]
-fn locks_of_a_private_file_do_not_wait() {
+fn any_overlapping_change_to_the_tree_stops_the_job() {
     let Some(mut arena) = arena() else { return };
-    for kind in ["flock", "lockf"] {
-        let program = format!(
-            "import fcntl; file = open('{kind}', 'w+')\n\
-             for turn in range(200): fcntl.{kind}(file, fcntl.LOCK_EX); fcntl.{kind}(file, fcntl.LOCK_UN)"
-        );
-        expect_trips(
+    arena.install_program("deferred_failure");
+
+    for (options, interference) in [
+        (
+            "--own d",
+            ": > d/contested; echo theirs > d/first; rm d/contested",
+        ),
+        ("--own d", "echo theirs > d/new; mv d/new d/first"),
+        ("--own .", "echo theirs > d/first; mkdir lock"),
+    ] {
+        let outcome = race(
             &arena,
-            ("", &format!("python3 -S -c \"{program}\"")),
-            &["change"],
-            20,
+            &job(&arena, options, "exec ../bin/deferred_failure exclusive"),
+            interference,
         );
+        outcome.expect_exit(125);
+        assert!(
+            outcome.message().contains("another process has changed"),
+            "{}",
+            outcome.message()
+        );
+        arena.prepare("grep -qx theirs d/first; test ! -e d/contested");
     }
     arena.expect_clean();
 }
 
 #[test]
-fn an_open_at_home_recalls_the_locks() {
+fn a_kept_promise_stops_no_job() {
     let Some(mut arena) = arena() else { return };
-    arena.start_delay(Duration::from_millis(1));
-    fs::write(arena.work().join("count.py"), script!("holding/count.py")).unwrap();
+    arena.start_delay(Duration::from_millis(2));
+    arena.prepare(&format!(
+        "PATH={}:$PATH; node={}\n{}",
+        arena.bin().display(),
+        arena.node_address(),
+        script!("holding/kept_promise.sh")
+    ));
+    arena.expect_clean();
+}
 
-    for kind in ["flock", "lockf"] {
-        arena.prepare("rm -f stop; printf %9d 0 > counter");
-        let holder = arena.start(&job(&arena, "", &format!("python3 -S count.py {kind} holder")));
-        arena.prepare(&format!("python3 -S count.py {kind} rival"));
-
-        let outcome = holder.wait();
-        outcome.expect_exit(0);
-        let total = fs::read_to_string(arena.work().join("counter")).unwrap();
-        assert_eq!(
-            total.trim().parse(),
-            outcome.output().trim().parse().map(|turns: u32| turns + 3)
-        );
+#[test]
+fn only_the_named_tree_is_held() {
+    let Some(mut arena) = arena() else { return };
+    let fill = |directory: &str| format!("for n in $(seq {FILES}); do echo > {directory}/$n; done");
+    for script in [
+        format!("mkdir -p out/a other; {}", fill("other")),
+        format!("mkdir -p out/b/c; mv out/b published; {}", fill("published/c")),
+    ] {
+        let (count, all) = trips(&arena, ("--own out", &script), &["change"]);
+        assert!(count >= FILES, "{script}: {all:#}");
     }
     arena.expect_clean();
 }

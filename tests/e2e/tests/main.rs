@@ -16,6 +16,7 @@ mod death;
 mod devices;
 mod drain;
 mod errors;
+mod exclusion;
 mod explain;
 mod file_identity;
 mod file_systems;

@@ -1,4 +1,4 @@
-//! Tests guests that create and remove files. A remote node defers most of these changes.
+//! Tests guests that create and remove files. A remote node defers these changes for build steps and under `--own`.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -35,7 +35,10 @@ for number in range(16): unpack(f"d/{number}")
 
 fn unpacker(program: &str, script: &str) -> Case {
     let setup = format!("cat > unpack.py <<'END'{UNPACKER}{program}\nEND");
-    Case::home_bash(script).setup(&setup).tools(&["python3"])
+    Case::home_bash(script)
+        .env("AFIELD_OWN", "d,e")
+        .setup(&setup)
+        .tools(&["python3"])
 }
 
 cases! {
@@ -111,7 +114,7 @@ pub fn arena() -> Option<Arena> {
 pub fn job(arena: &Arena, options: &str, script: &str) -> Job {
     let mut job = arena.afield_script(script);
     // With the option `cc`, the shell has the name of a build step.
-    if options == "cc" {
+    if options.starts_with("cc") {
         let shell = job.arguments.len() - 3;
         job.arguments[shell] = "./cc".into();
     }
@@ -154,10 +157,10 @@ fn layers_allow_deferral_except_above_protected_paths() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("mkdir out; tar xf src.tar -C out");
     let script = format!("mkdir new; for n in $(seq {FILES}); do echo $n > new/$n; done");
-    expect_trips(&arena, ("--read-only src", &script), &["change"], FILES / 4);
+    expect_trips(&arena, ("cc --read-only src", &script), &["change"], FILES / 4);
 
     let script = "echo ready; read x < go; tar --overwrite -xf src.tar -C out";
-    let mut denied = arena.start(&job(&arena, "--read-only out/src/c/f9", script));
+    let mut denied = arena.start(&job(&arena, "cc --read-only out/src/c/f9", script));
     denied.until_output("ready\n");
     arena.prepare("rm -rf out/src; echo > go");
     let denied = denied.wait();
@@ -196,20 +199,23 @@ for number in range(20):
 "#;
 
 #[test]
-fn changes_to_names_are_deferred_without_layers() {
+fn changes_to_names_wait_except_in_build_steps_and_named_trees() {
     let Some(mut arena) = arena() else { return };
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
 
     // Each round has one `mkdir`, a creation in the new directory, and five other changes to names.
-    for (options, waits) in [("cc", 1), ("", 2), ("--read-only src", 6)] {
-        let (awaited, all) = trips(
-            &arena,
-            (options, "echo output; python3 -S temporary.py"),
-            &["change"],
-        );
+    for (options, name, waits) in [
+        ("cc", "python3", 1),
+        ("", "ld", 1),
+        ("--own .", "python3", 0),
+        ("", "python3", 7),
+    ] {
+        let script =
+            format!("echo output; bash -c 'exec -a /usr/bin/{name} /usr/bin/python3 -S temporary.py'");
+        let (awaited, all) = trips(&arena, (options, &script), &["change"]);
         assert!(
             (waits * 20..(waits + 1) * 20).contains(&awaited),
-            "{options}: {all:#}"
+            "{options} {name}: {all:#}"
         );
     }
     arena.expect_clean();
@@ -243,8 +249,8 @@ fn races_for_names_have_one_winner() {
     arena.start_more_nodes(1);
     fs::write(arena.work().join("race.py"), script!("unpacking/race.py")).unwrap();
 
-    // A process at home cannot be made to wait, so its rival has a layer, with which a job holds no names.
-    let rounds = [("afield run --stay --on node2", ""), ("", "--read-only src")];
+    // A process at home cannot be made to wait, so its rival holds nothing.
+    let rounds = [("afield run --stay --on node2", "--own d0"), ("", "")];
     for (round, (third, options)) in rounds.into_iter().enumerate() {
         arena.prepare(&format!(
             "PATH={}:$PATH; third='{third}'; set -- {round} {} --on {} {options}; exec 2> messages\n{}",
@@ -264,7 +270,11 @@ fn a_new_file_is_copied_at_once() {
     let Some(mut arena) = arena() else { return };
     arena.start_delay(Duration::from_millis(10));
 
-    let outcome = arena.run(&job(&arena, "", "echo 1 > w; echo text > a; cat a > b; cat b"));
+    let outcome = arena.run(&job(
+        &arena,
+        "--own .",
+        "echo 1 > w; echo text > a; cat a > b; cat b",
+    ));
     outcome.expect_exit(0);
     assert_eq!(outcome.output(), "text\n");
     arena.expect_clean();
@@ -317,9 +327,9 @@ fn a_deferred_change_that_fails_stops_the_job() {
     arena.install_program("deferred_failure");
 
     for (options, interference) in [
-        ("", "chmod a-w d"),
-        ("--retry 1", "mkdir d/contested"),
-        ("--read-only src", "rm -r d"),
+        ("--own d", "chmod a-w d"),
+        ("--own d --retry 1", "mkdir d/contested"),
+        ("--own d", "rm -r d"),
     ] {
         let outcome = race(
             &arena,
@@ -329,7 +339,7 @@ fn a_deferred_change_that_fails_stops_the_job() {
         outcome.expect_exit(125);
         let message = outcome.message();
         assert!(
-            message.contains("cannot create") && message.contains("contested"),
+            message.contains("contested") && message.contains("the program was ended"),
             "{message}"
         );
         assert_eq!(message.lines().count(), 1, "{message}");

@@ -8,24 +8,52 @@ use afield_linux::Errno;
 
 use crate::kernel::{File, Result, Thread};
 use crate::node::Node;
+use crate::oracle::Fact;
+use crate::protocols::counted;
 use crate::script::Call;
 
 pub async fn run(node: Rc<Node>, thread: Rc<Thread>, script: Vec<Call>) {
     let mut open = None;
     for call in script.iter().take_while(|_| !thread.is_killed.get()) {
-        if let Call::Open(..) = call {
-            system_call(&node, &thread, &mut open, &Call::Close).await;
+        let calls = match call {
+            Call::Section(calls) => calls,
+            call => std::slice::from_ref(call),
+        };
+        for call in calls {
+            if step(&node, &thread, &mut open, call).await.is_none() {
+                break;
+            }
         }
-        system_call(&node, &thread, &mut open, call).await;
     }
 
     thread.is_exiting.set(true);
     system_call(&node, &thread, &mut open, &Call::Close).await;
 }
 
-async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) {
+/// Returns `None` if the call fails.
+async fn step(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) -> Option<()> {
+    let token = match call {
+        Call::Token(token) => token.clone(),
+        Call::Increment => {
+            let value = system_call(node, thread, open, &Call::Read(0, 1)).await?;
+            system_call(node, thread, open, &Call::Write(0, 1, value + 1)).await?;
+            counted(value)
+        }
+        _ => {
+            if let Call::Open(..) = call {
+                system_call(node, thread, open, &Call::Close).await;
+            }
+            return system_call(node, thread, open, call).await.map(drop);
+        }
+    };
+    node.state.borrow_mut().tokens.push(token);
+    Some(())
+}
+
+/// Returns the number in the first page that the call has read, or 0, unless it fails.
+async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) -> Option<u32> {
     if open.is_none() && *call == Call::Close {
-        return;
+        return None;
     }
     thread.call.set(Some(match call {
         Call::Chmod(..) | Call::SetTime(..) | Call::Unlink(_) | Call::Rename(..) => CallKind::ChangesByPath,
@@ -45,7 +73,13 @@ async fn system_call(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, 
     if let (Call::Lock, Some(file), Ok(())) = (call, &open, result) {
         node.lock(thread, file.inode.number);
     }
+
+    let value = thread.seen.borrow().iter().find_map(|(_, fact, _)| match fact {
+        Fact::Page(_, value) => Some(*value),
+        _ => None,
+    });
     node.leave(thread, result).await;
+    result.ok().map(|()| value.unwrap_or(0))
 }
 
 async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call: &Call) -> Result<()> {
@@ -114,5 +148,6 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Link(ref from, ref to) => kernel.link(thread, from, to).await,
         Call::Symlink(ref path, target) => kernel.symlink(thread, path, target).await,
         Call::Message => node.message(thread).await,
+        Call::Section(_) | Call::Increment | Call::Token(_) => panic!("{call:?} is not a system call"),
     }
 }

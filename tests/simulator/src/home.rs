@@ -21,6 +21,7 @@ use afield_linux::Pid;
 use zerocopy::FromBytes;
 
 use crate::oracle::{History, Number};
+use crate::protocols::counted;
 use crate::script::Call;
 
 /// The size above which the link lets later frames overtake a reply, except for invalidations.
@@ -124,11 +125,6 @@ impl Session {
     /// Lets the node's job hold the whole tree.
     pub fn own_tree(&self) {
         self.files.tree.set_owner(Arc::downgrade(&self.owner) as _);
-    }
-
-    /// Recalls all locks, as an `open` at home would. Returns false if the node holds none.
-    pub fn recall_locks(&self) -> bool {
-        must_wait(&self.files.cache.coherence().expect("caching").holder.leases())
     }
 
     /// Takes the next frame from the node.
@@ -349,6 +345,7 @@ fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Res
 pub struct Process {
     child: Child,
     output: BufReader<ChildStdout>,
+    pub tokens: Vec<String>,
 }
 
 impl Process {
@@ -359,12 +356,29 @@ impl Process {
             .spawn();
         let mut child = child.expect("the process at home");
         let output = BufReader::new(child.stdout.take().expect("a pipe"));
-        Self { child, output }
+        Self {
+            child,
+            output,
+            tokens: Vec::new(),
+        }
     }
 
     pub fn enter(&mut self, tree: &Path) {
         self.execute(&Call::Close);
-        assert!(self.ask(&format!("cd\t{}", tree.display())));
+        assert!(self.ask(&format!("cd\t{}", tree.display())).is_some());
+        self.tokens.clear();
+    }
+
+    /// Makes the last call of `script`, or the first of its last section. Returns the call if it has succeeded.
+    pub fn step(&mut self, script: &mut Vec<Call>) -> Option<Call> {
+        let (call, rest) = match script.pop()? {
+            Call::Section(mut calls) => (calls.remove(0), calls),
+            call => (call, Vec::new()),
+        };
+        self.execute(&call).then(|| {
+            script.extend((!rest.is_empty()).then_some(Call::Section(rest)));
+            call
+        })
     }
 
     /// Returns whether the call has succeeded, and may have changed something.
@@ -383,19 +397,29 @@ impl Process {
             Call::Rename(from, to) => format!("rename\t{from}\t{to}"),
             Call::Link(from, to) => format!("link\t{from}\t{to}"),
             Call::Symlink(path, target) => format!("symlink\t{path}\t{target}"),
+            Call::Lock => "lock".to_owned(),
+            Call::Unlock => "unlock".to_owned(),
+            Call::Increment => "increment".to_owned(),
+            Call::Token(token) => {
+                self.tokens.push(token.clone());
+                return true;
+            }
             _ => return false,
         };
-        self.ask(&line)
+        let value = self.ask(&line);
+        self.tokens
+            .extend(value.filter(|_| *call == Call::Increment).map(counted));
+        value.is_some()
     }
 
-    fn ask(&mut self, line: &str) -> bool {
+    fn ask(&mut self, line: &str) -> Option<u32> {
         let input = self.child.stdin.as_mut().expect("a pipe");
         input
             .write_all(format!("{line}\n").as_bytes())
             .expect("the process at home");
         let mut answer = String::new();
         self.output.read_line(&mut answer).expect("the process at home");
-        answer.trim().parse().expect("true or false")
+        (answer.trim() != "failed").then(|| answer.trim().parse().expect("a number"))
     }
 }
 

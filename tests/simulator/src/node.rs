@@ -55,6 +55,7 @@ struct Activity {
 pub struct State {
     pub client: Client,
     scope: Scope,
+    has_step: bool,
     /// The requests of the kernel that have no reply.
     open: HashMap<u64, Submitted>,
     /// The time at which home has sent each frame that waits for an invalidation, or is being handled.
@@ -68,6 +69,7 @@ pub struct State {
     pub is_connected: bool,
 
     pub log: Vec<String>,
+    pub tokens: Vec<String>,
     pub observations: Vec<Observation>,
     pub acknowledged: Vec<Acknowledged>,
     /// The files that guests have held an exclusive lock on, from one event to another.
@@ -77,7 +79,7 @@ pub struct State {
 impl Node {
     pub fn new(
         root: Number,
-        scope: Scope,
+        (scope, has_step): (Scope, bool),
         has_content_cache: bool,
         disabled: Shortcuts,
         now: Instant,
@@ -94,6 +96,7 @@ impl Node {
         let state = State {
             client,
             scope,
+            has_step,
             open: HashMap::new(),
             sent_at: HashMap::new(),
             tasks: VecDeque::new(),
@@ -104,6 +107,7 @@ impl Node {
             upward: Vec::new(),
             is_connected: true,
             log: Vec::new(),
+            tokens: Vec::new(),
             observations: Vec::new(),
             acknowledged: Vec::new(),
             locks: Vec::new(),
@@ -263,6 +267,7 @@ impl Node {
             has_started: true,
             job: pid_of(0),
             scope: state.scope,
+            step: (state.has_step && thread.guest == GUESTS - 1).then(|| pid_of(thread.guest)),
         };
         let mut context = Context {
             caller: thread.map(caller),
@@ -296,8 +301,7 @@ impl Node {
             let activity = &mut state.guests[thread.guest];
             let time = match opcode {
                 Opcode::Open | Opcode::OpenDirectory => Some(state.freshness.open(inode, reply.is_some())),
-                // The node grants a lock only while no other process has the file open.
-                Opcode::SetLock if activity.is_locking && reply.is_none() => Some(state.freshness.now),
+                Opcode::SetLock if activity.is_locking => Some(state.freshness.now),
                 _ => None,
             };
             activity.validates = time.map(|time| (file.number, time)).or(activity.validates);

@@ -9,6 +9,9 @@
 //! its node has [validated](crate::freshness) the file, but no change of this machine that the node knows.
 //!
 //! Each name, page and attribute is an observation of its own, since no system call reads several atomically.
+//!
+//! The recording itself stands for two programs at home: a backup that opens each file with `O_NONBLOCK`, as tar does, and a
+//! collector that takes only the files that are no older than its last visit.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -17,6 +20,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::{PAGE_BYTES, tags};
 
@@ -161,6 +165,9 @@ impl Change {
 pub struct History {
     pub now: usize,
     pub root: Number,
+    /// The time that a stamp file would have got at the last recording, and a new file that was older than that.
+    stamp: (i64, i64),
+    pub missed: Option<Number>,
     /// The times that silent changes have led to.
     silent: HashSet<usize>,
     /// Each file is held, so that its number is not reused and it can be read after its removal.
@@ -174,6 +181,8 @@ impl History {
         let mut history = Self {
             now: 0,
             root: number,
+            stamp: (0, 0),
+            missed: None,
             silent: HashSet::new(),
             files: BTreeMap::from([(number, (root, Vec::new()))]),
         };
@@ -184,6 +193,9 @@ impl History {
     /// Advances the time. Unless data `is_written`, a file of the same size is not read again.
     pub fn record(&mut self, is_written: bool) {
         self.now += 1;
+        let clock = clock_gettime(ClockId::RealtimeCoarse);
+        let stamp = std::mem::replace(&mut self.stamp, (clock.tv_sec, clock.tv_nsec));
+
         let mut numbers: Vec<Number> = self.files.keys().copied().collect();
         while let Some(number) = numbers.pop() {
             let (file, states) = &self.files[&number];
@@ -196,6 +208,10 @@ impl History {
             let open =
                 |name: &String| rustix::fs::openat(file, name, flags, Mode::empty()).expect("an entry");
             for (child, file) in new.map(|(name, child)| (*child, open(name))).collect::<Vec<_>>() {
+                let status = rustix::fs::fstat(&file).expect("an entry");
+                if (status.st_mtime, status.st_mtime_nsec as i64) < stamp {
+                    self.missed = Some(child);
+                }
                 self.files.insert(child, (file, Vec::new()));
                 numbers.push(child);
             }
@@ -339,27 +355,6 @@ impl History {
     }
 }
 
-/// Duplicates the descriptor on which the file service holds a lease. No other can be opened.
-fn leased_descriptor(status: &rustix::fs::Stat) -> OwnedFd {
-    use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
-    let process = pidfd_open(getpid(), PidfdFlags::empty()).expect("this process");
-    let numbers = std::fs::read_dir("/proc/self/fd")
-        .expect("the descriptors")
-        .flatten();
-    let numbers: Vec<i32> = numbers
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
-
-    let is_it = |copy: &OwnedFd| {
-        rustix::fs::fstat(copy).is_ok_and(|it| (it.st_dev, it.st_ino) == (status.st_dev, status.st_ino))
-            && rustix::fs::fcntl_getfl(copy).is_ok_and(|flags| !flags.contains(OFlags::PATH))
-    };
-    let mut copies = numbers
-        .into_iter()
-        .flat_map(|number| pidfd_getfd(&process, number, PidfdGetfdFlags::empty()));
-    copies.find(is_it).expect("an open file")
-}
-
 /// Reads a file's state without changing its atime.
 fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     let status = rustix::fs::fstat(file).expect("a held file");
@@ -371,14 +366,8 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
     };
     let open = || {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        match rustix::fs::open(
-            path,
-            OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK,
-            Mode::empty(),
-        ) {
-            Err(rustix::io::Errno::AGAIN) => leased_descriptor(&status),
-            result => result.expect("a readable file"),
-        }
+        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK;
+        rustix::fs::open(path, flags, Mode::empty()).expect("a backup can open every file")
     };
 
     match (FileType::from_raw_mode(status.st_mode), last) {

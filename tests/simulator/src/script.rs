@@ -8,6 +8,8 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
+use crate::protocols::Protocol;
+
 pub const NODES: usize = 2;
 pub const GUESTS: usize = 3;
 
@@ -44,6 +46,11 @@ pub enum Call {
     Symlink(String, u32),
     /// A round trip through the deputy, in which the guest may learn of anything that has happened at home.
     Message,
+    /// Calls that are made until one fails.
+    Section(Vec<Call>),
+    /// Adds one to the number in the first page, and takes the old value as a [token](crate::protocols).
+    Increment,
+    Token(String),
 }
 
 impl Call {
@@ -65,6 +72,8 @@ pub struct Plan {
     /// How home's client behaves, if the tree is on a shared file system.
     pub shared: Option<Client>,
     pub scopes: [Scope; NODES],
+    /// Whether a node's last guest is a build step.
+    pub has_step: [bool; NODES],
     /// Whether the user has named the tree, so that jobs hold its directories.
     pub is_owned: bool,
     pub has_content_cache: [bool; NODES],
@@ -95,18 +104,18 @@ impl Plan {
             tag: 100,
             random: random.fork(),
         };
-        // A node dates its changes only if others leave its files alone for a while.
-        let is_lopsided = seed % 10 == 7;
-        if is_lopsided {
-            author.kinds.extend([DATING; 12]);
-        }
+        let protocol = (seed % 5 == 2).then(|| Protocol::new(&mut random));
         let mut script = |index| {
-            let counts = if is_lopsided && index >= GUESTS {
-                [0, 0, 0, 1]
-            } else {
-                [0, 4, 12, 12]
-            };
-            let episodes = *random.choice(&counts).unwrap_or(&0);
+            if let Some(protocol) = &protocol {
+                // With fewer rivals, a job holds the tree for longer.
+                let takes_part = index % (NODES * GUESTS) == 0 || random.u8(..4) == 0;
+                return if takes_part {
+                    protocol.script(&mut random)
+                } else {
+                    Vec::new()
+                };
+            }
+            let episodes = *random.choice(&[0, 4, 12, 12]).unwrap_or(&0);
             (0..episodes).flat_map(|_| author.episode()).collect()
         };
         let mut scripts: Vec<_> = (0..=NODES * GUESTS).map(&mut script).collect();
@@ -121,8 +130,8 @@ impl Plan {
         let share_off = *random.choice(&[0, 0, 1, 4]).unwrap_or(&0);
         let scopes = [
             Scope::Nothing,
-            Scope::Files,
-            Scope::OwnNames,
+            Scope::NestedSteps,
+            Scope::BuildStep,
             Scope::Delegation,
             Scope::Delegation,
             Scope::Delegation,
@@ -131,7 +140,8 @@ impl Plan {
             scripts,
             shared,
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
-            is_owned: random.bool(),
+            has_step: std::array::from_fn(|_| random.u8(..6) == 0),
+            is_owned: random.u8(..3) > 0,
             has_content_cache: std::array::from_fn(|_| random.u8(..4) > 0),
             disabled: Shortcut::ALL
                 .iter()
@@ -141,9 +151,6 @@ impl Plan {
             schedule: random.u64(..),
         };
 
-        if is_lopsided {
-            plan.scopes[0] = Scope::Delegation;
-        }
         // Home allows these only on the types of local file systems, which the tree really has.
         if shared.is_some() {
             let off = Shortcut::ALL.iter().copied();
@@ -155,14 +162,17 @@ impl Plan {
         plan
     }
 
-    /// Returns whether home recalls everything before anyone could make a deferred request of `node` fail.
+    /// Returns whether the job on `node` must not fail, whatever the other processes do.
     pub fn is_exact(&self, node: usize) -> bool {
-        self.scopes[node] == Scope::Delegation
-            && self
-                .scopes
-                .iter()
-                .all(|scope| matches!(scope, Scope::Nothing | Scope::Delegation))
-            && self.scripts[NODES * GUESTS].is_empty()
+        let has_step = |node: usize| self.scopes[node] == Scope::BuildStep || self.has_step[node];
+        match self.scopes[node] {
+            Scope::Nothing => true,
+            // Home recalls the tree for every rival that waits for it.
+            Scope::Delegation if self.is_owned => {
+                !(0..NODES).any(has_step) && self.scripts[NODES * GUESTS].is_empty()
+            }
+            _ => !has_step(node),
+        }
     }
 
     /// Returns a copy without some calls of one script.
@@ -187,7 +197,6 @@ impl Plan {
 }
 
 const EPISODES: u32 = 24;
-const DATING: u32 = 23;
 
 impl Author {
     fn directory(&mut self) -> &'static str {
@@ -325,7 +334,7 @@ impl Author {
                 self.random.shuffle(&mut rest);
                 [calls, rest.concat()].concat()
             }
-            DATING => {
+            23 => {
                 // The calls of a program that looks at the result of each change.
                 let [first, second, _] = NAMES.map(|name| format!("{new}/{name}"));
                 let mut calls = vec![Mkdir(new.into())];
@@ -370,8 +379,8 @@ impl fmt::Display for Plan {
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
         writeln!(
             f,
-            "  scopes {:?}, owned {}, content caches {:?}, shared {:?}, off {off:?}",
-            self.scopes, self.is_owned, self.has_content_cache, self.shared
+            "  scopes {:?}, steps {:?}, owned {}, content caches {:?}, shared {:?}, off {off:?}",
+            self.scopes, self.has_step, self.is_owned, self.has_content_cache, self.shared
         )?;
 
         for (index, script) in self

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::oracle::History;
 use crate::script::{Call, GUESTS, NODES, Plan};
 use crate::tasks::Task;
-use crate::{Coverage, guest};
+use crate::{Coverage, guest, protocols};
 
 /// Number of choices that find nothing to do, after which every action is tried in turn.
 const MISSES_MAX: usize = 200;
@@ -92,7 +92,7 @@ impl<'a> World<'a> {
             let has_cache = plan.has_content_cache[index];
             let node = Rc::new(Node::new(
                 history.root,
-                plan.scopes[index],
+                (plan.scopes[index], plan.has_step[index]),
                 has_cache,
                 plan.disabled,
                 now,
@@ -253,19 +253,6 @@ impl<'a> World<'a> {
     /// Returns whether anything has happened.
     fn act(&mut self, index: usize, action: Action) -> bool {
         self.now += Duration::from_micros(20);
-        let opens_at_home =
-            action == Action::CallAtHome && matches!(self.processes[0].1.last(), Some(Call::Open(..)));
-        if opens_at_home
-            && self
-                .machines
-                .iter()
-                .filter(|it| it.session.recall_locks())
-                .count()
-                > 0
-        {
-            return false;
-        }
-
         let (machine, choice) = (&mut self.machines[index], self.random.usize(..));
         let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
         node.kernel.event.set(self.events + 1);
@@ -282,11 +269,11 @@ impl<'a> World<'a> {
             Action::Invalidate => silent(machine.notifier.step()),
             Action::Work => node.work(choice),
             Action::Evict => node.kernel.evict(choice).map(|inode| format!("evicts {inode:x}")),
-            Action::CallAtHome => at_home_script.pop().map(|call| {
-                if !at_home_process.execute(&call) {
+            Action::CallAtHome => (!at_home_script.is_empty()).then(|| {
+                let Some(call) = at_home_process.step(at_home_script) else {
                     return String::new();
-                }
-                history.record(matches!(call, Call::Write(..)));
+                };
+                history.record(matches!(call, Call::Write(..) | Call::Increment));
                 format!("process at home calls {call:?}")
             }),
             Action::CallElsewhere => other_script.pop().map(|call| {
@@ -342,7 +329,7 @@ impl<'a> World<'a> {
             if machine.is_exact && action != Action::Cut {
                 node.kernel
                     .violation
-                    .replace(Some(format!("nothing was recalled before: {text}")));
+                    .replace(Some(format!("another process has made the job fail: {text}")));
             }
         }
         let state = &mut *node.state.borrow_mut();
@@ -363,6 +350,21 @@ impl<'a> World<'a> {
     }
 
     fn check(&mut self) -> Result<(), (usize, String)> {
+        // The user knows not to trust a job that has failed.
+        let finished = self
+            .machines
+            .iter()
+            .filter(|machine| machine.session.failure.is_none());
+        let tokens = finished.flat_map(|machine| machine.node.state.borrow().tokens.clone());
+        protocols::check(tokens.chain(self.processes[0].0.tokens.clone()).collect())
+            .map_err(|text| (self.events, text))?;
+        if let Some(file) = self.history.missed {
+            return Err((
+                self.events,
+                format!("file {file} is older than a stamp from before it existed"),
+            ));
+        }
+
         let mut locks = Vec::new();
         for (index, Machine { node, session, .. }) in self.machines.iter().enumerate() {
             let (state, on_node) = (&mut *node.state.borrow_mut(), |text| {

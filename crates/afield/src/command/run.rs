@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
@@ -181,23 +181,30 @@ fn note_local(reports: &ReportOptions, settings: &Settings, remark: &str) {
     }
 }
 
-/// Starts `job` on its node, or wherever the agent or a failure sends it instead.
+/// Returns the canonical path that a directory has, or will have once it is created.
+fn future_directory(path: &Path) -> io::Result<PathBuf> {
+    match (std::fs::canonicalize(path), path.parent().zip(path.file_name())) {
+        (Ok(path), _) if !path.is_dir() => Err(io::ErrorKind::NotADirectory.into()),
+        (Err(error), Some((parent, name))) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(future_directory(parent)?.join(name))
+        }
+        (result, _) => result,
+    }
+}
+
 /// Returns the settings with which a job that is not spread holds files.
 fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
     let mut directories = Vec::new();
     for name in &settings.own.value {
-        match std::fs::canonicalize(name) {
-            Ok(path) if path.is_dir() => directories.push(path.into()),
-            // If the job creates it, it holds it anyway.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        match std::path::absolute(name).and_then(|path| future_directory(&path)) {
+            Ok(path) => directories.push(path.into()),
             // The setting applies in every working directory.
-            _ if !matches!(settings.own.source, Source::Option(_)) => {}
-            Ok(_) => {
+            Err(_) if !matches!(settings.own.source, Source::Option(_)) => {}
+            Err(error) => {
                 return Err(Failure::internal(format!(
-                    "--own {name}: not a directory; name one that only this job changes"
+                    "--own {name}: {error}; name one that only this job changes"
                 )));
             }
-            Err(error) => return Err(Failure::internal(format!("--own {name}: {error}"))),
         }
     }
 
@@ -205,6 +212,7 @@ fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
     Ok(Holdings { directories, store })
 }
 
+/// Starts `job` on its node, or wherever the agent or a failure sends it instead.
 fn start(
     mut job: Job,
     queue: Option<i32>,

@@ -24,7 +24,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 36;
+pub const PROTOCOL: u32 = 37;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,9 +263,9 @@ pub struct RunRequest {
 /// The settings with which a job [holds files](afield_link::deferred).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Holdings {
-    /// The canonical paths of the directories that it holds besides those that it creates.
+    /// The canonical paths of the directories that the user has named. They need not exist.
     pub directories: Vec<OsString>,
-    /// Where its data is saved if another process takes one of its names.
+    /// Where its data is saved if another process changes them at the same time.
     pub store: OsString,
 }
 

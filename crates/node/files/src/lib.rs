@@ -13,7 +13,7 @@
 //! | modules | purpose |
 //! |---|---|
 //! | [`request`] | FUSE requests and replies |
-//! | `attribute_changes`, `backlog`, `clock`, `locks`, `lock_leases`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
+//! | `attribute_changes`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
 //! | `caches` | what home has said about names and inodes, and what guests have changed since |
 //! | [`contents`] | which chunks make up a file, and which of them are on their way |
 //! | `gate` | the frames that wait for an invalidation |
@@ -23,13 +23,10 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod attribute_changes;
-mod backlog;
 mod caches;
 mod client;
-mod clock;
 pub mod contents;
 mod gate;
-mod lock_leases;
 mod locks;
 mod own_sizes;
 pub mod page_snapshots;

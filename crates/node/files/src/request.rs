@@ -49,12 +49,6 @@ impl<'a> Request<'a> {
         T::mut_from_prefix(body).ok().map(|(record, _)| record)
     }
 
-    /// Replaces afield's flags in the header.
-    pub(crate) fn set_padding(&mut self, padding: u16) {
-        self.header.padding = padding;
-        self.bytes[..size_of::<RequestHeader>()].copy_from_slice(self.header.as_bytes());
-    }
-
     /// Parses the body as a NUL-terminated name.
     pub fn name(&self) -> Result<&[u8], Errno> {
         self.body().strip_suffix(&[0]).ok_or(Errno::EINVAL)

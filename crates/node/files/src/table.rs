@@ -12,6 +12,7 @@ use afield_link::invalidation::Change;
 use afield_linux::Pid;
 
 use crate::caches::effects::ReplyEffect;
+use crate::caches::holdings::Creator;
 use crate::caches::opens::OpenKey;
 use crate::caches::touched::Modifications;
 use crate::contents::{CachedRead, Departure, Fetch};
@@ -43,8 +44,6 @@ pub enum Entry {
     Suspend(u64),
     /// A read for the content cache.
     Fetch(Fetch, Departure),
-    /// A request for the right to grant the locks of the file with this inode and handle.
-    Lease((u64, u64)),
 }
 
 /// A request that the node has reported to the guest as successful, but that home has not answered yet.
@@ -70,8 +69,8 @@ pub struct Forwarded {
     /// Whether the caller is making the sandbox's mounts, and whether these are its first.
     pub is_mounter: bool,
     pub is_building: bool,
-    /// The first process of the caller's job, if that may defer changes to what the request creates.
-    pub job: Option<Pid>,
+    /// Set if the node keeps a record of what the request creates.
+    pub creator: Option<Creator>,
     pub effect: ReplyEffect,
     pub touched: Modifications,
     /// The logical time of the request, by which a stale reply is recognized.

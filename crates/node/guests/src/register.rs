@@ -95,6 +95,8 @@ pub struct Process {
     /// The first process of its job, and the requests that the job may defer. A process that has moved here defers
     /// nothing.
     pub deferral: (Pid, afield_link::deferred::Scope),
+    /// If its program is a compiler, an assembler or a linker, the first process of that build step.
+    pub build_step: Option<Pid>,
     /// True while the node is injecting system calls into the process with ptrace. Such calls execute in the
     /// node's kernel instead of being forwarded to home.
     injected: bool,
@@ -454,6 +456,7 @@ impl Registry {
                 moves_for_exec: false,
                 departing: false,
                 deferral: (Pid::NONE, Default::default()),
+                build_step: None,
                 injected: false,
                 title,
                 devices: None,
@@ -475,10 +478,17 @@ impl Registry {
                 parent.sigchld,
                 parent.devices.clone(),
                 parent.deferral,
+                parent.build_step,
             )
         });
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
-            (child.duplicates, child.sigchld, child.devices, child.deferral) = parents;
+            (
+                child.duplicates,
+                child.sigchld,
+                child.devices,
+                child.deferral,
+                child.build_step,
+            ) = parents;
             child.python_module = python_module;
         }
     }

@@ -156,7 +156,12 @@ fn by_handler(
             forwarder.forward(&call.replaced_by(nr::SYNC, [0; 6]), ReplyAction::Execute)?
         }
         Handler::Watch => {
-            afield_mount::fs::home::add_watch(&supervisor.mount, pid, arguments[2] as u32 & READING != 0);
+            supervisor
+                .mount
+                .files
+                .home
+                .client()
+                .add_watch(arguments[2] as u32 & READING != 0);
             // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
             // session.
             let _ = afield_mount::fs::drain_requests(&supervisor.mount);

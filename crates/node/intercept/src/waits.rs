@@ -224,7 +224,6 @@ pub fn ended(supervisor: &SupervisorState, pid: Pid, status: i32, usage: Usage) 
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = supervisor.families.lock().ended(pid, status, usage);
     let mount = &supervisor.mount;
-    mount.files.home.client().handle_exit(pid);
     mount
         .writer
         .holding(|| afield_mount::fs::home::report_opened(mount));

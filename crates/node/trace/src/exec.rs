@@ -71,8 +71,13 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
         return Vec::new();
     };
 
+    let is_build_step = arguments
+        .split(|byte| *byte == 0)
+        .next()
+        .is_some_and(afield_programs::is_build_step);
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.title = digest(&arguments);
+        process.build_step = is_build_step.then_some(process.build_step.unwrap_or(pid));
     }
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments

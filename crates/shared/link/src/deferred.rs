@@ -1,7 +1,7 @@
 //! Lets a node report success for some FUSE requests without waiting for home. These are *deferred* requests.
 //!
 //! One that fails at home is a failed write: home executes nothing more of the job, and ends it with status 125.
-//! So a node defers only what no other process is expected to make fail ([`Scope`]).
+//! So a node defers only changes to a build step's own files, and to the trees that the user has named ([`Scope`]).
 //!
 //! Home executes a deferred request before handling any later frame from the node, and replies as usual. A
 //! guest may use a new file before that reply arrives. So home and the node both derive the file's inode ID
@@ -9,8 +9,6 @@
 //!
 //! Home can recall a [`Delegation`] at any time. The node returns it in a `NOTIFY_REPLY`, which follows every request
 //! that it has deferred under it.
-
-use std::time::Duration;
 
 use afield_abi::fuse::RequestHeader;
 use serde::{Deserialize, Serialize};
@@ -22,14 +20,12 @@ pub enum Scope {
     /// None.
     #[default]
     Nothing,
-    /// The requests that cannot lose a race for a name: a creation with `O_TRUNC`, which succeeds in either
-    /// order, and a change to the attributes of a file that the job has created.
-    Files,
-    /// Also removing and renaming what the job has created. This is for build steps, whose temporary names no other
-    /// process uses.
-    OwnNames,
-    /// Every change to the files and directories that the job holds: those that it has created, and those that the user
-    /// has named.
+    /// Those of [`BuildStep`](Self::BuildStep), for each compiler, assembler or linker that the job executes.
+    NestedSteps,
+    /// The whole job is a build step, whose outputs and temporary names no other process uses. It defers a creation with
+    /// `O_TRUNC`, which succeeds in either order, and changing, renaming and removing what it has created.
+    BuildStep,
+    /// Those of [`NestedSteps`](Self::NestedSteps), and every change in the trees that the user has named.
     Delegation,
 }
 
@@ -38,12 +34,11 @@ pub enum Scope {
 pub enum Delegation {
     /// All files and directories that its jobs hold.
     Files,
-    /// The right to grant the locks of the file with this inode ID.
-    Locks(u64),
+    /// Its view of the files from before another process's change with this sequence number. The recall follows the
+    /// invalidation, so the return tells home which deferred requests were made in ignorance of that change.
+    View(u64),
     /// All unused [spare inodes](Spares).
     Spares,
-    /// The right to [date](DATED) changes.
-    Clock,
 }
 
 /// The encoding of a [`Delegation`].
@@ -51,28 +46,26 @@ pub enum Delegation {
 #[repr(C)]
 pub struct DelegationRecord {
     kind: u64,
-    inode: u64,
+    number: u64,
 }
 
 impl Delegation {
     /// Returns the record that recalls or returns the delegation.
     pub fn to_wire(self) -> DelegationRecord {
-        let (kind, inode) = match self {
+        let (kind, number) = match self {
             Self::Files => (0, 0),
-            Self::Locks(inode) => (1, inode),
+            Self::View(number) => (1, number),
             Self::Spares => (2, 0),
-            Self::Clock => (3, 0),
         };
-        DelegationRecord { kind, inode }
+        DelegationRecord { kind, number }
     }
 
     /// Returns `None` if the record is invalid.
     pub fn from_wire(record: DelegationRecord) -> Option<Self> {
-        match (record.kind, record.inode) {
+        match (record.kind, record.number) {
             (0, 0) => Some(Self::Files),
-            (1, inode) => Some(Self::Locks(inode)),
+            (1, number) => Some(Self::View(number)),
             (2, 0) => Some(Self::Spares),
-            (3, 0) => Some(Self::Clock),
             _ => None,
         }
     }
@@ -101,26 +94,12 @@ pub const NAMES_MAX: usize = 30_000;
 /// Bit in the `padding` of a request's header: the node has already reported success to the guest.
 pub const DEFERRED: u16 = 1;
 
-/// Bit in the `padding`: the caller's job will hold what the request creates.
+/// Bit in the `padding`: the caller's job holds what the request creates in a held directory. With [`DEFERRED`], the request
+/// relies on a delegation.
 pub const HOLDS: u16 = 2;
 
 /// Bit in the `padding`: that job would also hold the request's directory, if the user has named it.
 pub const WANTS_DIRECTORY: u16 = 4;
-
-/// Bit in the `padding`: the change gets the node's *date* as its mtime, rather than the time of its arrival.
-///
-/// A `NOTIFY_REPLY` with this bit sets that date, in nanoseconds. From then on, home sends a [`ClockReading`] before each
-/// frame, until the node returns [`Delegation::Clock`].
-pub const DATED: u16 = 8;
-
-/// The state of the clock from which home's files get their times.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClockReading {
-    /// The time since the epoch.
-    pub time: Duration,
-    /// The step in which it advances.
-    pub tick: Duration,
-}
 
 /// Returns whether the node has already reported the success of a request.
 pub fn is_deferred(header: &RequestHeader) -> bool {

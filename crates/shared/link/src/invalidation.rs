@@ -4,16 +4,13 @@
 //!
 //! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
 //! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format, and a recall a
-//! [`DelegationRecord`]. Inode ids are those that home uses in its FUSE replies to this node. A [`ClockReading`] has its
-//! time in place of one, and adds its tick (4 bytes), both in nanoseconds.
-
-use std::time::Duration;
+//! [`DelegationRecord`]. Inode ids are those that home uses in its FUSE replies to this node.
 
 use afield_abi::fuse::Attributes;
-use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::little_endian::{U16, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::deferred::{ClockReading, Delegation, DelegationRecord};
+use crate::deferred::{Delegation, DelegationRecord};
 use crate::wire::WireError;
 
 /// Maximum payload size of a cache invalidation frame. If the invalidations do not fit, home sends
@@ -75,8 +72,6 @@ pub struct Invalidations<'a> {
     pub process_info_stale: bool,
     /// The delegations that the node must return.
     pub recalls: Vec<Delegation>,
-    /// Home's clock, while the node dates changes.
-    pub clock: Option<ClockReading>,
 }
 
 /// Wire tag of a [`FreshAttributes`] entry.
@@ -88,10 +83,6 @@ const TAG_PROCESS_INFO: u8 = 5;
 
 /// Wire tag of an entry in [`Invalidations::recalls`].
 const TAG_RECALL: u8 = 6;
-
-/// Wire tag of [`Invalidations::clock`], and the size of that entry, which may follow a full payload.
-const TAG_CLOCK: u8 = 7;
-const CLOCK_BYTES: usize = size_of::<Head>() + size_of::<U32>();
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -183,20 +174,13 @@ pub fn append_recall(payload: &mut Vec<u8>, delegation: Delegation) -> Result<()
     Ok(())
 }
 
-/// Appends a reading of home's clock to the payload of a cache invalidation frame.
-pub fn append_clock(payload: &mut Vec<u8>, reading: ClockReading) {
-    let (tag, inode) = (TAG_CLOCK, U64::new(reading.time.as_nanos() as u64));
-    payload.extend_from_slice(Head { tag, inode }.as_bytes());
-    payload.extend_from_slice(U32::new(reading.tick.subsec_nanos()).as_bytes());
-}
-
 /// Decodes an invalidation payload.
 ///
 /// # Errors
 /// The payload is malformed or too long.
 pub fn decode(payload: &[u8]) -> Result<Invalidations<'_>, WireError> {
     let malformed = || WireError::Malformed("list of changes");
-    if payload.len() > BYTES_MAX + CLOCK_BYTES {
+    if payload.len() > BYTES_MAX {
         return Err(malformed());
     }
     let mut news = Invalidations::default();
@@ -238,13 +222,6 @@ pub fn decode(payload: &[u8]) -> Result<Invalidations<'_>, WireError> {
                 rest = after;
                 news.recalls
                     .push(Delegation::from_wire(record).ok_or_else(malformed)?);
-                continue;
-            }
-            TAG_CLOCK => {
-                let (tick, after) = U32::read_from_prefix(rest).map_err(|_| malformed())?;
-                rest = after;
-                let [time, tick] = [node, tick.get().into()].map(Duration::from_nanos);
-                news.clock = Some(ClockReading { time, tick });
                 continue;
             }
             TAG_PROCESS_INFO => {
@@ -311,8 +288,7 @@ mod tests {
             name(b"a\0b"),
             vec![4; 9],
             vec![6; 9],
-            vec![7; 9],
-            vec![0; BYTES_MAX + CLOCK_BYTES + 1],
+            vec![0; BYTES_MAX + 1],
             vec![1; 9],
         ] {
             assert!(decode(&payload).is_err());

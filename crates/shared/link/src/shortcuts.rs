@@ -43,9 +43,9 @@ shortcuts! {
     LocalClose "local-close",
     /// Completes a `close` whose writes are unconfirmed.
     CloseBehind "close-behind",
-    /// Looks up names in the directories that a job holds, and its new files.
+    /// Looks up absent names in new directories, and held files.
     NewNames "new-names",
-    /// Answers the lookup with which `mkdir` of an existing directory begins.
+    /// Answers the lookup with which `mkdir` of an existing directory begins, for a holder or a build step.
     ExistingDirectories "existing-directories",
     /// Defers the creation of a file, directory or link.
     DeferredCreations "deferred-creations",
@@ -53,14 +53,10 @@ shortcuts! {
     DeferredAttributes "deferred-attributes",
     /// Defers removing or renaming a file that a job holds.
     DeferredNames "deferred-names",
-    /// Lets a job hold files and directories. It counts the opens and `access` calls that this saves.
+    /// Lets a job hold the trees that the user has named. It counts the opens and `access` calls that this saves.
     Delegation "delegation",
-    /// Answers `stat` of a held file or directory whose last change is on its way.
-    DatedChanges "dated-changes",
     /// Answers `fstat` of a new file, whose inode home has made in advance.
     SpareInodes "spare-inodes",
-    /// Grants the locks of a file that no other process has open.
-    LockLeases "lock-leases",
     /// Sends a change to the attributes of an open file like its writes.
     AttributesBehind "attributes-behind",
     /// Reads temporary files whose data stays on the node.
@@ -127,6 +123,9 @@ shortcuts! {
     ChunksAhead "chunks-ahead",
 }
 
+/// Shortcuts of earlier releases, which settings may still name.
+const REMOVED: [&str; 2] = ["dated-changes", "lock-leases"];
+
 impl Shortcut {
     /// Returns the shortcut that the ID of a [`Prefetch`](crate::frame::Kind::Prefetch) frame stands for.
     pub fn from_id(id: u64) -> Option<Self> {
@@ -173,7 +172,7 @@ impl FromStr for Shortcuts {
             found.copied().ok_or_else(|| UnknownShortcut(name.to_owned()))
         };
         text.split([',', ' '])
-            .filter(|name| !name.is_empty())
+            .filter(|name| !name.is_empty() && !REMOVED.contains(name))
             .map(find)
             .collect()
     }
@@ -192,6 +191,7 @@ mod tests {
             assert_eq!(Shortcut::from_id(shortcut as u64), Some(shortcut));
         }
         assert_eq!("".parse(), Ok(Shortcuts::NONE));
+        assert_eq!("dated-changes,lock-leases".parse(), Ok(Shortcuts::NONE));
         assert!("contents,fast".parse::<Shortcuts>().is_err());
     }
 }

@@ -73,9 +73,6 @@ for step in steps:
     seen, home = json.loads(g.stdout.readline()), see()
     for one in seen:
         for name in one:
-            if sys.argv[1:] == ['dated'] and type(one[name]) is type(home[name]) is list and one[name][6] < home[name][6]:
-                one[name][6] = home[name][6]
-                if stat.S_ISDIR(home[name][0]): one[name][3] = home[name][3]
             if one[name] != home[name]:
                 print(name, one[name], home[name], step)
 print(len(steps))

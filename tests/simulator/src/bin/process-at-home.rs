@@ -9,7 +9,17 @@ use std::time::{Duration, SystemTime};
 use afield_simulator::{PAGE_BYTES, pages};
 use rustix::fs::{Mode, OFlags};
 
-fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
+/// Adds one to the number in a file's first page, and returns the old value.
+fn increment(file: &File) -> io::Result<u32> {
+    let mut bytes = [0; 4];
+    if file.metadata()?.len() > 0 {
+        file.read_exact_at(&mut bytes, 0)?;
+    }
+    let value = u32::from_ne_bytes(bytes);
+    file.write_all_at(&pages(value + 1, 1), 0).map(|()| value)
+}
+
+fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
     let number = |word: &str| word.parse::<u32>().expect("a number");
     let bytes = |word: &str| u64::from(number(word)) * PAGE_BYTES as u64;
     let open_path = |path: &str, flags: u32| {
@@ -25,7 +35,10 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
         _ => open_path(path, 0),
     };
 
-    match *words {
+    let result = match *words {
+        ["increment"] => return increment(&target("-")?),
+        ["lock"] => target("-")?.try_lock().map_err(io::Error::from),
+        ["unlock"] => target("-")?.unlock(),
         ["cd", path] => std::env::set_current_dir(path),
         ["open", path, flags] => open_path(path, number(flags)).map(|file| *open = Some(file)),
         ["close"] => open.take().map(drop).ok_or(io::ErrorKind::NotFound.into()),
@@ -45,7 +58,8 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<()> {
         ["link", from, to] => fs::hard_link(from, to),
         ["symlink", path, target] => symlink(target, path),
         _ => panic!("unknown call {words:?}"),
-    }
+    };
+    result.map(|()| 0)
 }
 
 fn main() -> io::Result<()> {
@@ -53,7 +67,10 @@ fn main() -> io::Result<()> {
     for line in io::stdin().lock().lines() {
         let line = line?;
         let words: Vec<&str> = line.split('\t').collect();
-        println!("{}", execute(&mut open, &words).is_ok());
+        match execute(&mut open, &words) {
+            Ok(value) => println!("{value}"),
+            Err(_) => println!("failed"),
+        }
     }
     Ok(())
 }

@@ -47,8 +47,10 @@ pub struct Job {
     pub(crate) monitor: OnceLock<Thread>,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
-    /// Set if the job holds files.
+    /// Set if the job can hold the trees that the user names.
     pub(crate) holdings: OnceLock<Holdings>,
+    /// Whether it has stopped holding them, because one of its processes has moved home.
+    pub(crate) has_returned_trees: AtomicBool,
 }
 
 /// Accumulated statistics of a job's exited processes.
@@ -83,6 +85,7 @@ impl Job {
             monitor: OnceLock::new(),
             lost_with: OnceLock::new(),
             holdings: OnceLock::new(),
+            has_returned_trees: AtomicBool::new(false),
         })
     }
 

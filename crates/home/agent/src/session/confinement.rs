@@ -2,6 +2,7 @@
 //! requests to the user.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_export::files::Occupancy;
@@ -111,6 +112,7 @@ impl Occupancy for Session {
         let deputy = self.deputy(pid);
         let holdings = deputy
             .as_ref()
+            .filter(|deputy| !deputy.job_record.has_returned_trees.load(Ordering::SeqCst))
             .and_then(|deputy| deputy.job_record.holdings.get());
         let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
         !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))

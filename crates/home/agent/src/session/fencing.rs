@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::Opcode;
 use afield_coordination::events::Kind;
 use afield_export::chain::{Chain, Level};
-use afield_export::files::{DescriptorUsage, Outcome, asks_for_lease, status_reply};
+use afield_export::files::{DescriptorUsage, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_linux::{Errno, Pid};
@@ -311,6 +311,8 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
 /// If the guest may migrate, this also stops afield from automatically restarting its job after a node
 /// failure.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
+    lost_writes::return_trees(session, &deputy.job_record);
+
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {
         let severity = if deputy.pid == deputy.job {
@@ -349,8 +351,6 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
                 .guests
                 .lost_writes
                 .deliver(pid, target, opcode == Opcode::Sync),
-            // The undo log opens a file for each write, which would wait for the lease.
-            Opcode::SetLock if asks_for_lease(request) => undo::recorder_of(pid).map(|_| Errno::EAGAIN),
             // An open that the node has already acknowledged may use the reserve.
             Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile
                 if !session.files.is_in_order(request) =>

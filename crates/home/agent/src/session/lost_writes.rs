@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
@@ -19,7 +20,7 @@ use afield_coordination::events::Kind;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};
-use afield_proto::messages::RunRequest;
+use afield_proto::messages::{Holdings, RunRequest};
 use afield_proto::text::strip_os_error_codes;
 use afield_rerun::salvage::Salvage;
 use zerocopy::FromBytes;
@@ -92,12 +93,32 @@ pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest)
     if !session.files.deferral.is_enabled() || has_other_state || is_repeated_step {
         Scope::Nothing
     } else if afield_programs::runs_build_step(&request.spawn.program, &request.spawn.arguments) {
-        Scope::OwnNames
+        Scope::BuildStep
     } else if let Some(holdings) = request.holdings.as_ref().filter(|_| is_alone) {
         job.holdings.get_or_init(|| holdings.clone());
-        Scope::Delegation
+        match holdings.directories.is_empty() {
+            true => Scope::NestedSteps,
+            false => Scope::Delegation,
+        }
     } else {
-        Scope::Files
+        Scope::NestedSteps
+    }
+}
+
+fn named_trees(job: &Job) -> Option<&Holdings> {
+    job.holdings
+        .get()
+        .filter(|holdings| !holdings.directories.is_empty())
+}
+
+/// Ends a job's delegations before one of its processes moves home, whose changes would look like another process's.
+pub(super) fn return_trees(session: &Session, job: &Job) {
+    if named_trees(job).is_some()
+        && !job.has_returned_trees.swap(true, Ordering::SeqCst)
+        && let Some(coherence) = session.files.cache.coherence()
+        && !coherence.holder.grant().await_return()
+    {
+        tracing::warn!("{} has not returned the files of job {}", session.name, job.pid);
     }
 }
 
@@ -153,11 +174,11 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
 }
 
 /// Ends the job of guest `pid`. If it holds files, begins to save what the node has yet to send of them.
-pub(crate) fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
+fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
     let deputy = session.deputy(pid).filter(|_| !fencing::is_fenced(session, pid));
     let Some((job, holdings)) = deputy
         .as_ref()
-        .and_then(|it| Some((it.job, it.job_record.holdings.get()?)))
+        .and_then(|it| Some((it.job, named_trees(&it.job_record)?)))
     else {
         return end_job(session, pid, text);
     };
@@ -178,8 +199,7 @@ pub(crate) fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
         Err(error) => strip_os_error_codes(&format!("is lost: {error}")),
     };
     let advice = format!(
-        ". What it has written since {saved}. If other processes change the same files at the same time, \
-         add \"delegation\" to the setting files.shortcuts_off"
+        ". What it has written since {saved}. If other processes change that directory, do not name it in `--own` or the setting `own`"
     );
     end_job_with(session, pid, text, &advice);
 }

@@ -140,7 +140,7 @@ impl PendingRequests {
                     waiting.interrupt();
                     None
                 }
-                PendingLock::Flush { .. } | PendingLock::Unlock { .. } => None,
+                PendingLock::Flush { .. } | PendingLock::Unlock(_) => None,
             },
             Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
         })

@@ -18,7 +18,7 @@ use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LockRecord, LockRequest, ToDeputy};
 use zerocopy::FromBytes;
 
-use super::{Outstanding, Session, SessionError, lost_writes};
+use super::{Outstanding, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::WorkingDirectory;
 use crate::threads::small_thread;
@@ -35,12 +35,9 @@ pub enum PendingLock {
         unique: u64,
         test: bool,
     },
-    /// A deputy is releasing a POSIX record lock for its guest, or taking one that the node has `granted` on this inode.
-    /// The node expects no reply.
-    Unlock {
-        deputy: Arc<DeputyEntry>,
-        granted: Option<u64>,
-    },
+    /// A deputy is releasing a POSIX record lock for its guest. The node expects no reply to this unlock
+    /// request.
+    Unlock(Arc<DeputyEntry>),
     /// A deputy is releasing all its record locks on a file that the guest closed. The stored reply to the
     /// FUSE flush request is sent afterwards.
     Flush {
@@ -56,9 +53,7 @@ impl PendingLock {
     /// handling the request itself.
     pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
         match self {
-            Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock { deputy, .. } => {
-                Some(deputy)
-            }
+            Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
             Self::Beginning(_) | Self::Thread(_) => None,
         }
     }
@@ -133,7 +128,7 @@ pub(crate) fn finish_file(
             let Some(deputy) = session.deputy(pid) else {
                 session.pending.remove(id);
                 return match kind {
-                    LockKind::Unlock | LockKind::Granted => Ok(()),
+                    LockKind::Unlock => Ok(()),
                     _ => session.replies.answer_file(id, unique, Errno::ENOLCK),
                 };
             };
@@ -237,19 +232,13 @@ fn begin_record_lock(
             return session.replies.answer_file(id, unique, Errno::from(errno));
         }
     };
-    let (test, unlock) = (
-        kind == LockKind::Get,
-        matches!(kind, LockKind::Unlock | LockKind::Granted),
-    );
+    let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
 
     // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
     // on its descriptor nor by its own cancellation.
     let mut status = lock(&deputy.status);
     let waiting = match unlock {
-        true => PendingLock::Unlock {
-            deputy: Arc::clone(deputy),
-            granted: (kind == LockKind::Granted).then_some(inode),
-        },
+        true => PendingLock::Unlock(Arc::clone(deputy)),
         false => PendingLock::Record {
             deputy: Arc::clone(deputy),
             unique,
@@ -342,22 +331,7 @@ pub(crate) fn finish_lock(
 ) -> Result<(), SessionError> {
     let (unique, test) = match session.pending.remove(id) {
         Some(Outstanding::File(PendingLock::Record { unique, test, .. })) => (unique, test),
-        Some(Outstanding::File(PendingLock::Unlock { deputy, granted })) => {
-            // The guest's next write must not be executed without the lock, which a stopped deputy takes too late.
-            let has_lease = |inode| {
-                session
-                    .files
-                    .cache
-                    .coherence()
-                    .is_some_and(|it| it.holder.has_lease(inode))
-            };
-            if let Some(inode) = granted
-                && let Some(errno) = result.err().or((!has_lease(inode)).then_some(Errno::ETIMEDOUT))
-            {
-                let path = session.files.tree.shown_path(inode, None);
-                let text = format!("cannot lock {path:?}: {}", std::io::Error::from(errno));
-                lost_writes::deferred_request_failed(session, deputy.pid, &text);
-            }
+        Some(Outstanding::File(PendingLock::Unlock(_))) => {
             session.guests.unlocks.done(id);
             return Ok(());
         }
@@ -393,7 +367,7 @@ pub(crate) fn finish_waiting(
     match waiting {
         PendingLock::Record { unique, .. } => session.replies.answer_file(id, unique, errno),
         PendingLock::Flush { reply, .. } => reply_file(session, id, &reply),
-        PendingLock::Unlock { .. } => {
+        PendingLock::Unlock(_) => {
             session.guests.unlocks.done(id);
             Ok(())
         }

@@ -2,8 +2,8 @@
 
 use afield_abi::fuse::{
     ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
-    LOCK_LEASE, LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader,
-    SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
+    WriteRequest, set_flag, write_flag,
 };
 use afield_export::files::FileService;
 use afield_link::deferred::is_deferred;
@@ -43,7 +43,7 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         }
         Opcode::SetLock | Opcode::SetLockWait => {
             let (lock, _) = LockRequest::read_from_prefix(body).ok()?;
-            facts.unawaited = lock.flags & (LOCK_ASYNC | LOCK_LEASE) != 0;
+            facts.unawaited = lock.flags & LOCK_ASYNC != 0;
         }
         Opcode::Write => {
             let (write, _) = WriteRequest::read_from_prefix(body).ok()?;

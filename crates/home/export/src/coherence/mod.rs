@@ -37,13 +37,13 @@
 //! | `log` | change log for one node connection |
 //! | `session` | interface for one node connection |
 //! | `recalls` | what nodes hold, and how others get it back |
+//! | `unseen` | other processes' changes that a holder has yet to see |
 //! | `remounts` | invalidation after mount changes |
 //! | `kernel_files` | changes in `/sys` and `/proc` |
 //! | `foreign_files` | files that cannot be probed for writers |
 //! | [`mounts`] | file systems that can be watched |
 
 mod event;
-pub(crate) mod file_clock;
 mod foreign_files;
 mod kernel_files;
 mod log;
@@ -55,10 +55,11 @@ mod sources;
 mod sys;
 #[cfg(test)]
 mod tests;
+mod unseen;
 mod watch;
 mod writable_directories;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::io;
@@ -68,7 +69,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Attributes;
-use afield_link::deferred::Delegation;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -87,6 +87,7 @@ use remounts::Remounts;
 pub use session::{ChangeGuard, LogPosition, Session};
 pub(crate) use session::{has_no_writers, has_writer};
 use sources::{Interface, Sources};
+pub(crate) use unseen::ForeignChange;
 pub use watch::{Mark, Search, Writers};
 
 /// The fanotify events to subscribe to on a watched directory: changes to its entries and to the directory
@@ -202,8 +203,10 @@ struct Listener {
     /// resending.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
-    /// The recalls that have not been sent.
-    recalls: BTreeSet<Delegation>,
+    /// Whether a recall of the node's files has yet to be sent.
+    has_recall: bool,
+    /// Set from the node's first delegation on.
+    unseen: Option<unseen::UnseenChanges>,
     /// A callback that sends the pending file cache invalidations to this node.
     notifier: Option<Notifier>,
 }
@@ -260,7 +263,6 @@ struct State {
 pub struct Coherence {
     /// Whether files on shared file systems may be watched.
     watches_shared: AtomicBool,
-    has_thread: AtomicBool,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
     /// The pid of the agent, used to recognize the fanotify events that the agent itself caused.
@@ -306,12 +308,7 @@ impl Coherence {
             .name("file watch".to_owned())
             .stack_size(256 << 10)
             .spawn(move || watch(&ready, &mounts, &weak))?;
-        coherence.has_thread.store(true, Ordering::Relaxed);
         Ok(coherence)
-    }
-
-    fn has_thread(&self) -> bool {
-        self.has_thread.load(Ordering::Relaxed)
     }
 
     /// Like [`start`](Self::start), without the thread that notifies idle nodes. Changes are then noticed only
@@ -343,7 +340,6 @@ impl Coherence {
             root: rustix::process::geteuid().is_root(),
             stamp: AtomicU64::new(1),
             watches_shared: AtomicBool::new(true),
-            has_thread: AtomicBool::new(false),
             marks: AtomicUsize::new(0),
             resets: AtomicU64::new(0),
             state: Mutex::new(State {
@@ -453,11 +449,14 @@ impl Coherence {
     }
 
     fn apply(&self, state: &mut State, event: &Event, authors: &HashSet<u32>, opened: &mut Opened) {
+        let own = event.pid == self.pid;
+        if !own {
+            unseen::record_event(state, event);
+        }
         if event.mask & libc::FAN_Q_OVERFLOW != 0 {
             return self.reset(state);
         }
 
-        let own = event.pid == self.pid;
         // If only one session can have made the change, that session already knows about it.
         let author = match authors.len() {
             1 if own => authors.iter().next().copied(),
@@ -810,7 +809,7 @@ fn watch(ready: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
             let mut state = coherence.lock();
             coherence.drain(&mut state);
             let all = state.listeners.values();
-            all.filter(|listener| listener.log.has_pending(&listener.end) || !listener.recalls.is_empty())
+            all.filter(|listener| listener.log.has_pending(&listener.end) || listener.has_recall)
                 .filter_map(|listener| listener.notifier.clone())
                 .collect()
         };

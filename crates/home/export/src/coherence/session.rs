@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Instant;
 
+use afield_link::deferred::Delegation;
 use afield_link::invalidation::{self, Change, FreshAttributes};
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
@@ -16,7 +17,7 @@ use super::writable_directories::WritableDirectories;
 use super::{
     Candidate, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, Key,
     LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError, Watcher,
-    WriteActivity, Writers, file_clock, folds_case, notify_watchers, sys,
+    WriteActivity, Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -38,7 +39,8 @@ impl Coherence {
                 hot: HashMap::new(),
                 hot_from: 0,
                 writable_directories: WritableDirectories::default(),
-                recalls: Default::default(),
+                has_recall: false,
+                unseen: None,
                 notifier: None,
             },
         );
@@ -59,7 +61,7 @@ pub struct Session {
     /// The node's delegations.
     pub holder: Arc<Holder>,
     pub(super) coherence: Arc<Coherence>,
-    number: u32,
+    pub(super) number: u32,
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     /// Whether the guests on this node may have different credentials from each other.
@@ -110,15 +112,6 @@ impl Session {
     /// Returns whether any other node may hold a file.
     pub(crate) fn has_others(&self) -> bool {
         self.coherence.lock().listeners.len() > 1
-    }
-
-    /// Returns whether a watched inode has only one ID on one node.
-    pub(crate) fn has_one_watcher(&self, mark: &Mark) -> bool {
-        let state = self.coherence.lock();
-        state
-            .records
-            .get(&mark.key)
-            .is_some_and(|record| record.watchers.len() == 1)
     }
 
     /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. They cover
@@ -298,6 +291,7 @@ impl Session {
         if let Some(listener) = state.listeners.get_mut(&self.number) {
             listener.hot.remove(&inode);
             listener.writable_directories.forget(inode);
+            listener.unseen.iter_mut().for_each(|unseen| unseen.forget(inode));
         }
         let watcher = Watcher {
             session: self.number,
@@ -344,8 +338,7 @@ impl Session {
 
     fn resolve_writers(&self, mark: &Mark, ask: impl FnOnce() -> Writers) -> Writers {
         let known = mark.writers();
-        // A test could end a lease on the file's locks.
-        if known != Writers::Unknown || mark.lock_grant().is_some() {
+        if known != Writers::Unknown {
             return known;
         }
         let doubts = mark.writers_generation();
@@ -366,7 +359,7 @@ impl Session {
     /// The test tries to take a write lease (`F_SETLEASE`), so it cannot tell other readers from writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
-        if known == Writers::None || mark.lock_grant().is_some() {
+        if known == Writers::None {
             return known;
         }
         let doubts = mark.writers_generation();
@@ -440,7 +433,6 @@ impl Session {
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
         Arc::new(InvalidationSource {
             coherence: Arc::clone(&self.coherence),
-            holder: Arc::clone(&self.holder),
             session: self.number,
         })
     }
@@ -448,7 +440,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.holder.take_all_back();
+        self.holder.take_back();
         let mut state = self.coherence.lock();
         state.listeners.remove(&self.number);
         if state.listeners.is_empty() {
@@ -478,7 +470,6 @@ impl Drop for Session {
 #[derive(Debug)]
 struct InvalidationSource {
     coherence: Arc<Coherence>,
-    holder: Arc<Holder>,
     session: u32,
 }
 
@@ -512,11 +503,11 @@ impl Piggyback for InvalidationSource {
             listener.log.take_pending(&listener.end, &mut news.changes);
             append_current_attributes(&listener.inodes, &mut news.changes, start);
         }
-        listener
-            .recalls
-            .retain(|recall| invalidation::append_recall(&mut news.changes, *recall).is_err());
-        if self.holder.has_clock() {
-            invalidation::append_clock(&mut news.changes, file_clock::read());
+        if listener.has_recall {
+            listener.has_recall = invalidation::append_recall(&mut news.changes, Delegation::Files).is_err();
+        }
+        if let Some(unseen) = &mut listener.unseen {
+            unseen.append_recall(&mut news.changes);
         }
     }
 }

@@ -156,28 +156,16 @@ pub fn unique_mount_ids() -> Result<HashSet<u64>> {
 
 /// Tries to acquire a lease and releases it immediately.
 fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
-    set_lease(file, kind)?;
-    set_lease(file, libc::F_UNLCK)
-}
-
-pub fn set_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
     // SAFETY: all arguments are integers.
-    check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) }.into()).map(drop)
-}
-
-/// Returns whether an open file has a write lease that no other `open` is breaking.
-pub fn has_write_lease(file: BorrowedFd<'_>) -> bool {
+    check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) }.into())?;
     // SAFETY: all arguments are integers.
-    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLEASE) == libc::F_WRLCK }
+    check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) }.into()).map(drop)
 }
 
 /// Returns true if the file is not open for writing elsewhere. The test briefly takes a lease. Set `writable`
 /// if `file` itself is open for writing. In that case any other open, even a read-only one, makes the result
 /// false.
 pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
-    if has_write_lease(file) {
-        return Ok(true);
-    }
     let kind = if writable { libc::F_WRLCK } else { libc::F_RDLCK };
     match try_lease(file, kind) {
         Ok(()) => Ok(true),
@@ -188,8 +176,8 @@ pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
 
 extern "C" fn nothing(_: libc::c_int) {}
 
-/// Installs a no-op `SIGIO` handler, so that a file lease break does not kill the calling process. Leases
-/// are either released at once or polled.
+/// Installs a no-op `SIGIO` handler, so that a file lease break does not kill the calling process. A break
+/// needs no action, because afield releases its leases promptly anyway.
 pub fn ignore_lease_signals() {
     // SAFETY: all zeros is a valid `sigaction`; the handler does nothing and is not inherited across
     // `execve`.

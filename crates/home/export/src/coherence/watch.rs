@@ -45,8 +45,8 @@ pub struct Mark {
     /// Whether all guests may search the directory, as a cached [`Search`] value.
     search: AtomicU8,
     search_generation: AtomicU64,
-    /// The latest delegations of the inode and of its locks.
-    pub(super) grants: Mutex<[Option<Grant>; 2]>,
+    /// The latest delegation of the inode.
+    pub(super) grant: Mutex<Option<Grant>>,
 }
 
 /// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.
@@ -86,19 +86,13 @@ impl Mark {
             writers_generation: AtomicU64::new(0),
             search: AtomicU8::new(0),
             search_generation: AtomicU64::new(0),
-            grants: Mutex::default(),
+            grant: Mutex::default(),
         }
     }
 
     /// Returns the delegation of the inode, if a node has it.
     pub(crate) fn file_grant(&self) -> Option<Grant> {
-        let grant = afield_linux::lock(&self.grants)[0].clone();
-        grant.filter(Grant::is_held)
-    }
-
-    /// Returns the delegation of the inode's locks, if a node has it.
-    pub(crate) fn lock_grant(&self) -> Option<Grant> {
-        let grant = afield_linux::lock(&self.grants)[1].clone();
+        let grant = afield_linux::lock(&self.grant).clone();
         grant.filter(Grant::is_held)
     }
 

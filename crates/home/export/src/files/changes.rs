@@ -43,7 +43,7 @@ impl Changes {
 
 /// Returns true if a FUSE request may modify files. Prefetching must detect such requests, because a node
 /// gets no cache invalidations for its own changes.
-fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
+pub(super) fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
     match opcode {
         Opcode::Open => {
             let mut request = request.clone();

@@ -21,6 +21,7 @@ use zerocopy::FromBytes;
 
 use super::decode::Request;
 use super::inodes::Identity;
+use super::overlaps::Overlaps;
 use super::{CachePolicy, Result, Tree, sys, write_behind};
 
 /// Minimum number of free inodes that a file system needs for asynchronous file creation. In that mode, a
@@ -34,6 +35,7 @@ pub struct Deferral {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) is_enabled: bool,
+    pub(super) overlaps: Overlaps,
 }
 
 impl Deferral {
@@ -42,6 +44,7 @@ impl Deferral {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
             is_enabled,
+            overlaps: Overlaps::new(tree, cache),
         }
     }
 
@@ -100,10 +103,18 @@ impl Deferral {
     /// The request must have been executed [in arrival order](super::FileService::is_in_order). Call before sending the
     /// reply or reading the node's next frame.
     pub fn failure(&self, request: &[u8], reply: &[u8]) -> Option<String> {
-        let mut request = Request::new(request).ok()?;
+        let request = Request::new(request).ok()?;
+        let opcode = Opcode::from_wire(request.header.opcode).filter(|_| is_deferred(&request.header))?;
+
+        // Another process may have come between the check before the request and its execution.
+        let overlap = self.overlaps.describe(opcode, &request);
+        let error = self.check_reply(opcode, request, reply);
+        overlap.or(error)
+    }
+
+    fn check_reply(&self, opcode: Opcode, mut request: Request<'_>, reply: &[u8]) -> Option<String> {
         let (header, name) = (request.header, request.clone().entry_name());
         let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
-        let opcode = Opcode::from_wire(header.opcode).filter(|_| is_deferred(&header))?;
         let errno = afield_linux::Errno::from_raw(-status.error);
 
         let (action, other) = match opcode {
@@ -123,7 +134,6 @@ impl Deferral {
             // Both records begin with the new directory.
             Opcode::Rename | Opcode::Rename2 => ("rename", request.record::<u64>().ok()),
             Opcode::Open => ("open", None),
-            Opcode::SetLock => ("lock", None),
             _ => ("change", None),
         };
         other.inspect(|inode| self.cache.invalidate(*inode));

@@ -1,20 +1,17 @@
-//! Gives a node the files and locks that its jobs may [hold](afield_link::deferred), and finds those that stand in the way
+//! Gives a node the files that its jobs may [hold](afield_link::deferred), and finds those that stand in the way
 //! of another node's request.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
 use afield_link::deferred::NAMES_MAX;
 use afield_linux::{Pid, lock};
-use rustix::io::Errno;
 
 use super::decode::Request;
 use super::inodes::Identity;
-use super::open::OpenFile;
-use super::{CachePolicy, Result, Tree, write_behind};
+use super::{CachePolicy, Result, Tree, changes};
 use crate::coherence::{Grant, Mark};
 
 /// Maximum total size of the names in a directory that the user has named.
@@ -44,11 +41,11 @@ impl Delegations {
         self.tree.inodes.get(inode).ok()?.mark()
     }
 
-    /// Records that the node holds `inode`.
-    pub(super) fn hold(&self, inode: u64) {
-        if let (Some(session), Some(mark)) = (self.cache.coherence(), self.mark(inode)) {
-            session.holder.hold(&mark);
-        }
+    /// Gives the node `inode`, which it has created in `directory`, if it holds that.
+    pub(super) fn hold_new(&self, directory: u64, inode: u64) -> Option<()> {
+        let holder = &self.cache.coherence()?.holder;
+        let is_holder = self.mark(directory)?.file_grant()?.is_of(holder);
+        (is_holder && holder.hold(&*self.mark(inode)?)).then_some(())
     }
 
     /// Gives the node a directory in a tree that the user has named for the job of guest `pid`. Returns its names, each followed by a NUL.
@@ -59,13 +56,7 @@ impl Delegations {
         may_defer: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
         let (layers, directory) = (self.tree.layers(), self.tree.descriptor(inode).ok()?);
-        let is_named = self
-            .tree
-            .inodes
-            .owner
-            .get()?
-            .upgrade()?
-            .owns(pid, &|| layers.path(&directory.file).ok());
+        let is_named = is_owned(&self.tree, pid, inode);
         let is_users = || {
             layers
                 .stat(&directory.file)
@@ -75,17 +66,11 @@ impl Delegations {
             return None;
         }
 
-        // Another node's change either sees this grant, or has begun before the test.
-        let session = self.cache.coherence()?;
-        if self
-            .mark(inode)?
-            .file_grant()
-            .is_some_and(|grant| !grant.is_of(&session.holder))
-        {
-            return None;
-        }
-        self.hold(inode);
-        if session.are_others_changing() {
+        // Another node's change either sees this grant, or has begun before the second test. The first one keeps a change
+        // that is waiting for a recall from needing another.
+        let (session, mark) = (self.cache.coherence()?, self.mark(inode)?);
+        session.track_unseen();
+        if session.are_others_changing() || !session.holder.hold(&mark) || session.are_others_changing() {
             return None;
         }
 
@@ -107,79 +92,72 @@ impl Delegations {
         Some(names)
     }
 
-    /// Lets the node grant the locks of an open file.
-    pub(super) fn lease(&self, file: Arc<OpenFile>) -> Result<()> {
-        let (inode, session) = (
-            Arc::clone(&file.inode.0),
-            self.cache.coherence().ok_or(Errno::AGAIN)?,
-        );
-        let mark = inode.mark().filter(|mark| mark.is_alive()).ok_or(Errno::AGAIN)?;
-        // Another node that knows the file might open it without waiting, which could not wait for a recall.
-        let is_private = session.has_one_watcher(&mark) && !file.transferred.load(Ordering::Relaxed);
-        if !is_private || self.tree.inodes.chain.redirects() || !write_behind::allows_write_behind(&file) {
-            return Err(Errno::AGAIN);
-        }
-        session.holder.lease(&mark, inode.id, file)
-    }
-
-    /// Returns the delegations that nodes must return before home executes a request that a guest waits for.
-    pub(super) fn conflicts(&self, opcode: Opcode, request: &Request<'_>) -> Vec<Grant> {
-        let Some(session) = self.cache.coherence().filter(|_| super::may_change(opcode)) else {
+    /// Returns the inodes that a request may change and that other nodes hold.
+    pub(super) fn conflicts(&self, opcode: Opcode, request: &Request<'_>) -> Vec<(Arc<Mark>, Grant)> {
+        let session = self.cache.coherence();
+        let Some(session) =
+            session.filter(|session| changes::changes(opcode, request) && session.has_others())
+        else {
             return Vec::new();
         };
 
-        let inode = request.header.inode;
-        // An open with `O_NONBLOCK` would fail rather than wait for the lease.
-        let locks = (opcode == Opcode::Open)
-            .then(|| self.mark(inode)?.lock_grant())
-            .flatten();
-        let changed = match session.has_others() {
-            true => self.changed_by(opcode, request.clone()).unwrap_or_default(),
-            false => Vec::new(),
-        };
-        let files = changed
-            .into_iter()
-            .filter_map(|inode| self.mark(inode)?.file_grant());
-        files
-            .filter(|grant| !grant.is_of(&session.holder))
-            .chain(locks)
-            .collect()
+        let changed = changed_by(&self.tree, opcode, request.clone()).unwrap_or_default();
+        let marks = changed.into_iter().filter_map(|inode| self.mark(inode));
+        let held = marks.filter_map(|mark| mark.file_grant().map(|grant| (mark, grant)));
+        held.filter(|(_, grant)| !grant.is_of(&session.holder)).collect()
     }
 
-    /// Returns the inodes whose names or permissions a request may change.
-    fn changed_by(&self, opcode: Opcode, mut request: Request<'_>) -> Result<Vec<u64>> {
-        let inode = request.header.inode;
-        let entry = |directory: u64, name: &CStr| {
-            let stat = self
-                .tree
-                .layers()
-                .stat_entry(&self.tree.descriptor(directory).ok()?.entry(name));
-            Some(self.tree.inodes.find(&Identity::of(&stat.ok()?))?.id)
-        };
-
-        let mut inodes = vec![inode];
-        match opcode {
-            Opcode::Unlink | Opcode::RemoveDirectory => inodes.extend(entry(inode, request.name()?)),
-            Opcode::Rename | Opcode::Rename2 => {
-                let to = match opcode {
-                    Opcode::Rename => request.record::<RenameRequest>()?.new_directory,
-                    _ => request.record::<Rename2Request>()?.new_directory,
-                };
-                inodes.extend(
-                    [
-                        entry(inode, request.name()?),
-                        Some(to),
-                        entry(to, request.name()?),
-                    ]
-                    .into_iter()
-                    .flatten(),
-                );
+    /// Recalls what other nodes hold of the inodes that a request may change, if it `may_wait`. Returns what they still hold.
+    pub(super) fn recall_for(&self, opcode: Opcode, request: &Request<'_>, may_wait: bool) -> Vec<Arc<Mark>> {
+        // The holder goes on until the recall reaches it, so a name may lead to another file after the wait.
+        loop {
+            let held = self.conflicts(opcode, request);
+            if held.is_empty() || !may_wait || !held.iter().all(|(_, grant)| grant.await_return()) {
+                return held.into_iter().map(|(mark, _)| mark).collect();
             }
-            Opcode::Link => inodes.push(request.record::<LinkRequest>()?.old_inode),
-            Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended => {}
-            _ if opcode.changes_names() => {}
-            _ => inodes.clear(),
         }
-        Ok(inodes)
     }
+}
+
+/// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`.
+pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> bool {
+    let path = || tree.layers().path(&tree.descriptor(directory).ok()?.file).ok();
+    let owner = tree.inodes.owner.get().and_then(Weak::upgrade);
+    owner.is_some_and(|owner| owner.owns(pid, &path))
+}
+
+/// Returns the inodes whose names or permissions a request may change, or that it opens.
+pub(super) fn changed_by(tree: &Tree, opcode: Opcode, mut request: Request<'_>) -> Result<Vec<u64>> {
+    let inode = request.header.inode;
+    let entry = |directory: u64, name: &CStr| {
+        let stat = tree
+            .layers()
+            .stat_entry(&tree.descriptor(directory).ok()?.entry(name));
+        Some(tree.inodes.find(&Identity::of(&stat.ok()?))?.id)
+    };
+
+    let mut inodes = vec![inode];
+    match opcode {
+        Opcode::Unlink | Opcode::RemoveDirectory => inodes.extend(entry(inode, request.name()?)),
+        Opcode::Rename | Opcode::Rename2 => {
+            let to = match opcode {
+                Opcode::Rename => request.record::<RenameRequest>()?.new_directory,
+                _ => request.record::<Rename2Request>()?.new_directory,
+            };
+            inodes.extend(
+                [
+                    entry(inode, request.name()?),
+                    Some(to),
+                    entry(to, request.name()?),
+                ]
+                .into_iter()
+                .flatten(),
+            );
+        }
+        Opcode::Link => inodes.push(request.record::<LinkRequest>()?.old_inode),
+        Opcode::Open | Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended => {}
+        _ if opcode.changes_names() => {}
+        _ => inodes.clear(),
+    }
+    Ok(inodes)
 }

@@ -12,9 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use afield_abi::fuse::{
-    FileLock, LOCK_ASYNC, LOCK_FLOCK, LOCK_LEASE, LockReply, LockRequest, Opcode, ReplyHeader,
-};
+use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
 use afield_linux::Pid;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -44,8 +42,6 @@ pub enum LockKind {
     SetWait,
     /// Release a record lock. The node does not wait for the result, so no FUSE reply is sent.
     Unlock,
-    /// Take a lock that the node has granted. No FUSE reply is sent, and a failure must end the job.
-    Granted,
 }
 
 /// A file-lock request that has to wait for a conflicting lock to be released, or for the file's creator.
@@ -133,15 +129,7 @@ pub fn is_record_lock(request: &[u8]) -> bool {
     is_lock
         && request
             .record::<LockRequest>()
-            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD | LOCK_LEASE) == 0)
-}
-
-/// Returns whether a `SETLK` asks for the right to grant a file's locks.
-pub fn asks_for_lease(request: &[u8]) -> bool {
-    Request::new(request).is_ok_and(|mut it| {
-        it.record()
-            .is_ok_and(|record: LockRequest| record.flags & LOCK_LEASE != 0)
-    })
+            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD) == 0)
 }
 
 pub(super) fn lock(
@@ -151,28 +139,8 @@ pub(super) fn lock(
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let record: LockRequest = request.record()?;
-    let inode = request.header.inode;
-    if record.flags & LOCK_LEASE != 0 {
-        files
-            .delegations
-            .lease(files.open_files.open_file(record.handle, inode)?)?;
-        return Ok(Outcome::Reply);
-    }
-
-    // Without its lease, another process may have had the lock since the node granted it.
-    let is_granted = record.flags & LOCK_ASYNC != 0 && record.lock.kind as i32 != libc::F_UNLCK;
-    let has_lease = || {
-        files
-            .cache
-            .coherence()
-            .is_some_and(|session| session.holder.has_lease(inode))
-    };
-    if is_granted && (opcode != Opcode::SetLock || !has_lease()) {
-        return Err(Errno::TIMEDOUT);
-    }
-
     match lock_now(files, request, record, opcode, reply) {
-        Err(errno) if record.flags & LOCK_ASYNC != 0 && !is_granted => {
+        Err(errno) if record.flags & LOCK_ASYNC != 0 => {
             tracing::debug!("an unlock that the node has acknowledged failed: {errno}");
             Ok(Outcome::NoReply)
         }
@@ -191,6 +159,9 @@ fn lock_now(
     let inode = request.header.inode;
     let wait = opcode == Opcode::SetLockWait;
     let behind = record.flags & LOCK_ASYNC != 0;
+    if behind && record.lock.kind as i32 != libc::F_UNLCK {
+        return Err(Errno::INVAL);
+    }
 
     if record.flags & LOCK_FLOCK != 0 {
         let open = open_files.open_any(record.handle, inode)?;
@@ -211,8 +182,7 @@ fn lock_now(
             inode,
             descriptor: rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)?,
             kind: match opcode {
-                _ if behind && record.lock.kind as i32 == libc::F_UNLCK => LockKind::Unlock,
-                _ if behind => LockKind::Granted,
+                _ if behind => LockKind::Unlock,
                 Opcode::GetLock => LockKind::Get,
                 Opcode::SetLock => LockKind::Set,
                 _ => LockKind::SetWait,
@@ -258,7 +228,7 @@ fn flock(
         libc::F_UNLCK => (FlockOperation::NonBlockingUnlock, FlockOperation::Unlock),
         _ => return Err(Errno::INVAL),
     };
-    let may_yield = record.flags & LOCK_ASYNC == 0 && later != FlockOperation::Unlock;
+    let may_yield = later != FlockOperation::Unlock;
     let creator = match &open {
         Open::File(file) if may_yield => Creator::of(tree, file),
         _ => None,

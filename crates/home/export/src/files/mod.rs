@@ -19,8 +19,8 @@
 //! | `devices` | several home file systems under one mount |
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
 //! | `write_behind` | writes acknowledged before they are executed |
-//! | `deferred`, `dates` | changes acknowledged before they are executed; the times that the node has given them |
-//! | `delegation`, `spares` | the files and locks that a node holds; inodes for the files that it will create |
+//! | `deferred`, `overlaps` | changes acknowledged before they are executed; other processes' changes at the same time |
+//! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | `cache_policy` | what nodes may cache |
 //! | `shared` | changes by other clients of a shared file system |
@@ -39,7 +39,6 @@ mod changes;
 mod contents;
 pub(crate) mod credentials;
 mod data;
-mod dates;
 mod decode;
 mod deferred;
 mod delegation;
@@ -52,6 +51,7 @@ pub(crate) mod inodes;
 pub mod locks;
 mod names;
 mod open;
+mod overlaps;
 mod overlay_links;
 mod post_op;
 pub mod prefetch;
@@ -76,10 +76,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LOCK_LEASE, LockRequest,
-    OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest, OPEN_ASYNC, Opcode,
+    OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
-use afield_link::deferred::{DATED, Delegation, is_deferred};
+use afield_link::deferred::{Delegation, is_deferred};
 use afield_linux::Pid;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -99,7 +99,7 @@ pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
-pub use locks::{LOCK_OFD, LockKind, LockWait, asks_for_lease, get_lock_reply, is_record_lock, status_reply};
+pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
 pub use open::OpenFiles;
 use post_op::PostOp;
@@ -223,7 +223,6 @@ pub struct FileService {
     pub deferral: Deferral,
     delegations: Delegations,
     changes: Changes,
-    date: dates::Date,
 }
 
 impl FileService {
@@ -259,7 +258,6 @@ impl FileService {
             deferral: Deferral::new(&tree, &cache, options.speculates),
             delegations: Delegations::new(&tree, &cache),
             changes: Changes::default(),
-            date: dates::Date::default(),
             tree,
             cache,
             open_files,
@@ -337,7 +335,7 @@ impl FileService {
     /// Returns true for asynchronous FUSE requests that must be executed in arrival order:
     ///
     /// * writes, attribute changes, unlocks and opens that the node has already acknowledged to the guest;
-    /// * requests for a delegation, and its return;
+    /// * the return of a delegation;
     /// * closes that other processes may be waiting for;
     /// * the request that sets a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
@@ -362,7 +360,7 @@ impl FileService {
                 .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),
             Some(Opcode::SetLock | Opcode::SetLockWait) => request
                 .record::<LockRequest>()
-                .is_ok_and(|record| record.flags & (LOCK_ASYNC | LOCK_LEASE) != 0),
+                .is_ok_and(|record| record.flags & LOCK_ASYNC != 0),
             Some(Opcode::Flush) => request
                 .record::<FlushRequest>()
                 .is_ok_and(|record| record.flags & FLUSH_ASYNC != 0),
@@ -386,45 +384,35 @@ impl FileService {
             .as_ref()
             .and_then(|request| Opcode::from_wire(request.header.opcode));
         opcode.zip(request).map_or_else(Vec::new, |(opcode, request)| {
-            self.delegations.conflicts(opcode, &request)
+            let held = self.delegations.conflicts(opcode, &request);
+            held.into_iter().map(|(_, grant)| grant).collect()
         })
-    }
-
-    /// Waits until other nodes have returned what stands in the way of a request.
-    fn recall_for(&self, opcode: Opcode, request: &Request<'_>) -> Result<()> {
-        // Such a request would hold up the node's own returns. It can meet no delegation that was not recalled before.
-        if !may_change(opcode) || opcode == Opcode::Release || self.needs_order(request.clone()) {
-            return Ok(());
-        }
-
-        for grant in self.delegations.conflicts(opcode, request) {
-            // No guest needs a prefetched open.
-            if opcode == Opcode::Open && request.header.unique == PREFETCH_ID {
-                return Err(Errno::AGAIN);
-            }
-            grant.await_return();
-        }
-        Ok(())
     }
 
     fn take_back(&self, request: &mut Request<'_>) -> Result<()> {
         let delegation = Delegation::from_wire(request.record()?).ok_or(Errno::INVAL)?;
-        if delegation == Delegation::Spares {
-            self.names.spares.clear();
+        let session = self.cache.coherence().ok_or(Errno::INVAL)?;
+        match delegation {
+            Delegation::Files => session.holder.take_back(),
+            Delegation::View(number) => session.set_seen(number),
+            Delegation::Spares => self.names.spares.clear(),
         }
-        self.cache
-            .coherence()
-            .inspect(|session| session.holder.take_back(delegation));
         Ok(())
     }
 
     fn execute(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
-        let (header, whole) = (request.header, request.clone());
+        let header = request.header;
+        if self.deferral.overlaps.find(opcode, request).is_some() {
+            return Err(Errno::BUSY);
+        }
+
         let _changing = match self.cache.coherence() {
             Some(session) if may_change(opcode) => Some(session.changing()),
             _ => None,
         };
-        self.recall_for(opcode, request)?;
+        // A request that needs order would hold up its own node's returns.
+        let may_wait = opcode != Opcode::Release && may_change(opcode) && !self.needs_order(request.clone());
+        let still_held = self.delegations.recall_for(opcode, request, may_wait);
         let _counted = self
             .deferral
             .is_enabled
@@ -438,8 +426,8 @@ impl FileService {
         };
 
         let outcome = self.dispatch(opcode, request, reply)?;
-        if header.padding & DATED != 0 {
-            self.date.apply(&self.tree, &self.cache, opcode, whole);
+        if let Some(session) = self.cache.coherence() {
+            still_held.iter().for_each(|mark| session.record_intrusion(mark));
         }
         Ok(outcome)
     }
@@ -497,7 +485,6 @@ impl FileService {
                 cache.prepare_lock(header.inode);
                 return locks::lock(self, request, opcode, reply);
             }
-            Opcode::NotifyReply if header.padding & DATED != 0 => self.date.set(cache, request)?,
             Opcode::NotifyReply => self.take_back(request)?,
             Opcode::Interrupt | Opcode::Destroy => {}
             // The session handles `INIT` itself; the others do not apply here.

@@ -45,15 +45,14 @@ impl PostOp<'_> {
 
         let (inode, flags) = (request.header.inode, request.header.padding);
         let body = reply.get(start + size_of::<ReplyHeader>()..).unwrap_or_default();
-        if flags & HOLDS != 0
-            && matches!(
-                opcode,
-                Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
-            )
-            && let Ok((entry, _)) = EntryReply::read_from_prefix(body)
-        {
-            self.delegations.hold(entry.inode);
-        }
+        let creates = matches!(
+            opcode,
+            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
+        );
+        let entry = EntryReply::read_from_prefix(body)
+            .ok()
+            .filter(|_| creates && flags & HOLDS != 0);
+        let created = entry.map(|(entry, _)| entry.inode);
 
         let mut after = Vec::new();
         match opcode {
@@ -143,6 +142,7 @@ impl PostOp<'_> {
 
         let names = (flags & WANTS_DIRECTORY != 0)
             .then(|| self.hold_directory(request.header.pid, inode, &mut after));
+        created.and_then(|new| self.delegations.hold_new(inode, new));
         reply.extend_from_slice(after.as_bytes());
         reply.extend(names.into_iter().flatten().flatten());
     }

@@ -1,7 +1,8 @@
-//! Tracks the files and directories that jobs hold, and the other directories in which home expects a creation to succeed.
+//! Tracks the files and directories that guests hold or have created, and the other directories in which home expects a
+//! creation to succeed.
 //!
-//! A job holds what it has created, and the directories that home gives it. It loses an inode when home reports another
-//! process's change to that, and all of them at a recall.
+//! A job holds the directories that home gives it, and what it creates in them. A build step holds what it creates. A record
+//! ends when home reports another process's change to the inode, and all end at a recall.
 
 use std::time::{Duration, Instant};
 
@@ -33,11 +34,29 @@ const NAME_BYTES_MAX: usize = 143;
 
 pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
+/// Who may defer changes to an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holder {
+    /// The job with this first process. The inode is in a tree that the user has named.
+    Job(Pid),
+    /// The build step with this first process, which has created the inode.
+    Step(Pid),
+    /// A guest has created the inode, which does not make it private. The record is only a cache.
+    Nobody,
+}
+
+/// The possible holders of what a request creates.
+#[derive(Debug, Clone, Copy)]
+pub struct Creator {
+    pub job: Pid,
+    pub step: Option<Pid>,
+}
+
 /// A file, directory or symbolic link about which the node can predict home's replies.
 #[derive(Debug)]
 pub struct Record {
-    /// The job that holds the inode. `None` for a directory that anyone may be using.
-    pub holder: Option<Pid>,
+    /// `None` for a directory whose entries are unknown.
+    pub holder: Option<Holder>,
     /// The nearest directory at or above the inode that no job has created. Inodes with the same one are on the
     /// same mount. Equal device numbers would not show that, because of bind mounts.
     pub origin: u64,
@@ -60,6 +79,14 @@ impl Record {
         self.holder.is_some() && self.names.is_empty()
     }
 
+    pub fn is_held(&self) -> bool {
+        matches!(self.holder, Some(Holder::Job(_) | Holder::Step(_)))
+    }
+
+    fn is_delegated(&self) -> bool {
+        matches!(self.holder, Some(Holder::Job(_)))
+    }
+
     pub fn kind(&self) -> u32 {
         self.attributes.mode & libc::S_IFMT
     }
@@ -75,6 +102,8 @@ pub struct Holdings {
     joined: HashSet<[u64; 2]>,
     /// Total number of names in the records.
     names: usize,
+    /// Whether any record may have a [`Holder::Job`].
+    has_delegations: bool,
     /// The logical time of the last recall. Home has taken back what it gives in reply to an earlier request.
     recalled_at: u64,
     /// Whether the last reply has overtaken other frames, which may include the end of a lease.
@@ -94,26 +123,34 @@ impl Holdings {
         (now < *self.leases.get(&record.origin)?).then_some(record)
     }
 
-    /// Returns the record of `inode` if `job` holds it.
-    pub fn own(&self, inode: u64, job: Pid, now: Instant) -> Option<&Record> {
+    /// Returns the record of `inode` if `holder` holds it.
+    pub fn own(&self, inode: u64, holder: Holder, now: Instant) -> Option<&Record> {
         self.recent(inode, now)
-            .filter(|record| record.holder == Some(job))
+            .filter(|record| record.holder == Some(holder))
+    }
+
+    /// Returns the role in which `creator` changes `inode`, or the entries of that directory.
+    pub fn role(&self, inode: u64, creator: Creator) -> Holder {
+        match self.holds(inode, creator.job) {
+            true => Holder::Job(creator.job),
+            false => creator.step.map_or(Holder::Nobody, Holder::Step),
+        }
     }
 
     /// Returns whether `job` holds `inode`, however long ago it has used it.
     pub fn holds(&self, inode: u64, job: Pid) -> bool {
         self.inodes
             .get(&inode)
-            .is_some_and(|record| record.holder == Some(job))
+            .is_some_and(|record| record.holder == Some(Holder::Job(job)))
     }
 
-    /// Adds the record of an inode that `job` has created in `parent`. A directory must still be empty.
-    pub fn insert_new(&mut self, (parent, inode): (u64, u64), job: Pid, attributes: Attributes) {
+    /// Adds the record of an inode that a guest has created in `parent`. A directory must still be empty.
+    pub fn insert_new(&mut self, (parent, inode): (u64, u64), holder: Holder, attributes: Attributes) {
         let (origin, flags) = self
             .inodes
             .get(&parent)
             .map_or((parent, 0), |it| (it.origin, it.flags));
-        self.insert(inode, (Some(job), origin), attributes);
+        self.insert(inode, (Some(holder), origin), attributes);
         self.set_flags(inode, flags);
     }
 
@@ -132,7 +169,7 @@ impl Holdings {
         record.is_some_and(|record| record.kind() == libc::S_IFREG && record.flags & flag != 0)
     }
 
-    fn insert(&mut self, inode: u64, (holder, origin): (Option<Pid>, u64), attributes: Attributes) {
+    fn insert(&mut self, inode: u64, (holder, origin): (Option<Holder>, u64), attributes: Attributes) {
         self.remove(inode);
         self.limit();
         let record = Record {
@@ -145,6 +182,7 @@ impl Holdings {
             names: HashSet::default(),
             flags: 0,
         };
+        self.has_delegations |= record.is_delegated();
         self.inodes.insert(inode, record);
     }
 
@@ -197,7 +235,13 @@ impl Holdings {
     }
 
     fn clear(&mut self) {
-        (self.inodes, self.leases, self.joined, self.names) = Default::default();
+        (
+            self.inodes,
+            self.leases,
+            self.joined,
+            self.names,
+            self.has_delegations,
+        ) = Default::default();
     }
 
     fn limit(&mut self) {
@@ -212,10 +256,26 @@ impl Holdings {
         self.clear();
     }
 
+    /// Returns whether a request may move held directories out of the tree that the user has named.
+    fn may_leave_tree(&self, touched: &Modifications) -> bool {
+        let is_inside =
+            |(directory, _): &(u64, _)| self.inodes.get(directory).is_some_and(Record::is_delegated);
+        let is_file = |inode| {
+            self.inodes
+                .get(&inode)
+                .is_some_and(|it| it.kind() != libc::S_IFDIR)
+        };
+        let is_rename = touched.names().len() == 2;
+        self.has_delegations
+            && is_rename
+            && !touched.names().iter().all(is_inside)
+            && !touched.targets().all(is_file)
+    }
+
     /// Drops what a request may change whose outcome the guest waits for. Call when it is sent.
     pub fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         use Opcode::*;
-        if touched.is_all() {
+        if touched.is_all() || self.may_leave_tree(touched) {
             self.clear();
         }
         for (directory, name) in touched.names() {
@@ -242,18 +302,19 @@ impl Holdings {
     /// `sent_at`. `fresh` holds those of the attributes in `all` that no concurrent request has made stale.
     pub fn replied(
         &mut self,
-        (opcode, directory, job): (Opcode, u64, Option<Pid>),
+        (opcode, directory, creator): (Opcode, u64, Option<Creator>),
         (all, fresh): (&[PostOpAttributes], &[&PostOpAttributes]),
         names: Vec<Box<[u8]>>,
         (sent_at, now): (u64, Instant),
     ) {
-        let job = job.filter(|_| sent_at >= self.recalled_at);
+        let creator = creator.filter(|_| sent_at >= self.recalled_at);
         let given = fresh
             .iter()
             .find(|after| after.inode == directory && after.flags & HELD != 0);
-        if let Some((given, job)) = given.zip(job) {
-            self.insert(directory, (Some(job), directory), given.attributes);
-            self.leases.insert(directory, now + LEASE_DURATION);
+        if let Some((given, Creator { job, .. })) = given.zip(creator) {
+            let origin = self.inodes.get(&directory).map_or(directory, |it| it.origin);
+            self.insert(directory, (Some(Holder::Job(job)), origin), given.attributes);
+            self.leases.insert(origin, now + LEASE_DURATION);
             names.iter().for_each(|name| self.set_name(directory, name, true));
         }
 
@@ -264,18 +325,19 @@ impl Holdings {
             self.update_lease(parent, now);
         }
 
-        let Some((new, job)) = fresh.iter().find(|after| after.inode != directory).zip(job) else {
+        let holder = creator.map(|creator| self.role(directory, creator));
+        let Some((new, holder)) = fresh.iter().find(|after| after.inode != directory).zip(holder) else {
             return;
         };
         match opcode {
             // A file that is not empty was there before.
             Create if new.attributes.size == 0 => {
-                self.insert_new((directory, new.inode), job, new.attributes)
+                self.insert_new((directory, new.inode), holder, new.attributes)
             }
             Link => self.join([directory, new.inode]),
-            SymbolicLink => self.insert_new((directory, new.inode), job, new.attributes),
+            SymbolicLink => self.insert_new((directory, new.inode), holder, new.attributes),
             MakeDirectory if is_usable(new) => {
-                self.insert_new((directory, new.inode), job, new.attributes);
+                self.insert_new((directory, new.inode), holder, new.attributes);
                 self.update_lease(new, now);
             }
             _ => {}

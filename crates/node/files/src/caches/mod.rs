@@ -9,7 +9,6 @@
 //! | [`query_cache`] | access checks and absent extended attributes |
 //! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
 //! | [`attributes`], [`births`] | attributes and birth times |
-//! | [`estimates`] | the attributes that changes on their way will leave |
 //! | [`written`] | the data that guests have written |
 //! | [`prefetch`], [`listing`] | prefetched replies and listings |
 //! | [`holdings`] | the files and directories that jobs hold |
@@ -18,7 +17,6 @@
 pub mod attributes;
 pub mod births;
 pub mod effects;
-pub mod estimates;
 mod eviction;
 pub mod fixed_entries;
 pub mod holdings;
@@ -44,7 +42,6 @@ use zerocopy::IntoBytes;
 use self::attributes::AttributeCache;
 use self::births::BirthTimes;
 use self::effects::note_entry;
-use self::estimates::Estimates;
 use self::fixed_entries::FixedEntries;
 use self::holdings::Holdings;
 use self::listing::Listing;
@@ -112,7 +109,6 @@ pub struct Caches {
     pub answers: QueryCache,
     pub prefetched: PrefetchCache,
     pub attributes: AttributeCache,
-    pub estimates: Estimates,
     pub written: WrittenData,
     pub births: BirthTimes,
     pub holdings: Holdings,
@@ -141,17 +137,11 @@ impl Caches {
     /// modifying them. Call both when the request is sent and when home replies.
     ///
     /// Returns the inode references and file handles to release at home.
-    pub fn touch(&mut self, touched: &Modifications, now: Instant) -> Vec<HomeResource> {
+    pub fn touch(&mut self, touched: &Modifications) -> Vec<HomeResource> {
         if !touched.modifies_anything() {
             return Vec::new();
         }
         self.changes += 1;
-        self.estimates.supersede(
-            touched
-                .inodes()
-                .map(|inode| (inode, self.attributes.get(inode, now))),
-            touched.is_open,
-        );
         for inode in touched.inodes() {
             self.changed.note(inode, self.changes);
             match touched.data_change(inode) {
@@ -161,7 +151,6 @@ impl Caches {
             }
         }
         if touched.is_all() {
-            self.estimates.doubt_all();
             self.written.forget_all();
             self.changed.note_all(self.changes);
         }
@@ -192,7 +181,6 @@ impl Caches {
         self.changes += 1;
         self.read.note(inode, self.changes);
         self.attributes.read(inode);
-        self.estimates.doubt(inode);
     }
 
     /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
@@ -218,8 +206,7 @@ impl Caches {
     }
 
     fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
-        let is_hidden = lasting && !self.estimates.settle(inode, attributes);
-        match is_hidden || lasting && self.is_read(inode, attributes, changes) {
+        match lasting && self.is_read(inode, attributes, changes) {
             true => self.attributes.set(inode, attributes, now),
             false => self.attributes.learn(inode, attributes, lasting, now),
         }
@@ -318,10 +305,9 @@ impl Caches {
     }
 
     /// Keeps the kernel from caching attributes that a guest has changed since they were requested at logical time
-    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile. Nor may it cache those that
-    /// contradict an estimate.
+    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile.
     pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
-        if !self.is_fresh(entry.inode, changes) || self.estimates.is_shown(entry.inode) {
+        if !self.is_fresh(entry.inode, changes) {
             (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
         }
     }
@@ -363,7 +349,6 @@ impl Caches {
             Change::Everything => {
                 self.answers.forget_all();
                 self.attributes.forget_all();
-                self.estimates.doubt_all();
                 self.written.forget_all();
                 self.links.clear();
                 self.links_bytes = 0;
@@ -371,7 +356,6 @@ impl Caches {
             }
             Change::Name { directory, .. } => {
                 self.attributes.forget(directory);
-                self.estimates.forget(directory);
                 self.opens.invalidate(directory)
             }
             Change::Attributes { inode } | Change::Contents { inode } => self.drop_inode(inode),
@@ -382,7 +366,6 @@ impl Caches {
     pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
         self.prefetched.forgotten(inode);
         self.births.forget(inode);
-        self.estimates.forget(inode);
         self.generated.remove(&inode);
         self.holdings.remove(inode);
         self.fixed_entries.forget(inode);
@@ -399,7 +382,6 @@ impl Caches {
     /// Drops a file's attributes, and the data that guests have written to it.
     pub fn forget_data(&mut self, inode: u64) {
         self.attributes.forget(inode);
-        self.estimates.doubt(inode);
         self.written.forget(inode);
     }
 

@@ -63,8 +63,6 @@ pub struct Modifications {
     /// True if the node cannot tell which inodes the FUSE request modifies. All inodes must be treated as
     /// modified.
     all: bool,
-    /// Whether the request opens a file for writing.
-    pub is_open: bool,
 }
 
 impl Modifications {
@@ -107,7 +105,6 @@ impl Modifications {
                     .map_or(u32::MAX, |open| open.flags);
                 if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 != libc::O_RDONLY as u32 {
                     touched.own.push(inode);
-                    touched.is_open = true;
                 }
             }
             (

@@ -59,8 +59,9 @@ impl Client {
             return exchange.answer(entry.as_bytes());
         }
 
+        // This may be the check with which an exclusive creation fails, which is for home to decide.
         entry.inode = known?;
-        let is_held = |record: Option<&Record>| record.is_some_and(|record| record.holder.is_some());
+        let is_held = |record: Option<&Record>| record.is_some_and(Record::is_held);
         if !is_held(parent) && !is_held(caches.holdings.recent(entry.inode, now)) {
             return None;
         }
@@ -83,18 +84,15 @@ impl Client {
     }
 
     /// Answers the lookup with which the kernel rechecks a cached directory before it fails a `mkdir` of that name, as
-    /// in `mkdir -p`.
+    /// in `mkdir -p`. Other callers wait for home: the directory may be a lock, whose holder must see their earlier writes.
     pub(super) fn look_up_existing(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        exchange.context.caller?;
+        self.holder(exchange)?;
         let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
         let (caches, now) = (&mut self.caches, self.now);
         let inode = caches.kernel_cache.cached_entry(directory, name)?;
         let cached = caches.attributes.for_page_cache(inode, now);
         let attributes = cached.or_else(|| Some(caches.holdings.recent(inode, now)?.attributes))?;
-        if !is_directory(&attributes)
-            || self.is_anchored(directory, name)
-            || !self.has_service_credentials(&exchange.request.header)
-        {
+        if !is_directory(&attributes) || self.is_anchored(directory, name) {
             return None;
         }
 

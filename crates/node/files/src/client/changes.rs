@@ -2,6 +2,7 @@
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, RequestHeader};
 use afield_fuse::kernel_cache::Invalidation;
+use afield_link::deferred::Delegation;
 use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
 
 use super::Client;
@@ -41,6 +42,13 @@ impl Client {
             invalidations.extend(after);
         }
         self.gate.invalidate(invalidations);
+
+        // No delegation is used until the kernel has applied these invalidations.
+        let views = news
+            .recalls
+            .into_iter()
+            .filter(|it| matches!(it, Delegation::View(_)));
+        views.for_each(|view| self.give_back(view));
     }
 
     /// Returns whether the current frame reflects all that guests have done to `inode`.

@@ -1,16 +1,17 @@
 //! Answers a job's changes to files without waiting for home ([`afield_link::deferred`]), and updates the caches as if home
 //! had replied.
 //!
-//! | request | deferred if the job | from the scope |
+//! | request | deferred for a build step | deferred for a job in a named tree |
 //! |---|---|---|
-//! | create with `O_TRUNC` | holds the directory, or is a build step | `Files` |
-//! | mode, owner, times | holds the file | `Files` |
-//! | `unlink`, `rmdir`, `rename` of a file to a free name | holds the file or its directory | `OwnNames` |
-//! | any other creation or `rename` | holds the directory that gets the name | `Delegation` |
-//! | `open` for writing, `ftruncate` | holds the file | `Delegation` |
+//! | create with `O_TRUNC` | yes | if it holds the directory |
+//! | any other creation | no | the same |
+//! | mode, owner, times | if it has created the file | if it holds the file |
+//! | `open` for writing, `ftruncate` | no | the same |
+//! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
+//! | `rename` | the same, for a file and a free name | if it holds both directories |
 //!
-//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits unless the change is
-//! [dated](super::dating). Without a [spare inode](crate::spares), a new file's dentry is not
+//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits. Without a
+//! [spare inode](crate::spares), a new file's dentry is not
 //! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
 
 use std::time::Instant;
@@ -23,7 +24,7 @@ use afield_abi::fuse::{
 use afield_abi::repositories::is_marker;
 use afield_fuse::connections::connection_of;
 use afield_fuse::kernel_cache::Contents;
-use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, Scope, assigned_id};
+use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, assigned_id};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{EMPTY, PostOpAttributes};
 use afield_link::shortcuts::Shortcut;
@@ -31,11 +32,10 @@ use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
-use super::{Caller, Client, HomeReply};
+use super::{Client, HomeReply};
 use crate::attribute_changes::attributes_after;
 use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
-use crate::caches::estimates::Estimate;
-use crate::caches::holdings::{Record, is_ordinary, is_usable};
+use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
 use crate::caches::{CAPABILITIES, Caches};
@@ -66,25 +66,23 @@ fn writes_behind(flags: i32) -> bool {
 struct Deferral<'a, 'b> {
     client: &'a mut Client,
     request: &'a Request<'b>,
-    caller: Caller,
+    holder: Holder,
     /// The names and inodes that the request modifies.
     touched: Modifications,
     /// The request as home gets it.
     header: RequestHeader,
     body: Vec<u8>,
     order: Order,
-    /// The times of a new inode, if the request is dated.
-    estimate: Option<Estimate>,
     now: Instant,
 }
 
 impl Deferral<'_, '_> {
     fn is_delegated(&self) -> bool {
-        self.caller.scope == Scope::Delegation
+        matches!(self.holder, Holder::Job(_))
     }
 
     fn held(&self, inode: u64) -> Option<&Record> {
-        self.client.caches.holdings.own(inode, self.caller.job, self.now)
+        self.client.caches.holdings.own(inode, self.holder, self.now)
     }
 
     fn known(&self, inode: u64) -> Option<Attributes> {
@@ -137,15 +135,8 @@ impl Deferral<'_, '_> {
         caches.holdings.set_name(directory, name, true);
         caches
             .holdings
-            .insert_new((directory, inode), self.caller.job, attributes);
+            .insert_new((directory, inode), self.holder, attributes);
         caches.attributes.set(inode, &attributes, self.now);
-        if let Some(mut estimate) = self
-            .estimate
-            .filter(|_| attributes.mode & libc::S_IFMT != libc::S_IFLNK)
-        {
-            (estimate.attributes.mode, estimate.attributes.links) = (attributes.mode, attributes.links);
-            caches.estimates.insert(inode, estimate);
-        }
 
         let mut entry = EntryReply {
             inode,
@@ -170,9 +161,7 @@ impl Deferral<'_, '_> {
 
         let owns_name = self.owns_name(name).is_some();
         let parent = self.accepts(directory, name)?;
-        // In any other directory, a process at home may be about to take the name for a link, or to clean up.
-        let is_private = parent.holder == Some(self.caller.job) || self.caller.scope == Scope::OwnNames;
-        if !(owns_name || is_idempotent && is_private) || !writes_behind(flags) || mode & 0o7000 != 0 {
+        if !(owns_name || is_idempotent) || !writes_behind(flags) || mode & 0o7000 != 0 {
             return None;
         }
         let (mut attributes, origin) = (self.new_attributes(parent, mode), parent.origin);
@@ -319,7 +308,7 @@ impl Deferral<'_, '_> {
     fn own_entry(&self, directory: u64, name: &[u8]) -> Option<(u64, bool)> {
         let caches = &self.client.caches;
         let inode = caches.kernel_cache.lasting_entry(directory, name)?;
-        let holds_directory = caches.holdings.recent(directory, self.now)?.holder == Some(self.caller.job);
+        let holds_directory = caches.holdings.recent(directory, self.now)?.holder == Some(self.holder);
         let mode = match self.held(inode) {
             Some(record) => record.attributes.mode,
             None => {
@@ -388,9 +377,11 @@ impl Deferral<'_, '_> {
             ),
         };
 
-        // A directory or a flag makes the result depend on whether another process takes the name first.
-        let owns_target = self.is_delegated() && self.held(to).is_some();
-        let is_certain = flags & !libc::RENAME_NOREPLACE == 0 && (owns_target || flags == 0 && !is_directory);
+        let is_certain = match self.is_delegated() {
+            true => flags & !libc::RENAME_NOREPLACE == 0 && self.held(to).is_some(),
+            // A directory or a flag makes the result depend on whether another process takes the name first.
+            false => flags == 0 && !is_directory,
+        };
         let is_same_mount = self.accepts(to, new).is_some() && caches.holdings.is_one_mount([from, to]);
         // Any other directory may lack write permission, or be in a lower layer of overlayfs.
         let may_move = !is_directory || self.held(inode).is_some_and(|record| record.origin != inode);
@@ -404,8 +395,6 @@ impl Deferral<'_, '_> {
         let caches = &mut self.client.caches;
         caches.kernel_cache.moved((from, old), (to, new), false);
         caches.holdings.set_name(to, new, true);
-        // The link counts are unknown.
-        is_directory.then(|| [from, to].map(|parent| caches.estimates.forget(parent)));
         moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
         self.set_absent(from, old);
         Some(Vec::new())
@@ -487,7 +476,7 @@ impl Deferral<'_, '_> {
         client
             .table
             .insert(self.header.unique, Entry::Deferred(unconfirmed));
-        self.estimate = client.send_change(encode(self.header, &[&self.body]), Some(self.caller), touched);
+        client.outbox.push_back(encode(self.header, &[&self.body]));
         // A new name can serve as a lock.
         adds_name.then(|| client.handle_synchronization());
         Some(())
@@ -512,7 +501,8 @@ fn is_being_read(table: &Table, caches: &Caches, touched: &Modifications) -> boo
 impl Client {
     /// Answers a change, and sends it home without waiting.
     pub(super) fn defer(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
-        let (caller, request) = (self.deferring_caller(exchange)?, &exchange.request);
+        let (holder, request) = (self.holder(exchange)?, &exchange.request);
+        let is_delegated = matches!(holder, Holder::Job(_));
         let opens = matches!(request.opcode, Opcode::Create | Opcode::Open);
         let effect = reply_effect(request);
         let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
@@ -520,6 +510,7 @@ impl Client {
             || !touched.modifies_anything()
             || touched.is_all()
             || self.caches.holdings.is_out_of_order
+            || is_delegated && self.gate.is_invalidating()
             || self.table.deferred_count() >= UNCONFIRMED_MAX
             || opens && self.write_behind.deferred_count() >= OPEN_MAX;
         if must_wait {
@@ -528,25 +519,19 @@ impl Client {
 
         let header = RequestHeader {
             unique: self.table.new_id(),
-            pid: caller.pid,
-            padding: DEFERRED
-                | if caller.scope == Scope::Delegation {
-                    HOLDS
-                } else {
-                    0
-                },
+            pid: exchange.pid(),
+            padding: DEFERRED | if is_delegated { HOLDS } else { 0 },
             ..request.header
         };
         let mut deferral = Deferral {
             now: self.now,
             client: self,
             request,
-            caller,
+            holder,
             touched,
             header,
             body: request.body().to_vec(),
             order: Order::default(),
-            estimate: None,
         };
         let mut body = match (request.opcode, effect) {
             (Opcode::Create, ReplyEffect::Entry(Some(name))) => deferral.create(&name),
@@ -555,7 +540,6 @@ impl Client {
             (Opcode::Link, ReplyEffect::Entry(Some(name))) => deferral.link(&name),
             (Opcode::Open, _) => deferral.open(),
             (Opcode::SetAttributes, _) => deferral.set_attributes(),
-            _ if caller.scope == Scope::Files => None,
             (_, ReplyEffect::Removed(name)) => deferral.remove(&name),
             (_, ReplyEffect::Moved { old, to, new, .. }) => deferral.rename(&old, (to, &new)),
             _ => None,
@@ -572,9 +556,9 @@ impl Client {
     /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures
     /// and unexpected results.
     pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
-        self.confirm_changes(request.changes);
         self.spares.received(request.order, &reply.after.spares, self.now);
         if reply.error != 0 {
+            self.has_rejection = true;
             request
                 .changed
                 .iter()
@@ -592,7 +576,6 @@ impl Client {
         let (caches, now) = (&mut self.caches, self.now);
         for after in &reply.after.inodes {
             let (inode, mut after) = (after.inode, *after);
-            caches.estimates.refine(inode, &after.attributes);
             if request.created == Some(inode) {
                 caches.identify(&after, now);
                 if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {

@@ -8,6 +8,7 @@ use afield_link::wire::WireError;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
 
+use crate::caches::holdings::Creator;
 use crate::caches::written::Excerpt;
 use crate::contents::{Chunks, Digest, Load};
 use crate::table::Note;
@@ -23,6 +24,18 @@ pub struct Caller {
     pub job: Pid,
     /// The changes that its job may defer.
     pub scope: Scope,
+    /// If its program is a build step, the first process of that step.
+    pub step: Option<Pid>,
+}
+
+impl Caller {
+    pub(super) fn creator(self) -> Creator {
+        let (job, is_step) = (self.job, self.scope == Scope::BuildStep);
+        Creator {
+            job,
+            step: is_step.then_some(job).or(self.step),
+        }
+    }
 }
 
 /// A question that only an inspection of the calling thread can answer.

@@ -4,14 +4,13 @@
 //! |---|---|
 //! | [`stages`] | the ordered list through which each request of the kernel passes |
 //! | [`answers`], [`opens`], [`locking`], [`deferral`], [`writes`], [`reads`], [`xattrs`], [`prefetched`] | the stages |
-//! | [`delegation`], [`dating`] | what the node answers about held files, and their return |
+//! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outbox`] | the requests to home |
 //! | [`queries`], [`status`] | what the rest of the node asks |
 
 mod answers;
 mod changes;
-mod dating;
 mod deferral;
 mod delegation;
 mod interface;
@@ -36,21 +35,19 @@ use afield_abi::fuse::{Opcode, RequestHeader, init_flag};
 use afield_fuse::kernel_cache::Invalidation;
 use afield_fuse::owners::{IdMap, Owner, Owners};
 use afield_fuse::tables::{HashMap, HashSet};
+use afield_link::deferred::Delegation;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_link::wire::WireError;
-use afield_linux::{Errno, Pid};
+use afield_linux::Errno;
 
 pub use self::interface::{Awaited, CallKind, Caller, Context, Event, HomeReply, Question, Treatment};
 pub use self::opens::LocalReply;
 pub use self::status::{StatCall, Status};
-use crate::backlog::Backlog;
 use crate::caches::Caches;
-use crate::clock::Clock;
 use crate::contents::Contents;
 use crate::gate::Gate;
-use crate::lock_leases::LockLeases;
 use crate::locks::Locks;
 use crate::own_sizes::OwnSizes;
 use crate::page_snapshots::PageSnapshots;
@@ -99,13 +96,9 @@ pub struct Client {
     write_behind: WriteBehind,
     own_sizes: OwnSizes,
     read_ahead: ReadAhead,
-    lock_leases: LockLeases,
     spares: SpareInodes,
-    clock: Clock,
-    backlog: Backlog,
-    /// The running jobs that have seen an estimate, and those that use `inotify`, which would report the setting of times.
-    dating_jobs: Vec<Pid>,
-    watching_jobs: Vec<Pid>,
+    /// Whether home has rejected a deferred request. The job that has made it runs on until it is killed.
+    has_rejection: bool,
     pub locks: Locks,
     pub snapshots: PageSnapshots,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
@@ -138,12 +131,8 @@ impl Client {
             write_behind: WriteBehind::default(),
             own_sizes: OwnSizes::default(),
             read_ahead: ReadAhead::default(),
-            lock_leases: LockLeases::default(),
             spares: SpareInodes::default(),
-            clock: Clock::default(),
-            backlog: Backlog::default(),
-            dating_jobs: Vec::new(),
-            watching_jobs: Vec::new(),
+            has_rejection: false,
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
             readers: HashSet::default(),
@@ -207,17 +196,12 @@ impl Client {
     /// Fails if too many frames wait, or if an invalidation is malformed.
     pub fn admit(&mut self, frame: Frame, is_paging: bool) -> Result<Option<Frame>, WireError> {
         // An invalidation may wait for a guest, whose request waits for another node, which waits for this recall.
-        if frame.kind == Kind::Invalidate {
-            let mut news = invalidation::decode(&frame.payload)?;
-            if let Some(reading) = news.clock.take() {
-                self.clock.read(reading, self.now);
-                if news == Default::default() {
-                    return Ok(None);
-                }
-            }
-            for delegation in news.recalls {
-                self.handle_recall(delegation);
-            }
+        if frame.kind == Kind::Invalidate
+            && invalidation::decode(&frame.payload)?
+                .recalls
+                .contains(&Delegation::Files)
+        {
+            self.return_files();
         }
 
         self.read_ahead.invalidate();

@@ -89,7 +89,6 @@ impl Client {
             (Opcode::Open | Opcode::OpenDirectory, _) => {
                 self.uses(Shortcut::CachedOpens)
                     && self.open_key(request).is_some_and(|key| opens.is_active(key))
-                    && !self.lock_leases.has(request.header.inode)
             }
             (Opcode::Flush | Opcode::Release | Opcode::ReleaseDirectory, Some(handle)) => {
                 self.uses(Shortcut::LocalClose)
@@ -230,7 +229,6 @@ impl Client {
             flags: key.flags,
             open_flags,
         };
-        self.end_lock_lease(key.inode);
         let opcode = match key.directory {
             true => Opcode::OpenDirectory,
             false => Opcode::Open,

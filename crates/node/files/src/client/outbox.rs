@@ -87,7 +87,7 @@ impl Client {
 
     /// Drops the cached state of what a guest modifies.
     pub(super) fn touch(&mut self, touched: &Modifications) {
-        let resources = self.caches.touch(touched, self.now);
+        let resources = self.caches.touch(touched);
         self.release(resources);
     }
 

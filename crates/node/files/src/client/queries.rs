@@ -4,7 +4,6 @@ use afield_abi::fuse::Opcode;
 use afield_fuse::connections::ConnectionSet;
 use afield_fuse::kernel_cache::KernelCache;
 use afield_fuse::owners::Owner;
-use afield_linux::Pid;
 
 use super::Client;
 use crate::caches::effects::ReplyEffect;
@@ -102,6 +101,11 @@ impl Client {
         self.write_behind.is_mappable(inode)
     }
 
+    /// Returns whether a guest may have seen a change succeed that home will reject, or has rejected.
+    pub fn has_unconfirmed_changes(&self) -> bool {
+        self.table.deferred_count() > 0 || self.has_rejection
+    }
+
     pub fn mappable_inodes(&self) -> Vec<u64> {
         self.write_behind.mappable_inodes()
     }
@@ -112,10 +116,9 @@ impl Client {
     }
 
     /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Call before a
-    /// guest of `job` adds a watch. `reading` is true if that covers open, read or close events.
-    pub fn add_watch(&mut self, job: Pid, reading: bool) {
+    /// guest adds a watch. `reading` is true if that covers open, read or close events.
+    pub fn add_watch(&mut self, reading: bool) {
         self.caches.written.disable();
-        super::dating::remember(&mut self.watching_jobs, job);
         if reading {
             self.caches.opens.close_at_once();
         }

@@ -44,7 +44,12 @@ impl Client {
             |after: &&PostOpAttributes| !passing && self.caches.is_fresh(after.inode, sent.sent_at);
         let fresh: Vec<&PostOpAttributes> = reply.after.inodes.iter().filter(is_fresh).collect();
         let after = (&reply.after.inodes[..], &fresh[..]);
-        (self.caches.holdings).replied((sent.opcode, inode, sent.job), after, names, (sent.sent_at, now));
+        (self.caches.holdings).replied(
+            (sent.opcode, inode, sent.creator),
+            after,
+            names,
+            (sent.sent_at, now),
+        );
         if !passing && sent.opcode == Opcode::Release && inode & ASSIGNED != 0 {
             self.resume_prefetch(inode, sent.sent_at);
         }
@@ -109,7 +114,6 @@ impl Client {
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
         self.keep_written(sent, body, &fresh);
-        self.uphold_estimate(sent, body);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);

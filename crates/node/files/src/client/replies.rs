@@ -76,12 +76,8 @@ impl Client {
         match self.table.remove(unique) {
             None => {}
             Some(Entry::Parked { .. }) => return Err(WireError::Malformed("file reply")),
-            Some(Entry::Forwarded(request)) => {
-                self.confirm_changes(request.sent_at);
-                self.complete(*request, reply, passing)?;
-            }
+            Some(Entry::Forwarded(request)) => self.complete(*request, reply, passing)?,
             Some(Entry::Deferred(request)) => self.confirm_deferred(&request, &reply, passing),
-            Some(Entry::Lease(file)) => self.lease_answered(file, unique, error == 0, passing),
             Some(Entry::Open { handle, key }) => {
                 self.opened_behind(handle, key, reply.open_reply().map(|open| open.handle));
             }

@@ -8,7 +8,7 @@ use afield_link::deferred::{HOLDS, Scope, WANTS_DIRECTORY};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::{Errno, Pid};
 
-use super::{Client, Context, Event, Question};
+use super::{Caller, Client, Context, Event, Question};
 use crate::caches::effects::{ReplyEffect, reply_effect};
 use crate::caches::query_cache::InodeQuery;
 use crate::caches::touched::Modifications;
@@ -106,7 +106,6 @@ const STAGES: &[Stage] = {
         shortcut(S::CloseBehind, &[Flush], Client::close_behind),
         always(&[Ioctl], Client::refuse_unknown_ioctl),
         always(&[], Client::note),
-        always(&[Open, SetAttributes, Release], Client::return_lock_lease),
         always(&[Access], Client::enter_first_directory),
 
         // A job's own files.
@@ -117,9 +116,7 @@ const STAGES: &[Stage] = {
         shortcut(S::DeferredNames, &[Unlink, RemoveDirectory, Rename, Rename2], Client::defer),
         shortcut(S::Delegation, &[Open], Client::defer),
         shortcut(S::Delegation, &[Access], Client::access_held),
-        shortcut(S::DatedChanges, &[GetAttributes, Statx], Client::describe_dated),
         shortcut(S::SpareInodes, &[GetAttributes, Statx], Client::describe_new),
-        shortcut(S::LockLeases, &[GetLock, SetLock, SetLockWait], Client::grant_lock),
         shortcut(S::AttributesBehind, &[SetAttributes], Client::set_behind),
         shortcut(S::RetainedFiles, &[Read, Seek, CopyRange, CopyRange64], Client::read_retained),
         shortcut(S::SmallCopies, &[CopyRange, CopyRange64], Client::copy_on_node),
@@ -271,9 +268,8 @@ impl Client {
         self.caches.holdings.sent(request, &touched);
 
         let caller = self.deferring_caller(exchange);
-        if let Some(caller) =
-            caller.filter(|caller| caller.scope == Scope::Delegation && opcode.changes_names())
-        {
+        let may_hold = opcode.changes_names() && self.uses(Shortcut::Delegation);
+        if let Some(caller) = caller.filter(|caller| caller.scope == Scope::Delegation && may_hold) {
             let wants = !self.caches.holdings.holds(header.inode, caller.job);
             exchange.request.header.padding = HOLDS | if wants { WANTS_DIRECTORY } else { 0 };
         }
@@ -284,7 +280,7 @@ impl Client {
             inode: header.inode,
             is_mounter: context.is_mounter,
             is_building: context.is_building,
-            job: caller.map(|caller| caller.job),
+            creator: caller.map(Caller::creator),
             effect,
             touched,
             sent_at: self.caches.changes,

@@ -32,7 +32,7 @@ impl Client {
                 // The guest continues before home replies, so the caches must reflect the write at once.
                 self.keep_data(&exchange.request);
                 self.count(Shortcut::WriteBehind);
-                self.send_behind(exchange);
+                self.outbox.push_back(exchange.for_home());
                 return Some(Step::Reply(reply));
             }
             Ok(Some(WriteCompletion::Wait(point))) => {
@@ -44,15 +44,6 @@ impl Client {
         let data = plainly_written(&exchange.request).filter(|_| self.caches.written.has(inode));
         exchange.forwarded.as_mut()?.written = data.map(|(offset, data)| (offset, data.to_vec()));
         self.forward(exchange)
-    }
-
-    fn send_behind(&mut self, exchange: &mut Exchange<'_, '_>) {
-        let request = exchange.for_home();
-        self.send_change(
-            request,
-            self.deferring_caller(exchange),
-            &Modifications::default(),
-        );
     }
 
     /// Keeps the data of a `WRITE` that the node answers.
@@ -83,7 +74,6 @@ impl Client {
             return None;
         }
         self.keep_data(&exchange.request);
-        self.clock.skip(self.caches.changes);
         if !ranges.is_empty() {
             let size = write_ranges::size(&ranges) as u32;
             let header = RequestHeader {
@@ -149,7 +139,7 @@ impl Client {
         self.drop_handles(inode);
         self.caches.answers.invalidate_for(exchange.request.opcode, inode);
         self.touch(&Modifications::set(inode));
-        self.send_behind(exchange);
+        self.outbox.push_back(exchange.for_home());
         self.caches.attributes.set(inode, &after, self.now);
         self.caches.holdings.edit(inode, |attributes| *attributes = after);
         self.caches.kernel_cache.set_watched(inode, false);

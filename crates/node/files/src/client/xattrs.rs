@@ -66,12 +66,12 @@ impl Client {
         }
     }
 
-    /// Sets the ACL of a file that the caller's job has created and has open, if that amounts to a `chmod`. The kernel's
+    /// Sets the ACL of a file that a guest has created and has open, if that amounts to a `chmod`. The kernel's
     /// attributes of `inode` are then stale. Returns `None` if home must execute the call.
     pub fn set_acl(&mut self, caller: Caller, inode: u64, acl: &[u8]) -> Option<()> {
         let (holdings, mode) = (&self.caches.holdings, mode_of(acl)?);
         // Unlike `chmod`, the call would keep the set-ID bits.
-        let is_plain = holdings.own(inode, caller.job, self.now)?.attributes.mode & 0o7000 == 0;
+        let is_plain = holdings.recent(inode, self.now)?.attributes.mode & 0o7000 == 0;
         if !is_plain || !holdings.lacks_xattr(inode, ACCESS_ACL) || !self.uses(Shortcut::AttributesBehind) {
             return None;
         }

@@ -356,12 +356,9 @@ pub const LOCK_OFD: u32 = 1 << 31;
 /// Home's reply only confirms that the earlier writes to the file have been executed.
 pub const FLUSH_ASYNC: u32 = 1;
 
-/// [`LockRequest`] flag set by the node on a request that it has already reported to the guest as successful.
-/// Home replies only if that is a lock and fails.
+/// [`LockRequest`] flag set by the node on an unlock that it has already reported to the guest as successful.
+/// Home does not reply.
 pub const LOCK_ASYNC: u32 = 1 << 30;
-
-/// [`LockRequest`] flag with which the node asks for no lock, but for the right to grant the open file's locks itself.
-pub const LOCK_LEASE: u32 = 1 << 29;
 
 /// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If the access check succeeds,
 /// home also changes the caller's working directory.

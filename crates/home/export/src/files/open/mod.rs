@@ -152,7 +152,7 @@ impl OpenFiles {
     pub fn close_all(&self) {
         self.cache
             .coherence()
-            .inspect(|session| session.holder.take_all_back());
+            .inspect(|session| session.holder.take_back());
         self.handles.clear();
     }
 
@@ -552,11 +552,6 @@ impl OpenFiles {
             return Ok(());
         }
 
-        // The node returns a lease before it closes the file, but home also closes the files of evicted guests.
-        if let (Some(session), Open::File(file)) = (self.cache.coherence(), &open) {
-            session.holder.end_lease_of(request.header.inode, file);
-        }
-
         // A deputy may hold the same open file for its record locks, so closing is not enough.
         if let Err(errno) = open.unlock(record.release_flags) {
             tracing::warn!("cannot unlock a file that a guest has closed: {errno}");
@@ -617,7 +612,6 @@ impl OpenFiles {
                 return Err(Errno::OPNOTSUPP);
             }
             file.transferred.store(true, Ordering::Relaxed);
-            file.inode.0.mark().and_then(|mark| mark.lock_grant()?.recall());
             rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };
         give().map_err(afield_linux::Errno::from)

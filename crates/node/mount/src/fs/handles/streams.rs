@@ -379,6 +379,9 @@ impl Streams {
             return Ok(false);
         };
 
+        // Data may depend on a deferred change. Home discards it if that fails.
+        let may_deliver = !shared.files.home.cached().has_unconfirmed_changes();
+
         let _order = lock(&flow.order);
         let reader = lock(&flow.state).reader;
         let receiver = (reader != 0).then(|| self.flow(reader)).flatten();
@@ -394,7 +397,7 @@ impl Streams {
         if !state.has_capacity(data.len()) || state.reader != reader || !has_reader {
             return Ok(false);
         }
-        let offset = state.spend(data.len());
+        let offset = state.spend(data.len()).filter(|_| may_deliver);
         drop(state);
 
         let is_delivered = receiver

@@ -264,13 +264,8 @@ fn describe_caller(shared: &Shared, pid: Pid) -> Caller {
         has_started: process.is_none_or(|process| process.executed),
         job,
         scope,
+        step: process.and_then(|process| process.build_step),
     }
-}
-
-/// Records that guest `pid` is about to [add an `inotify` watch](Client::add_watch).
-pub fn add_watch(shared: &Shared, pid: Pid, reading: bool) {
-    let job = describe_caller(shared, pid).job;
-    shared.files.home.client().add_watch(job, reading);
 }
 
 /// [Sets the ACL](Client::set_acl) of a file that guest `pid` has open. Returns `None` if home must do that.
