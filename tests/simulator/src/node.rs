@@ -478,7 +478,13 @@ impl State {
                     if let Some(thread) = request.thread {
                         let guest = &mut self.guests[thread.guest];
                         guest.learned = guest.learned.max(sent_at);
-                        guest.is_stopped |= matches!(treatment, Treatment::Stop(_));
+                        guest.is_stopped |= matches!(
+                            treatment,
+                            Treatment::Stop(_) | Treatment::Contested { stops: true, .. }
+                        );
+                        if let Treatment::Contested { .. } = treatment {
+                            thread.has_stale_rename.set(true);
+                        }
                         kernel.replies.borrow_mut().insert(unique, bytes);
                     }
                 }

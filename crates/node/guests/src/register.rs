@@ -25,6 +25,8 @@ pub struct Thread {
     pub attached: bool,
     /// Whether the thread is repeating an `execve` of a program that can run only at home.
     pub executes_at_home: bool,
+    /// Whether the thread is in a `rename` that has used an outdated name, and has not asked home.
+    pub has_stale_rename: bool,
     /// How often the thread has entered or left `sigtimedwait`. Odd during that call.
     pub signal_waits: u64,
 }
@@ -36,6 +38,7 @@ impl Thread {
             call: None,
             attached: false,
             executes_at_home: false,
+            has_stale_rename: false,
             signal_waits: 0,
         }
     }

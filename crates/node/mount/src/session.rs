@@ -109,6 +109,8 @@ pub enum Correction {
     /// Repeat the guest's `open` without `O_NOFOLLOW`, because afield implements the requested `/proc` file
     /// or directory as a symlink.
     Opening,
+    /// Repeat the guest's `rename` if it has [succeeded without home](crate::fs::home::renames).
+    Rename,
     /// Repeat the guest's failed `execve` at home.
     ExecuteAtHome,
     /// Overwrite `f_type` and `f_flags` in a `statfs` result with these values from home, which FUSE cannot

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use afield_linux::{Pid, ptrace};
+use afield_mount::fs::home::renames;
 use afield_mount::session::{Correction, Shared};
 
 use crate::filters::{Filters, Watch};
@@ -100,6 +101,10 @@ impl Fixups {
             Correction::Link { former } => watches::repeat_link_call(tid, &registers, &former),
             Correction::Usage(earlier) => usage::add_to_result(tid, &registers, &earlier),
             Correction::ExecuteAtHome => exec::repeat_at_home(&self.mount, tid, registers),
+            Correction::Rename => match renames::settle(&self.mount, tid) && registers.result() == 0 {
+                true => ptrace::set_registers(tid, &registers.before_call()),
+                false => Ok(()),
+            },
             Correction::Opening => {
                 thread.completion = OpenRetry::plan(tid, registers).or(thread.completion.take());
                 Ok(())

@@ -66,6 +66,8 @@ pub struct Thread {
     pub call: Cell<Option<CallKind>>,
     pub is_exiting: Cell<bool>,
     pub is_killed: Cell<bool>,
+    /// Whether the tracer would repeat a `rename` that succeeds now.
+    pub has_stale_rename: Cell<bool>,
     /// The facts that the current call has seen, with the events.
     pub seen: RefCell<Vec<(Number, Fact, usize)>>,
 }

@@ -298,6 +298,7 @@ impl Kernel {
     }
 
     pub async fn rename(&self, thread: &Rc<Thread>, from: &str, to: &str) -> Result<()> {
+        thread.has_stale_rename.set(false);
         let ((source, old), (target, new)) =
             (self.parent(thread, from).await?, self.parent(thread, to).await?);
         // An ancestor is locked first, and has the shorter path.
@@ -320,7 +321,12 @@ impl Kernel {
             .is_some_and(|dentry| dentry.is_valid.get());
         let replaced = self.look_up(thread, &target, new, Intent::Exclusive).await?;
         if replaced.as_ref().is_some_and(|replaced| replaced.id == moved.id) {
-            return Ok(());
+            // As after `ESTALE`, a later call of the script stands for the repetition.
+            return if thread.has_stale_rename.get() {
+                Err(Errno::EAGAIN)
+            } else {
+                Ok(())
+            };
         }
         // Nor does the model move directories, whose locks have an order of their own.
         if [Some(&moved), replaced.as_ref()]

@@ -104,6 +104,12 @@ pub enum Treatment {
     Plain,
     /// Stop it before it returns to user mode, until the kernel has applied all invalidations.
     Stop(Pid),
+    /// Its lookup has overlapped with a change, so the kernel may see one file under its old and its new name. A `rename`
+    /// between those succeeds without any request, and must then be repeated. `stops` adds [`Stop`](Self::Stop).
+    Contested {
+        thread: Pid,
+        stops: bool,
+    },
     /// Its wait for a lock was interrupted, so the call restarts or fails as it would natively.
     Interrupted(Pid),
     /// Its `execve` must be repeated at home.

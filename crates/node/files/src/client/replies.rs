@@ -175,6 +175,13 @@ impl Client {
             treatment = Treatment::FileSystem { thread, kind, flags };
         }
 
+        if request.opcode == Opcode::Lookup && (passing || request.is_contested) {
+            treatment = Treatment::Contested {
+                thread,
+                stops: passing,
+            };
+        }
+
         // The thread that receives this reply holds a lock that the invalidations need.
         let invalidations = self.record(&mut request, &mut reply, passing);
         if treatment == Treatment::Plain && (passing || !invalidations.is_empty()) {

@@ -236,6 +236,7 @@ fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
     let inner = match treatment {
         Treatment::Plain => Pid::NONE,
         Treatment::Stop(thread)
+        | Treatment::Contested { thread, .. }
         | Treatment::Interrupted(thread)
         | Treatment::ExecuteAtHome(thread)
         | Treatment::FileSystem { thread, .. } => thread,
@@ -252,11 +253,15 @@ fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
         correction,
         reply,
     };
+    if let Treatment::Stop(_) | Treatment::Contested { stops: true, .. } = treatment {
+        shared.session.order(TracerCommand::HoldStopped);
+    }
     shared.session.order(match treatment {
-        Treatment::Plain | Treatment::Stop(_) => {
-            shared.session.order(TracerCommand::HoldStopped);
-            TracerCommand::ReplyAndStop { tid, reply }
+        Treatment::Contested { .. } if super::renames::doubt(shared, tid) => {
+            correct(Correction::Rename, reply)
         }
+        Treatment::Plain | Treatment::Contested { stops: false, .. } => return shared.files.reply(&reply),
+        Treatment::Stop(_) | Treatment::Contested { .. } => TracerCommand::ReplyAndStop { tid, reply },
         Treatment::Interrupted(_) => TracerCommand::ReplyInterrupted { tid, reply },
         Treatment::ExecuteAtHome(_) => correct(Correction::ExecuteAtHome, reply),
         Treatment::FileSystem { kind, flags, .. } => correct(Correction::FileSystem { kind, flags }, reply),

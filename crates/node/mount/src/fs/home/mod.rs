@@ -8,6 +8,7 @@ pub(super) mod annotate;
 mod cgroup;
 mod driving;
 mod forgets;
+pub mod renames;
 mod replies;
 pub mod retained;
 
@@ -207,6 +208,7 @@ impl Home {
                 mark_description_lock(tid, request.bytes);
             }
             (Opcode::Access, _, Some(tid)) => mark_directory(tid, request),
+            (Opcode::Rename | Opcode::Rename2, _, Some(tid)) => drop(renames::settle(shared, tid)),
             (Opcode::Poll, ..) => self.note_poll(request.record()?),
             _ => {}
         }

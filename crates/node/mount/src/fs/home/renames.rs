@@ -1,0 +1,30 @@
+//! Notices a `rename` that the kernel completes by itself, because of an outdated name.
+//!
+//! If another process has just made the same `rename`, the cached source and the fresh target are one file. The kernel takes
+//! them for hard links and reports success, so both processes would have claimed it. The tracer repeats such a call.
+
+use afield_guests::descriptors::current_call;
+use afield_linux::Pid;
+use afield_linux::arch::nr;
+
+use crate::session::Shared;
+
+/// Records that thread `tid` may get such a source or target. Returns false if it is not in a `rename`.
+pub(super) fn doubt(shared: &Shared, tid: Pid) -> bool {
+    let renames = current_call(tid)
+        .is_some_and(|call| matches!(call.number, nr::RENAME | nr::RENAMEAT | nr::RENAMEAT2));
+    replace(shared, tid, renames);
+    renames
+}
+
+/// Ends the doubt, when the kernel sends the request after all or the call returns. Returns whether there was one.
+pub fn settle(shared: &Shared, tid: Pid) -> bool {
+    replace(shared, tid, false)
+}
+
+fn replace(shared: &Shared, tid: Pid, is_stale: bool) -> bool {
+    let mut guests = shared.guests.lock();
+    guests
+        .thread_mut(tid)
+        .is_some_and(|thread| std::mem::replace(&mut thread.has_stale_rename, is_stale))
+}
