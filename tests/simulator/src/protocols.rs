@@ -40,7 +40,7 @@ impl Protocol {
         }
     }
 
-    fn count(&self) -> Call {
+    pub fn count(&self) -> Call {
         let (mut calls, release) = self.lock(format!("{}/lock", self.directory));
         calls.push(Open(format!("{}/counter", self.directory), O_RDWR | O_CREAT));
         calls.extend((release == Unlock).then_some(Lock));
@@ -61,9 +61,10 @@ impl Protocol {
         Section([calls, vec![Token(name)]].concat())
     }
 
-    pub fn script(&self, random: &mut Rng) -> Vec<Call> {
-        let mut calls = vec![Mkdir(self.directory.into())];
-        for task in 0..random.usize(1..12) {
+    pub fn script(&self, random: &mut Rng, is_first: bool) -> Vec<Call> {
+        let mut calls =
+            Vec::from_iter((is_first || random.u8(..4) == 0).then(|| Mkdir(self.directory.into())));
+        for task in 0..random.usize(4..16) {
             calls.push(if random.u8(..4) == 0 {
                 self.claim(task)
             } else {

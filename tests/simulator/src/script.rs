@@ -69,6 +69,8 @@ impl Call {
 pub struct Plan {
     /// The scripts of each node's guests in turn, of the process at home, and of a shared file system's other client.
     pub scripts: Vec<Vec<Call>>,
+    /// What the process at home does after its script, just before home receives a change that a node has acknowledged.
+    pub intrusion: Option<Call>,
     /// How home's client behaves, if the tree is on a shared file system.
     pub shared: Option<Client>,
     pub scopes: [Scope; NODES],
@@ -108,9 +110,9 @@ impl Plan {
         let mut script = |index| {
             if let Some(protocol) = &protocol {
                 // With fewer rivals, a job holds the tree for longer.
-                let takes_part = index % (NODES * GUESTS) == 0 || random.u8(..4) == 0;
+                let takes_part = index == 0 || random.u8(..if index == NODES * GUESTS { 2 } else { 6 }) == 0;
                 return if takes_part {
-                    protocol.script(&mut random)
+                    protocol.script(&mut random, index == 0)
                 } else {
                     Vec::new()
                 };
@@ -138,6 +140,10 @@ impl Plan {
         ];
         let mut plan = Self {
             scripts,
+            intrusion: protocol
+                .filter(|_| random.u8(..4) > 0)
+                .as_ref()
+                .map(Protocol::count),
             shared,
             scopes: std::array::from_fn(|_| scopes[random.usize(..scopes.len())]),
             has_step: std::array::from_fn(|_| random.u8(..6) == 0),
@@ -169,7 +175,9 @@ impl Plan {
             Scope::Nothing => true,
             // Home recalls the tree for every rival that waits for it.
             Scope::Delegation if self.is_owned => {
-                !(0..NODES).any(has_step) && self.scripts[NODES * GUESTS].is_empty()
+                !(0..NODES).any(has_step)
+                    && self.scripts[NODES * GUESTS].is_empty()
+                    && self.intrusion.is_none()
             }
             _ => !has_step(node),
         }

@@ -9,7 +9,7 @@ use afield_files::Client;
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use crate::home::{Process, Session};
+use crate::home::{Process, Session, Upward};
 use crate::kernel::Thread;
 use crate::node::Node;
 use crate::oracle::History;
@@ -68,6 +68,7 @@ pub struct World<'a> {
     machines: Vec<Machine>,
     /// The process at home and the other client, each with its remaining calls, last first.
     processes: [(&'a mut Process, Vec<Call>); 2],
+    intrusion: Option<Call>,
     is_shared: bool,
     history: History,
     now: Instant,
@@ -134,6 +135,7 @@ impl<'a> World<'a> {
             actions: Vec::new(),
             machines,
             processes,
+            intrusion: plan.intrusion.clone(),
             is_shared: plan.shared.is_some(),
             history,
             now,
@@ -162,6 +164,8 @@ impl<'a> World<'a> {
             {
                 let weights = match action {
                     Action::CallAtHome | Action::Flush | Action::Evict => [0, 1, 2, 4],
+                    Action::Receive if self.intrusion.is_some() => [1, 1, 2, 8],
+                    Action::Guest(0) | Action::Serve if self.intrusion.is_some() => [40; 4],
                     Action::CallElsewhere => [1, 1, 2, 4],
                     Action::Poll | Action::Tick | Action::Kill | Action::Cut => [0, 0, 0, 1],
                     _ => [1, 8, 40, 40],
@@ -250,9 +254,27 @@ impl<'a> World<'a> {
         nodes.any(|node| required_actions().any(|action| self.act(node, action)))
     }
 
+    /// Lets the process at home lock, count and unlock within one round trip, which random delays rarely allow.
+    fn intrude(&mut self, index: usize) {
+        let session = &self.machines[index].session;
+        let is_acknowledged = matches!(session.upward.front(), Some(Upward::File(_, Some(_))));
+        if is_acknowledged
+            && session.failure.is_none()
+            && self.processes[0].1.is_empty()
+            && self.random.u8(..4) == 0
+        {
+            self.processes[0].1.extend(self.intrusion.clone());
+            while self.act(index, Action::CallAtHome) {}
+        }
+    }
+
     /// Returns whether anything has happened.
     fn act(&mut self, index: usize, action: Action) -> bool {
         self.now += Duration::from_micros(20);
+        if action == Action::Receive {
+            self.intrude(index);
+        }
+
         let (machine, choice) = (&mut self.machines[index], self.random.usize(..));
         let (node, session, history) = (&machine.node, &mut machine.session, &mut self.history);
         node.kernel.event.set(self.events + 1);
