@@ -23,7 +23,7 @@ spec:
       containers:
         - name: plugin
           # The container is privileged, so pin a digest that you trust.
-          image: squat/generic-device-plugin
+          image: docker.io/squat/generic-device-plugin:latest
           imagePullPolicy: IfNotPresent
           args:
             - --domain=devic.es

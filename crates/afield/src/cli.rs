@@ -394,6 +394,9 @@ pub enum NodeCommand {
     /// Open a shell in a Kubernetes pod, as `node add --kubernetes` arranges
     #[command(hide = true)]
     Pod(nodes::Pod),
+    /// Open a shell on a machine of a Slurm allocation
+    #[command(hide = true)]
+    Step(nodes::Step),
     /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {
         /// Do not wait for exit

@@ -28,6 +28,7 @@ mod in_place;
 mod jobs;
 mod known;
 mod languages;
+mod launchers;
 mod layers;
 mod limits;
 mod link_faults;

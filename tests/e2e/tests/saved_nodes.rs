@@ -49,7 +49,7 @@ fn check_in(mode: Mode, wrapper: &[&str], script: &str) {
     arena.expect_clean();
 }
 
-fn check(script: &str) {
+pub(crate) fn check(script: &str) {
     check_in(Mode::EMBEDDED, &[], script);
 }
 
@@ -195,7 +195,7 @@ printf 'fallback = true\n[node.pod]\ncommand = ["false"]\n' >$config
 says 'instead of on pod: .*gave no shell' afield run --on pod true
 afield run --quiet --on big true 2>said; test ! -s said
 refuses 'Read-only|denied' afield run --on big --read-only . touch ran
-refuses 'unknown node' afield run --on bog true
+says 'instead of on bog: no such node is saved' afield run --on bog true
 refuses 'big' env AFIELD_FALLBACK=0 afield run --on big true
 refuses 'was not added' afield node add box -- false
 "#,
@@ -274,10 +274,12 @@ fn a_jupyter_kernel_runs_on_its_node_and_is_interrupted_at_home() {
     check(
         r#"
 add; export PYTHONPATH=$PWD JUPYTER_DATA_DIR=$PWD/data
-echo 'raise ImportError' >ipykernel.py
+mkdir ipykernel; echo 'raise ImportError' >ipykernel/__init__.py
 refuses 'pip install ipykernel' afield setup --jupyter big
 refuses 'unknown node' afield setup --jupyter bog
-: >ipykernel.py; afield setup --jupyter big
+echo 'def get_kernel_dict(): return {"argv": [], "metadata": {"debugger": True}}' >ipykernel/kernelspec.py
+: >ipykernel/__init__.py; afield setup --jupyter big
+grep '"debugger": true' data/kernels/afield-big/kernel.json
 cat >ipykernel_launcher.py <<'END'
 import signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])

@@ -80,7 +80,7 @@ def boot() -> None:
     busybox["bin/busybox"] = Path("/bin/busybox").read_bytes()
     plugin = {"generic-device-plugin": installed("generic-device-plugin")}
     machine.put("/images/busybox", image("busybox:1.37", busybox, Cmd=["sleep", "inf"]))
-    machine.put("/images/plugin", image("squat/generic-device-plugin:latest", plugin, Entrypoint=["/generic-device-plugin"]))
+    machine.put("/images/plugin", image("docker.io/squat/generic-device-plugin:latest", plugin, Entrypoint=["/generic-device-plugin"]))
 
     with machine.boot((HERE / "kubelet").read_text(), "starting the kubelet", PORTS):
         signal.pause()

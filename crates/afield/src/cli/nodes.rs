@@ -166,3 +166,18 @@ pub struct NodeAllow {
     #[arg(long, value_name = "PATH", group = "paths")]
     pub write: Vec<PathBuf>,
 }
+
+#[derive(Debug, Args)]
+pub struct Step {
+    /// Id of the job, or of its component that has the machine
+    #[arg(long, value_name = "ID")]
+    pub job: String,
+    /// Index of that component in a heterogeneous job
+    #[arg(long, value_name = "N")]
+    pub group: Option<u64>,
+    /// CPUs that the job has on the machine
+    #[arg(long, value_name = "N")]
+    pub cpus: u32,
+    /// The machine's name in Slurm
+    pub machine: String,
+}

@@ -29,10 +29,12 @@ pub fn place(
     options: &Options,
 ) -> Result<(Target, String, DeviceRequest), Failure> {
     let (mut settings, request) = (Settings::load(options)?, options.view.devices.request());
-    if settings.is_any() {
+    let mut choice = None;
+    if settings.is_choice() {
         // Like a default node, this one is only the first candidate.
         let mut saved = nodes::any_places(&mut settings)?;
         saved.sort_by_key(|(place, _)| matches!(place, Place::Shell(_)));
+        choice = Some(saved.clone());
         (settings.on.value, settings.on.source) = (saved.swap_remove(0).1, Source::Default);
     }
 
@@ -49,7 +51,7 @@ pub fn place(
     }
     let mut is_fixed = matches!(settings.on.source, Source::Option(_) | Source::Environment(_));
     if !is_fixed {
-        let mut known = nodes::places(&mut settings, &[])?;
+        let mut known = choice.map_or_else(|| nodes::places(&mut settings, &[]), Ok)?;
         known.retain(|node| !is_provided(node));
         known.sort_by_key(|(_, other)| *other != name);
         is_fixed = known.is_empty();

@@ -1,4 +1,4 @@
-//! `afield run --fallback`: runs a job at home if its node is down.
+//! `afield run --fallback`: runs a job at home if its node is down or not saved.
 //!
 //! The decision precedes the job, so nothing runs twice. It rests on a query instead of the job's own start,
 //! because a job waits for an hour if the node of an existing session falls silent.
@@ -27,8 +27,9 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     }
 
     let (name, runtime) = (settings.on.value.clone(), settings.runtime());
-    let nodes = match settings.is_any() {
-        true => nodes::places(&mut settings, &[])?,
+    let is_unknown = !settings.is_any() && settings.named_nodes()?.is_empty();
+    let nodes = match settings.is_choice() || is_unknown {
+        true => nodes::candidates(&mut settings)?,
         false => settings.target()?.places(&name),
     };
     if name == "home" || name == "embedded" {
@@ -61,6 +62,10 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
     if !is_quiet {
         afield_proto::print_notice(match &obstacles[..] {
             _ if name == "any" => "running at home, because no saved node takes jobs now".to_owned(),
+            _ if is_unknown => {
+                format!("running at home instead of on {name}: no such node is saved (see `afield nodes`)")
+            }
+            [_, _, ..] => format!("running at home instead of on {name}: none of them takes jobs now"),
             [why] => {
                 let why = why.strip_prefix(&format!("node {name}: ")).unwrap_or(why);
                 format!("running at home instead of on {name}: {why}")

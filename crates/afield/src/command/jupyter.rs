@@ -6,20 +6,24 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::{output, setup};
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, hosts};
 use crate::failure::{Failure, error_text};
 
-/// Prints the interpreter's own path, which keeps a virtual environment and bypasses a version manager's shim.
-const PROBE: &str = "import ipykernel, sys; print(sys.executable)";
+/// Prints the interpreter's own path, which keeps a virtual environment and bypasses a version manager's shim, and the
+/// specification that ipykernel would install. Front ends offer features such as the debugger only if that declares them.
+const PROBE: &str = "import ipykernel.kernelspec as spec, json, sys; \
+                     print(json.dumps([sys.executable, spec.get_kernel_dict()]))";
 
 /// Installs a kernel for `node` that runs the interpreter `python`.
 pub fn install(node: &str, python: &Path, prefix: Option<PathBuf>, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     if node != "any" {
-        settings.target_among(node, &mut None)?;
+        for name in hosts::expand(node)? {
+            settings.target_among(&name, &mut None)?;
+        }
     }
 
     let plain = |letter: char| {
@@ -33,12 +37,12 @@ pub fn install(node: &str, python: &Path, prefix: Option<PathBuf>, options: &Opt
         "afield-{}",
         node.to_lowercase().chars().map(plain).collect::<String>()
     );
-    let specification = json!({
-        "argv": arguments(node, &interpreter(python)?, options)?,
-        "display_name": format!("Python 3 on {node}"),
-        "language": "python",
-        "interrupt_mode": "signal",
-    });
+
+    let (python, standard) = probe(python)?;
+    let mut specification = Value::Object(standard);
+    specification["argv"] = json!(arguments(node, &python, options)?);
+    specification["display_name"] = json!(format!("Python 3 on {node}"));
+    specification["interrupt_mode"] = json!("signal");
 
     let path = data_directory(prefix)?
         .join("kernels")
@@ -52,7 +56,7 @@ pub fn install(node: &str, python: &Path, prefix: Option<PathBuf>, options: &Opt
     Ok(0)
 }
 
-fn interpreter(python: &Path) -> Result<String, Failure> {
+fn probe(python: &Path) -> Result<(String, Map<String, Value>), Failure> {
     let shown = python.display();
     let probe = Command::new(python)
         .args(["-c", PROBE])
@@ -66,13 +70,9 @@ fn interpreter(python: &Path) -> Result<String, Failure> {
     })?;
 
     let printed = String::from_utf8(probe.stdout).unwrap_or_default();
-    match printed
-        .lines()
-        .last()
-        .filter(|path| probe.status.success() && path.starts_with('/'))
-    {
-        Some(path) => Ok(path.to_owned()),
-        None => Err(Failure::internal(format!(
+    match serde_json::from_str::<(String, _)>(printed.lines().last().unwrap_or_default()) {
+        Ok(found) if probe.status.success() && found.0.starts_with('/') => Ok(found),
+        _ => Err(Failure::internal(format!(
             "{shown} cannot import ipykernel: run `{shown} -m pip install ipykernel`, or name another interpreter \
              with --python"
         ))),
@@ -85,6 +85,8 @@ fn arguments(node: &str, python: &str, options: &Options) -> Result<Vec<String>,
     let mut words = vec![program.into_os_string()];
     words.extend(options.path_arguments());
     words.extend(["run", "--stay", "--on", node, "--", python].map(OsString::from));
+    // The debugger misses breakpoints in frozen modules.
+    words.push("-Xfrozen_modules=off".into());
     words.extend(["-m", "ipykernel_launcher", "-f", "{connection_file}"].map(OsString::from));
 
     let text = |word: OsString| {

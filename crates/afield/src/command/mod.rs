@@ -12,7 +12,6 @@ mod doctor;
 mod explain;
 mod fallback;
 mod freeze;
-mod hosts;
 mod invite;
 mod jupyter;
 mod key;
@@ -41,6 +40,7 @@ mod retry;
 mod run;
 mod setup;
 mod shortcuts;
+mod step;
 mod storage;
 mod summary;
 mod syscalls;
@@ -225,6 +225,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 Some(NodeCommand::Edit(command)) => return node_list::execute(command, &options),
                 Some(NodeCommand::List(choice)) => return nodes::nodes(choice, &options),
                 Some(NodeCommand::Pod(choice)) => return pod::shell(choice),
+                Some(NodeCommand::Step(choice)) => return Err(step::shell(choice)),
                 Some(NodeCommand::Drain { .. }) | None => {}
             }
             if let Some(home) = &node.purge {

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
-use afield_daemon::admission::AuthorizedHomes;
+use afield_daemon::admission::{AuthorizedHomes, limits_of};
 use afield_daemon::bridge::{self, Bridge};
 use afield_daemon::drain::{self, PidFile};
 use afield_daemon::{journal, listener, session};
@@ -14,7 +14,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_text::counted;
 
 use super::invite::{self, AddressMarker};
-use super::node_storage::{cache_policy, host_name, state_directory};
+use super::node_storage::{cache_policy, host_name, login_cache_policy, state_directory};
 use super::{apparmor, become_daemon, output};
 use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::{ConfigError, Options, Settings};
@@ -176,7 +176,8 @@ fn connect_bridge(
     }
     let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
-    let bridge = Bridge::at(state_directory(&program, &name)?, cache_policy(settings))?;
+    let policy = login_cache_policy(settings, &limits_of(limits)?);
+    let bridge = Bridge::at(state_directory(&program, &name)?, policy)?;
     // A running daemon has read its configuration, and its guests depend on home reconnecting.
     if let Some(mistake) = mistake.filter(|_| !bridge.is_running()) {
         return Err(mistake.into());

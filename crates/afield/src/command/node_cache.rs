@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
+use afield_daemon::admission::limits_of;
 use afield_daemon::bridge;
 use afield_daemon::cache::HomeCache;
 use afield_dial::login::Task;
@@ -35,7 +36,17 @@ pub fn usages(runtime: &RuntimeDir, places: &[Node], states: &[NodeState]) -> Ve
             .iter()
             .find(|(_, name)| *name == state.node && state.load.is_ok())?;
         let failed = |error: &_| afield_proto::print_notice(format!("cache of node {}: {error}", state.node));
-        client::cache(runtime, node, false).inspect_err(failed).ok()
+        let usage = client::cache(runtime, node, false).inspect_err(failed).ok()?;
+
+        let wanted = limits_of(node.0.options()).unwrap_or_default().cache_bytes;
+        if wanted.is_some_and(|wanted| wanted > usage.bytes_max) {
+            afield_proto::print_notice(format!(
+                "node {} caches only {}: raise `contents.bytes_max` in its own configuration",
+                state.node,
+                bytes(usage.bytes_max)
+            ));
+        }
+        Some(usage)
     };
     let ask_all = |states: &[NodeState]| {
         thread::scope(|scope| {
@@ -114,7 +125,10 @@ impl Reason {
 pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(), Failure> {
     let runtime = settings.runtime();
     let in_use = agents::collect(&runtime, |agent| client::manage(agent, Management::List))?;
-    if let Some((_, name)) = nodes.iter().find(|node| in_use.contains(node)) {
+    if let Some((_, name)) = nodes
+        .iter()
+        .find(|(place, name)| agents::is_among(&in_use, place, name))
+    {
         return Err(Failure::internal(format!(
             "jobs are running on node {name} (see `afield ps`): end or move them first"
         )));
@@ -122,7 +136,7 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
 
     let home = Identity::load_or_make(&settings.key())?.fingerprint();
     preflight::log_in(&runtime, nodes, Need::Required, options)?;
-    node_list::disconnect(settings, nodes.to_vec())?;
+    node_list::disconnect(settings, nodes)?;
     for node @ (place, name) in nodes {
         let failed = |why: String| Failure::internal(format!("cannot purge node {name}: {why}"));
         let report = doctor::run_task(place, name, &runtime, Task::Purge(home));
@@ -133,7 +147,11 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
         };
 
         let Purged { kept } = serde_json::from_slice(&report).map_err(|error| failed(error.to_string()))?;
-        output(&format!("purged node {name}\n"))?;
+        let is_running = kept.iter().any(|(_, reason)| matches!(reason, Reason::InUse));
+        output(&match is_running {
+            true => format!("purged node {name} only in part, because afield is still running there\n"),
+            false => format!("purged node {name}\n"),
+        })?;
         for (path, reason) in kept {
             output(&format!("{} remains: {}\n", printable(&path), reason.text()))?;
         }

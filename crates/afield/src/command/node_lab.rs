@@ -10,12 +10,12 @@ use afield_proto::agents;
 use afield_proto::place::Place;
 use afield_text::counted;
 
-use super::hosts::{self, Host};
 use super::links::bytes;
 use super::node_list::{self, Entry, REPORT_SECONDS_MAX};
 use super::test_job::{self, Interruptions};
 use super::{nodes, output, preflight};
 use crate::cli::nodes::NodeAdd;
+use crate::config::hosts::{self, Host};
 use crate::config::{Options, Settings, edit};
 use crate::failure::{Failure, error_text};
 

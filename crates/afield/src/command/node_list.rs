@@ -14,11 +14,11 @@ use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
 
 use super::test_job::{self, Interruptions};
-use super::{hosts, node_cache, node_lab, node_set, nodes, output, pod};
+use super::{node_cache, node_lab, node_set, nodes, output, pod};
 use crate::cli::Nodes;
 use crate::cli::nodes::{NodeAdd, NodeAllow, NodeListCommand};
 use crate::config::views::ConfiguredPath;
-use crate::config::{Options, Settings, Source, edit, slurm};
+use crate::config::{Options, Settings, Source, edit, hosts, slurm};
 use crate::failure::{Failure, error_text};
 
 /// Maximum time that `afield node add` waits for the new node to report its CPUs and memory, after a test job
@@ -277,12 +277,13 @@ pub fn unknown(name: &str) -> Failure {
 }
 
 /// Closes the idle sessions with `nodes`, and returns whether jobs are using any of them.
-pub fn disconnect(settings: &Settings, nodes: Vec<(Place, String)>) -> Result<bool, Failure> {
-    let places: Vec<_> = nodes.into_iter().map(|(place, _)| place).collect();
+pub fn disconnect(settings: &Settings, nodes: &[(Place, String)]) -> Result<bool, Failure> {
     let in_use = agents::collect(&settings.runtime(), |agent| {
-        client::manage(agent, Management::Disconnect(places.clone()))
+        client::manage(agent, Management::Disconnect(nodes.to_vec()))
     })?;
-    Ok(in_use.iter().any(|(place, _)| places.contains(place)))
+    Ok(in_use
+        .iter()
+        .any(|(place, name)| agents::is_among(nodes, place, name)))
 }
 
 /// Runs `action` for each node that `pattern` stands for. A failure does not keep it from the other nodes.
@@ -332,7 +333,7 @@ fn remove(name: &str, purges: bool, options: &Options) -> Result<(), Failure> {
     if was_default {
         output("jobs without `--on` now run on the embedded node\n")?;
     }
-    if disconnect(&settings, places)? {
+    if disconnect(&settings, &places)? {
         output("its running jobs continue (see `afield ps`)\n")?;
     }
     Ok(())

@@ -4,10 +4,10 @@ use afield_daemon::admission::changed_options;
 use afield_dial::trust::TrustedNodes;
 use afield_proto::place::is_ssh;
 
-use super::{hosts, node_list, nodes, output};
+use super::{node_list, nodes, output};
 use crate::cli::nodes::NodeSet;
 use crate::config::access::NodeAccess;
-use crate::config::{Options, Settings, edit};
+use crate::config::{Options, Settings, edit, hosts};
 use crate::failure::Failure;
 
 pub fn set(choice: &NodeSet, options: &Options) -> Result<u8, Failure> {
@@ -55,7 +55,7 @@ pub fn set(choice: &NodeSet, options: &Options) -> Result<u8, Failure> {
         report += &format!("jobs without `--on` now run on {name}\n");
     }
 
-    if !changes.is_empty() && node_list::disconnect(&settings, before)? {
+    if !changes.is_empty() && node_list::disconnect(&settings, &before)? {
         report += "its running jobs keep the old settings (see `afield ps`)\n";
     }
     output(&report).map(|()| 0)

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use afield_daemon::admission::Limits;
 use afield_daemon::bridge::{self, BridgeError};
 use afield_export::coherence::FileSystem;
 use afield_proto::batch::BatchJob;
@@ -35,6 +36,16 @@ pub fn cache_policy(settings: &Settings) -> Policy {
             policy.most_bytes = MEMORY_BYTES_MAX;
         }
         policy.directory = local.join("contents");
+    }
+    policy
+}
+
+/// Returns the policy of a daemon that a login with these `limits` starts. The account is the user's own, so `cache=`
+/// also raises the default size of the whole cache.
+pub fn login_cache_policy(settings: &Settings, limits: &Limits) -> Policy {
+    let mut policy = cache_policy(settings);
+    if settings.contents_bytes_max.source == Source::Default {
+        policy.most_bytes = policy.most_bytes.max(limits.cache_bytes.unwrap_or(0));
     }
     policy
 }

@@ -1,5 +1,6 @@
 //! The `afield nodes` command.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use afield_dial::trust::TrustedNodes;
@@ -16,7 +17,7 @@ use serde_json::json;
 use super::links::{bytes, span};
 use super::{devices, node_cache, output, run};
 use crate::cli::Nodes;
-use crate::config::{ConfigError, Options, Settings, Target};
+use crate::config::{ConfigError, Options, Settings, Target, hosts};
 use crate::failure::Failure;
 
 /// Default total timeout for querying all nodes.
@@ -25,7 +26,7 @@ const TIME_MAX: Duration = Duration::from_secs(5);
 /// Lists the named nodes, or all that are known or in use.
 pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     let mut settings = Settings::load(options)?;
-    let mut places = places(&mut settings, &choice.nodes)?;
+    let mut places = places(&mut settings, &hosts::expand_list(&choice.nodes.join(","))?)?;
     let time_max = choice
         .timeout
         .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
@@ -72,7 +73,9 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
         wanted.extend(settings.usable_nodes().cloned());
         wanted.extend(trusted.all().iter().map(|node| node.name.clone()));
         // The default node for jobs may be an address that has no named entry.
-        wanted.extend((!settings.is_any()).then(|| settings.on.value.clone()));
+        if !settings.is_any() {
+            wanted.extend(settings.named_nodes()?);
+        }
     }
     let mut places: Vec<(Place, String)> = Vec::new();
     let mut loaded = None;
@@ -102,12 +105,17 @@ pub fn is_known(name: &str, options: &Options) -> bool {
         || Settings::load(options).is_ok_and(|settings| settings.target_among(name, &mut None).is_ok())
 }
 
-/// Replaces `any` in `options` by the saved node with the most free computing power.
+/// Replaces `any` or a range in `options` by the saved node with the most free computing power.
 pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
     let mut settings = Settings::load(options)?;
-    if !settings.is_any() {
+    if !settings.is_choice() {
         return Ok(());
     }
+
+    let subject = match settings.is_any() {
+        true => "saved node".to_owned(),
+        false => format!("node of {}", printable(&settings.on.value)),
+    };
 
     // Asking a node that a command provides would allocate it, so it is the last resort.
     let (provided, saved): (Vec<_>, Vec<_>) = any_places(&mut settings)?
@@ -137,17 +145,33 @@ pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
     });
 
     let (_, name) = best.map(|(_, node)| node).or(provided.first()).ok_or_else(|| {
-        Failure::internal("no saved node takes jobs now (see `afield nodes`); `--on home` uses this machine")
+        Failure::internal(format!(
+            "no {subject} takes jobs now (see `afield nodes`); `--on home` uses this machine"
+        ))
     })?;
     options.on = Some(name.clone());
     Ok(())
 }
 
-/// Returns the nodes that `any` stands for, at least one.
+/// Returns the nodes that `any` or a range stands for.
+pub fn candidates(settings: &mut Settings) -> Result<Vec<(Place, String)>, Failure> {
+    if settings.is_any() {
+        return places(settings, &[]);
+    }
+    match settings.named_nodes()? {
+        names if names.is_empty() => Ok(Vec::new()),
+        names => places(settings, &names),
+    }
+}
+
+/// Returns the [`candidates`], at least one.
 pub fn any_places(settings: &mut Settings) -> Result<Vec<(Place, String)>, Failure> {
-    let saved = Some(places(settings, &[])?).filter(|saved| !saved.is_empty());
+    let name = printable(&settings.on.value);
+    let saved = Some(candidates(settings)?).filter(|saved| !saved.is_empty());
     saved.ok_or_else(|| {
-        Failure::internal("`any` needs a saved node: add one with `afield node add NAME ssh://USER@HOST`")
+        Failure::internal(format!(
+            "`{name}` needs a saved node: add one with `afield node add NAME ssh://USER@HOST`"
+        ))
     })
 }
 
@@ -267,6 +291,14 @@ fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inv
     };
     let mut rows = vec![HEADINGS.map(str::to_owned)];
     rows.extend(states.iter().zip(caches).map(row));
+
+    let mut names = HashSet::new();
+    for [name, ..] in rows.iter_mut().skip(1) {
+        if !names.insert(name.clone()) {
+            name.push_str(" (old address)");
+        }
+    }
+
     let aligned = align(&rows, 2);
     let mut devices = inventories.iter().map(devices::table);
     let details = states

@@ -82,7 +82,7 @@ pub fn shell(pod: &Pod) -> Result<u8, Failure> {
             "--field-selector=metadata.name={},status.phase=Pending",
             launch.name
         );
-        if let Err(error) = launch.kubectl(&["delete", "pods", "--wait=false", &pending], "") {
+        if let Err(error) = launch.delete(&["--wait=false", &pending]) {
             tracing::debug!("{error}");
         }
         return Err(Failure::internal(error));
@@ -188,7 +188,7 @@ impl<'a> Launch<'a> {
                 }
                 phase => {
                     if phase.is_some() {
-                        self.kubectl(&["delete", "pod", &self.name, "--ignore-not-found"], "")?;
+                        self.delete(&[&self.name, "--wait=true", "--ignore-not-found"])?;
                     }
                     self.kubectl(&["create", "-f", "-"], &self.manifest()?.to_string())?;
                     is_created = true;
@@ -233,6 +233,15 @@ impl<'a> Launch<'a> {
             ))
         };
         entries.iter().filter_map(describe).collect()
+    }
+
+    /// Deletes pods. A kuberc may make `kubectl` ask first, and it then succeeds without deleting anything.
+    fn delete(&self, arguments: &[&str]) -> Result<(), PodError> {
+        self.kubectl(
+            &[&["delete", "pods", "--interactive=false"], arguments].concat(),
+            "",
+        )
+        .map(drop)
     }
 
     /// Returns the object that `kubectl` prints, or `null` if there is none.

@@ -58,7 +58,9 @@ pub fn before_job(is_queued: bool, options: &Options) -> Result<(), Failure> {
             settings.spread_nodes()?,
             if is_named { Need::Preferred } else { Need::Optional },
         )
-    } else if chooses || settings.is_any() {
+    } else if settings.is_choice() {
+        (nodes::candidates(&mut Settings::load(options)?)?, Need::Optional)
+    } else if chooses {
         (saved()?, Need::Optional)
     } else {
         (settings.target()?.places(&settings.on.value), Need::Required)

@@ -91,7 +91,7 @@ pub fn await_turn(
     let computes_at_home = settings.scheduling.compute_at_home.value;
     let (places, home_helps) = if settings.spread.value {
         (settings.spread_nodes()?, computes_at_home)
-    } else if settings.is_any() {
+    } else if settings.is_choice() {
         (nodes::any_places(&mut settings)?, false)
     } else {
         match settings.target()? {

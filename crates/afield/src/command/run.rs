@@ -41,7 +41,7 @@ pub fn prepare(reports: &ReportOptions, is_queued: bool, options: &mut Options) 
     let chooses = settings.spread.value
         || is_queued && !options.has_checkpoints
         || !options.view.devices.request().is_empty();
-    if settings.is_any() && !chooses {
+    if settings.is_choice() && !chooses {
         super::nodes::resolve_any(options)?;
     }
     Ok(())

@@ -7,6 +7,7 @@ pub mod access;
 pub mod edit;
 mod environment;
 mod file;
+pub mod hosts;
 mod log_aliases;
 mod scheduling;
 pub mod slurm;
@@ -110,6 +111,9 @@ pub enum ConfigError {
         "`{0}` names several nodes, but a process runs on one: name one or `any`, or use `afield run --spread`"
     )]
     Several(String),
+    /// A range of nodes is invalid.
+    #[error(transparent)]
+    Range(#[from] hosts::HostsError),
     /// No trusted key is recorded for the node.
     #[error(
         "node {name} is not trusted yet: `afield trust add NAME {address} --ask` shows its key and asks you, or give the \
@@ -501,6 +505,27 @@ impl Settings {
         self.on.value == "any" && matches!(self.target(), Err(ConfigError::UnknownNode { .. }))
     }
 
+    /// Returns whether afield is to choose a node, among all or among a range such as `lab[1-4]`.
+    pub fn is_choice(&self) -> bool {
+        self.is_any() || hosts::is_range(&self.on.value)
+    }
+
+    /// Returns the names in the `on` setting. A job that may fall back does without those that this user has not saved,
+    /// because its command may come from a file that colleagues share.
+    pub fn named_nodes(&self) -> Result<Vec<String>, ConfigError> {
+        let (mut names, mut loaded) = (hosts::expand_list(&self.on.value)?, None);
+        if self.fallback.value && self.scheduling.compute_at_home.value {
+            names.retain(|name| {
+                let target = self.target_among(name, &mut loaded);
+                !matches!(
+                    target,
+                    Err(ConfigError::UnknownNode { .. } | ConfigError::Untrusted { .. })
+                )
+            });
+        }
+        Ok(names)
+    }
+
     /// Returns the user's per-program overrides for `--spread`. They name the programs that must stay at home
     /// (`stay`) and those that should run on nodes (`go`).
     pub fn pins(&self) -> Pins {
@@ -532,7 +557,7 @@ impl Settings {
             }
         };
         if matches!(self.on.source, Source::Option(_)) && !self.is_any() {
-            for name in self.on.value.split(',').filter(|name| !name.is_empty()) {
+            for name in &self.named_nodes()? {
                 add(name, self.target_among(name, &mut loaded)?);
             }
             return Ok(nodes);

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::access::NodeAccess;
-use super::environment::text;
-use super::{ConfigError, Environment, Setting, Source};
+use super::environment::{number, text};
+use super::{ConfigError, Environment, Setting, Source, hosts};
+use crate::cli::nodes::Step;
 
 const NODE_LIST: &str = "SLURM_JOB_NODELIST";
 const CPU_LIST: &str = "SLURM_JOB_CPUS_PER_NODE";
@@ -15,11 +16,14 @@ const CPU_LIST: &str = "SLURM_JOB_CPUS_PER_NODE";
 /// Maximum number of machines that are taken from an allocation.
 const MACHINES_MAX: usize = 4096;
 
+/// Slurm's limit on the components of a heterogeneous job.
+const COMPONENTS_MAX: u64 = 128;
+
 /// The `options` of a node whose CPUs are allocated, so that no other process competes for them.
 pub const OPTIONS: &str = "priority=normal";
 
 /// The start of every launcher. Without `--cpu-bind`, Slurm may bind the node to one of its CPUs.
-const SRUN: [&str; 5] = [
+pub const SRUN: [&str; 5] = [
     "srun",
     "--unbuffered",
     "--ntasks=1",
@@ -58,13 +62,56 @@ pub(super) fn allocated_options(file: &super::file::File) -> String {
 pub(super) fn allocated_nodes(
     environment: Environment<'_>,
 ) -> Result<Option<BTreeMap<String, Setting<NodeAccess>>>, ConfigError> {
+    // The variables without a suffix describe only one component of a heterogeneous job.
+    let mut machines = Vec::new();
+    for index in 0..number(environment, "SLURM_HET_SIZE")?
+        .unwrap_or(0)
+        .min(COMPONENTS_MAX)
+    {
+        let suffixed = |name: &str| environment(&format!("{name}_HET_GROUP_{index}"));
+        machines.extend(component(&suffixed, Some(index))?);
+    }
+    if machines.is_empty() {
+        machines = component(environment, None)?;
+    }
+    if machines.is_empty() {
+        return Ok(None);
+    }
+
+    // `salloc` usually runs its shell on the login machine, where this is not set.
+    let own = text(environment, "SLURMD_NODENAME")?;
+    machines.retain(|step| Some(&step.machine) != own.as_ref());
+    machines.truncate(MACHINES_MAX);
+    // Of several components on one machine, the last one in this order becomes its node.
+    machines.sort_by_key(|step| step.cpus);
+
+    let node = |step: Step| {
+        // The words identify the node, so they must not depend on where a job's or the agent's program is installed.
+        let mut words = Vec::from(["/proc/self/exe", "node", "step", &step.machine].map(String::from));
+        words.extend([format!("--job={}", step.job), format!("--cpus={}", step.cpus)]);
+        words.extend(step.group.map(|group| format!("--group={group}")));
+
+        let value = NodeAccess::Command {
+            words,
+            count: 1,
+            // Stopping the node would not release its machine.
+            idle_seconds: 3600,
+        };
+        let source = Source::Environment(NODE_LIST);
+        (step.machine, Setting { value, source })
+    };
+    Ok(Some(machines.into_iter().map(node).collect()))
+}
+
+/// Returns a step for each machine of the job that `environment` describes.
+fn component(environment: Environment<'_>, group: Option<u64>) -> Result<Vec<Step>, ConfigError> {
     let variable = |name| text(environment, name);
     let (Some(job), Some(names), Some(cpus)) = (
         variable("SLURM_JOB_ID")?,
         variable(NODE_LIST)?,
         variable(CPU_LIST)?,
     ) else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
     let invalid = |name, text: &str| ConfigError::Value {
         name,
@@ -75,44 +122,19 @@ pub(super) fn allocated_nodes(
     let names = host_names(&names).ok_or_else(|| invalid(NODE_LIST, &names))?;
     let cpus = cpu_counts(&cpus).ok_or_else(|| invalid(CPU_LIST, &cpus))?;
 
-    // `salloc` usually runs its shell on the login machine, where this is not set.
-    let own = variable("SLURMD_NODENAME")?;
-    let others = names
-        .into_iter()
-        .zip(cpus)
-        .filter(|(name, _)| Some(name) != own.as_ref());
-    let node = |(name, cpus): (String, u32)| {
-        // These override the allocation's layout of tasks, which `srun` inherits.
-        let step = ["--overlap", "--nodes=1", "--ntasks-per-node=1", "--mpi=none"];
-        let mut words: Vec<String> = SRUN.into_iter().chain(step).map(String::from).collect();
-        words.extend([
-            format!("--jobid={job}"),
-            format!("--nodelist={name}"),
-            format!("--cpus-per-task={cpus}"),
-            "sh".to_owned(),
-        ]);
-        let value = NodeAccess::Command {
-            words,
-            count: 1,
-            // Stopping the node would not release its machine.
-            idle_seconds: 3600,
-        };
-        let source = Source::Environment(NODE_LIST);
-        (name, Setting { value, source })
+    let step = |(machine, cpus)| Step {
+        job: job.clone(),
+        group,
+        cpus,
+        machine,
     };
-    Ok(Some(others.map(node).collect()))
+    Ok(names.into_iter().zip(cpus).map(step).collect())
 }
 
 /// Expands a list such as `a[01-03,07],b[1-2]n[1-2]`.
-fn host_names(list: &str) -> Option<Vec<String>> {
-    let mut is_in_brackets = false;
-    let patterns = list.split(|letter| {
-        is_in_brackets = letter == '[' || is_in_brackets && letter != ']';
-        letter == ',' && !is_in_brackets
-    });
-
+pub fn host_names(list: &str) -> Option<Vec<String>> {
     let mut all = Vec::new();
-    for mut rest in patterns {
+    for mut rest in hosts::split(list) {
         let mut names = vec![String::new()];
         while let Some((text, after)) = rest.split_once('[') {
             let (ranges, after) = after.split_once(']')?;

@@ -1,6 +1,7 @@
 //! The system checks of `afield doctor`. Each check runs in its own child process, so it may change process
 //! state freely.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, IntoRawFd, RawFd};
@@ -48,6 +49,9 @@ pub fn all(settings: &Settings) -> Vec<Check> {
         settings.trusted_nodes(),
         settings.authorized_homes(),
     );
+    // A login needs no entry in `trusted_nodes`.
+    let by_login = (settings.nodes.iter()).filter(|(_, node)| node.value.place(1, String::new()).is_some());
+    let by_login = by_login.map(|(name, _)| name.clone()).collect();
     let directory = format!(
         "set XDG_RUNTIME_DIR or AFIELD_RUNTIME_DIR to a directory that only you can use ({})",
         runtime.path().display()
@@ -74,7 +78,7 @@ pub fn all(settings: &Settings) -> Vec<Check> {
         check(
             Role::Home,
             "trusted nodes",
-            move || trusted_nodes(&trusted),
+            move || trusted_nodes(&trusted, by_login),
             "see above; until then, nodes on other machines are unreachable",
         ),
         check(
@@ -291,12 +295,12 @@ fn own_key(path: &Path) -> Verdict {
     }
 }
 
-fn trusted_nodes(path: &Path) -> Verdict {
+fn trusted_nodes(path: &Path, mut names: BTreeSet<String>) -> Verdict {
     let nodes = TrustedNodes::load(path).map_err(|error| error.to_string())?;
-    let names: Vec<&str> = nodes.all().iter().map(|node| node.name.as_str()).collect();
+    names.extend(nodes.all().iter().map(|node| node.name.clone()));
     Ok(match names.is_empty() {
-        true => "none yet (`afield trust add`)".to_owned(),
-        false => names.join(", "),
+        true => "none yet (`afield node add`)".to_owned(),
+        false => Vec::from_iter(names).join(", "),
     })
 }
 

@@ -22,7 +22,12 @@ pub enum Management {
     /// Make the agent reload its configuration.
     Reload,
     /// Close home's connections to these nodes, unless jobs are using them.
-    Disconnect(Vec<Place>),
+    Disconnect(Vec<(Place, String)>),
+}
+
+/// Returns whether a session belongs to one of `nodes`. One from before `afield node set` has only the name in common.
+pub fn is_among(nodes: &[(Place, String)], place: &Place, name: &str) -> bool {
+    nodes.iter().any(|node| node.0 == *place || node.1 == name)
 }
 
 /// Returns the runtime directory of each of the user's running afield daemons.
@@ -105,7 +110,11 @@ pub fn nodes(
         }
         let states = client::nodes(&agent, wanted.clone(), time_max)?;
         for ((place, _), state) in wanted.into_iter().zip(states) {
-            match found.iter_mut().find(|(other, _)| *other == place) {
+            // Running jobs keep their session when a node's limits change.
+            let same = found.iter_mut().find(|(other, first)| {
+                *other == place || first.node == state.node && other.has_route_of(&place)
+            });
+            match same {
                 Some((_, first)) => merge(first, state),
                 None => found.push((place, state)),
             }

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use afield_linux::Pid;
 
 /// For each batch system, the variable that every job has, and those that tell its parts apart.
-const VARIABLES: [(&str, &[&str]); 5] = [
+const VARIABLES: [(&str, &[&str]); 6] = [
     // Slurm also ends each step separately.
     ("SLURM_JOB_ID", &["SLURM_STEP_ID"]),
     ("PBS_JOBID", &[]),
@@ -19,6 +19,8 @@ const VARIABLES: [(&str, &[&str]); 5] = [
     // Grid Engine's `JOB_ID` is too common a name to go by.
     ("SGE_JOB_SPOOL_DIR", &[]),
     ("FLUX_JOB_ID", &[]),
+    // A batch script of Flux has no job id. Ids are unique only within one instance, and instances nest.
+    ("FLUX_ENCLOSING_ID", &["FLUX_URI"]),
 ];
 
 const PREFIX: &str = "batch-";

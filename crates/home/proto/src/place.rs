@@ -48,13 +48,11 @@ impl Shell {
             .split([',', ' '])
             .find_map(|option| option.strip_prefix("cpus="));
 
-        let of_pod = (self
-            .words
-            .iter()
-            .filter(|_| self.words.get(1..3).is_some_and(|words| words == ["node", "pod"])))
-        .find_map(|word| word.strip_prefix("--cpus="));
+        let is_own = |words: &[String]| words == ["node", "pod"] || words == ["node", "step"];
+        let own = (self.words.iter().find_map(|word| word.strip_prefix("--cpus=")))
+            .filter(|_| self.words.get(1..3).is_some_and(is_own));
 
-        let declared = [limit, of_pod, self.srun_option("--cpus-per-task", "-c")]
+        let declared = [limit, own, self.srun_option("--cpus-per-task", "-c")]
             .into_iter()
             .flatten();
         declared
@@ -109,6 +107,26 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
+    /// Returns the priority and limits that home asks for.
+    pub fn options(&self) -> &str {
+        match self {
+            Self::Ssh(_, options) | Self::Shell(Shell { options, .. }) => options,
+            Self::Embedded | Self::Tcp { .. } => "",
+        }
+    }
+
+    /// Returns whether both are reached in the same way, whatever their limits.
+    pub fn has_route_of(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ssh(one, _), Self::Ssh(other, _)) => one == other,
+            (Self::Shell(one), Self::Shell(other)) => {
+                one.words == other.words && one.instance == other.instance
+            }
+            (Self::Tcp { key: one, .. }, Self::Tcp { key: other, .. }) => one == other,
+            _ => self == other,
+        }
+    }
+
     /// Returns this node address with its instance number set to `instance`.
     ///
     /// Only a `Shell` address has such a number. That address is a login command, such as `srun`, which

@@ -43,7 +43,7 @@ use tracing::{debug, warn};
 
 use crate::listener::{self, Idle, Options};
 use crate::session::start;
-use crate::{admission, journal, login_scope, logind, shutdown};
+use crate::{admission, journal, login_scope, logind, obstacles, shutdown};
 
 /// How long a node daemon started over ssh waits without connections before it exits.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -85,6 +85,9 @@ pub enum BridgeError {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// A setting of the machine or container denies the daemon's system calls. Holds the advice.
+    #[error("{0}")]
+    Denied(String),
     /// The daemon exited before listening. Holds the path of its log.
     #[error("the node's daemon did not start; {} may say why", .0.display())]
     NotStarted(PathBuf),
@@ -212,7 +215,13 @@ impl Bridge {
         state.set_len(0).map_err(io("daemon"))?;
         let (ready, ready_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
             .map_err(|errno| io("pipe")(errno.into()))?;
-        if clone::fork_with(0, libc::SIGCHLD, None).map_err(io("fork"))? == Pid::NONE {
+
+        // This is the first call that a container's default seccomp profile denies.
+        let failed = |error: io::Error| match error.raw_os_error() {
+            Some(libc::EAGAIN | libc::ENOMEM) => io("fork")(error),
+            _ => obstacles::summary().map_or_else(|| io("fork")(error), BridgeError::Denied),
+        };
+        if clone::fork_with(0, libc::SIGCHLD, None).map_err(failed)? == Pid::NONE {
             drop(ready);
             // Close the inherited lock descriptor, which shares the parent's lock.
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;

@@ -48,6 +48,25 @@ pub fn find() -> Vec<Obstacle> {
     Environment::read().obstacles()
 }
 
+/// Returns the advice for all obstacles in one line, if there are any.
+pub(crate) fn summary() -> Option<String> {
+    let environment = Environment::read();
+    let advice: Vec<_> = environment
+        .obstacles()
+        .into_iter()
+        .map(|found| found.advice)
+        .collect();
+    let advice = (!advice.is_empty()).then(|| advice.join("; "))?;
+
+    Some(match environment.container {
+        Some(_) => format!(
+            "this container cannot be a node. If you cannot change its options, as with many rented GPUs, use a virtual \
+             machine or a whole server. Otherwise: {advice}"
+        ),
+        None => advice,
+    })
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Container {
     Podman,

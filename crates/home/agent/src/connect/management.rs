@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use afield_home_sys::thread::{lock, spawn};
-use afield_proto::agents::Management;
+use afield_proto::agents::{Management, is_among};
 use afield_proto::place::{Place, is_ssh};
 use rustix::fs::{FlockOperation, flock};
 
@@ -59,7 +59,7 @@ impl Connections {
         };
         if per_session(&old) != per_session(&new) {
             // A node from a launch command may have taken hours to allocate.
-            self.disconnect_idle(|place| !matches!(place, Place::Shell(_)));
+            self.disconnect_idle(|place, _| !matches!(place, Place::Shell(_)));
         }
         Ok(())
     }
@@ -70,7 +70,9 @@ impl Connections {
         match request {
             Management::List => {}
             Management::Reload => self.reload()?,
-            Management::Disconnect(places) => self.disconnect_idle(|place| places.contains(place)),
+            Management::Disconnect(nodes) => {
+                self.disconnect_idle(|place, name| is_among(&nodes, place, name))
+            }
         }
 
         let mut in_use: Vec<_> = self
@@ -88,13 +90,13 @@ impl Connections {
     /// Closes idle connections to the nodes matched by `is_selected`. A connection is idle if it has no
     /// guests. Does nothing while a job is starting or a `--spread` job is running, since either may be about
     /// to start a guest.
-    fn disconnect_idle(&self, is_selected: impl Fn(&Place) -> bool) {
+    fn disconnect_idle(&self, is_selected: impl Fn(&Place, &str) -> bool) {
         if self.activity.is_busy() {
             return;
         }
 
         for (place, session) in self.sessions.connected() {
-            if is_selected(&place) && session.deputies.count() == 0 {
+            if is_selected(&place, &session.name) && session.deputies.count() == 0 {
                 session.end(&SessionError::Abandoned);
             }
         }

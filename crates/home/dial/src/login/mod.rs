@@ -78,6 +78,17 @@ const REPORT_BYTES_MAX: u64 = 1 << 20;
 /// Number of bytes of the afield executable to upload to a node between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
 
+/// The variables that make `srun` label or redirect the streams that carry the link.
+const SRUN_STREAM_VARIABLES: [&str; 7] = [
+    "SLURM_LABELIO",
+    "SLURM_STDINMODE",
+    "SLURM_STDOUTMODE",
+    "SLURM_STDERRMODE",
+    "SRUN_INPUT",
+    "SRUN_OUTPUT",
+    "SRUN_ERROR",
+];
+
 /// The shell script that starts afield on a node. It will be enclosed in single quotes, so it contains none.
 /// It also avoids characters that a login shell other than `sh` might interpret.
 ///
@@ -255,6 +266,10 @@ impl Login {
         command.env("AFIELD_INSTANCE", shell.instance.to_string());
         // Without this variable or `--unbuffered`, srun holds back partial lines and the link stalls.
         command.env("SLURM_UNBUFFEREDIO", "1");
+        for name in SRUN_STREAM_VARIABLES {
+            command.env_remove(name);
+        }
+
         let shown = abbreviated(shell);
         let failed = move |words: &str| shell_failed(&shown, words);
         Self::new(command, program, script, task, Box::new(failed))

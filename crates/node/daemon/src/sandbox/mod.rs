@@ -79,10 +79,9 @@ impl SandboxError {
         if [EPERM, EACCES, ENOSYS, ENOENT, ENODEV, ENXIO, ENOSPC, EINVAL]
             .contains(&Errno::from(&source).as_raw())
         {
-            let advice: Vec<String> = obstacles::find().into_iter().map(|found| found.advice).collect();
-            step = match advice.is_empty() {
-                true => format!("{step} (`afield doctor` on the node says more)"),
-                false => format!("{step} ({})", advice.join("; ")),
+            step = match obstacles::summary() {
+                None => format!("{step} (`afield doctor` on the node says more)"),
+                Some(advice) => format!("{step} ({advice})"),
             };
         }
         Self::Step { step, source }

@@ -38,6 +38,32 @@ pub struct Host {
     pub address: String,
 }
 
+/// Splits a list at the commas outside brackets.
+pub fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_in_brackets = false;
+    list.split(move |letter| {
+        is_in_brackets = letter == '[' || is_in_brackets && letter != ']';
+        letter == ',' && !is_in_brackets
+    })
+}
+
+/// Expands a list such as `big,lab[1-2]`.
+pub fn expand_list(list: &str) -> Result<Vec<String>, HostsError> {
+    let mut names = Vec::new();
+    for pattern in split(list).filter(|pattern| !pattern.is_empty()) {
+        names.extend(expand(pattern)?);
+        if names.len() > HOSTS_MAX {
+            return Err(HostsError::TooMany(printable(list)));
+        }
+    }
+    Ok(names)
+}
+
+/// Returns whether `text` is a single name with a range.
+pub fn is_range(text: &str) -> bool {
+    next_range(text).is_some() && split(text).count() == 1
+}
+
 /// Expands each `[…]` that holds numbers and ranges, as Slurm and pdsh do: `n[1,08-10]` is `n1 n08 n09 n10`.
 pub fn expand(pattern: &str) -> Result<Vec<String>, HostsError> {
     let (mut names, mut rest) = (vec![String::new()], pattern);
