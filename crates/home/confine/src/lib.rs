@@ -1,5 +1,16 @@
 //! Computes and enforces the limits on what jobs and untrusted nodes may access at home. Home's file server
 //! checks FUSE requests itself; this crate checks other requests, such as forwarded system calls.
+//!
+//! 1. Layers in the file service check each file request, including prefetching.
+//! 2. The agent denies each other request unless it is on a list. It resolves paths through the same layers and gives
+//!    the deputy a descriptor instead.
+//! 3. Deputies run under Landlock. They cannot execute programs or open files outside the granted trees, `/proc`,
+//!    `/dev`, the temporary directories and the runtime directory. Without network access, they cannot use TCP (Linux
+//!    6.7) or abstract sockets (6.12).
+//!
+//! A spread job's processes at home are confined by mount, IPC and network namespaces, Landlock and a seccomp filter
+//! (`jail`). They reach the agent only through a socket on which they can start programs on the job's nodes, with the
+//! job's grant.
 
 pub mod files;
 pub mod grant;

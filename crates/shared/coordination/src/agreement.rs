@@ -6,6 +6,9 @@
 //! which prevents deadlock. The highest fencing token wins, and the other servers are raised to it before the
 //! client proceeds, so later holders get higher tokens.
 //!
+//! The servers need no consensus protocol. A lock lasts only as long as its owner's connection, so clients can restore
+//! all that a restarted server has lost; only the fencing tokens are stored.
+//!
 //! Feed input with [`handle_message`](Agreement::handle_message) and
 //! [`handle_disconnect`](Agreement::handle_disconnect), then call [`poll`](Agreement::poll) until it returns
 //! `None`.
