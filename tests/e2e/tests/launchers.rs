@@ -1,4 +1,4 @@
-//! What launchers inherit from their surroundings, and how saved nodes are named and changed.
+//! Tests the settings that launchers inherit, and the naming and changing of saved nodes.
 
 use afield_e2e::{need, script};
 
