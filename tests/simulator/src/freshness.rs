@@ -4,6 +4,7 @@
 //! |---|---|
 //! | its open or lock | that call has returned |
 //! | its prefetched open, at most 30 seconds earlier | a guest's open has used that |
+//! | a lock on any file | that call has returned |
 //! | a round of polling | the node knows a later time |
 
 use std::collections::HashMap;
@@ -68,7 +69,8 @@ impl Freshness {
             polled: self
                 .rounds
                 .iter()
-                .rfind(|round| **round <= known)
+                .filter(|round| **round <= known)
+                .max()
                 .copied()
                 .unwrap_or(0),
             validated: self.validated.clone(),

@@ -193,6 +193,9 @@ impl Node {
         }
         state.known = state.known.max(activity.learned);
         validates.inspect(|(file, time)| state.freshness.validate(*file, *time));
+        validates
+            .filter(|_| activity.is_locking)
+            .inspect(|(_, time)| state.freshness.polled(*time));
     }
 
     pub fn lock(&self, thread: &Thread, file: Number) {

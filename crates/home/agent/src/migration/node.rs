@@ -52,6 +52,11 @@ impl<'a> Node<'a> {
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, MoveError> {
         let pid = guest.spawn.pid;
         self.session.mounts.announce(&self.session.node)?;
+        // The process may have seen newer files than the node has.
+        self.session
+            .files
+            .cache
+            .revalidate_shared(std::time::Instant::now());
 
         let status = Status::of(pid).map_err(MoveError::system("its status"))?;
         for (name, ids) in [("Uid", 0..3), ("Gid", 3..6)] {

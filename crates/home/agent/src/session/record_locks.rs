@@ -319,6 +319,7 @@ fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), Ses
                 wait.run(&mut reply);
             }
             *lock(&thread.tid) = None;
+            session.files.cache.revalidate_for_lock();
             session.end_on_error(reply_file(&session, id, &reply));
         }
     };
@@ -336,7 +337,7 @@ fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), Ses
 
 /// Handles a deputy's reply to a record lock request.
 pub(crate) fn finish_lock(
-    session: &Session,
+    session: &Arc<Session>,
     id: u64,
     result: Result<LockRecord, Errno>,
 ) -> Result<(), SessionError> {
@@ -368,9 +369,23 @@ pub(crate) fn finish_lock(
             let reply = get_lock_reply(unique, &found.to_kernel());
             Ok(session.writer.write_frame(Kind::FileReply, id, &[&reply])?)
         }
+        Ok(_) if session.files.cache.has_shared() => {
+            let owned = Arc::clone(session);
+            // The event loop should not wait for a file server.
+            match small_thread("lock wait").spawn(move || owned.end_on_error(grant(&owned, id, unique))) {
+                Ok(_) => Ok(()),
+                Err(_) => grant(session, id, unique),
+            }
+        }
         Ok(_) => session.replies.answer_file(id, unique, Errno::SUCCESS),
         Err(errno) => session.replies.answer_file(id, unique, errno),
     }
+}
+
+/// Reports a record lock as taken, after the changes that its previous holders have made.
+fn grant(session: &Session, id: u64, unique: u64) -> Result<(), SessionError> {
+    session.files.cache.revalidate_for_lock();
+    session.replies.answer_file(id, unique, Errno::SUCCESS)
 }
 
 /// Sends the deferred reply to FUSE flush request `id`. Closing a file releases the process's record locks on

@@ -1,18 +1,22 @@
 //! Decides on which file systems home can detect changes. Nodes cache only the files on those.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
+use afield_linux::lock;
 use afield_linux::proc::mountinfo::{Mount, parse};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 
 use super::sources::{Interface, Sources};
 use super::{DIRECTORY_MASK, sys};
 use crate::mounts::MOUNTS;
 
-pub(super) const BTRFS_MAGIC: u32 = 0x9123_683e;
+pub(crate) const BTRFS_MAGIC: u32 = 0x9123_683e;
 const NFS_MAGIC: u32 = 0x6969;
 const FUSE_MAGIC: u32 = 0x6573_5546;
 const ZFS_MAGIC: u32 = 0x2fc1_2fc1;
@@ -68,9 +72,10 @@ pub(super) fn is_local_type(kind: &str) -> bool {
 /// The guarantees of a shared file system's client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Client {
-    /// A file that has just been opened has current attributes, and a name has one spelling.
+    /// A file that has just been opened has current attributes, and a name has one spelling. Inode numbers are unique, and
+    /// every change to a file or directory sets its ctime.
     Strict,
-    /// Neither.
+    /// None of these.
     Loose,
 }
 
@@ -90,20 +95,21 @@ pub enum FileSystem {
 impl FileSystem {
     /// Classifies the file system that contains `file`.
     pub fn of(file: impl AsFd) -> Result<Self, Errno> {
-        let read_mounts = || {
-            let mounts =
-                std::fs::read(MOUNTS).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
-            Ok::<_, Errno>((mounts, rustix::fs::fstat(&file)?.st_dev))
-        };
+        let read_mounts = || Ok::<_, Errno>((mount_table()?, rustix::fs::fstat(&file)?.st_dev));
         let find_option = |wanted: &[&'static str]| {
             read_mounts().map(|(mounts, device)| option_of(&mounts, device, wanted))
         };
 
         Ok(match sys::file_system(file.as_fd())?.0 {
+            _ if is_9p(file.as_fd())? => Self::Shared(Client::Loose),
             NFS_MAGIC => {
                 find_option(&UNCACHED_NFS_OPTIONS)?.map_or(Self::Shared(Client::Strict), Self::UncachedNfs)
             }
-            FUSE_MAGIC if read_mounts().map(|(mounts, device)| is_synthetic(&mounts, device))? => Self::Other,
+            FUSE_MAGIC
+                if read_mounts().map(|(mounts, device)| has_type(&mounts, device, &SYNTHETIC_TYPES))? =>
+            {
+                Self::Other
+            }
             // Events would report only one spelling of a name.
             ZFS_MAGIC if find_option(&["caseinsensitive"])?.is_some() => Self::Other,
             magic if LOCAL_TYPES.iter().any(|(_, local)| *local == magic) => Self::Local,
@@ -117,6 +123,10 @@ impl FileSystem {
         matches!(self, Self::Shared(_) | Self::UncachedNfs(_))
     }
 
+    pub(crate) fn is_loose(self) -> bool {
+        self == Self::Shared(Client::Loose)
+    }
+
     pub(super) fn check_watchable(self) -> Result<(), WatchError> {
         match self {
             Self::Local | Self::Shared(_) => Ok(()),
@@ -126,12 +136,54 @@ impl FileSystem {
     }
 }
 
+/// Returns whether `statfs` may report the type of a server's file system for `file`, as QEMU's 9p does.
+pub(crate) fn is_disguised(file: BorrowedFd<'_>) -> bool {
+    is_9p(file) != Ok(false)
+}
+
+fn is_9p(file: BorrowedFd<'_>) -> Result<bool, Errno> {
+    /// A later mount may reuse the numbers.
+    const LIFETIME: Duration = Duration::from_secs(1);
+    /// By mount ID and minor device number.
+    static CACHED: Mutex<BTreeMap<[u64; 2], (bool, Instant)>> = Mutex::new(BTreeMap::new());
+
+    let stat = rustix::fs::statx(
+        file,
+        c"",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::MNT_ID,
+    )?;
+    if stat.stx_dev_major != 0 {
+        return Ok(false);
+    }
+    let key = [stat.stx_mnt_id, stat.stx_dev_minor.into()];
+    if let Some((is_9p, read)) = lock(&CACHED).get(&key)
+        && read.elapsed() < LIFETIME
+    {
+        return Ok(*is_9p);
+    }
+
+    let is_9p = has_type(
+        &mount_table()?,
+        rustix::fs::makedev(0, stat.stx_dev_minor),
+        &["9p"],
+    );
+    let mut cached = lock(&CACHED);
+    cached.retain(|_, (_, read)| read.elapsed() < LIFETIME);
+    cached.insert(key, (is_9p, Instant::now()));
+    Ok(is_9p)
+}
+
+fn mount_table() -> Result<Vec<u8>, Errno> {
+    std::fs::read(MOUNTS).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+}
+
 fn mount_of(mounts: &[u8], device: u64) -> Option<Mount<'_>> {
     parse(mounts).find(|mount| rustix::fs::makedev(mount.device.0, mount.device.1) == device)
 }
 
-fn is_synthetic(mounts: &[u8], device: u64) -> bool {
-    mount_of(mounts, device).is_some_and(|mount| SYNTHETIC_TYPES.contains(&mount.kind))
+fn has_type(mounts: &[u8], device: u64, types: &[&str]) -> bool {
+    mount_of(mounts, device).is_some_and(|mount| types.contains(&mount.kind))
 }
 
 /// Returns the first of the `wanted` options with which `device` is mounted.
@@ -210,6 +262,6 @@ mod tests {
     #[test]
     fn synthetic_file_systems_are_found() {
         let mounts = b"26 22 0:8 / /a rw - fuse.sshfs box: rw\n27 22 0:9 / /b rw - fuse.lxcfs lxcfs rw\n";
-        assert!(!is_synthetic(mounts, 8) && is_synthetic(mounts, 9));
+        assert!(!has_type(mounts, 8, &SYNTHETIC_TYPES) && has_type(mounts, 9, &SYNTHETIC_TYPES));
     }
 }

@@ -11,7 +11,6 @@ use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
 
 use super::log::{Log, NextSequence};
-use super::mounts::Client;
 use super::writable_directories::WritableDirectories;
 use super::{
     Candidate, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, Key,
@@ -227,7 +226,7 @@ impl Session {
                 // Leases say nothing about other clients. Stores to a mapping show in the attributes, which are polled.
                 mark.set_writers(Writers::None, mark.writers_generation());
             }
-            (mark, on == FileSystem::Shared(Client::Loose))
+            (mark, on.is_loose())
         }))
     }
 

@@ -5,7 +5,7 @@
 //! appears in no listing.
 
 use std::ffi::CStr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_link::sharing::ALIAS_PREFIX;
@@ -53,8 +53,7 @@ impl Aliases {
         let file = self.tree.stored_in(&file).unwrap_or_else(|| host_file(file));
         let inode = self
             .tree
-            .inodes
-            .enter(Identity::of(&self.tree.layers().stat(&file)?), None);
+            .enter(Identity::of(&self.tree.layers().stat(&file)?), file.as_fd(), None);
         self.lock().push(inode.pin());
         self.tree.inodes.unlinked(&inode);
         self.tree.inodes.cache_descriptor(&inode, file);

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
@@ -157,7 +157,21 @@ impl CachePolicy {
     pub fn revalidate_shared(&self, job_start: Instant) {
         // Polling ends with the node's last guest, so a long job's later programs may need a round too.
         let oldest = Instant::now().checked_sub(shared::PAUSE_MAX);
-        self.poller.refresh(job_start.max(oldest.unwrap_or(job_start)));
+        self.poller.refresh(
+            job_start.max(oldest.unwrap_or(job_start)),
+            shared::Occasion::JobStart,
+        );
+    }
+
+    /// Returns whether the node may have cached anything of a shared file system.
+    pub fn has_shared(&self) -> bool {
+        !self.poller.is_empty()
+    }
+
+    /// Invalidates what other clients of shared file systems have changed so far. Call between taking a lock and
+    /// replying. Blocks briefly if the node [has such files](Self::has_shared).
+    pub fn revalidate_for_lock(&self) {
+        self.poller.refresh(Instant::now(), shared::Occasion::Lock);
     }
 
     /// Watches an inode again. Another client may have replaced its file with one of the same number.
@@ -170,6 +184,21 @@ impl CachePolicy {
         {
             session.unwatch(inode.id, &previous, None);
         }
+    }
+
+    /// Briefly releases an inode that a guest is about to rename. rclone gives it a number of its own only if home's
+    /// kernel forgets it, which a watch prevents. `mv` would then take the next file of the old name for the same one.
+    pub(super) fn pause_watch(&self, inode: &Inode) {
+        let mut watch = inode.watch();
+        watch.paused_until = Some(Instant::now() + Duration::from_secs(1));
+        let mark = watch.mark.take();
+        drop(watch);
+
+        if let (Some(session), Some(mark)) = (&self.session, mark) {
+            session.unwatch(inode.id, &mark, None);
+            self.invalidate(inode.id);
+        }
+        inode.close();
     }
 
     /// Ends caching of a shared file that a guest locks. The holder of a lock must see all earlier writes.
@@ -298,6 +327,14 @@ impl CachePolicy {
     /// Returns an inode's fanotify mark, creating one if necessary. Returns `None` if the inode cannot be
     /// watched for changes.
     fn watched(&self, inode: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
+        // Only polling notices that the watched file has been replaced.
+        if inode.is_shared()
+            && !inode.is_unwatchable()
+            && inode.mark().is_some()
+            && !self.poller.is_tracked(inode.id)
+        {
+            self.renew_watch(inode);
+        }
         self.marked(inode, file)
             .filter(|_| !inode.is_shared() || !inode.is_unwatchable() && self.poller.track(inode))
     }
@@ -310,6 +347,10 @@ impl CachePolicy {
             return Some(mark);
         }
         if inode.is_unwatchable()
+            || inode
+                .watch()
+                .paused_until
+                .is_some_and(|until| Instant::now() < until)
             || !matches!(inode.identity.kind, libc::S_IFREG | libc::S_IFDIR | libc::S_IFLNK)
         {
             return None;

@@ -45,6 +45,7 @@ use super::shared::TIMESTAMP_RESOLUTION;
 use super::{CachePolicy, Options, READING, Tree, proc_path};
 use crate::chain::Level;
 use crate::coherence::KernelFile;
+use crate::coherence::mounts::is_disguised;
 
 /// File size up to which hashing is always cheap enough to do during a guest's `open`. Hashing that much
 /// takes home a few milliseconds. The hashes let the node find the file's data in its cache.
@@ -94,7 +95,7 @@ const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
 /// [`VERSIONS_MAX`], the rate limit on rehashing a changing file.
 const RECENT_MAX: usize = 256;
 
-/// An upper bound on the granularity of file timestamps. Two changes to a file that are at least this far
+/// An upper bound on the granularity of fine timestamps. Two changes to a file that are at least this far
 /// apart get different ctimes.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
@@ -132,7 +133,11 @@ impl Stamp {
     /// Returns true if this ctime is old enough that any further change to the file would produce a different
     /// one.
     fn is_settled(&self) -> bool {
-        self.is_older_than(CTIME_GRANULARITY)
+        // Some file systems store whole seconds, such as ext4 with small inodes.
+        self.is_older_than(match self.changed.1 {
+            0 => TIMESTAMP_RESOLUTION,
+            _ => CTIME_GRANULARITY,
+        })
     }
 
     fn is_older_than(&self, age: Duration) -> bool {
@@ -333,6 +338,7 @@ fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
         0x9660,
     ];
     rustix::fs::fstatfs(file).is_ok_and(|figures| KINDS.contains(&(figures.f_type as u32)))
+        && !is_disguised(file)
 }
 
 /// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`], and is no core dump.

@@ -21,7 +21,7 @@ use zerocopy::FromBytes;
 
 use super::decode::Request;
 use super::inodes::Identity;
-use super::{CachePolicy, Result, Tree, sys, write_behind};
+use super::{CachePolicy, Result, Tree, write_behind};
 
 /// Minimum number of free inodes that a file system needs for asynchronous file creation. In that mode, a
 /// node reports success to the guest before home has created the file. A node has at most 4,096 such
@@ -86,7 +86,7 @@ impl Deferral {
             // Only home can decide whether the data of a private temporary file stays on the node.
             && !directory.is_private()
             && layers.is_tree_writable(directory)?
-            && !sys::has_quota(layers.open_directory(directory, OFlags::empty())?.as_fd(), Some(owner));
+            && !write_behind::has_hidden_limit(layers.open_directory(directory, OFlags::empty())?.as_fd(), Some(owner));
 
         let flag = |is_set: bool, flag: u32| if is_allowed && is_set { flag } else { 0 };
         Ok(flag(true, DEFERRABLE)

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, ReadRequest, entry_bytes};
 use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
@@ -277,7 +277,7 @@ fn entry_of(
         return nothing;
     }
 
-    let stamp = cache.stamp();
+    let (stamp, begun) = (cache.stamp(), Instant::now());
     let Ok(stat) = tree.layers().stat_entry(&file.entry(name)) else {
         return nothing;
     };
@@ -293,7 +293,19 @@ fn entry_of(
 
     let place = Some((directory.inode.0.id, name));
     let identity = Identity::of(&stat);
-    let inode = tree.inodes.enter(identity, place);
+    let inode = match tree
+        .has_ambiguous_numbers(directory.inode.0.id)
+        .then(|| tree.layers().lookup(&file.entry(name)))
+    {
+        None => tree.inodes.enter(identity, place),
+        Some(Ok(found)) => tree.enter(identity, found.as_fd(), place),
+        Some(Err(_)) => return nothing,
+    };
+    let named = named
+        && cache
+            .poller
+            .track_name(&directory.inode.0, name, Some(identity), begun);
+
     let (stat, cacheability) = watch_and_stat_by_name(tree, cache, file, name, &inode, stat, stamp);
     cache.entry(inode.id, &stat, cacheability, named)
 }

@@ -15,10 +15,11 @@
 //! |---|---|
 //! | `decode` | request parsing and reply construction |
 //! | `inodes` | inode table and descriptor cache |
+//! | `places` | files whose inode numbers are ambiguous |
 //! | `tree` | inodes and paths through the chain of layers; sessions that share one |
 //! | `devices` | several home file systems under one mount |
 //! | `credentials`, `callers` | impersonation of callers, and changes of their credentials |
-//! | `write_behind` | writes acknowledged before they are executed |
+//! | `write_behind`, `quota_groups` | writes acknowledged before they are executed |
 //! | `deferred`, `dates` | changes acknowledged before they are executed; the times that the node has given them |
 //! | `delegation`, `spares` | the files and locks that a node holds; inodes for the files that it will create |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
@@ -53,9 +54,11 @@ pub mod locks;
 mod names;
 mod open;
 mod overlay_links;
+mod places;
 mod post_op;
 pub mod prefetch;
 pub(crate) mod quiet;
+mod quota_groups;
 mod retained;
 pub mod rights;
 mod shared;
@@ -76,8 +79,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    ACCESS_JOB_START, AccessRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LOCK_LEASE, LockRequest,
-    OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LOCK_LEASE,
+    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{DATED, Delegation, is_deferred};
 use afield_linux::Pid;
@@ -292,6 +295,9 @@ impl FileService {
             Some(opcode) => self.execute(opcode, &mut request, &mut answer),
             None => Err(Errno::NOSYS),
         };
+        if matches!(result, Ok(Outcome::Reply) | Err(_)) && self.is_barrier(whole.clone()) {
+            self.cache.revalidate_for_lock();
+        }
 
         match result {
             _ if opcode.is_some_and(has_no_reply) => {
@@ -322,6 +328,35 @@ impl FileService {
                 answer.finish(Err(errno));
                 Outcome::Reply
             }
+        }
+    }
+
+    /// Returns whether a request can decide a race with another client of a shared file system.
+    fn is_barrier(&self, mut request: Request<'_>) -> bool {
+        use Opcode::{Link, MakeDirectory, MakeNode, RemoveDirectory, Rename, Rename2, SymbolicLink, Unlink};
+
+        let header = request.header;
+        let is_shared = || {
+            self.tree
+                .inodes
+                .get(header.inode)
+                .is_ok_and(|inode| inode.is_shared())
+        };
+        match Opcode::from_wire(header.opcode) {
+            // A lock on a local file can guard shared ones.
+            Some(Opcode::SetLock | Opcode::SetLockWait) => request
+                .record()
+                .is_ok_and(|it: LockRequest| it.lock.kind as i32 != libc::F_UNLCK),
+            Some(Opcode::Create) => {
+                is_shared()
+                    && request
+                        .record()
+                        .is_ok_and(|it: CreateRequest| it.flags & libc::O_EXCL as u32 != 0)
+            }
+            Some(
+                MakeDirectory | MakeNode | Link | SymbolicLink | Rename | Rename2 | Unlink | RemoveDirectory,
+            ) => is_shared(),
+            _ => false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Handlers that look up, create, rename and remove directory entries.
 
 use std::ffi::CStr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -122,7 +122,10 @@ impl Names {
         let identity = Identity::of(&stat);
         self.tree.inodes.supersede(&identity);
         let is_ambiguous = overlay_links::is_ambiguous(directory, &stat);
-        if !is_ambiguous && let Some(inode) = self.tree.inodes.enter_resident(&identity, (parent, name)) {
+        if !is_ambiguous
+            && !self.tree.has_ambiguous_numbers(parent)
+            && let Some(inode) = self.tree.inodes.enter_resident(&identity, (parent, name))
+        {
             return self.finish_lookup(inode, None, stat, stamp);
         }
 
@@ -132,7 +135,13 @@ impl Names {
             true => overlay_links::identify_link(&self.tree, &descriptor, &stat, (parent, name)),
             false => Identity::of(&stat),
         };
-        let inode = self.tree.inodes.enter(identity, Some((parent, name)));
+        let inode = self
+            .tree
+            .enter(identity, descriptor.as_fd(), Some((parent, name)));
+        // Another file may have taken the name and the number.
+        if inode.is_loose() && inode.resident().is_none() && !inode.is_unwatchable() {
+            self.cache.renew_watch(&inode);
+        }
         let descriptor = self.tree.inodes.cache_descriptor(&inode, descriptor);
         self.finish_lookup(inode, Some(descriptor), stat, stamp)
     }
@@ -179,6 +188,8 @@ impl Names {
 
         let directory = self.tree.descriptor_of(&parent)?;
         let named = self.cache.are_entries_cacheable(&parent, &directory);
+        let begun = Instant::now();
+        let track = |found| named && self.cache.poller.track_name(&parent, name, found, begun);
         let is_in_cgroup = !named && self.cache.is_watched_cgroup(&parent, &directory);
         let (inode, stat, cacheability) = match name.to_bytes() {
             b".." if parent.id != ROOT_INODE => {
@@ -210,7 +221,7 @@ impl Names {
                 {
                     return Err(Errno::NOENT);
                 }
-                Err(Errno::NOENT) if named => {
+                Err(Errno::NOENT) if track(None) => {
                     // A negative entry, valid until home invalidates it.
                     reply.record(&EntryReply {
                         entry_valid: cache_timeout(true),
@@ -230,8 +241,9 @@ impl Names {
         };
 
         let is_limit = || cacheability.is_cacheable() && LimitFile::named(name.to_bytes()).is_some();
-        let named =
-            named || is_in_cgroup && (inode.is_directory() || is_limit()) || inode.watch().has_fixed_name;
+        let named = track(Some(inode.identity))
+            || is_in_cgroup && (inode.is_directory() || is_limit())
+            || inode.watch().has_fixed_name;
         reply.record(&self.cache.entry(inode.id, &stat, cacheability, named));
         if request.header.pid == Pid::NONE {
             // Not a guest: sandbox setup looks up every file system, and must not keep them busy.
@@ -429,11 +441,9 @@ impl Names {
 
     /// Keeps a descriptor open for the file at `name`, which is about to be unlinked, since the node's kernel
     /// may still send requests for its inode.
-    fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Inode>> {
-        let stat = self.tree.layers().stat_entry(&directory.entry(name)).ok()?;
-        self.tree
-            .inodes
-            .survive_unlink(&Identity::of(&stat), &self.tree.credentials)
+    fn keep_reachable(&self, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
+        let inode = self.tree.inode_at((parent, name))?;
+        self.tree.inodes.survive_unlink(inode, &self.tree.credentials)
     }
 
     /// Records that a guest has removed an inode's name from `directory`.
@@ -467,7 +477,7 @@ impl Names {
     ) -> Result<()> {
         let name = request.name()?;
         let directory = self.tree.descriptor(request.header.inode)?;
-        let kept = self.keep_reachable(&directory, name);
+        let kept = self.keep_reachable(request.header.inode, name);
         if let Some(inode) = kept.as_ref().filter(|inode| inode.is_shared()) {
             self.await_removals(inode.id);
         }
@@ -507,10 +517,26 @@ impl Names {
         let new_directory = self.tree.descriptor(new_parent)?;
 
         let replaced = if flags.is_empty() {
-            self.keep_reachable(&new_directory, new)
+            self.keep_reachable(new_parent, new)
         } else {
             None
         };
+
+        // A number identifies the file best after the rename, but a name only before.
+        let (from, to) = ((old_parent, old), (new_parent, new));
+        let is_by_name = self.tree.has_ambiguous_numbers(old_parent);
+        let moves = [
+            Some((from, to)),
+            flags.contains(RenameFlags::EXCHANGE).then_some((to, from)),
+        ];
+        let moves = moves.map(|it| it.map(|(from, to)| (is_by_name.then(|| self.tree.inode_at(from)), to)));
+
+        if let Some((Some(Some(inode)), _)) = &moves[0]
+            && !inode.is_open()
+        {
+            self.cache.pause_watch(inode);
+        }
+
         self.tree.layers_for(request.header.pid).rename(
             &old_directory.entry(old),
             &new_directory.entry(new),
@@ -522,23 +548,12 @@ impl Names {
         if let Some(inode) = replaced {
             self.unlinked(&inode, &new_directory);
         }
-        // Inodes are reopened by name, so update their recorded locations.
-        self.update_location(new_parent, &new_directory, new);
-        if flags.contains(RenameFlags::EXCHANGE) {
-            self.update_location(old_parent, &old_directory, old);
+        for (named, to) in moves.into_iter().flatten() {
+            if let Some(inode) = named.unwrap_or_else(|| self.tree.inode_at(to)) {
+                self.tree.renamed(&inode, to);
+            }
         }
         Ok(())
-    }
-
-    /// Updates the recorded location of the inode now at `name`, after a rename.
-    fn update_location(&self, parent: u64, directory: &Arc<PathDescriptor>, name: &CStr) {
-        let stat = self.tree.layers().stat_entry(&directory.entry(name));
-        let inode = stat
-            .ok()
-            .and_then(|stat| self.tree.inodes.find(&Identity::of(&stat)));
-        if let Some(inode) = inode {
-            self.tree.inodes.set_location(&inode, Some((parent, name)));
-        }
     }
 
     pub(super) fn link(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {

@@ -43,7 +43,7 @@ pub(super) fn identify_link(
 }
 
 /// Compares the kernel's inode objects: an inotify instance has one watch descriptor for each.
-fn is_same_inode(first: BorrowedFd<'_>, second: BorrowedFd<'_>) -> Result<bool> {
+pub(super) fn is_same_inode(first: BorrowedFd<'_>, second: BorrowedFd<'_>) -> Result<bool> {
     // Closing an instance takes milliseconds.
     static INSTANCE: Mutex<Option<OwnedFd>> = Mutex::new(None);
     let mut slot = INSTANCE.lock().unwrap_or_else(PoisonError::into_inner);

@@ -204,7 +204,8 @@ impl PostOp<'_> {
     fn after_directory(&self, inode: u64) -> Option<PostOpAttributes> {
         let directory = self.tree.inodes.get(inode).ok()?;
         let descriptor = self.tree.descriptor_of(&directory).ok()?;
-        let flags = match self.cache.are_entries_cacheable(&directory, &descriptor) {
+        // Home must know each name that the node caches in a loose directory, so the node may derive none.
+        let flags = match self.cache.are_entries_cacheable(&directory, &descriptor) && !directory.is_loose() {
             true => ENTRIES_WATCHED,
             false => 0,
         };

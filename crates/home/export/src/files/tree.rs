@@ -17,6 +17,7 @@ use super::credentials::Credentials;
 use super::decode::Request;
 use super::devices::Devices;
 use super::inodes::{Identity, Inode, InodeTable, PathDescriptor, device_of, stat_descriptor};
+use super::places::Places;
 use crate::chain::{Chain, File, Level, Next};
 use crate::coherence::InodeAccess;
 use crate::mounts::MountNames;
@@ -54,6 +55,7 @@ pub struct Tree {
     pub(super) inodes: Arc<InodeTable>,
     pub(super) devices: Arc<Devices>,
     pub(super) credentials: Credentials,
+    pub(super) places: Places,
     /// Last path components of home's mount points.
     mount_names: RwLock<MountNames>,
 }
@@ -78,6 +80,7 @@ impl Tree {
             inodes,
             devices,
             credentials: Credentials::of_this_thread()?,
+            places: Places::default(),
             mount_names: RwLock::default(),
         })
     }
@@ -151,9 +154,9 @@ impl Tree {
     pub fn inode_id_of(&self, file: impl AsFd) -> Option<u64> {
         let status = match self.stored_in(&file) {
             Some(file) => self.layers().stat(&file).ok()?,
-            None => stat_descriptor(file).ok()?,
+            None => stat_descriptor(&file).ok()?,
         };
-        Some(self.inodes.find(&Identity::of(&status))?.id)
+        Some(self.inode_of(&Identity::of(&status), file.as_fd())?.id)
     }
 
     /// Returns true if the node's kernel knew this inode before the latest lookup. That is the case if the

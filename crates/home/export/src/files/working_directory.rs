@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -222,8 +222,7 @@ impl StartPaths {
             _ => {
                 let inode = self
                     .tree
-                    .inodes
-                    .enter(Identity::of(&stat_descriptor(&held)?), None);
+                    .enter(Identity::of(&stat_descriptor(&held)?), held.as_fd(), None);
                 self.tree.inodes.cache_descriptor(&inode, host_file(held));
                 let id = inode.id;
                 // The node will look this directory up; until then its inode ID must stay the same.
@@ -239,7 +238,7 @@ impl StartPaths {
         for (name, directory) in names[meeting..].iter().zip(below.into_iter().rev()) {
             held = directory;
             let identity = Identity::of(&stat_descriptor(&held)?);
-            let inode = self.tree.inodes.enter(identity, Some((parent, name)));
+            let inode = self.tree.enter(identity, held.as_fd(), Some((parent, name)));
             self.tree.inodes.cache_descriptor(&inode, host_file(held));
             let step = Step {
                 parent,

@@ -9,10 +9,11 @@
 //! the write sees the data. A slow disk would thus stall all of the node's messages. If a write blocks for 5
 //! ms or more, home revokes the node's permission for all files until writes are fast again.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
-use super::sys;
+use super::{quota_groups, sys};
+use crate::coherence::mounts::is_disguised;
 
 /// A write that blocks and takes at least this long counts as slow: it did more than copy into the page
 /// cache.
@@ -58,7 +59,12 @@ pub fn allows_write_behind(file: impl AsFd) -> bool {
 /// Like [`allows_write_behind`], with the quota of `owner` instead of the file's owner.
 pub(super) fn has_room(file: impl AsFd, owner: Option<(u32, u32)>) -> bool {
     rustix::fs::fstatfs(&file).is_ok_and(|figures| has_ample_blocks(&figures))
-        && !sys::has_quota(file.as_fd(), owner)
+        && !has_hidden_limit(file.as_fd(), owner)
+}
+
+/// Returns whether a write by `owner` may fail although `statfs` shows a local file system with free space.
+pub(super) fn has_hidden_limit(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
+    sys::has_quota(file, owner) || quota_groups::may_limit(file) || is_disguised(file)
 }
 
 /// Returns true for a known local file system with enough free space for write-behind. The free space must

@@ -63,6 +63,17 @@ pub(super) fn local_handle(request: &Request<'_>) -> Option<u64> {
     request.handle().filter(|handle| handle & LOCAL != 0)
 }
 
+/// Makes the kernel drop its cache of a file if the reply to an open, in `body`, demands that.
+pub(super) fn apply_reload(opcode: Opcode, body: &mut [u8]) -> Option<()> {
+    let is_new = matches!(opcode, Opcode::Create | Opcode::TemporaryFile);
+    let start = if is_new { size_of::<EntryReply>() } else { 0 };
+    let (open, _) = OpenReply::mut_from_prefix(body.get_mut(start..)?).ok()?;
+    if open.open_flags & open_reply_flag::RELOAD != 0 {
+        open.open_flags &= !(open_reply_flag::RELOAD | cache_flags(true));
+    }
+    Some(())
+}
+
 impl Client {
     /// Returns the key under which opens share one handle at home, or `None` if `request` needs its own.
     pub(super) fn open_key(&self, request: &Request<'_>) -> Option<OpenKey> {

@@ -59,6 +59,7 @@ impl Client {
                         continue;
                     }
                     if let (PrefetchKey::Open { inode, .. }, Ok(body)) = (&key, &mut answer) {
+                        self.reload_contents(*inode, body);
                         self.register_contents(*inode, body)?;
                     }
                     unused.extend(self.caches.prefetched.hold(key, answer, resource));

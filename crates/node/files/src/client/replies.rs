@@ -11,6 +11,7 @@ use afield_link::wire::WireError;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::opens::apply_reload;
 use super::{Awaited, Client, Event, HomeReply, Treatment};
 use crate::request::data_reply;
 use crate::table::{Entry, Forwarded, PendingOpen, Purpose, is_from_kernel};
@@ -78,6 +79,9 @@ impl Client {
             Some(Entry::Parked { .. }) => return Err(WireError::Malformed("file reply")),
             Some(Entry::Forwarded(request)) => {
                 self.confirm_changes(request.sent_at);
+                if request.opcode == Opcode::Open {
+                    self.reload_contents(request.inode, reply.body());
+                }
                 self.complete(*request, reply, passing)?;
             }
             Some(Entry::Deferred(request)) => self.confirm_deferred(&request, &reply, passing),
@@ -114,12 +118,12 @@ impl Client {
             self.check_body(&request, reply.body())?;
         }
 
-        // A new name can serve as a lock.
-        use Opcode::{Link, MakeDirectory, SetLock, SetLockWait, SymbolicLink};
-        if matches!(
-            request.opcode,
-            SetLock | SetLockWait | MakeDirectory | Link | SymbolicLink
-        ) || matches!(&request.purpose, Purpose::Open(how) if how.is_exclusive)
+        // A change to a name can serve as a lock.
+        use Opcode::{Link, MakeDirectory, MakeNode, RemoveDirectory, Rename, Rename2, SymbolicLink, Unlink};
+        if matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait)
+            || matches!(request.opcode, MakeDirectory | MakeNode | Link | SymbolicLink)
+            || matches!(request.opcode, Rename | Rename2 | Unlink | RemoveDirectory)
+            || matches!(&request.purpose, Purpose::Open(how) if how.is_exclusive)
         {
             self.handle_synchronization();
         }
@@ -135,6 +139,7 @@ impl Client {
                 if request.opcode == Opcode::Open {
                     self.take_contents(request.inode, &how, &mut reply, passing)?;
                 }
+                apply_reload(request.opcode, reply.body());
             }
             Purpose::Confirms(point) if request.opcode == Opcode::Write => {
                 self.write_behind.waited(point, error, reply.body(), self.now);
@@ -208,6 +213,15 @@ impl Client {
             owners.hide_in_reply(request.opcode, body);
         }
         Ok(())
+    }
+
+    /// Forgets the description of a file's contents if the `body` of an arriving reply to `OPEN` demands that.
+    pub(super) fn reload_contents(&mut self, inode: u64, body: &[u8]) {
+        if let (Some(cache), Ok((open, _))) = (&mut self.contents, OpenReply::read_from_prefix(body))
+            && open.open_flags & open_reply_flag::RELOAD != 0
+        {
+            cache.changed(inode);
+        }
     }
 
     /// Moves the description of the contents from the reply to an `OPEN` into the content cache.

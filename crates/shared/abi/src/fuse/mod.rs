@@ -297,6 +297,9 @@ pub mod open_reply_flag {
     pub const HAS_WRITER: u32 = 1 << 23;
     /// The node must not keep the handle for later opens. This afield extension is hidden from the kernel.
     pub const SINGLE_USE: u32 = 1 << 22;
+    /// The node must drop the contents that it has cached through earlier opens. This afield extension is hidden from
+    /// the kernel.
+    pub const RELOAD: u32 = 1 << 21;
 }
 
 /// Bits of [`SetAttributesRequest::valid`]: which fields are to be set.

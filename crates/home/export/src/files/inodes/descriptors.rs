@@ -18,7 +18,7 @@ use afield_linux::{Pid, lock};
 use rustix::fs::{Mode, OFlags, Statx};
 use rustix::io::Errno;
 
-use super::{Identity, Inode, InodeTable, PathDescriptor, Result, device_of, stat_cached};
+use super::{Inode, InodeTable, PathDescriptor, Result, device_of, stat_cached};
 use crate::chain::{File, Next};
 use crate::coherence::FileSystem;
 use crate::files::credentials::Credentials;
@@ -75,6 +75,7 @@ impl InodeTable {
         };
         let on = self.devices.file_system(device, file)?;
         inode.is_shared.store(on.is_shared(), Ordering::Relaxed);
+        inode.is_loose.store(on.is_loose(), Ordering::Relaxed);
         Ok(on)
     }
 
@@ -113,9 +114,8 @@ impl InodeTable {
     }
 
     /// Keeps an inode's `O_PATH` descriptor open, since the inode may be impossible to reopen after an
-    /// unlink. Call before removing one of its names. Does nothing if the inode is not in this table.
-    pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Inode>> {
-        let inode = self.find(identity)?;
+    /// unlink. Call before removing one of its names.
+    pub fn survive_unlink(&self, inode: Arc<Inode>, credentials: &Credentials) -> Option<Arc<Inode>> {
         self.descriptor(&inode, credentials).ok()?;
         inode.nameless.store(true, Ordering::Relaxed);
         Some(inode)

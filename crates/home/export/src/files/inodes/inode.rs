@@ -4,6 +4,7 @@ use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Instant;
 
 use afield_linux::lock;
 use rustix::io::Errno;
@@ -70,6 +71,8 @@ pub struct Watch {
     pub names: Option<NameMap>,
     /// Why this directory cannot be watched, if the user should know.
     pub failure: Option<WatchError>,
+    /// The inode is not watched before this time.
+    pub paused_until: Option<Instant>,
 }
 
 impl std::fmt::Debug for Watch {
@@ -105,6 +108,8 @@ pub struct Inode {
     unwatchable: AtomicBool,
     /// Whether the backing file was on a shared file system when it was last opened or watched.
     pub(super) is_shared: AtomicBool,
+    /// Whether that file system has a [loose](crate::coherence::mounts::Client::Loose) client.
+    pub(super) is_loose: AtomicBool,
     /// The errno from a failed write-back of this temporary file from the node to home. It is 0 if no
     /// write-back has failed, or once the error has been reported to the node.
     pub spill_error: AtomicI32,
@@ -123,6 +128,7 @@ impl Inode {
             lookups: AtomicU64::new(0),
             pins: AtomicU32::new(0),
             is_shared: AtomicBool::new(false),
+            is_loose: AtomicBool::new(false),
             nameless: AtomicBool::new(false),
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
@@ -226,6 +232,14 @@ impl Inode {
 
     pub fn is_shared(&self) -> bool {
         self.is_shared.load(Ordering::Relaxed)
+    }
+
+    pub fn is_loose(&self) -> bool {
+        self.is_loose.load(Ordering::Relaxed)
+    }
+
+    pub fn is_nameless(&self) -> bool {
+        self.nameless.load(Ordering::Relaxed)
     }
 
     /// Whether a descriptor would keep the inode in its directory after a removal.

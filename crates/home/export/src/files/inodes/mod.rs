@@ -178,6 +178,12 @@ impl InodeTable {
         inode
     }
 
+    /// Like [`enter`](Self::enter) for a file that differs from any known one, even if that has the same `identity`.
+    pub fn enter_distinct(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
+        self.identities(&identity).remove(&identity);
+        self.enter(identity, place)
+    }
+
     /// Registers a file under the FUSE inode ID that the node has chosen, with a lookup count of 1. Returns
     /// `None` if that ID is in use. An earlier ID of the file stays valid, but later lookups return the new
     /// one.

@@ -28,8 +28,6 @@ use super::directory::OpenDirectory;
 use super::inodes::{Identity, Inode, Pin, stat_descriptor, sync_attributes};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
-use crate::coherence::FileSystem;
-use crate::coherence::mounts::Client;
 use handles::{Handles, Slot, SuspendedHandle};
 pub use handles::{Open, OpenFile};
 
@@ -311,7 +309,7 @@ impl OpenFiles {
 
         self.has_shared_files.store(true, Ordering::Relaxed);
         if inode.mark().is_some()
-            && self.tree.inodes.classify(inode, file) == Ok(FileSystem::Shared(Client::Loose))
+            && inode.is_loose()
             && let Err(errno) = sync_attributes(file)
         {
             tracing::debug!(inode.id, "cannot refresh a shared file's attributes: {errno}");
@@ -319,6 +317,11 @@ impl OpenFiles {
         }
         self.cache.poller.revalidate(inode.id);
         open_reply_flag::SINGLE_USE
+            | if inode.is_loose() {
+                open_reply_flag::RELOAD
+            } else {
+                0
+            }
     }
 
     /// Opens the regular file `inode` at home, and returns the FUSE reply. The file is opened through its
@@ -370,6 +373,12 @@ impl OpenFiles {
         {
             open.backing = file.code();
         }
+        let is_prefetch = request.header.unique == super::PREFETCH_ID;
+        if inode.is_loose() && self.cache.poller.keeps_contents(inode.id, is_prefetch) {
+            open.open_flags &= !open_reply_flag::RELOAD;
+        }
+        let keeps_hashes = is_prefetch || open.open_flags & open_reply_flag::RELOAD == 0;
+
         if record.flags & OPEN_FOR_EXECUTION != 0 {
             self.contents.hash_needed(inode.id);
         }
@@ -382,7 +391,7 @@ impl OpenFiles {
                 &inode,
                 &file,
                 &open,
-                record.open_flags & OPEN_HAS_HASHES != 0,
+                record.open_flags & OPEN_HAS_HASHES != 0 && keeps_hashes,
                 reply,
             );
         }
@@ -440,7 +449,7 @@ impl OpenFiles {
         reply: &mut Reply<'_>,
     ) -> Result<()> {
         let stat = self.tree.layers().stat(&reached)?;
-        let inode = self.tree.inodes.enter(Identity::of(&stat), place);
+        let inode = self.tree.enter(Identity::of(&stat), reached.as_fd(), place);
         let pin = inode.pin();
         let reached = self.tree.inodes.cache_descriptor(&inode, reached);
         let opened = self.opened(pin, file, flags, true);

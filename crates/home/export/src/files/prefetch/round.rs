@@ -347,6 +347,10 @@ impl<'a> Round<'a> {
     /// Otherwise, home sends only the names, up to a size limit. It sends nothing if the range does not start at
     /// zero, since the node then has the names already.
     fn list_with(&mut self, inode: u64, attributes: RangeInclusive<usize>, is_read: bool) {
+        // There, a lookup may find what the listing lacks, and a handle may be readable only once.
+        if self.files.tree.has_ambiguous_numbers(inode) {
+            return;
+        }
         self.with_open_directory(inode, is_read, |round, handle| {
             round.list_open(inode, handle, attributes)
         });

@@ -1,0 +1,125 @@
+launcher
+mkdir server shared
+job() { afield run --stay --on cluster -- "$@"; }
+# same SCRIPT: a new job prints what a process at home does.
+same() { diff <(set +x; job bash -c "$1" 2>&1) <(bash -c "$1" 2>&1); }
+
+# sftp OPTIONS: mounts `server` with sshfs.
+sftp() {
+    printf '#!/bin/sh\nexec /usr/lib/openssh/sftp-server\n' > transport
+    chmod +x transport
+    sshfs -o "ssh_command=$W/transport,attr_timeout=0,entry_timeout=0,$1" "localhost:$W/server" shared
+}
+
+# image SIZE MKFS...: mounts a new file system at `shared`.
+image() {
+    truncate -s $1 disk
+    "${@:2}" disk
+    mount -o loop disk shared
+}
+
+locks() {
+    share -o attr_timeout=0,entry_timeout=0,negative_timeout=0
+    cat > locks.py <<'END'
+import fcntl, os, struct, sys, threading
+from pathlib import Path
+mine, theirs = (Path(side, sys.argv[1]) for side in ("shared", "server"))
+(mine / "locks").mkdir(parents=True)
+at = lambda name: mine / "locks" / name
+files = [open(at(name), "w") for name in "abc"] + [open("local", "w")]
+
+def after_waiting():
+    threading.Timer(0.05, fcntl.flock, (files[0], fcntl.LOCK_UN)).start()
+    fcntl.flock(rival, fcntl.LOCK_EX)
+
+rival = open(at("a"))
+locks = {
+    "create": lambda: open(at("1"), "x"),
+    "mkdir": lambda: os.mkdir(at("2")),
+    "link": lambda: os.link(at("1"), at("3")),
+    "symlink": lambda: os.symlink("1", at("4")),
+    "rename": lambda: os.rename(at("3"), at("5")),
+    "unlink": lambda: os.unlink(at("5")),
+    "rmdir": lambda: os.rmdir(at("2")),
+    "flock": lambda: fcntl.flock(files[0], fcntl.LOCK_EX),
+    "contended": after_waiting,
+    "record": lambda: fcntl.lockf(files[1], fcntl.LOCK_EX),
+    "ofd": lambda: fcntl.fcntl(files[2], fcntl.F_OFD_SETLK, struct.pack("hhqqq", fcntl.F_WRLCK, 0, 0, 0, 0)),
+    "local": lambda: fcntl.flock(files[3], fcntl.LOCK_EX),
+    "many": lambda: [os.mkdir(at(f"m{number}")) for number in range(40)],
+}
+for kind in locks:
+    (theirs / kind).mkdir()
+    for name in "old", "grown":
+        (theirs / kind / name).touch()
+for kind, lock in locks.items():
+    look = lambda: [path.exists() and path.stat().st_size for path in map((mine / kind).joinpath, ("new", "old", "grown"))]
+    before = look(), look()
+    (theirs / kind / "old").rename(theirs / kind / "new")
+    (theirs / kind / "grown").write_text("row")
+    lock()
+    print(kind, before, look())
+END
+    python3 -S locks.py native > expected
+    job python3 -S locks.py guest > found
+    diff expected found
+}
+
+# The server's clock is years behind, and a directory is empty after a rewind.
+frozen_times() {
+    sftp dir_cache=no
+    fill() { yes $1 | head -c 9 > small; yes $1 | head -c 99K > medium; yes $1 | head -c 5M > large; }
+    for change in 'fill a; ln -s a link' 'fill b' 'echo 1 > new' 'ln -sfn b link' 'mv new other' 'rm other; mkdir new; fill c'; do
+        (cd server; eval "$change"; touch -hd 2020-01-01 . *)
+        same 'cd shared; stat -c "%n %F" new other; readlink link; head -n 1 small medium large; echo *'
+    done
+}
+
+stale_listing() {
+    mkdir server/results
+    touch -d 2020-01-01 server server/results
+    sftp dcache_timeout=600
+    same 'ls shared/results; cat shared/results/1'
+    echo done | tee server/results/{1,2}
+    same 'cat shared/results/{1,2}'
+}
+
+reused_numbers() {
+    rclone mount --config /dev/null --cache-dir $W/rclone server shared &
+    await mountpoint -q shared
+    local script='mkdir shared/$0; cd shared/$0
+        for i in 1 2 3; do
+            echo $i > next; mv next current; cat current
+            echo $i > part; mv part file$i
+            mkdir staging; echo $i > staging/in$i; mv staging tree$i
+        done
+        grep -r . | sort'
+    bash -ec "$script" native > expected
+    job bash -ec "$script" guest > found
+    diff expected found
+    diff -r server/native server/guest
+    same 'grep -r . shared/native | sort'
+}
+
+whole_seconds() {
+    image 16M mkfs.ext4 -q -I 128
+    # Some version is read and replaced within one second.
+    for version in {1..9}; do
+        yes $version | head -c 99K > shared/file
+        [ "$(job head -n 1 shared/file)" = $version ]
+    done
+}
+
+quota_group() {
+    image 3G mkfs.btrfs -q
+    btrfs quota enable shared
+    btrfs subvolume create shared/limited
+    btrfs subvolume create shared/free
+    btrfs qgroup limit 1M shared/limited
+    job sh -c '! dd if=/dev/zero of=shared/limited/file bs=1M count=1' 2> message
+    grep 'dd: error writing.*quota' message
+
+    # Other subvolumes still have write-behind.
+    job dd if=/dev/zero of=shared/free/file bs=4K count=500
+    afield explain --shortcuts | grep -E 'write-behind .*[0-9]{3}'
+}
