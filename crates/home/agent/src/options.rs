@@ -11,6 +11,7 @@ use afield_export::files::prefetch::PrefetchBudget;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::Pins;
+use afield_sched::memory::{needed_bytes, reserve_bytes};
 
 /// Configuration of the agent.
 #[derive(Debug, Clone)]
@@ -54,6 +55,18 @@ pub struct Options {
     pub reserve_bytes: u64,
     /// If false, the jobs of a node that has drained are frozen at home until they have another.
     pub computes_at_home: bool,
+}
+
+impl Options {
+    /// Returns whether home can spare the memory for processes of this size.
+    pub(crate) fn has_memory_for(&self, bytes: u64) -> bool {
+        let (total, free) = afield_linux::machine::memory();
+        let reserve = match self.reserve_bytes {
+            0 => reserve_bytes(total),
+            configured => configured,
+        };
+        free.saturating_sub(reserve) >= needed_bytes(bytes)
+    }
 }
 
 /// A callback that reads the configuration and returns the address and name of each known node.

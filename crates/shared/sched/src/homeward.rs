@@ -28,6 +28,12 @@ const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 /// count less because a program has many at startup and none later.
 const MISS_WEIGHT: f64 = 0.5;
 
+/// That weight for a single process. A program that starts on a cold node should size its thread pools there.
+const PROCESS_MISS_WEIGHT: f64 = 0.2;
+
+/// The least cost of moving a single process in either direction, in seconds. It also has to fill another cache.
+const PROCESS_COST_MIN: f64 = 1.0;
+
 /// Base number of round trips assumed when estimating the cost of migrating a job home. Each process adds
 /// `PROCESS_TRIPS`.
 const MOVE_TRIPS: u32 = 12;
@@ -52,7 +58,7 @@ pub struct JobCounters {
 impl JobCounters {
     /// Returns how much each of the job's counters has grown since the sample `before`. The result is clamped
     /// at zero, because counters drop when a process leaves the node or is no longer sampled.
-    fn since(&self, before: &Self) -> Self {
+    pub fn since(&self, before: &Self) -> Self {
         Self {
             home_trips: self.home_trips.saturating_sub(before.home_trips),
             miss_trips: self.miss_trips.saturating_sub(before.miss_trips),
@@ -96,6 +102,14 @@ pub struct MigrationSize {
     pub rate: f64,
 }
 
+impl MigrationSize {
+    /// Estimates the duration of the move, if a round trip takes `trip` seconds.
+    fn seconds(&self, trip: f64) -> f64 {
+        let trips = f64::from(MOVE_TRIPS) + f64::from(PROCESS_TRIPS) * f64::from(self.processes);
+        trips * trip + self.memory as f64 / self.rate.max(1.0)
+    }
+}
+
 /// How many round trips a job waited for, and over what period. Reported as the reason for migrating it home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
@@ -117,6 +131,8 @@ pub struct ReturnPolicy {
     /// job migrates home once this total reaches the estimated cost of migrating.
     lost: f64,
     returns: u32,
+    miss_weight: f64,
+    cost_min: f64,
 }
 
 impl ReturnPolicy {
@@ -133,6 +149,19 @@ impl ReturnPolicy {
             since: (now, JobCounters::default()),
             lost: 0.0,
             returns,
+            miss_weight: MISS_WEIGHT,
+            cost_min: 0.0,
+        }
+    }
+
+    /// Like [`new`](Self::new) for one process, whose counters are `done` so far.
+    pub fn for_process(now: Duration, done: JobCounters, returns: u32) -> Self {
+        Self {
+            last: (now, done),
+            since: (now, done),
+            miss_weight: PROCESS_MISS_WEIGHT,
+            cost_min: PROCESS_COST_MIN,
+            ..Self::new(now, returns)
         }
     }
 
@@ -187,7 +216,9 @@ impl ReturnPolicy {
         }
         // Correct for processes that wait concurrently.
         let side_by_side = ((home + lack) / time.as_secs_f64()).max(1.0);
-        self.lost += (home + lack * MISS_WEIGHT) / side_by_side;
+        // A creation begins with a lookup, which no cache will ever answer.
+        let misses = (lack * self.miss_weight).max(lack.min(home));
+        self.lost += (home + misses) / side_by_side;
         let (began, before) = self.since;
         (self.lost >= self.migration_cost(trip, burden)).then(|| Loss {
             trips: done.since(&before).trips(),
@@ -204,9 +235,54 @@ impl ReturnPolicy {
     /// Estimates the seconds needed to migrate the job home. The result is doubled for each earlier attempt,
     /// so that the job does not keep moving back and forth.
     fn migration_cost(&self, trip: f64, burden: &MigrationSize) -> f64 {
-        let trips = f64::from(MOVE_TRIPS) + f64::from(PROCESS_TRIPS) * f64::from(burden.processes);
-        let move_seconds = trips * trip + burden.memory as f64 / burden.rate.max(1.0);
-        move_seconds * f64::from(1u32 << self.returns.min(16))
+        burden.seconds(trip).max(self.cost_min) * f64::from(1u32 << self.returns.min(16))
+    }
+}
+
+/// Decides when a process that has moved to its files returns to its node.
+///
+/// Earlier moves raise only the threshold for leaving the node, so a process that alternates ends up there.
+#[derive(Debug, Clone)]
+pub struct Visit {
+    last: JobCounters,
+    /// The seconds by which its recent computing exceeds what it would have waited on the node.
+    surplus: f64,
+    attempts: u32,
+}
+
+impl Visit {
+    /// Starts tracking a process whose counters are `done` so far.
+    pub fn new(done: JobCounters) -> Self {
+        Self {
+            last: done,
+            surplus: 0.0,
+            attempts: 0,
+        }
+    }
+
+    /// Records the process's counters, and what its `children` have done since the last sample. Returns whether it should
+    /// return now. If it stays all the same, the next attempt takes twice as much computing.
+    pub fn sample(
+        &mut self,
+        done: JobCounters,
+        children: JobCounters,
+        round_trip: Duration,
+        size: &MigrationSize,
+    ) -> bool {
+        let trip = round_trip.as_secs_f64();
+        let surplus = |part: JobCounters| {
+            part.cpu.as_secs_f64()
+                - trip * (part.home_trips as f64 + part.miss_trips as f64 * PROCESS_MISS_WEIGHT)
+        };
+        self.surplus = (self.surplus + surplus(done.since(&self.last)) + surplus(children)).max(0.0);
+        self.last = done;
+
+        let returns = self.surplus
+            >= size.seconds(trip).max(PROCESS_COST_MIN) * f64::from(1u32 << self.attempts.min(8));
+        if returns {
+            (self.surplus, self.attempts) = (0.0, self.attempts + 1);
+        }
+        returns
     }
 }
 
@@ -338,6 +414,36 @@ mod tests {
             Simulation::new().advance(1000, waits(500, 0, 5), near, &SMALL),
             None
         );
+    }
+
+    #[test]
+    fn a_process_moves_sooner_for_changes_than_for_misses() {
+        let after = |each| {
+            let mut process = Simulation::new();
+            process.homeward = ReturnPolicy::for_process(Duration::ZERO, JobCounters::default(), 0);
+            process
+                .advance(100, each, TRIP, &SMALL)
+                .map(|time| time.as_secs())
+        };
+        assert_eq!(
+            [waits(4, 0, 5), waits(0, 4, 5), waits(2, 0, 60)].map(after),
+            [Some(1), Some(6), None]
+        );
+    }
+
+    #[test]
+    fn a_visitor_returns_if_it_would_compute_more_than_wait() {
+        let attempts = |trips: u64, cpu_ms: u64, children| {
+            let mut visit = Visit::new(JobCounters::default());
+            let returns =
+                |step: &u64| visit.sample(waits(trips * step, 0, cpu_ms * step), children, TRIP, &SMALL);
+            (1..30).filter(returns).collect::<Vec<_>>()
+        };
+        assert_eq!(attempts(0, 250, waits(0, 0, 0)), [4, 12, 28]);
+        assert_eq!(attempts(0, 0, waits(0, 0, 250)), [4, 12, 28]);
+        // Unpacking keeps a CPU busy once it no longer waits.
+        assert!(attempts(100, 250, waits(0, 0, 0)).is_empty());
+        assert!(attempts(0, 0, waits(0, 0, 0)).is_empty());
     }
 
     #[test]

@@ -26,7 +26,7 @@ mod queues;
 mod sampling;
 mod starts;
 
-pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
+pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy, Visit};
 pub use load::Load;
 pub use locality::{FileHolders, FileUse};
 pub use planner::{

@@ -557,16 +557,15 @@ impl Listener {
 
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
-                let sent = (!request.stay && !self.migrator.schedules.covers(pid) && request.view.is_plain())
-                    .then(|| MonitoredJob {
-                        job: Arc::clone(&job),
-                        place: place.clone(),
-                        name: request.place_name.clone(),
-                        program: job.supervisor.is_none().then(|| program_of(spawn)),
-                        environment: spawn.environment.clone(),
-                        returns: 0,
-                        return_supervisor: spread_supervisor,
-                    });
+                let sent = (!request.stay).then(|| MonitoredJob {
+                    job: Arc::clone(&job),
+                    place: place.clone(),
+                    name: request.place_name.clone(),
+                    program: job.supervisor.is_none().then(|| program_of(spawn)),
+                    environment: spawn.environment.clone(),
+                    returns: 0,
+                    return_supervisor: spread_supervisor,
+                });
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.
                 if self.migrator.schedules.covers(pid) {

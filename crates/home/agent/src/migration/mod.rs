@@ -97,13 +97,21 @@ pub(crate) enum ReturnReason<'a> {
     ///
     /// The first field holds the number of round trips and the period measured. The second field is set if
     /// the job needs a new helper process to send its future CPU-bound programs to the node.
-    Waits(Loss, Option<&'a ReturnSupervisor>),
+    Waits(Loss, Option<&'a ReturnSupervisor>, Renumbering),
+}
+
+/// Whether a guest that sees a node's device numbers may move home for speed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Renumbering {
+    /// Unless it has recorded those of an open file.
+    Allowed,
+    Forbidden,
 }
 
 impl<'a> ReturnReason<'a> {
     fn spread_supervisor(self, migrator: &'a Migrator) -> Option<(&'a Migrator, &'a ReturnSupervisor)> {
         match self {
-            Self::Waits(_, spread_supervisor) => Some((migrator, spread_supervisor?)),
+            Self::Waits(_, spread_supervisor, _) => Some((migrator, spread_supervisor?)),
             _ => None,
         }
     }
@@ -115,7 +123,7 @@ impl<'a> ReturnReason<'a> {
             Self::Drained => ": the node is draining or short of memory".to_owned(),
             Self::Call(call) => format!(": {call} is possible only there"),
             Self::Sharing => ": its job shares memory there".to_owned(),
-            Self::Waits(Loss { trips, time }, _) => {
+            Self::Waits(Loss { trips, time }, ..) => {
                 format!(
                     ": its job had waited for home {} in {:.1} s",
                     counted(trips, "time", "times"),

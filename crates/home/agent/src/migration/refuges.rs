@@ -143,12 +143,7 @@ impl<'a> Refuges<'a> {
             return Err(MoveError::NoNode);
         }
 
-        let (total, free) = afield_linux::machine::memory();
-        let reserve = match options.reserve_bytes {
-            0 => reserve_bytes(total),
-            configured => configured,
-        };
-        match force || free.saturating_sub(reserve) >= needed_bytes(bytes) {
+        match force || options.has_memory_for(bytes) {
             true => self.move_home(pid, RetryPolicy::for_each(), arrived),
             false => Err(MoveError::NoMemory),
         }

@@ -17,6 +17,7 @@ use tracing::debug;
 
 use crate::process::job::Job;
 use crate::session::Session;
+use crate::session::lost_writes::allows_owning;
 use crate::stats::waits::Waits;
 use crate::threads::small_thread;
 
@@ -29,7 +30,9 @@ pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, disabled: Shortcuts)
         session: Arc::downgrade(session),
         job: Arc::downgrade(job),
         directory: std::fs::read_link(format!("/proc/{}/cwd", job.pid)).unwrap_or_default(),
-        may_delegate: !disabled.contains(Shortcut::Delegation),
+        may_delegate: !disabled.contains(Shortcut::Delegation)
+            && job.supervisor.is_none()
+            && allows_owning(session.confinement.view()),
     };
     *lock(&job.waits) = Some(Waits::default());
 
@@ -103,7 +106,11 @@ impl Adviser {
             .tree_to_hold(may_hold)
             .filter(|tree| may_hold(tree) && is_private(tree))
         {
-            let tree = self.shown(tree);
+            // The job may be filling only one part of a tree that it has made.
+            let made = tree
+                .ancestors()
+                .take_while(|above| is_new(job, above) && may_hold(above) && is_private(above));
+            let tree = self.shown(made.last().unwrap_or(tree));
             return Some(format!(
                 "to create, rename or remove files in {tree}; if nothing else changes that directory, run it with `--own {tree}`"
             ));
@@ -130,19 +137,25 @@ impl Adviser {
 /// Returns whether `--own` would give `job` a directory that it has not held so far, and that is not for all users.
 fn could_hold(job: &Job, path: &Path) -> io::Result<bool> {
     let holdings = job.holdings.get();
-    if holdings.is_none_or(|holdings| holdings.directories.iter().any(|tree| path.starts_with(tree))) {
+    if holdings.is_some_and(|holdings| holdings.directories.iter().any(|tree| path.starts_with(tree))) {
         return Ok(false);
     }
 
     // The dot fails for anything but a directory, such as a FIFO that has taken its place.
     let directory = File::open(path.join("."))?;
     let status = directory.metadata()?;
-    let start = UNIX_EPOCH + Duration::from_millis(job.started_ms);
     Ok(status.uid() == rustix::process::geteuid().as_raw()
         && status.mode() & libc::S_ISVTX == 0
-        && !status.created().is_ok_and(|created| created > start)
         && allows_write_behind(&directory)
         && std::fs::read_dir(path)?.nth(NAMES_MAX).is_none())
+}
+
+/// Returns whether `path` was created after `job` started.
+fn is_new(job: &Job, path: &Path) -> bool {
+    let start = UNIX_EPOCH + Duration::from_millis(job.started_ms);
+    path.metadata()
+        .and_then(|status| status.created())
+        .is_ok_and(|created| created > start)
 }
 
 /// Returns the CPU time that `job` has used on the node.

@@ -10,3 +10,4 @@ pub(crate) mod renewal;
 pub(crate) mod returning;
 pub(crate) mod sampling;
 pub(crate) mod successor;
+mod visits;

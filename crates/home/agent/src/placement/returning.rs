@@ -4,9 +4,11 @@
 //! count](afield_proto::trips). Programs of `--spread` jobs are sampled too.
 //! [`ReturnPolicy`] decides when to migrate.
 //!
-//! Only processes that start other processes ([`spawners`]) migrate. The rest stay on the node, since they
-//! may have stored values that differ at home, such as device numbers. The job's later programs start at
-//! home, and afield [sends the CPU-bound ones to the node](crate::migration::return_supervisor).
+//! If the job as a whole waits, the processes that start others ([`spawners`]) migrate. The job's later programs start
+//! at home, and afield [sends the CPU-bound ones to the node](crate::migration::return_supervisor).
+//!
+//! Any other process that waits [visits the embedded node](super::visits), and so does a spawner that home refuses. It
+//! may have stored a device number in a form that no search finds, as `tar` does for the links that it creates last.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +18,15 @@ use afield_coordination::events;
 use afield_home_sys::ptrace_scope::Scope;
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
+use afield_proto::activity::program_name;
 use afield_proto::messages::RunRequest;
 use afield_proto::place::Place;
 use afield_proto::trips::{Cause, Count};
 use afield_sched::{HomeStarts, JobCounters, Loss, MigrationSize, ReturnPolicy};
 use afield_supervisor::local_starts;
 
-use crate::migration::{Migrator, MonitoredJob, MoveError, RetryPolicy, ReturnReason};
+use super::visits::Visitors;
+use crate::migration::{Migrator, MonitoredJob, MoveError, Renumbering, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
@@ -36,6 +40,9 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Maximum interval between checks of whether a job should migrate home. It is reached while the job is
 /// CPU-bound.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// Interval between checks while all of a job's processes visit the embedded node.
+const VISIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Number of thread wakeups in one ping between home and a node. On a busy machine, each wakeup adds
 /// scheduling delay. Home subtracts these delays from the ping time to estimate the network's latency.
@@ -66,7 +73,7 @@ const FORKS_MIN: u32 = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Spawns a thread that migrates a job home if the job mostly waits for round trips. The thread exits
-/// once none of the job's processes remains on the node.
+/// once none of the job's processes is on the node, or may return to it.
 pub(crate) fn follow(migrator: &Arc<Migrator>, session: &Arc<Session>, sent: MonitoredJob) {
     // A compiler does not fork repeatedly, so a thread for each would be wasted.
     if session.is_compiler(sent.job.pid) {
@@ -80,12 +87,15 @@ pub(crate) fn follow(migrator: &Arc<Migrator>, session: &Arc<Session>, sent: Mon
         }
         Scope::Nobody => false,
     };
-    if matches!(sent.place, Place::Embedded) || !may_come {
+    let view = session.confinement.view();
+    let may_come = may_come && view.is_plain() && !migrator.schedules.covers(sent.job.pid);
+    // A restricted node must not get its code onto home's CPUs by being slow.
+    if matches!(sent.place, Place::Embedded) || !view.restrictions.is_empty() || !view.devices.is_empty() {
         return;
     }
 
     let (migrator, session) = (Arc::clone(migrator), Arc::clone(session));
-    let work = move || JobMonitor::new(&migrator, &session, sent).follow();
+    let work = move || JobMonitor::new(&migrator, session, sent, may_come).follow();
     let started = small_thread("move home").spawn(work);
     if let Err(error) = started {
         tracing::debug!("cannot monitor a job: {error}");
@@ -158,8 +168,18 @@ impl Trips {
 
 struct JobMonitor<'a> {
     migrator: &'a Arc<Migrator>,
-    session: &'a Arc<Session>,
+    session: Arc<Session>,
     sent: MonitoredJob,
+    /// Whether the job's processes may run natively.
+    may_come: bool,
+    /// The waits of each process by itself.
+    waiters: HashMap<Pid, ReturnPolicy>,
+    visitors: Visitors<'a>,
+    /// Each guest's resident bytes at the last query.
+    resident: HashMap<Pid, u64>,
+    /// The duration of the fastest query. These are more frequent than the link's pings, so they reveal sooner that
+    /// a node only seems distant because a machine is busy.
+    query_time_min: Duration,
     began: Instant,
     homeward: ReturnPolicy,
     /// The previous sample of the guests' CPU usage. Holds the sample's time, relative to `began`, and each
@@ -182,8 +202,13 @@ struct JobMonitor<'a> {
 }
 
 impl<'a> JobMonitor<'a> {
-    fn new(migrator: &'a Arc<Migrator>, session: &'a Arc<Session>, sent: MonitoredJob) -> Self {
+    fn new(migrator: &'a Arc<Migrator>, session: Arc<Session>, sent: MonitoredJob, may_come: bool) -> Self {
         Self {
+            may_come,
+            waiters: HashMap::new(),
+            visitors: Visitors::new(migrator),
+            resident: HashMap::new(),
+            query_time_min: Duration::MAX,
             migrator,
             session,
             homeward: ReturnPolicy::new(Duration::ZERO, sent.returns),
@@ -206,9 +231,25 @@ impl<'a> JobMonitor<'a> {
             let slept = Instant::now();
             std::thread::park_timeout(pause);
             self.wakeup_delay = (self.wakeup_delay + slept.elapsed().saturating_sub(pause)) / 2;
+            if let Some(session) = self.visitors.review(
+                &self.sent,
+                self.query_time_min.min(self.round_trip_max),
+                self.rate,
+            ) {
+                self.session = session;
+                // Their requests on the embedded node were no waits.
+                self.trips.last = counters(&self.sent.job, &self.guests());
+            }
+
             let guests = self.guests();
-            if self.session.is_over() {
-                return;
+            // A session with layers ends with its last guest.
+            if self.session.is_over() || guests.is_empty() && !self.visitors.is_empty() {
+                if self.visitors.is_empty() {
+                    return;
+                }
+                self.waiters.clear();
+                pause = VISIT_INTERVAL;
+                continue;
             }
             let Some(round_trip) = self.sample_link() else {
                 return;
@@ -240,26 +281,20 @@ impl<'a> JobMonitor<'a> {
             if guests.is_empty() {
                 return;
             }
-            let Some(loss) = self.homeward.sample(now, done, round_trip, &burden) else {
-                continue;
-            };
 
-            let mut coming = spawners(&guests);
-            coming.retain(|guest| !computing.contains(&guest.pid));
-            if coming.is_empty() {
-                self.homeward.stayed(now, done);
-                continue;
+            let waiting = self.find_waiting(&guests, now, round_trip);
+            if let Some(loss) = self.homeward.sample(now, done, round_trip, &burden) {
+                let mut coming = spawners(&guests);
+                coming.retain(|guest| !computing.contains(&guest.pid));
+                if coming.is_empty() {
+                    self.homeward.stayed(now, done);
+                } else {
+                    self.bring_spawners(coming, loss, round_trip);
+                    self.homeward.returned(self.began.elapsed(), done);
+                }
             }
-
-            let (job, name) = (self.sent.job.pid, self.sent.name.clone());
-            tracing::info!(%job,
-                "it has waited {} times for home in {:?}",
-                loss.trips,
-                loss.time
-            );
-            match self.bring(coming, loss, round_trip) {
-                Ok(()) => tracing::info!(%job, "it has come home after {:?}", self.began.elapsed() - now),
-                Err(why) => tracing::info!(%job, "it stays on {name}: {why}"),
+            for (guest, loss) in waiting {
+                self.bring(&guest, loss, Renumbering::Forbidden);
             }
 
             // Use the time from before the migration, which is not charged to the job.
@@ -267,20 +302,68 @@ impl<'a> JobMonitor<'a> {
                 self.has_left = true;
                 self.note_loss(&done, now);
             }
-            self.homeward.returned(self.began.elapsed(), done);
         }
     }
 
-    /// Whether the job's first process is on the node.
+    /// Returns the guests that should move because of their own waits.
+    fn find_waiting(
+        &mut self,
+        guests: &[Arc<DeputyEntry>],
+        now: Duration,
+        round_trip: Duration,
+    ) -> Vec<(Arc<DeputyEntry>, Loss)> {
+        let (mut previous, mut waiting) = (std::mem::take(&mut self.waiters), Vec::new());
+        let round_trip = round_trip.min(self.query_time_min);
+
+        for guest in guests {
+            let mut done = trips_of(guest);
+            done.cpu = self.uses.1.get(&guest.pid).copied().unwrap_or_default();
+            // In a spread job, a miss fills the cache for many programs.
+            if self.sent.job.supervisor.is_some() {
+                done.miss_trips = 0;
+            }
+
+            let returns = lock(&guest.status).mobility.history.0 / 2;
+            let mut policy = previous
+                .remove(&guest.pid)
+                .unwrap_or_else(|| ReturnPolicy::for_process(now, done, returns));
+            let size = MigrationSize {
+                processes: 1,
+                memory: self.resident_bytes(guest),
+                rate: self.rate,
+            };
+            if let Some(loss) = policy.sample(now, done, round_trip, &size) {
+                policy.returned(now, done);
+                waiting.extend((!self.is_placed(guest)).then(|| (Arc::clone(guest), loss)));
+            }
+            self.waiters.insert(guest.pid, policy);
+        }
+        waiting
+    }
+
+    /// Returns whether a spread job has `guest` on the node in spite of its waits.
+    fn is_placed(&self, guest: &DeputyEntry) -> bool {
+        let (job, command) = (&self.sent.job, guest.command());
+        let pins = &self.migrator.connections.configuration.current().pins;
+        job.supervisor.is_some()
+            && (job.is_repeatable_step() || pins.go.iter().any(|name| name == program_name(&command)))
+    }
+
+    fn resident_bytes(&self, guest: &DeputyEntry) -> u64 {
+        self.resident.get(&guest.pid).copied().unwrap_or(0)
+    }
+
+    /// Whether the job's first process is on the node, or may return to it.
     fn has_first(&self) -> bool {
         let first = self.session.deputy(self.sent.job.pid);
         first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
+            || self.visitors.contains(self.sent.job.pid)
     }
 
     /// Checks whether round trips to home slowed the job down. If so, makes the next run of the same command
     /// start at home instead of on the node.
     fn note_loss(&self, done: &JobCounters, time: Duration) {
-        let lost = done.lost(time, self.round_trip_max);
+        let lost = done.lost(time, self.round_trip_max).filter(|_| self.may_come);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
             return;
         };
@@ -325,7 +408,7 @@ impl<'a> JobMonitor<'a> {
         let (before, bytes_before) = std::mem::replace(&mut self.carried, (now, bytes));
         let seconds = (now - before).as_secs_f64().max(0.01);
         if bytes_before > 0 {
-            self.rate = self.rate.max((bytes - bytes_before) as f64 / seconds);
+            self.rate = self.rate.max(bytes.saturating_sub(bytes_before) as f64 / seconds);
         }
 
         let (now, least) = status.round_trip.unwrap_or_default();
@@ -341,8 +424,14 @@ impl<'a> JobMonitor<'a> {
     /// Queries the node for the resource usage of `guests`. Adds their CPU time to `done`. Returns their
     /// total resident memory in bytes, and the pids of those that were CPU-bound since the last query.
     fn sample_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut JobCounters) -> (u64, Vec<Pid>) {
+        let asked = Instant::now();
+        let uses = self
+            .session
+            .node
+            .uses()
+            .inspect(|_| self.query_time_min = self.query_time_min.min(asked.elapsed()));
         // If the query fails, the next sample retries it.
-        let mut uses = self.session.node.uses().unwrap_or_default();
+        let mut uses = uses.unwrap_or_default();
         uses.retain(|one| guests.iter().any(|guest| guest.pid == one.pid));
         let now = self.began.elapsed();
         let cpu = |one: &afield_link::control::GuestUsage| (one.pid, Duration::from_nanos(one.cpu_ns));
@@ -355,62 +444,111 @@ impl<'a> JobMonitor<'a> {
             (since > (now - then).mul_f64(COMPUTING_PART)).then_some(*pid)
         };
         let computing = self.uses.1.iter().filter_map(computes).collect();
+        self.resident = uses.iter().map(|one| (one.pid, one.resident)).collect();
         let resident = uses.iter().map(|one| one.resident);
         (resident.fold(0, u64::saturating_add), computing)
     }
 
     /// Migrates `guests` home because their job spends most of its time on round trips to home.
-    fn bring(
-        &mut self,
-        mut guests: Vec<Arc<DeputyEntry>>,
-        loss: Loss,
-        round_trip: Duration,
-    ) -> Result<(), ReturnError> {
-        if self.sent.return_supervisor.is_none() && supervisor_of(self.migrator, &self.sent.job).is_none() {
-            let place = (&self.sent.place, self.sent.name.as_str());
-            let started = self
-                .migrator
-                .start_return_supervisor(place, &self.sent.environment);
-            self.sent.return_supervisor = Some(started?);
-        }
-
+    fn bring_spawners(&mut self, mut guests: Vec<Arc<DeputyEntry>>, loss: Loss, round_trip: Duration) {
         let trips = |guest: &Arc<DeputyEntry>| {
             let causes = lock(&guest.tally).by_cause();
             causes.into_iter().fold(Count::default(), Count::and).trips
         };
         guests.sort_by_cached_key(|guest| std::cmp::Reverse(trips(guest)));
 
-        let mut left = Vec::new();
         for (index, guest) in guests.iter().enumerate() {
             if index == 1 {
                 std::thread::sleep(round_trip * SHORT_TRIPS);
             }
-            // The guest has exited, or has migrated with one that shares its memory.
-            if !self.session.deputies.contains(guest) {
-                continue;
-            }
-            let why = ReturnReason::Waits(loss, self.sent.return_supervisor.as_ref());
-            if let Err(why) = self.migrator.bring_home(guest.pid, why, RetryPolicy::for_each())
-                && self.session.deputies.contains(guest)
-            {
-                left.push((guest.pid, why));
-            }
+            self.bring(guest, loss, Renumbering::Allowed);
+        }
+    }
+
+    /// Moves `guest` to the machine that has its files, or logs why it stays.
+    fn bring(&mut self, guest: &Arc<DeputyEntry>, loss: Loss, renumbering: Renumbering) {
+        // The guest has exited, or has migrated with one that shares its memory.
+        if !self.session.deputies.contains(guest) {
+            return;
         }
 
-        match left.is_empty() {
-            true => Ok(()),
-            false => Err(ReturnError::Stayed(left)),
+        match self.try_bring(guest, loss, renumbering) {
+            // The job needs no advice.
+            Ok(()) => *lock(&self.sent.job.waits) = None,
+            Err(_) if !self.session.deputies.contains(guest) => {}
+            Err(why) => {
+                let text = format!(
+                    "on {}: it mostly waits for home, but stays: {why}",
+                    self.sent.name
+                );
+                self.session.journal.record(events::Kind::Place, guest.pid, text);
+            }
         }
+    }
+
+    fn try_bring(
+        &mut self,
+        guest: &DeputyEntry,
+        loss: Loss,
+        renumbering: Renumbering,
+    ) -> Result<(), ReturnError> {
+        let options = self.migrator.connections.configuration.current();
+        if !options.has_memory_for(self.resident_bytes(guest)) {
+            return Err(ReturnError::NoMemory);
+        }
+
+        // A supervisor can place only what runs natively.
+        let is_spawner = renumbering == Renumbering::Allowed;
+        let prefers_home = is_spawner || options.computes_at_home && self.sent.job.supervisor.is_some();
+        if prefers_home && self.bring_home(guest, loss, renumbering) {
+            return Ok(());
+        }
+        if !options.computes_at_home {
+            return Err(ReturnError::AvoidsHome);
+        }
+        if self.query_time_min < ReturnPolicy::ROUND_TRIP_MIN {
+            return Err(ReturnError::Near);
+        }
+
+        match self.visitors.admit(&self.sent, guest, loss) {
+            // Not every home can run an embedded node.
+            Err(_) if !prefers_home && self.bring_home(guest, loss, renumbering) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    /// Returns whether `guest` could be made a native process.
+    fn bring_home(&mut self, guest: &DeputyEntry, loss: Loss, renumbering: Renumbering) -> bool {
+        if !self.may_come || self.session.deputy(guest.pid).is_none() {
+            return false;
+        }
+
+        let (migrator, sent) = (self.migrator, &mut self.sent);
+        let mut attempt = || {
+            if sent.return_supervisor.is_none() && supervisor_of(migrator, &sent.job).is_none() {
+                let started = migrator.start_return_supervisor((&sent.place, &sent.name), &sent.environment);
+                sent.return_supervisor = Some(started?);
+            }
+            let why = ReturnReason::Waits(loss, sent.return_supervisor.as_ref(), renumbering);
+            migrator.bring_home(guest.pid, why, RetryPolicy::for_each())
+        };
+        attempt()
+            .inspect_err(|why| tracing::info!(%guest.pid, "it cannot run natively: {why}"))
+            .is_ok()
     }
 }
 
-/// The reason why a job has not come home entirely.
+/// The reason why a waiting process stays on its node.
 #[derive(Debug, thiserror::Error)]
 enum ReturnError {
+    #[error("home cannot spare its memory")]
+    NoMemory,
+    #[error("`scheduling.compute_at_home` is false")]
+    AvoidsHome,
+    #[error("the node is near")]
+    Near,
     #[error(transparent)]
-    Supervisor(#[from] std::io::Error),
-    #[error("{}", .0.iter().map(|(pid, why)| format!("process {pid}: {why}")).collect::<Vec<_>>().join("; "))]
-    Stayed(Vec<(Pid, MoveError)>),
+    Move(#[from] MoveError),
 }
 
 /// Returns the guests that fork repeatedly, and their ancestors.
@@ -430,7 +568,7 @@ fn spawners(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
 
 /// Returns the job's counters: the round trips to home of all its processes, and the CPU time of those
 /// that have exited.
-fn counters(job: &Job, guests: &[Arc<DeputyEntry>]) -> JobCounters {
+pub(super) fn counters(job: &Job, guests: &[Arc<DeputyEntry>]) -> JobCounters {
     let (mut by_cause, cpu) = job.exited_totals();
     for guest in guests {
         for (sum, count) in by_cause.iter_mut().zip(lock(&guest.tally).by_cause()) {
@@ -438,6 +576,15 @@ fn counters(job: &Job, guests: &[Arc<DeputyEntry>]) -> JobCounters {
         }
     }
 
+    counters_from(by_cause, cpu)
+}
+
+/// Returns the round trips of one guest.
+pub(super) fn trips_of(guest: &DeputyEntry) -> JobCounters {
+    counters_from(lock(&guest.tally).by_cause(), Duration::ZERO)
+}
+
+fn counters_from(by_cause: [Count; 4], cpu: Duration) -> JobCounters {
     let trips = |wanted: &[Cause]| {
         let causes = Cause::ALL.iter().zip(&by_cause);
         let wanted = causes.filter(|(cause, _)| wanted.contains(cause));

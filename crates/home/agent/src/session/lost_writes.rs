@@ -84,10 +84,15 @@ impl LostWrites {
 pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest) -> Scope {
     // Home cannot tell whether these layers will accept a change, or stop a job before it uses a device.
     let view = &request.view;
-    let has_other_state = view.scratch.is_some() || !view.encrypt.is_empty() || !view.devices.is_empty();
+    let owns = request
+        .holdings
+        .as_ref()
+        .is_some_and(|it| !it.directories.is_empty());
+    let has_other_state =
+        view.scratch.is_some() || !view.encrypt.is_empty() || !view.devices.is_empty() && !owns;
     // A build step whose deferred request has failed must get the error itself.
     let is_repeated_step = (job.recovery.journal()).is_some_and(|it| it.is_build_step() && it.reruns() > 0);
-    let is_alone = job.supervisor.is_none() && session.confinement.view().is_plain();
+    let is_alone = job.supervisor.is_none() && allows_owning(session.confinement.view());
 
     if !session.files.deferral.is_enabled() || has_other_state || is_repeated_step {
         Scope::Nothing
@@ -99,6 +104,13 @@ pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest)
     } else {
         Scope::Files
     }
+}
+
+/// Returns whether `--own` has an effect on a job with this view.
+pub(crate) fn allows_owning(view: &afield_view::View) -> bool {
+    let mut rest = view.clone();
+    (rest.devices, rest.exclusive) = Default::default();
+    rest.is_plain()
 }
 
 /// Returns whether the node has answered a FUSE request by itself, under a write-behind lease.

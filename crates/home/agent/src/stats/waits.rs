@@ -55,7 +55,10 @@ impl Waits {
         saved.values_mut().for_each(|trips| *trips -= 1);
         saved.retain(|directory, trips| *trips > 0 && may_hold(directory));
 
-        let is_most = 2 * saved.values().sum::<u64>() > self.total();
+        // Programs also inspect and adjust the files that they create.
+        let related = self.by_directory(concerns_attributes).into_iter();
+        let related = related.filter_map(|(directory, trips)| saved.contains_key(directory).then_some(trips));
+        let is_most = 2 * related.chain(saved.values().copied()).sum::<u64>() > self.total();
         common_tree(&saved).filter(|_| is_most)
     }
 
@@ -93,6 +96,17 @@ fn depends_on_others(operation: Operation) -> bool {
         }
         Operation::File(_) | Operation::Fork => false,
     }
+}
+
+fn concerns_attributes(operation: Operation) -> bool {
+    [
+        Opcode::Lookup,
+        Opcode::GetAttributes,
+        Opcode::Statx,
+        Opcode::SetAttributes,
+    ]
+    .into_iter()
+    .any(|opcode| operation == Operation::File(opcode as u32))
 }
 
 fn changes_name(operation: Operation) -> bool {

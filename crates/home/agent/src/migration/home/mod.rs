@@ -30,7 +30,7 @@ use self::sharing::SharedFiles;
 use self::walks::find_recorded;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::guest::deputy::Migration;
-use super::{HOME, Migrator, ReturnReason, Watcher};
+use super::{HOME, Migrator, Renumbering, ReturnReason, Watcher};
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, explain, fencing};
@@ -126,7 +126,13 @@ impl Target for Home<'_, '_> {
     }
 
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure> {
-        if matches!(self.why, ReturnReason::Waits(..))
+        let is_renumbered =
+            (snapshot.guest.spawn.devices.as_deref()).is_none_or(|numbers| !numbers.is_empty());
+        if is_renumbered && matches!(self.why, ReturnReason::Waits(.., Renumbering::Forbidden)) {
+            return Err("its device numbers would change".into());
+        }
+        if is_renumbered
+            && matches!(self.why, ReturnReason::Waits(..))
             && snapshot.guest.spawn.descriptors.iter().any(is_directory)
         {
             return Err("it has directories open whose identity might change".into());
@@ -245,7 +251,7 @@ impl Target for Home<'_, '_> {
     fn record(&mut self, pid: Pid, moved: &mut Moved) {
         match self.why {
             ReturnReason::Call(call) if pid == self.named.pid => moved.for_call = Some(call.to_owned()),
-            ReturnReason::Waits(loss, _) => moved.loss = Some(loss),
+            ReturnReason::Waits(loss, ..) => moved.loss = Some(loss),
             _ => {}
         }
         let text = format!("home from {}{}", moved.from, self.why.text());
