@@ -31,6 +31,7 @@ mod languages;
 mod layers;
 mod limits;
 mod link_faults;
+mod live_names;
 mod losses;
 mod mail_sockets;
 mod moved_groups;

@@ -485,6 +485,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn is_linked(&self, _: u64, _: Vec<u8>) -> Result<bool, ()> {
+        Ok(true)
+    }
+
     fn starves(&self, _: Pid) -> Result<(), ()> {
         Ok(())
     }

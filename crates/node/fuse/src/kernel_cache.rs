@@ -36,6 +36,9 @@ pub enum Invalidation {
     Listing { inode: u64, parents: Vec<u64> },
     /// Invalidates a directory entry.
     Name { directory: u64, name: Box<[u8]> },
+    /// Invalidates an entry that is probably unchanged, and whose file may be open. The kernel should only expire it,
+    /// because `/proc` shows a dropped entry as deleted.
+    Expire { directory: u64, name: Box<[u8]> },
     /// Makes the kernel revalidate a directory entry that has a mount on or below it. Dropping the entry
     /// would detach the mount. The kernel therefore drops it only if the name now resolves differently.
     Anchor { directory: u64, name: Box<[u8]> },
@@ -53,7 +56,9 @@ impl Invalidation {
             | Self::Contents { inode, .. }
             | Self::Listing { inode, .. }
             | Self::Revalidate { inode, .. } => *inode,
-            Self::Name { directory, .. } | Self::Anchor { directory, .. } => *directory,
+            Self::Name { directory, .. }
+            | Self::Expire { directory, .. }
+            | Self::Anchor { directory, .. } => *directory,
         }
     }
 }
@@ -74,6 +79,8 @@ struct Inode {
     first_name: Option<u64>,
     /// Whether the kernel has cached the inode under any other name.
     has_other_names: bool,
+    /// Whether one of its entries has been invalidated along with the whole directory.
+    has_uncertain_name: bool,
     /// The kind of contents that the kernel may have cached for the inode.
     contents: Contents,
     /// True if home watches this inode, and will tell the node to invalidate its cached copy when the inode
@@ -120,6 +127,8 @@ struct Directory {
     names: HashMap<Box<[u8]>, u64>,
     /// The names whose latest lookup may not be kept. Their record can be out of date.
     doubted: HashSet<Box<[u8]>>,
+    /// The entries that the kernel retains after an [`Invalidation::Expire`], with their inode IDs.
+    expired: HashMap<Box<[u8]>, u64>,
 }
 
 /// The record of the inodes and directory entries that the kernel caches.
@@ -253,7 +262,7 @@ impl KernelCache {
             known.has_other_names |= *known.first_name.get_or_insert(hash) != hash;
         }
 
-        let Directory { names, doubted } = self.directories.entry(directory).or_default();
+        let Directory { names, doubted, .. } = self.directories.entry(directory).or_default();
         doubted.remove(name);
         if names.insert(name.into(), inode).is_none() {
             self.count += 1;
@@ -470,16 +479,42 @@ impl KernelCache {
     }
 
     /// Forgets the names that the kernel has cached in directory `inode`. Appends to `notices` the
-    /// invalidations that remove those names from the kernel's cache.
+    /// invalidations that make the kernel look those names up again.
     pub fn drop_names(&mut self, inode: u64, notices: &mut Vec<Invalidation>) {
-        if let Some(directory) = self.directories.remove(&inode) {
-            self.count -= directory.names.len();
-            notices.extend(
-                sorted(directory.names.into_keys())
-                    .into_iter()
-                    .map(|name| self.notice(inode, name)),
-            );
+        let Some(Directory {
+            names, mut expired, ..
+        }) = self.directories.remove(&inode)
+        else {
+            return;
+        };
+        self.count -= names.len();
+        expired.retain(|_, target| self.inodes.contains_key(target));
+
+        for (name, target) in sorted(names.into_iter()) {
+            let mut may_be_open = false;
+            if let Some(known) = self.inodes.get_mut(&target) {
+                known.has_uncertain_name = true;
+                may_be_open = matches!(known.contents, Contents::Pages | Contents::Listing);
+            }
+            notices.push(match self.notice(inode, name) {
+                Invalidation::Name { directory, name } if self.expires && may_be_open => {
+                    expired.insert(name.clone(), target);
+                    Invalidation::Expire { directory, name }
+                }
+                notice => notice,
+            });
         }
+
+        if !expired.is_empty() {
+            self.directories.entry(inode).or_default().expired = expired;
+        }
+    }
+
+    /// Returns whether the kernel may be wrong about whether an open file still has its name.
+    pub fn has_uncertain_name(&self, inode: u64) -> bool {
+        self.inodes
+            .get(&inode)
+            .is_some_and(|known| known.has_uncertain_name)
     }
 
     fn knows(&self, inode: u64) -> bool {
@@ -573,7 +608,9 @@ impl KernelCache {
                 }
             }
             Change::Name { directory, name } => {
-                if self.cached_entry(directory, name).is_some() {
+                let known = self.directories.get_mut(&directory);
+                let expired = known.and_then(|known| known.expired.remove(name));
+                if self.cached_entry(directory, name).or(expired).is_some() {
                     self.removed(directory, name);
                     notices.push(self.notice(directory, name.into()));
                 }
@@ -636,6 +673,25 @@ mod tests {
         assert!(kept.cache_entry(7, b"n", 0));
         assert_eq!(changed(&mut kept, change), [name(7, b"n"), listing]);
         assert_eq!(kept.counts(), (0, 1));
+    }
+
+    #[test]
+    fn the_name_of_an_open_file_is_dropped_only_when_it_changes() {
+        let mut kept = KernelCache::default();
+        kept.set_expires();
+        kept.count(7, Some(ROOT_INODE), true);
+        kept.opened(7, Contents::Pages);
+        assert!(kept.cache_entry(ROOT_INODE, b"n", 7) && !kept.has_uncertain_name(7));
+
+        let notices = changed(&mut kept, Change::Everything);
+        assert!(matches!(notices[0], Invalidation::Expire { .. }));
+        assert!(kept.has_uncertain_name(7) && !kept.leads_to(b"/n", 7));
+
+        let change = Change::Name {
+            directory: ROOT_INODE,
+            name: b"n",
+        };
+        assert_eq!(changed(&mut kept, change)[0], name(ROOT_INODE, b"n"));
     }
 
     #[test]

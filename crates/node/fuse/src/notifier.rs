@@ -124,7 +124,7 @@ impl KernelNotifier<'_> {
     pub fn invalidate(&self, notice: &Invalidation) {
         let (inode, places, offset) = match notice {
             Invalidation::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),
-            Invalidation::Anchor { directory, name } => {
+            Invalidation::Expire { directory, name } | Invalidation::Anchor { directory, name } => {
                 return self.invalidate_entry(*directory, name, EXPIRE_ONLY);
             }
             // Handled by the revalidation helper.

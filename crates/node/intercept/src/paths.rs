@@ -15,13 +15,13 @@ use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{self, HIDDEN_PROC};
 use afield_mount::fs::home::{self, ACCESS_ACL};
 use afield_mount::fs::path_walk::{GuestPath, inode_of};
-use afield_mount::fs::proc::descriptor_of_link;
+use afield_mount::fs::proc::{MagicLink, UncertainName, file_link};
 use afield_trace::Watch;
 
 use crate::descriptors::home_handle;
 use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
-use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later, respond};
 use crate::locate::{CWD, Location, NODE_DIRECTORIES, read_path};
 use crate::{SupervisorState, forward, locate};
 
@@ -54,7 +54,7 @@ pub(super) fn read_link(
     let Ok(path) = memory::read_string(tid, path, libc::PATH_MAX as usize) else {
         return execute;
     };
-    let Some((owner, descriptor)) = descriptor_of_link(tid, pid, &path, directory as u32) else {
+    let Some((owner, link)) = file_link(tid, pid, &path, directory as u32) else {
         return execute;
     };
     let Some((place, owner)) = locate::readable_guest(supervisor, tid, owner) else {
@@ -64,16 +64,23 @@ pub(super) fn read_link(
     if size == 0 {
         return execute;
     }
-    if let Some(handle) = home_handle(supervisor, place, descriptor) {
+    if let MagicLink::Descriptor(descriptor) = link
+        && let Some(handle) = home_handle(supervisor, place, descriptor)
+    {
         let pending = call.pending((ReplyAction::Answer, vec![(buffer, size)]), Restart::Always, None);
         // The object is held by the deputy of the descriptor's owner.
         let what = (0, 0, size);
         let send = |id| handles::send_operation(&supervisor.mount, id, owner, HandleOp::Name, handle, what);
         return later(supervisor.begin(pending, false, send));
     }
+    let entry = link.entry();
+    if let Some(name) = UncertainName::of(&supervisor.mount, place, &entry) {
+        return read_uncertain_link(supervisor, call, name, (buffer, size));
+    }
+
     // Files in the sandbox's own `/proc` must show the path by which they were opened.
     let hidden = format!("/{HIDDEN_DIRECTORY}");
-    let target = std::fs::read_link(format!("/proc/{place}/fd/{descriptor}")).ok();
+    let target = std::fs::read_link(format!("/proc/{place}/{entry}")).ok();
     let Some(target) = target.map(|target| target.into_os_string().into_vec()) else {
         return execute;
     };
@@ -85,6 +92,37 @@ pub(super) fn read_link(
     let shown = &shown[..shown.len().min(size)];
     memory::write(tid, buffer, shown)?;
     Ok(Verdict::Answer(Answer::Result(shown.len() as i64)))
+}
+
+/// Completes a `readlink` once it is known whether `name` exists.
+fn read_uncertain_link(
+    supervisor: &SupervisorState,
+    call: &InterceptedCall,
+    name: UncertainName,
+    (buffer, size): (u64, usize),
+) -> Result<Verdict, Errno> {
+    let (tid, listener, notification) = (call.tid, Arc::clone(call.listener), *call.notification);
+    let root = afield_linux::proc::link(&format!("{tid}/root"))?;
+    let write = move |target: Vec<u8>| {
+        let below_root = target
+            .strip_prefix(&root[..])
+            .filter(|rest| rest.starts_with(b"/"));
+        let shown = below_root.unwrap_or(&target);
+        let shown = &shown[..shown.len().min(size)];
+        memory::write(tid, buffer, shown)?;
+        Ok(shown.len() as i64)
+    };
+
+    let mount = Arc::clone(&supervisor.mount);
+    name.resolve(&supervisor.mount, move |target| {
+        mount.with_memory(Box::new(move |_| {
+            if listener.is_waiting(notification.id) {
+                let result = target.and_then(write).unwrap_or_else(Errno::negated);
+                respond(&listener, &notification, Answer::Result(result));
+            }
+        }));
+    });
+    Ok(Verdict::Later)
 }
 
 /// Handles a guest's `fchdir`. If the new directory is in `/proc`, the node starts intercepting the

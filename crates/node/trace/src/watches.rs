@@ -18,7 +18,7 @@ use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
 use afield_linux::{Pid, ptrace};
-use afield_mount::fs::proc::descriptor_of_link;
+use afield_mount::fs::proc::{MagicLink, file_link};
 use afield_mount::session::Shared;
 
 /// Handles the seccomp stop of `lseek`. For a file that is open at home, substitutes a fake system call number,
@@ -45,7 +45,12 @@ pub(crate) fn link_call(tid: Pid, pid: Pid, registers: &Registers) -> io::Result
 
     // The kernel reports an invalid path.
     let path = memory::read_string(tid, path, libc::PATH_MAX as usize);
-    if path.is_ok_and(|path| descriptor_of_link(tid, pid, &path, CWD).is_some()) {
+    if path.is_ok_and(|path| {
+        matches!(
+            file_link(tid, pid, &path, CWD),
+            Some((_, MagicLink::Descriptor(_)))
+        )
+    }) {
         ptrace::set_registers(tid, &registers.with_number(number))?;
     }
     Ok(())

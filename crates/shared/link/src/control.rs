@@ -340,6 +340,9 @@ pub trait Home {
     /// Reports that a guest has changed a setting. All later requests from the node see the change.
     #[maybe]
     fn set(&self, pid: Pid, setting: Setting);
+    /// Asks whether the absolute `path` is a name of the file with the ID `inode`.
+    #[at_most_once]
+    fn is_linked(&self, inode: u64, path: Vec<u8>) -> bool;
 }
 
 /// A setting of a process that both kernels hold, and whose change cannot fail.

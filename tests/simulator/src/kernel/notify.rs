@@ -35,7 +35,9 @@ impl Kernel {
     /// Applies anything but [`Invalidation::Revalidate`].
     pub async fn invalidate(&self, invalidation: &Invalidation) {
         let (inode, parents, has_pages) = match invalidation {
-            Invalidation::Name { directory, name } | Invalidation::Anchor { directory, name } => {
+            Invalidation::Name { directory, name }
+            | Invalidation::Expire { directory, name }
+            | Invalidation::Anchor { directory, name } => {
                 return self
                     .invalidate_entry(*directory, &String::from_utf8_lossy(name))
                     .await;

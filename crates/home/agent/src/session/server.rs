@@ -203,6 +203,12 @@ impl Home for Server<'_> {
         self.session.notices.refused(pid, call, errno, &why)
     }
 
+    fn is_linked(&self, inode: u64, path: Vec<u8>) -> Result<bool, SessionError> {
+        bounded("path", &path, libc::PATH_MAX as usize)?;
+        // A file that home cannot find has no name.
+        Ok(self.session.files.tree.is_linked(inode, &path).unwrap_or(false))
+    }
+
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
         starvation::report(self.session, pid)
     }

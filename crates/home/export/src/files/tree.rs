@@ -227,6 +227,19 @@ impl Tree {
             .resolve(&self.descriptor(ROOT_INODE)?.file, path, follow)
     }
 
+    /// Returns whether the absolute `path` is a name of `inode`.
+    pub fn is_linked(&self, inode: u64, path: &[u8]) -> Result<bool> {
+        let (layers, descriptor) = (self.layers(), self.descriptor(inode)?);
+        let stat = layers.stat(&descriptor.file)?;
+        match self.resolve(Pid::NONE, path, false) {
+            // A name outlasts the permission to search its directory.
+            Err(rustix::io::Errno::ACCESS) => {
+                Ok(stat.stx_nlink > 0 && layers.path(&descriptor.file)?.as_os_str().as_bytes() == path)
+            }
+            named => Ok(Identity::of(&layers.stat(&named?)?) == Identity::of(&stat)),
+        }
+    }
+
     /// Returns true if options such as `--hide` would conceal the entry `name` of `directory` from guests.
     /// The entry need not exist. If such options are in use and `directory` is an unknown inode ID, every
     /// name counts as hidden.

@@ -17,6 +17,7 @@ use afield_intercept::sockets::promotion::{
 use afield_link::migration::Refusal;
 use afield_linux::kcmp::same_open_file;
 use afield_linux::{Pid, proc};
+use afield_mount::fs::proc::UncertainName;
 use afield_mount::fs::{HANDLE, RESERVED_BITS};
 use afield_trace::{BlockedThread, InjectedCall, Order, Task};
 
@@ -126,6 +127,18 @@ fn force(supervisor: &SupervisorState, pid: Pid) -> Result<Option<BlockedThread>
     Ok(waiting.into_iter().next())
 }
 
+/// Returns whether the file behind a descriptor, whose link reads `link`, has lost that name.
+pub(super) fn is_unlinked(
+    supervisor: &SupervisorState,
+    (leader, number): (Pid, u32),
+    link: &[u8],
+) -> std::io::Result<bool> {
+    match UncertainName::of(&supervisor.mount, leader, &format!("fd/{number}")) {
+        Some(name) => Ok(!name.is_linked(&supervisor.mount)?),
+        None => Ok(link.ends_with(b" (deleted)")),
+    }
+}
+
 /// Finds a guest's descriptors that are shared with other guests, or refer to unlinked or locked files.
 fn find(supervisor: &SupervisorState, (pid, leader): (Pid, Pid)) -> std::io::Result<SharedDescriptors> {
     let mut common = SharedDescriptors::default();
@@ -146,7 +159,8 @@ fn find(supervisor: &SupervisorState, (pid, leader): (Pid, Pid)) -> std::io::Res
             None if is_directory(leader, number) => {}
             None => match inode_of(supervisor, leader, number) {
                 Some(node)
-                    if link.ends_with(b" (deleted)") || locked_file(supervisor, pid, number)?.is_some() =>
+                    if is_unlinked(supervisor, (leader, number), &link)?
+                        || locked_file(supervisor, pid, number)?.is_some() =>
                 {
                     let same = |other: u32| same_open_file((leader, other), (leader, number));
                     if !common.files.iter().any(|&(other, of)| of == node && same(other)) {

@@ -26,7 +26,7 @@ use afield_linux::proc::{self, empty_if_gone};
 use afield_mount::fs::{HANDLE, PROC, SPECIAL};
 use rustix::fs::FileType;
 
-use super::common::{MEMFD, descriptors_of, leaves_behind};
+use super::common::{MEMFD, descriptors_of, is_unlinked, leaves_behind};
 use crate::sandbox::mounts::OWN_DEVICES;
 
 /// A description of a migrating guest's descriptor table, from which another machine can recreate it.
@@ -121,7 +121,7 @@ pub fn describe_table(
                     }
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
-                        if text.ends_with(b" (deleted)") {
+                        if is_unlinked(supervisor, (leader, number), &text)? {
                             return Err(refuse(rows::REMOVED_DIRECTORY, number, &text));
                         }
                         flags |= libc::O_DIRECTORY as u32;

@@ -119,6 +119,7 @@ impl<'a> Delivery<'a> {
         let Some(mut batch) = files.home.client().poll_invalidations() else {
             return;
         };
+        files.expiry.restrict(&self.shared.guests, &mut batch);
         if may_wait {
             files.invalidate_nonblocking(&mut batch);
         }

@@ -33,6 +33,7 @@ pub mod contents;
 pub mod deferred;
 pub mod delivery;
 pub mod dev;
+mod expiry;
 pub mod handles;
 pub mod home;
 mod lanes;
@@ -156,6 +157,7 @@ pub struct Files {
     delivery: Mutex<delivery::Delays>,
     delay_ended: Condvar,
     barrier: barrier::Barrier,
+    expiry: expiry::Expiry,
     revalidation: revalidate::Revalidation,
 }
 
@@ -177,6 +179,7 @@ impl Files {
             mount_points: mount_points::MountPoints::default(),
             grafts: grafts::Grafts::default(),
             mapped: mapped::MappingBarrier::default(),
+            expiry: expiry::Expiry::new(),
             contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
             special: dev::SpecialFiles::default(),

@@ -435,6 +435,9 @@ fn call_every_procedure(s: &mut Scene) {
                 .begin_evict(afield_linux::Pid::new(pid), 1)
                 .map(|call| pending.push(Box::new(call))),
             "ping" => home.begin_ping().map(|call| pending.push(Box::new(call))),
+            "is_linked" => home
+                .begin_is_linked(1, b"/..".to_vec())
+                .map(|call| pending.push(Box::new(call))),
             "forked" => home.forked(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "unfork" => home.unfork(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "reap" => home.reap(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),

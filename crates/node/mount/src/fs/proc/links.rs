@@ -85,17 +85,20 @@ fn number(name: &str) -> Option<u32> {
         .filter(|_| name == "0" || !name.starts_with(['0', '+']))
 }
 
-/// Returns the pid and descriptor number if `path` names a descriptor link in `/proc` or `/dev/fd`.
-pub fn descriptor_of_link(tid: Pid, pid: Pid, path: &[u8], directory: u32) -> Option<(Pid, u32)> {
+/// Returns the process and the link if `path` names the link to a descriptor or a program, in `/proc` or `/dev/fd`.
+pub fn file_link(tid: Pid, pid: Pid, path: &[u8], directory: u32) -> Option<(Pid, MagicLink)> {
     // This also excludes `/dev/stdin`, which is an ordinary link.
-    path.last().filter(|byte| byte.is_ascii_digit())?;
+    path.last()
+        .filter(|byte| byte.is_ascii_digit() || path.ends_with(b"exe"))?;
 
     let base = match path {
         [b'/', ..] => Default::default(),
         _ => std::fs::read_link(format!("/proc/{tid}/{}", MagicLink::at(directory).entry())).ok()?,
     };
     match MagicLink::split(&[base.as_os_str().as_bytes(), b"/", path].concat())? {
-        (process, MagicLink::Descriptor(number), []) => Some((process.unwrap_or(pid), number)),
+        (process, link @ (MagicLink::Descriptor(_) | MagicLink::Program), []) => {
+            Some((process.unwrap_or(pid), link))
+        }
         _ => None,
     }
 }

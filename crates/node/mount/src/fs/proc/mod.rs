@@ -12,6 +12,7 @@
 
 mod links;
 mod merge;
+mod names;
 mod own;
 
 use std::collections::HashMap;
@@ -32,8 +33,9 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::session::{Correction, Shared, TracerCommand};
-pub use links::{MagicLink, descriptor_of_link};
+pub use links::{MagicLink, file_link};
 pub use merge::Merged;
+pub use names::UncertainName;
 pub use own::look_up_own;
 pub(super) use own::{follow_self, reads_self};
 
@@ -614,6 +616,16 @@ fn read_link(shared: &Arc<Shared>, header: RequestHeader) -> Result<Outcome, Err
                 return reply_with_link(shared, (tid, own), &call, &path, reply);
             }
             reply
+        } else if let Some(leader) = shared.guests.leader_of(pid)
+            && let Some(uncertain) = UncertainName::of(shared, leader, name)
+        {
+            let server = Arc::clone(shared);
+            return uncertain.resolve(shared, move |target| {
+                server.files.reply(&match target {
+                    Ok(target) => data_reply(unique, &[&target]),
+                    Err(errno) => error_reply(unique, errno),
+                });
+            });
         } else {
             match link_target(shared, pid, name) {
                 Ok(target) => data_reply(unique, &[&target]),
@@ -640,12 +652,12 @@ fn readlink_arguments(call: &CurrentCall) -> Option<[u64; 4]> {
     }
 }
 
-/// Delivers `reply`, which leads the `call` on `path` into the sandbox's procfs. If the call reads a descriptor's
+/// Delivers `reply`, which leads the `call` on `path` into the sandbox's procfs. If the call reads a file's
 /// link there, its result is corrected where necessary. Accesses guest memory.
 fn reply_with_link(shared: &Shared, (tid, pid): (Pid, Pid), call: &CurrentCall, path: &[u8], reply: Vec<u8>) {
     let needs_correction = |[directory, ..]: &[u64; 4]| {
-        descriptor_of_link(tid, pid, path, *directory as u32)
-            .is_some_and(|(owner, number)| owner != pid || !own::has_right_name(shared, (tid, pid), number))
+        file_link(tid, pid, path, *directory as u32)
+            .is_some_and(|(owner, link)| owner != pid || !own::has_right_name(shared, (tid, pid), link))
     };
     let Some([_, _, buffer, size]) = readlink_arguments(call).filter(needs_correction) else {
         return shared.files.reply(&reply);

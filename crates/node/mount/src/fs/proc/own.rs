@@ -14,8 +14,8 @@ use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use super::{
-    Link, MagicLink, NODE_ENTRIES, ProcInode, SELF, THREAD_SELF, Target, hidden_path, link_target,
-    readlink_arguments, reply_with_link,
+    Link, MagicLink, NODE_ENTRIES, ProcInode, SELF, THREAD_SELF, Target, UncertainName, hidden_path,
+    link_target, readlink_arguments, reply_with_link,
 };
 use crate::facts::FactQuery;
 use crate::fs::path_walk::inode_of;
@@ -51,14 +51,15 @@ pub fn follow_self(shared: &Shared, request: &RequestHeader) {
     }
 }
 
-/// Returns whether the node's procfs shows the blocked thread `tid` the same name for its descriptor `number` as home
-/// would. That holds for a file of home's tree, unless another thread can replace the descriptor.
-pub(super) fn has_right_name(shared: &Shared, (tid, pid): (Pid, Pid), number: u32) -> bool {
+/// Returns whether the node's procfs shows the blocked thread `tid` the same target of its `link` as home would. A
+/// descriptor must refer to a file of home's tree, and no other thread must be able to replace it.
+pub(super) fn has_right_name(shared: &Shared, (tid, pid): (Pid, Pid), link: MagicLink) -> bool {
+    let entry = link.entry();
     let is_alone = (shared.guests.lock().process(pid))
         .is_some_and(|process| process.threads == [tid] && !process.shares_descriptors);
-    is_alone
-        && inode_of(shared, tid, &MagicLink::Descriptor(number).entry())
-            .is_some_and(|inode| inode & RESERVED_BITS == 0)
+    let is_in_tree = || inode_of(shared, tid, &entry).is_some_and(|inode| inode & RESERVED_BITS == 0);
+    (link == MagicLink::Program || is_alone && is_in_tree())
+        && UncertainName::of(shared, tid, &entry).is_none()
 }
 
 /// Answers a guest's lookup of its own `/proc/PID`, if it has made one before. The directory lasts as long as

@@ -1,0 +1,64 @@
+//! Corrects the suffix ` (deleted)` in the targets of `/proc/PID/exe` and `/proc/PID/fd/N`.
+//!
+//! The kernel appends it if it has dropped the file's directory entry. After the invalidation of a whole directory, a
+//! dropped name may still exist, and an expired one may not.
+
+use std::io;
+
+use afield_linux::{Errno, Pid, proc};
+use tracing::debug;
+
+use crate::fs::path_walk::inode_of;
+use crate::session::Shared;
+
+const DELETED: &[u8] = b" (deleted)";
+
+/// The target of a link, whose suffix may be wrong.
+#[derive(Debug)]
+pub struct UncertainName {
+    inode: u64,
+    /// The target without the suffix.
+    path: Vec<u8>,
+}
+
+impl UncertainName {
+    /// Examines `/proc/{tid}/{entry}`. Returns `None` if the kernel's answer stands. Inspects the guest.
+    pub fn of(shared: &Shared, tid: Pid, entry: &str) -> Option<Self> {
+        let (inode, home) = (inode_of(shared, tid, entry)?, &shared.files.home);
+        if !home.cached().kernel_cache().has_uncertain_name(inode) {
+            return None;
+        }
+
+        let shown = proc::link(&format!("{tid}/{entry}")).ok()?;
+        let path = shown.strip_suffix(DELETED).unwrap_or(&shown).to_vec();
+        (!home.cached().leads_to(&shown, inode)).then_some(Self { inode, path })
+    }
+
+    /// Waits for home to tell whether the name exists.
+    pub fn is_linked(self, shared: &Shared) -> io::Result<bool> {
+        shared
+            .home
+            .is_linked(self.inode, self.path)
+            .map_err(io::Error::other)
+    }
+
+    /// Calls `then` with the true target, possibly on the thread that reads from home.
+    pub fn resolve(self, shared: &Shared, then: impl FnOnce(Result<Vec<u8>, Errno>) + Send + 'static) {
+        let Self { inode, path } = self;
+        if shared.files.home.cached().leads_to(&path, inode) {
+            return then(Ok(path));
+        }
+
+        let sent = shared.home.is_linked_then(inode, path.clone(), move |reply| {
+            then(match reply {
+                Ok(true) => Ok(path),
+                Ok(false) => Ok([&path, DELETED].concat()),
+                // The session is ending.
+                Err(_) => Err(Errno::EIO),
+            });
+        });
+        if let Err(error) = sent {
+            debug!("asking home for a file's name: {error}");
+        }
+    }
+}
