@@ -66,6 +66,7 @@ mod spread_safely;
 mod start;
 mod state;
 mod terminals;
+mod thread_ids;
 mod trees;
 mod trust;
 mod unpacking;

@@ -29,6 +29,8 @@ use crate::sys::restrict_tree;
 /// Maximum number of bytes read from home's linker cache.
 const CACHE_BYTES_MAX: u64 = 16 << 20;
 
+const UNKNOWN_CACHE: &str = "afield does not know its format; run `ldconfig` at home, or upgrade afield";
+
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// A device's file could not be added to the sandbox.
@@ -148,7 +150,13 @@ impl<'a> Sources<'a> {
         };
         let (mut links, mut files) = (edits.links.clone(), overrides.files.clone());
         if !libraries.is_empty() {
-            let mut cache = read_cache().unwrap_or_default();
+            let mut cache = match read_cache().filter(|bytes| !bytes.is_empty()) {
+                // Replacing an unknown format would hide home's libraries.
+                Some(bytes) => LinkerCache::parse(&bytes)
+                    .ok_or_else(|| io::Error::other(UNKNOWN_CACHE))
+                    .map_err(at(Path::new(linker_cache::PATH)))?,
+                None => LinkerCache::default(),
+            };
             for library in libraries {
                 // `LD_LIBRARY_PATH` or a run path could still lead to home's version of the library.
                 let others = cache
@@ -197,7 +205,7 @@ impl<'a> Sources<'a> {
     }
 }
 
-fn read_cache() -> Option<LinkerCache> {
+fn read_cache() -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::metadata(linker_cache::PATH)
         .ok()
@@ -207,7 +215,7 @@ fn read_cache() -> Option<LinkerCache> {
         .take(CACHE_BYTES_MAX)
         .read_to_end(&mut bytes)
         .ok()?;
-    LinkerCache::parse(&bytes)
+    Some(bytes)
 }
 
 /// Adds mount points, directories and symbolic links for devices to the sandbox's file tree.

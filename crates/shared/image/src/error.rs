@@ -20,10 +20,16 @@ pub enum Refusal {
     /// The threads need their original IDs, but the user lacks the privilege to choose IDs. New IDs would not
     /// work, because the program stores the old ones where afield cannot patch them.
     #[error(
-        "its threads must keep their ids (as in Go programs), which requires a capability that you lack \
-         (cap_checkpoint_restore)"
+        "its threads must keep their ids (as in Go programs, or with a C library whose thread layout afield does not know), \
+         which requires a capability that you lack (cap_checkpoint_restore)"
     )]
     ThreadIds,
+    /// The dynamic linker's buffer for registers may be too small for the target's CPU, and cannot be enlarged.
+    #[error(
+        "its dynamic linker saves registers in a way that afield does not know, and the target's CPU has more of them; \
+         choose a machine with the same kind of CPU"
+    )]
+    DynamicLinker,
     /// A thread runs 32-bit code.
     #[error("it runs 32-bit code")]
     NotNative,

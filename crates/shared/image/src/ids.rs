@@ -10,8 +10,7 @@ use crate::pages;
 /// Returns whether a process's non-leader threads can be restored with new IDs.
 ///
 /// Without privilege, a restore cannot keep the old IDs, so it must patch the IDs stored in the program's
-/// memory. That works only if each ID is at its thread's `clear_child_tid` address, where the C library
-/// stores it.
+/// memory. That works only if each ID is at its thread's `id_address`.
 ///
 /// `pieces` is the process's captured memory: the complete output of [`crate::Pages`].
 pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
@@ -19,7 +18,7 @@ pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'
         .threads
         .iter()
         .skip(1)
-        .map(|thread| (thread.clear_tid, thread.id))
+        .map(|thread| (thread.id_address(), thread.id))
         .collect();
 
     for piece in pieces {

@@ -17,7 +17,7 @@ use crate::{Checkpoint, Error, Process, State, sys, tree};
 /// The places in a checkpointed process's memory that store its thread ids. A restore must patch them if the
 /// threads get new ids.
 pub(super) struct ThreadIds {
-    /// True if each thread stores its id at its `clear_child_tid` address, as with glibc. A restore can then
+    /// True if each thread stores its id where glibc does. A restore can then
     /// give the threads new ids and write them to those addresses.
     are_patchable: bool,
     /// The memory words of a checkpointed process that may hold a mutex owner's thread id. Maps each word's
@@ -33,7 +33,7 @@ impl ThreadIds {
         checkpoint.memory(process, |chunk| {
             chunks::read_words(
                 chunk,
-                threads.iter().map(|thread| thread.clear_tid).zip(&mut cached),
+                threads.iter().map(|thread| thread.id_address()).zip(&mut cached),
             );
             lock_owners.extend(afield_image::find_ids(ids.clone(), [&*chunk]));
             Ok::<(), Error>(())

@@ -145,8 +145,7 @@ impl Restore {
     /// Fails if the dynamic linker's code cannot be read.
     pub fn adapt_to_cpu(&mut self) -> Result<(), Error> {
         if !self.is_adapted {
-            crate::arch::adapt_dynamic_linker(self.leader.outer, &mut self.image)
-                .step("adapting the dynamic linker to this CPU")?;
+            crate::arch::adapt_dynamic_linker(self.leader.outer, &mut self.image)?;
             self.is_adapted = true;
         }
         Ok(())

@@ -145,18 +145,9 @@ impl Restore {
         }
     }
 
-    /// Recreates a thread with a new, kernel-chosen ID. The C library stores the old ID at the thread's
-    /// `clear_child_tid` address, so that word is patched.
+    /// Recreates a thread with a new, kernel-chosen ID.
     fn make_renamed_thread(&mut self, index: usize, arguments: CloneArguments) -> Result<Caller, Error> {
-        let Thread { id, clear_tid, .. } = self.image.threads[index];
-        let mut noted = [0; 4];
-        // Runtimes that bypass the C library store thread IDs elsewhere.
-        if clear_tid == 0
-            || memory::read(self.leader.outer, clear_tid, &mut noted).is_err()
-            || u32::from_ne_bytes(noted) != id.get()
-        {
-            return Err(Refusal::ThreadIds.into());
-        }
+        self.stored_ids(index)?;
 
         let place = self.layout.data();
         let arguments = CloneArguments {
@@ -172,11 +163,29 @@ impl Restore {
         Ok(Caller::prepare(child)?)
     }
 
+    /// Returns the addresses at which a thread stores its ID. Refuses a runtime that stores it elsewhere.
+    fn stored_ids(&self, index: usize) -> Result<Vec<u64>, Refusal> {
+        let thread = &self.image.threads[index];
+        let mut addresses = vec![thread.id_address(), thread.clear_tid];
+        addresses.dedup();
+        addresses.retain(|address| {
+            let mut word = 0u32;
+            memory::read(self.leader.outer, *address, word.as_mut_bytes()).is_ok() && word == thread.id.get()
+        });
+
+        match addresses.contains(&thread.id_address()) {
+            true => Ok(addresses),
+            false => Err(Refusal::ThreadIds),
+        }
+    }
+
     /// Updates references to a restored thread whose ID has changed to `inner`. The references are in the C
     /// library's thread data, held locks and POSIX timers.
     fn rename_thread(&mut self, index: usize, inner: Pid) -> Result<(), Error> {
-        let Thread { id, clear_tid, .. } = self.image.threads[index];
-        self.write(clear_tid, &inner.get().to_ne_bytes(), "correcting a thread's id")?;
+        let id = self.image.threads[index].id;
+        for address in self.stored_ids(index)? {
+            self.write(address, &inner.get().to_ne_bytes(), "correcting a thread's id")?;
+        }
         for (&address, _) in self.image.lock_owners.iter().filter(|(_, owner)| **owner == id) {
             transfer_lock(self.leader.outer, address, id, inner).step("correcting a lock's owner")?;
         }

@@ -132,7 +132,7 @@ impl DryRun {
                 timer.rename_thread(leader.id, self.pid);
             }
             leader.id = id.inner;
-            notes.extend(others.iter().map(|thread| (thread.clear_tid, thread.id)));
+            notes.extend(others.iter().map(|thread| (thread.id_address(), thread.id)));
         }
 
         let mappings = image.mappings.iter().filter(|mapping| mapping.is_private());

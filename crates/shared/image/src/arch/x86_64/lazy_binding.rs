@@ -25,7 +25,10 @@ use afield_linux::Pid;
 
 use super::state::component_range;
 use super::{Registers, local_cpu};
+use crate::error::{Error, Refusal, Step};
 use crate::image::Image;
+
+const STEP: &str = "adapting the dynamic linker to this CPU";
 
 const SUBTRACT: &[u8] = b"\x48\x2b\x25";
 const SAVES: [&[u8]; 2] = [b"\x0f\xae\x64\x24\x40", b"\x0f\xc7\x64\x24\x40"];
@@ -101,7 +104,7 @@ impl Prologue {
 }
 
 /// Adapts the process `tid`, which already has the memory of `image`, to the local CPU.
-pub(crate) fn adapt_dynamic_linker(tid: Pid, image: &mut Image) -> io::Result<()> {
+pub(crate) fn adapt_dynamic_linker(tid: Pid, image: &mut Image) -> Result<(), Error> {
     let has_only_run_here = image.origin.cpu == local_cpu() && image.origin.page.is_none();
     let Some(linker) = linker_code(image).filter(|_| !has_only_run_here) else {
         return Ok(());
@@ -109,22 +112,38 @@ pub(crate) fn adapt_dynamic_linker(tid: Pid, image: &mut Image) -> io::Result<()
     let memory = File::options()
         .read(true)
         .write(true)
-        .open(format!("/proc/{tid}/mem"))?;
+        .open(format!("/proc/{tid}/mem"))
+        .step(STEP)?;
 
     for thread in &image.threads {
-        convert_filled_buffers(&memory, &thread.registers, &linker)?;
+        convert_filled_buffers(&memory, &thread.registers, &linker).step(STEP)?;
     }
 
     if local_cpu().adds_registers_to(&image.origin.cpu) {
-        for start in linker.clone().step_by(CHUNK_BYTES) {
-            let mut code = vec![0; ((linker.end - start) as usize).min(CHUNK_BYTES + PROLOGUE_BYTES_MAX)];
-            memory.read_exact_at(&mut code, start)?;
-            (0..code.len().min(CHUNK_BYTES))
-                .filter_map(|at| Prologue::parse(&code[at..], start + at as u64))
-                .try_for_each(|prologue| prologue.enlarge(&memory, image))?;
+        for prologue in find_prologues(&memory, linker)? {
+            prologue.enlarge(&memory, image).step(STEP)?;
         }
     }
     Ok(())
+}
+
+/// Searches the linker's code. Refuses a linker that has an XSAVE area on the stack, but no known prologue.
+fn find_prologues(memory: &File, linker: Range<u64>) -> Result<Vec<Prologue>, Error> {
+    let (mut prologues, mut has_area) = (Vec::new(), false);
+    for start in linker.clone().step_by(CHUNK_BYTES) {
+        let mut code = vec![0; ((linker.end - start) as usize).min(CHUNK_BYTES + PROLOGUE_BYTES_MAX)];
+        memory.read_exact_at(&mut code, start).step(STEP)?;
+        for at in 0..code.len().min(CHUNK_BYTES) {
+            prologues.extend(Prologue::parse(&code[at..], start + at as u64));
+            // xrstor with any offset from %rsp
+            has_area |= matches!(code[at..], [0x0f, 0xae, 0x2c | 0x6c | 0xac, 0x24, ..]);
+        }
+    }
+
+    match has_area && prologues.is_empty() {
+        true => Err(Refusal::DynamicLinker.into()),
+        false => Ok(prologues),
+    }
 }
 
 /// Returns the code of the ELF interpreter, or of a static program, which has its own linker for `dlopen`.
@@ -203,6 +222,24 @@ fn read<const BYTES: usize>(memory: &File, address: u64) -> io::Result<[u8; BYTE
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_linker_is_refused() {
+        let memory = File::open("/proc/self/mem").unwrap();
+        let search = |parts: &[&[u8]]| {
+            let code = std::hint::black_box(parts.concat());
+            let start = code.as_ptr() as u64;
+            find_prologues(&memory, start..start + code.len() as u64).map(|found| found.len())
+        };
+        let middle = b"\0\0\0\0\xb8\xee\0\0\0\x31\xd2";
+
+        assert!(matches!(search(&[SUBTRACT, middle, SAVES[0], RESTORE]), Ok(1)));
+        assert!(matches!(search(&[SUBTRACT, middle]), Ok(0)));
+        assert!(matches!(
+            search(&[middle, SAVES[0], RESTORE]),
+            Err(Error::Refused(Refusal::DynamicLinker))
+        ));
+    }
 
     #[test]
     fn only_a_complete_prologue_is_recognized() {

@@ -6,6 +6,7 @@ mod cpu_clocks;
 mod lazy_binding;
 mod signal_frame;
 mod state;
+mod thread_id;
 mod unwind;
 
 use afield_linux::arch::{Call, Registers, nr};

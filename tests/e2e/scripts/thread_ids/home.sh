@@ -1,0 +1,11 @@
+$AF $BIN/thread_ids $LAYOUT & pid=$!
+until [ -e ready ]; do sleep 0.02; done
+if [[ $AF = *' run'* ]]; then
+    if why=$($BIN/afield move $pid home 2>&1); then
+        [ $LAYOUT != unknown ] || echo moved
+    else
+        [[ $LAYOUT = unknown && $why = *'thread layout'* ]] || echo "$why"
+    fi
+fi
+: > go
+wait $pid
