@@ -64,11 +64,12 @@ pub fn futex_wake(word: &AtomicU32) {
     debug_assert!(result >= 0);
 }
 
-/// Calls times(2). On a node this call is always forwarded to home, because the result includes the CPU time
-/// of the process's children.
-pub fn call_times() {
-    // SAFETY: the kernel writes nothing if the buffer is null.
-    unsafe { libc::times(std::ptr::null_mut()) };
+/// Calls getpriority(2) for the process's main thread. A node always forwards this call, because any of the user's
+/// processes at home can change the result.
+pub fn call_home() {
+    static PID: std::sync::LazyLock<u32> = std::sync::LazyLock::new(std::process::id);
+    // SAFETY: the call takes only integers.
+    unsafe { libc::getpriority(libc::PRIO_PROCESS, *PID) };
 }
 
 /// Makes the first delivery of each of `SIGINT`, `SIGTERM` and `SIGHUP` set a flag instead of terminating the

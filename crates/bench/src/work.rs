@@ -25,7 +25,7 @@ pub const LENT_DEVICE: &str = "/dev/afield-bench";
 pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     let ns = match work {
         Name::Null => batches(BATCH, || {
-            sys::call_times();
+            sys::call_home();
             Ok(())
         }),
         Name::Cpu => batches(1, || {

@@ -48,6 +48,7 @@ mod orphans;
 mod other_cpus;
 mod outages;
 mod output_order;
+mod own_queries;
 mod partitions;
 mod pools;
 mod probes;

@@ -158,7 +158,7 @@ pub fn count_calls() -> io::Result<f64> {
     io::stdin().read_line(&mut String::new())?;
     let (start, mut count) = (Instant::now(), 0.0);
     while start.elapsed() < CALL_TIME {
-        sys::call_times();
+        sys::call_home();
         count += 1.0;
     }
     Ok(count)

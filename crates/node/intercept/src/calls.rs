@@ -94,6 +94,13 @@ pub(super) fn finish(
     mut call: Call,
     mut reply: Reply,
 ) -> Result<Option<MemoryTask>, LinkError> {
+    let facts = &supervisor.mount.facts;
+    match (call.number, reply.result) {
+        (nr::WAIT4, 1..) | (nr::WAITID, 0) => facts.invalidate_volatile(call.pid),
+        (nr::TIMES, 0..) => reply.result = facts.ticks(reply.result),
+        _ => {}
+    }
+
     if matches!(call.then, ReplyAction::Continue(_)) {
         let then = std::mem::replace(&mut call.then, ReplyAction::Answer);
         let ReplyAction::Continue(go_on) = then else {
@@ -133,7 +140,7 @@ pub(super) fn finish(
 
     Ok(Some(Box::new(move |supervisor| {
         if call.number == nr::TIMES {
-            add_own_times(supervisor, &call, &mut reply.data);
+            add_own_times(supervisor, call.tid, &mut reply.data);
         }
         if let Err(errno) = write_outputs(&call, &reply.data) {
             reply.result = errno.negated();
@@ -177,12 +184,12 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), Errno> {
 
 /// Writes the guest's own user and system CPU time into the `struct tms` that `times` returned at home. Home
 /// knows only the times of the guest's children.
-fn add_own_times(supervisor: &SupervisorState, call: &Call, times: &mut [u8]) {
-    let Ok(stat) = Stat::of(call.tid) else {
+pub(super) fn add_own_times(supervisor: &SupervisorState, tid: Pid, times: &mut [u8]) {
+    let Ok(stat) = Stat::of(tid) else {
         return;
     };
     let own = (14..=15).filter_map(|number| stat.field::<i64>(number));
-    let earlier = supervisor.mount.guests.earlier_usage(call.tid).ticks();
+    let earlier = supervisor.mount.guests.earlier_usage(tid).ticks();
     for ((slot, ticks), earlier) in times.chunks_exact_mut(8).zip(own).zip(earlier) {
         slot.copy_from_slice(&ticks.saturating_add_unsigned(earlier).to_ne_bytes());
     }

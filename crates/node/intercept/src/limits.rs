@@ -70,6 +70,10 @@ pub(super) fn limit(
     if call.number == nr::PRLIMIT64 && is_limit_of_guest(supervisor, &call.arguments) {
         return Ok(Some(EXECUTE));
     }
+    // Home watches only the limits that `prlimit64` has read.
+    if let (nr::GETRLIMIT, [resource, place @ 1..=u64::MAX, ..]) = (call.number, call.arguments) {
+        *call = call.replaced_by(nr::PRLIMIT64, [0, resource, 0, place, 0, 0]);
+    }
     queries::answer_from_cache(supervisor, call)
 }
 

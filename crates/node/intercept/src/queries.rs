@@ -10,7 +10,7 @@ use afield_linux::Errno;
 use afield_mount::facts::FactQuery;
 use tracing::debug;
 
-use super::{filters, threads, waits};
+use super::{calls, filters, threads, waits};
 use crate::SupervisorState;
 use crate::forward::{Forwarder, migrate_home_for};
 use crate::forwarded::ReplyAction;
@@ -36,9 +36,20 @@ pub(crate) fn answer_from_cache(
     let Some((question, place)) = FactQuery::of(call.number, &call.arguments, pid) else {
         return Ok(None);
     };
-    let Some(cached) = supervisor.mount.facts.get(pid, question) else {
+    let Some(mut cached) = supervisor.mount.facts.get(pid, question) else {
         return Ok(None);
     };
+
+    match question {
+        FactQuery::Groups if cached.result > i64::from(call.arguments[0] as i32) => {
+            return Err(Errno::EINVAL);
+        }
+        FactQuery::Times | FactQuery::Ticks => {
+            cached.result = supervisor.mount.facts.ticks(cached.result);
+            calls::add_own_times(supervisor, tid, &mut cached.data);
+        }
+        _ => {}
+    }
     if let Some(place) = place {
         memory::write(tid, place, &cached.data)?;
     }
@@ -49,7 +60,7 @@ pub(crate) fn answer_from_cache(
 pub(crate) fn control_process(
     supervisor: &Arc<SupervisorState>,
     forwarder: &mut Forwarder,
-    call: &InterceptedCall,
+    call: &mut InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
     match call.arguments[0] as i32 {
         libc::PR_SET_CHILD_SUBREAPER => {
@@ -68,7 +79,7 @@ pub(crate) fn control_process(
         libc::PR_SET_NAME => set_name(supervisor, call).map(Some),
         _ => {
             filters::check_program(call.tid, call.number, &call.arguments)?;
-            Ok(None)
+            answer_from_cache(supervisor, call)
         }
     }
 }

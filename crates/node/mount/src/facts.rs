@@ -7,16 +7,24 @@
 //! Each possible change increments a *generation* counter. An answer is cached only if the counter has not
 //! changed since the query was sent. A child inherits the entries that its parent had when the fork request
 //! was sent to home.
+//!
+//! *Volatile* values, such as the children's CPU time, change often, but only by the guest's own calls. They have an
+//! additional counter for each guest, and are not inherited.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use afield_abi::syscalls::{HOME_LIMITS, nr};
+use afield_abi::usage::RUSAGE_BYTES;
 use afield_linux::Pid;
 
 /// Maximum number of system call results that the node caches per guest: one for each kind of call, such as
-/// `getpgrp` or `uname`, and one for each of its cgroups.
-const KINDS: usize = 64;
+/// `getpgrp` or `uname`, and one for each of its cgroups and capabilities.
+const KINDS: usize = 192;
+
+/// The unit of `times`.
+const TICK_MS: u128 = 10;
 
 /// A system call that is forwarded to home and whose result the node can cache, such as `getpgrp` or `uname`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +48,20 @@ pub enum FactQuery {
     ProcDirectory,
     /// The directory with this inode ID is the caller's cgroup or an ancestor of it.
     Cgroup(u64),
+    /// The number of supplementary groups (`getgroups` with size 0).
+    GroupCount,
+    /// The supplementary groups.
+    Groups,
+    /// Whether this capability is in the bounding set. libcap probes several whenever it is loaded.
+    Bounding(u64),
+    /// Another attribute that `prctl` reads: the option, and its third argument.
+    Attribute(i32, u64),
+    /// `getrusage(RUSAGE_CHILDREN)`.
+    ChildUsage,
+    /// `times`, of whose result only the children's part stays valid.
+    Times,
+    /// `times` without a buffer.
+    Ticks,
 }
 
 impl FactQuery {
@@ -58,7 +80,59 @@ impl FactQuery {
                 let is_homes = HOME_LIMITS.contains(&resource);
                 is_homes.then_some((Self::Limit(resource), Some(arguments[3])))
             }
+            nr::GETGROUPS if arguments[0] as i32 == 0 => Some((Self::GroupCount, None)),
+            nr::GETGROUPS if arguments[1] != 0 => Some((Self::Groups, Some(arguments[1]))),
+            nr::GETRUSAGE if arguments[0] as i32 == libc::RUSAGE_CHILDREN => {
+                Some((Self::ChildUsage, Some(arguments[1])))
+            }
+            nr::TIMES if arguments[0] == 0 => Some((Self::Ticks, None)),
+            nr::TIMES => Some((Self::Times, Some(arguments[0]))),
+            nr::PRCTL => Self::of_prctl(arguments),
             _ => None,
+        }
+    }
+
+    /// Some options ignore their unused arguments, and others require zeros.
+    fn of_prctl(arguments: &[u64; 6]) -> Option<(Self, Option<u64>)> {
+        const IS_SET: u64 = libc::PR_CAP_AMBIENT_IS_SET as u64;
+        let option = arguments[0] as i32;
+        Some(match (option, &arguments[1..5]) {
+            (libc::PR_CAPBSET_READ, &[capability, ..]) => (Self::Bounding(capability), None),
+            (libc::PR_CAP_AMBIENT, &[IS_SET, capability, 0, 0]) => {
+                (Self::Attribute(option, capability), None)
+            }
+            (libc::PR_GET_KEEPCAPS | libc::PR_GET_SECUREBITS, _)
+            | (libc::PR_GET_NO_NEW_PRIVS, [0, 0, 0, 0]) => (Self::Attribute(option, 0), None),
+            (libc::PR_GET_PDEATHSIG | libc::PR_GET_CHILD_SUBREAPER, &[place, ..]) => {
+                (Self::Attribute(option, 0), Some(place))
+            }
+            _ => return None,
+        })
+    }
+
+    fn is_volatile(self) -> bool {
+        matches!(self, Self::Attribute(..) | Self::ChildUsage | Self::Times)
+    }
+
+    /// Returns whether no other process can change the value.
+    fn is_private(self) -> bool {
+        self.is_volatile()
+            || matches!(
+                self,
+                Self::Capabilities | Self::GroupCount | Self::Groups | Self::Bounding(_) | Self::Ticks
+            )
+    }
+
+    /// Returns how much of a reply's data may be written to a guest.
+    fn bytes_max(self, result: i64) -> usize {
+        match self {
+            Self::System => size_of::<libc::utsname>(),
+            Self::Limit(_) => size_of::<libc::rlimit64>(),
+            Self::Groups => (result as usize).saturating_mul(size_of::<libc::gid_t>()),
+            Self::Attribute(..) => size_of::<libc::c_int>(),
+            Self::ChildUsage => RUSAGE_BYTES,
+            Self::Times => size_of::<libc::tms>(),
+            _ => usize::MAX,
         }
     }
 }
@@ -68,7 +142,8 @@ impl FactQuery {
 pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
     match number {
         nr::SETPGID | nr::SETSID | nr::SETRLIMIT | nr::SETHOSTNAME | nr::SETDOMAINNAME => true,
-        nr::CAPSET | nr::SETUID | nr::SETREUID | nr::SETRESUID | nr::SETFSUID => true,
+        nr::CAPSET | nr::SETUID | nr::SETREUID | nr::SETRESUID | nr::SETFSUID | nr::SETGROUPS => true,
+        nr::PRCTL => arguments[0] as i32 == libc::PR_CAPBSET_DROP,
         // The personality affects the result of `uname`.
         nr::PERSONALITY => true,
         nr::PRLIMIT64 => arguments[2] != 0,
@@ -97,6 +172,8 @@ pub enum CacheEffect {
     /// The forwarded system call, such as `setsid`, may make cached system call results stale at any time
     /// until it returns. The cache is therefore cleared both when the call is sent and when home replies.
     Changes,
+    /// The call may change the caller's volatile values.
+    ChangesVolatile,
 }
 
 /// A copy of a parent's cached system call results, for a child being forked. The copy is discarded if the
@@ -110,10 +187,24 @@ pub struct Inheritance {
 #[derive(Debug, Default)]
 struct State {
     generation: u64,
-    /// True if system call results are no longer cached. Set once a guest has moved to or from another node.
+    /// True if only private values are cached. Set once a guest has moved to or from another node.
     /// Guests there could change a cached value, such as a process group, without this node noticing.
     is_disabled: bool,
     of: HashMap<Pid, Vec<(FactQuery, CachedResult)>>,
+    /// How often each guest's volatile values have been invalidated.
+    volatile_generations: HashMap<Pid, u64>,
+    /// Home's first result of `times`, and when it arrived.
+    ticks: Option<(i64, Instant)>,
+}
+
+impl State {
+    fn generation_of(&self, pid: Pid, question: FactQuery) -> u64 {
+        let own = self
+            .volatile_generations
+            .get(&pid)
+            .filter(|_| question.is_volatile());
+        self.generation + own.unwrap_or(&0)
+    }
 }
 
 /// The node's cache of system call results from home, by guest.
@@ -141,7 +232,15 @@ impl Facts {
             return CacheEffect::Changes;
         }
         match FactQuery::of(number, arguments, pid) {
-            Some((question, _)) => self.begin_query(question),
+            Some((question, _)) => CacheEffect::Query(question, self.lock().generation_of(pid, question)),
+            // A change of group resets the parent-death signal.
+            None if matches!(
+                number,
+                nr::PRCTL | nr::SETGID | nr::SETREGID | nr::SETRESGID | nr::SETFSGID
+            ) =>
+            {
+                CacheEffect::ChangesVolatile
+            }
             None => CacheEffect::None,
         }
     }
@@ -160,15 +259,19 @@ impl Facts {
         match concern {
             CacheEffect::None => {}
             CacheEffect::Changes => self.invalidate_all(),
+            CacheEffect::ChangesVolatile => self.invalidate_volatile(pid),
             CacheEffect::Query(question, generation) => {
                 let mut state = self.lock();
-                if result < 0 || generation != state.generation || state.is_disabled {
+                if result < 0
+                    || generation != state.generation_of(pid, question)
+                    || state.is_disabled && !question.is_private()
+                {
                     return;
                 }
                 let of = state.of.entry(pid).or_default();
                 of.retain(|(known, _)| *known != question);
                 if of.len() < KINDS {
-                    let data = data.to_vec();
+                    let data = data[..data.len().min(question.bytes_max(result))].to_vec();
                     of.push((question, CachedResult { result, data }));
                 }
             }
@@ -183,7 +286,31 @@ impl Facts {
         state.of.clear();
     }
 
-    /// Permanently stops caching system call results. Called when a guest moves to or from another node,
+    /// Discards a guest's volatile values. Call before the guest can learn that it has reaped a child.
+    pub fn invalidate_volatile(&self, pid: Pid) {
+        let mut state = self.lock();
+        *state.volatile_generations.entry(pid).or_default() += 1;
+        if let Some(cached) = state.of.get_mut(&pid) {
+            cached.retain(|(question, _)| !question.is_volatile());
+        }
+    }
+
+    /// Discards the values that `execve` may have changed.
+    pub fn executed(&self, pid: Pid, is_privileged: bool) {
+        self.invalidate_volatile(pid);
+        if is_privileged && let Some(cached) = self.lock().of.get_mut(&pid) {
+            cached.retain(|(question, _)| *question != FactQuery::Capabilities);
+        }
+    }
+
+    /// Returns the current result of `times`, given one from home. It counts on from the first, so that it never
+    /// decreases.
+    pub fn ticks(&self, of_home: i64) -> i64 {
+        let (first, arrived) = *self.lock().ticks.get_or_insert_with(|| (of_home, Instant::now()));
+        first.saturating_add((arrived.elapsed().as_millis() / TICK_MS) as i64)
+    }
+
+    /// Permanently stops caching values that are not private. Called when a guest moves to or from another node,
     /// because guests there could change cached values unnoticed.
     pub fn disable(&self) {
         self.lock().is_disabled = true;
@@ -195,9 +322,9 @@ impl Facts {
     pub fn to_inherit(&self, pid: Pid) -> Inheritance {
         let state = self.lock();
         let cached = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
-        let inherited = cached
-            .iter()
-            .filter(|(question, _)| !matches!(question, FactQuery::Parent | FactQuery::ProcDirectory));
+        let inherited = cached.iter().filter(|(question, _)| {
+            !question.is_volatile() && !matches!(question, FactQuery::Parent | FactQuery::ProcDirectory)
+        });
         Inheritance {
             generation: state.generation,
             results: inherited.cloned().collect(),
@@ -215,7 +342,9 @@ impl Facts {
 
     /// Drops the cached system call results of a guest that has exited.
     pub fn forget(&self, pid: Pid) {
-        self.lock().of.remove(&pid);
+        let mut state = self.lock();
+        state.of.remove(&pid);
+        state.volatile_generations.remove(&pid);
     }
 }
 
@@ -276,6 +405,19 @@ mod tests {
         facts.invalidate_all();
         facts.begin(Pid::new(4), late);
         assert_eq!(group(&facts, Pid::new(4)), None);
+    }
+
+    #[test]
+    fn a_reply_that_a_reap_overtakes_is_not_cached() {
+        let (facts, reaper) = (Facts::default(), Pid::new(1));
+        for pid in [reaper, Pid::new(2)] {
+            let effect = facts.sent(nr::TIMES, &[4096; 6], pid);
+            facts.invalidate_volatile(reaper);
+            facts.replied(pid, effect, 0, &[0; 64]);
+
+            let bytes = facts.get(pid, FactQuery::Times).map(|cached| cached.data.len());
+            assert_eq!(bytes, (pid != reaper).then_some(32));
+        }
     }
 
     #[test]

@@ -74,6 +74,7 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.title = digest(&arguments);
     }
+    mount.facts.executed(pid, mount.files.home.is_privileged());
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments
 }

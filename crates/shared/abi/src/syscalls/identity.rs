@@ -44,7 +44,7 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SETFSGID, Both)
         .handler(Handler::FileUser)
         .shaped([Value]),
-    call(nr::GETGROUPS, Home).shaped([
+    call(nr::GETGROUPS, Home).handler(Handler::CachedQuery).shaped([
         Value,
         // In-out, because the kernel writes only as many entries as there are groups.
         InOut(Argument {

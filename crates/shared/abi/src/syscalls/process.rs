@@ -222,6 +222,7 @@ pub(super) const ROWS: &[Row] = &[
         ])
         .shaped([Value, Value, In(Fixed(RLIMIT_BYTES)), Out(Fixed(RLIMIT_BYTES))]),
     call(nr::GETRUSAGE, Node)
+        .handler(Handler::CachedQuery)
         .rules(&[rule(
             0,
             Equal(libc::RUSAGE_CHILDREN as u32),
@@ -230,7 +231,9 @@ pub(super) const ROWS: &[Row] = &[
         )])
         .shaped([Value, Out(Fixed(RUSAGE_BYTES))])
         .note("after a move, the tracer adds the usage on earlier machines"),
-    call(nr::TIMES, Home).shaped([Out(Fixed(32))]),
+    call(nr::TIMES, Home)
+        .handler(Handler::CachedQuery)
+        .shaped([Out(Fixed(32))]),
     call(nr::GETPRIORITY, Home)
         .handler(Handler::Priority)
         .shaped([Value, Value]),
