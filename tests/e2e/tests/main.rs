@@ -19,6 +19,7 @@ mod errors;
 mod explain;
 mod file_identity;
 mod file_systems;
+mod first_process;
 mod forks;
 mod harness;
 mod holding;

@@ -13,6 +13,7 @@ mod explain;
 mod fallback;
 mod freeze;
 mod hosts;
+mod init;
 mod invite;
 mod jupyter;
 mod key;
@@ -137,6 +138,12 @@ fn reject(message: &clap::Error) -> u8 {
 
 fn execute(cli: Cli) -> Result<u8, Failure> {
     let Cli { common, mut command } = cli;
+    if matches!(command, Command::Run(_) | Command::Restore(_))
+        && let Some(status) = init::interpose()?
+    {
+        return Ok(status);
+    }
+
     let mut options = Options {
         // These paths are passed to the agent and the embedded node, which have other working directories.
         config: common.config.map(absolute),

@@ -1,0 +1,93 @@
+//! Serves as the init of a pid namespace whose first process is afield, as in a container.
+//!
+//! A guest has its deputy's pid, and pid 1 is taken on every node. The command therefore continues in a child, while
+//! pid 1 passes signals on and reaps orphans.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use afield_home_sys::process;
+use afield_home_sys::signals::{self, Disposition, INFO_BYTES};
+use afield_linux::proc::ProcessTree;
+use afield_linux::{Pid, proc};
+use rustix::process::WaitOptions;
+
+use crate::failure::{Failure, error_text};
+use crate::sys;
+
+/// Time that an agent gets to end its sessions.
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns `None` in the process that should execute the command. Pid 1 returns that process's exit status.
+pub fn interpose() -> Result<Option<u8>, Failure> {
+    if Pid::current() != Pid::INIT {
+        return Ok(None);
+    }
+    fork_and_serve()
+        .map_err(|error| Failure::internal(format!("cannot serve as pid 1: {}", error_text(&error))))
+}
+
+fn fork_and_serve() -> io::Result<Option<u8>> {
+    let (blocked, ignored) = (signals::set_blocked(signals::ALL), signals::ignored());
+    signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0)?;
+    if let Some(child) = sys::process::fork()? {
+        return serve(child).map(Some);
+    }
+
+    if ignored & signals::only(libc::SIGCHLD) != 0 {
+        signals::set_disposition(libc::SIGCHLD, Disposition::Ignore, 0)?;
+    }
+    signals::set_blocked(blocked);
+    Ok(None)
+}
+
+fn serve(child: Pid) -> io::Result<u8> {
+    // The other end of a pipe must notice when the job closes it.
+    process::close_all_but(&[libc::STDERR_FILENO]);
+    let pending = signals::descriptor(signals::ALL)?;
+
+    loop {
+        signals::wait_readable(pending.as_fd(), signals::ALL);
+        if let Some(signal) = signals::take_pending(signals::ALL).and_then(|info| to_forward(&info))
+            && let Err(error) = afield_linux::process::kill(child, signal)
+        {
+            afield_proto::print_notice(format!("cannot pass signal {signal} to the job: {error}"));
+        }
+
+        while let Some((pid, status)) = rustix::process::wait(WaitOptions::NOHANG)? {
+            // Pid 1 cannot die of a signal that it sends itself.
+            let code = status
+                .exit_status()
+                .or(status.terminating_signal().map(|signal| 128 + signal));
+            if let Some(code) = code.filter(|_| Pid::from(pid) == child) {
+                stop_agents();
+                return Ok(code as u8);
+            }
+        }
+    }
+}
+
+/// Lets the namespace's agents exit before the kernel kills them. Their nodes would otherwise wait for them to reconnect.
+fn stop_agents() {
+    for pid in ProcessTree::LIVE.descendants(&[Pid::INIT], |_| true) {
+        let is_agent = proc::bytes(&format!("{pid}/cmdline"))
+            .is_ok_and(|words| words.starts_with(b"afield\0agent\0run\0"));
+        if is_agent && afield_linux::process::kill(pid, libc::SIGTERM).is_ok() {
+            process::await_end(pid, AGENT_EXIT_TIMEOUT);
+        }
+    }
+}
+
+/// Returns the number of a signal, unless the job has received it too, as a member of the process group.
+fn to_forward(info: &[u8; INFO_BYTES]) -> Option<i32> {
+    let [signal, code, sender] = [0, 2, 4].map(|index| i32::from_ne_bytes(info.as_chunks().0[index]));
+    let is_for_job = match (code, Pid::from_raw(sender)) {
+        // A terminal signals its foreground group, but reports a hangup only to the session leader.
+        (1.., _) => matches!(signal, libc::SIGHUP | libc::SIGCONT),
+        // The sender is outside the namespace.
+        (_, Pid::NONE) => true,
+        (_, sender) => process::group(sender) != process::group(Pid::NONE),
+    };
+    is_for_job.then_some(signal)
+}

@@ -1,0 +1,12 @@
+contain="unshare --pid --mount-proc --kill-child $AF"
+
+# The job waits until its orphan has been reaped.
+echo input | $contain bash -c 'cat; orphan=$(true & echo $!); while [ -e /proc/$orphan ]; do sleep 0.02; done; exit 7'
+echo "status $?"
+
+# A container is stopped by a signal to its first process.
+$contain bash -c 'trap "echo stopping; exit 3" TERM; : > ready; while :; do sleep 0.02; done' &
+until [ -e ready ]; do sleep 0.02; done
+kill "$(pgrep -P $!)"
+wait $!
+echo "status $?"
