@@ -62,6 +62,7 @@ mod saved_nodes;
 mod scale;
 mod servers;
 mod shell;
+mod single_thread;
 mod sockets;
 mod spread;
 mod spread_safely;

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::{Errno, Pid};
+use crate::{Pid, proc};
 
-/// Maximum time that a process waits for its other threads to exit before it forks. Even a joined thread may
-/// still be exiting in the kernel.
-const THREAD_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum time that a process waits for its other threads to exit before it forks. A thread can be joined before the
+/// kernel has released its files and namespaces, which can take seconds on a busy machine.
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const THREAD_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// `struct clone_args` of clone3(2), version 2 (88 bytes).
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -46,20 +47,14 @@ pub const CLONE_ARGUMENTS_BYTES: usize = size_of::<CloneArguments>();
 /// child's pid in the parent.
 ///
 /// # Errors
-/// The errors of clone3(2), including `EEXIST` if the pid is taken. `EBUSY` if the process is multithreaded,
+/// The errors of clone3(2), including `EEXIST` if the pid is taken. Also fails if the process stays multithreaded,
 /// because locks held by other threads would never be released in the child.
 ///
 /// # References
 /// clone(2)
 pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<Pid>) -> io::Result<Pid> {
-    // A joined thread may still be exiting in the kernel, but holds no locks by then.
-    let deadline = Instant::now() + THREAD_EXIT_TIMEOUT;
-    while !is_single_threaded() {
-        if Instant::now() >= deadline {
-            return Err(Errno::EBUSY.into());
-        }
-        std::thread::yield_now();
-    }
+    await_single_thread()?;
+
     let wished = pid.unwrap_or(Pid::NONE).as_raw();
     let arguments = CloneArguments {
         flags: flags & !(libc::CLONE_VM as u64),
@@ -78,12 +73,31 @@ pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<Pid>) -> io::Result<P
     super::check(result).map(|pid| Pid::new(pid as u32))
 }
 
-/// Returns whether the calling process is single-threaded. Avoids `/proc`, which in a sandbox is served
+fn await_single_thread() -> io::Result<()> {
+    let deadline = Instant::now() + THREAD_EXIT_TIMEOUT;
+    while !is_single_threaded()? {
+        if Instant::now() >= deadline {
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "another thread of the process does not exit",
+            ));
+        }
+        std::thread::sleep(THREAD_EXIT_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Returns whether the calling process is single-threaded. Avoids `/proc` if possible, which in a sandbox is served
 /// remotely by home.
 ///
 /// # References
-/// unshare(2): `CLONE_THREAD` has no effect, but fails in a multithreaded process.
-fn is_single_threaded() -> bool {
+/// unshare(2): `CLONE_THREAD` has no effect, but fails with `EINVAL` in a multithreaded process.
+fn is_single_threaded() -> io::Result<bool> {
     // SAFETY: takes no pointers, and changes nothing.
-    unsafe { libc::unshare(libc::CLONE_THREAD) == 0 }
+    match super::check(unsafe { libc::syscall(libc::SYS_unshare, libc::CLONE_THREAD) }) {
+        Ok(_) => Ok(true),
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(false),
+        // A container's seccomp filter may deny the call.
+        Err(_) => Ok(proc::threads("self")?.len() == 1),
+    }
 }
