@@ -17,6 +17,7 @@ mod devices;
 mod drain;
 mod errors;
 mod explain;
+mod fdinfo;
 mod file_identity;
 mod file_systems;
 mod first_process;

@@ -162,6 +162,7 @@ impl Deputy {
                 };
                 operation.finish(outcome);
             }
+            HandleOp::Name if operation.variant == Variant::Details => super::details::answer(&operation),
             HandleOp::Name => match proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())) {
                 Ok(name) => {
                     operation.answer(Ok(name.len() as i64), &name);

@@ -4,6 +4,7 @@
 //! `control`. `open` adds files to the deputy's table.
 
 mod control;
+mod details;
 mod dispatch;
 pub(crate) mod open;
 mod read;

@@ -23,7 +23,7 @@ use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::{self, empty_if_gone};
-use afield_mount::fs::{HANDLE, PROC, SPECIAL};
+use afield_mount::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
 use rustix::fs::FileType;
 
 use super::common::{MEMFD, descriptors_of, is_unlinked, leaves_behind};
@@ -107,7 +107,7 @@ pub fn describe_table(
                         handle.and_then(|handle| supervisor.mount.files.handles.export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }
-                _ if node & PROC != 0 => {
+                _ if node & (PROC | HIDDEN) != 0 => {
                     return Err(Refusal::temporary(format!(
                         "it has a file of the node's /proc open: {}",
                         name()

@@ -145,6 +145,7 @@ pub struct Files {
     /// The part of the FUSE server that serves descriptors held open at home, such as sockets and inherited
     /// files.
     pub handles: handles::Handles,
+    fdinfo: handles::fdinfo::Snapshots,
     /// The proxy inodes for home's devices and FIFOs. Each looks like a regular file, because the node's
     /// kernel would open a real device or FIFO locally instead of asking the FUSE server.
     pub special: dev::SpecialFiles,
@@ -182,6 +183,7 @@ impl Files {
             expiry: expiry::Expiry::new(),
             contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
+            fdinfo: handles::fdinfo::Snapshots::default(),
             special: dev::SpecialFiles::default(),
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),

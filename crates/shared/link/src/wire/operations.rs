@@ -204,10 +204,14 @@ pub enum Variant {
     LockedFile = 8,
     /// An `Append` whose data the node has added to the reader's read-ahead, so that home must not send it.
     Delivered = 9,
+    /// A `Name` that reads the lines of `fdinfo` that are specific to a pidfd or a similar object. Reply: 1 and those
+    /// lines, or 0 for other kinds of file.
+    Details = 32,
 }
 
 impl Variant {
-    pub(super) const ALL: [(Self, HandleOp); 9] = [
+    pub(super) const ALL: [(Self, HandleOp); 10] = [
+        (Self::Details, HandleOp::Name),
         (Self::WriteBack, HandleOp::Write),
         (Self::NotifyOnce, HandleOp::Poll),
         (Self::NotifyEdges, HandleOp::Poll),

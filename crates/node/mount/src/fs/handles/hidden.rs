@@ -5,7 +5,7 @@ use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
-use super::{HIDDEN_PROC, HIDDEN_ROOTS};
+use super::{HIDDEN_PROC, HIDDEN_ROOTS, fdinfo};
 use crate::fs::{HANDLE, HIDDEN, INIT, Outcome, Request, data_reply, error_reply};
 use crate::session::Shared;
 
@@ -43,6 +43,10 @@ pub(super) fn directory_entry(unique: u64, inode: u64) -> Vec<u8> {
 /// Serves FUSE requests on afield's hidden directory in the sandbox's root. Also serves its two
 /// subdirectories, where the sandbox's own procfs and the FUSE connections are mounted.
 pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, Errno> {
+    if let Some(number) = fdinfo::number_of(request) {
+        return fdinfo::serve(shared, request, number);
+    }
+
     let Request { opcode, header, .. } = request;
     let reply = match opcode {
         Opcode::GetAttributes => {

@@ -8,6 +8,7 @@
 //! guest maps the file, the guest's deputy writes the dirty pages back.
 
 mod closing;
+pub mod fdinfo;
 mod hidden;
 mod mapped;
 mod open;
@@ -101,6 +102,7 @@ enum OperationKind {
         inode: u64,
         concern: CacheEffect,
     },
+    Details(Box<fdinfo::PendingLink>),
     /// The deputy reopens a file to give the guest a separate file offset. `new` is the handle of the new
     /// open file. `truncates` is true for an open with `O_TRUNC`.
     Reopen {

@@ -169,6 +169,11 @@ fn succeeded(
         }
         OperationKind::ListAttributes { size } if data.len() > size => return Err(malformed()),
         OperationKind::ListAttributes { .. } => data_reply(unique, &[data]),
+        OperationKind::Details(_) if data.len() > super::fdinfo::DETAILS_BYTES_MAX => return Err(malformed()),
+        OperationKind::Details(ref link) => {
+            let target = link.finish(shared, request, (result > 0).then_some(data));
+            data_reply(unique, &[target.as_bytes()])
+        }
         OperationKind::Poll => {
             let events = poll_events(result as u32);
             data_reply(unique, &[PollReply { events, padding: 0 }.as_bytes()])
@@ -268,7 +273,7 @@ fn record_reopen(shared: &Shared, request: &PendingOperation, new: u64, truncate
     }
 }
 
-fn stand_in_statx(attributes: &Attributes) -> StatxReply {
+pub(super) fn stand_in_statx(attributes: &Attributes) -> StatxReply {
     StatxReply {
         statx: Statx {
             // STATX_BASIC_STATS

@@ -77,6 +77,8 @@ pub(super) struct ObjectState {
     pub(super) opener: Pid,
     /// How many of `opens` are reopened files, which have their own handles but use this object's inode.
     pub(super) reopens: u32,
+    /// Home has reported that the object's `fdinfo` has only the common fields.
+    pub(super) lacks_details: bool,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
     /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed

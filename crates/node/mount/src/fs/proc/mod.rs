@@ -593,6 +593,15 @@ fn read_link(shared: &Arc<Shared>, header: RequestHeader) -> Result<Outcome, Err
     let Some(call) = current_call(tid) else {
         return Ok(answer(unique, &followed));
     };
+    if name == "fdinfo"
+        && let (nr::OPEN, [address, ..]) | (nr::OPENAT, [_, address, ..]) = (call.number, call.arguments)
+    {
+        shared.with_memory(Box::new(move |shared| {
+            let path = memory::read_string(tid, address, libc::PATH_MAX as usize).unwrap_or_default();
+            super::handles::fdinfo::follow(shared, unique, (tid, own), &path, followed);
+        }));
+        return Ok(Outcome::Later);
+    }
     let leads_to_descriptors = ["fd", "task"].contains(&name);
     if call.number == nr::CHDIR && leads_to_descriptors {
         let fuse_server = Arc::clone(shared);

@@ -18,6 +18,7 @@ use super::{
     link_target, readlink_arguments, reply_with_link,
 };
 use crate::facts::FactQuery;
+use crate::fs::handles::fdinfo;
 use crate::fs::path_walk::inode_of;
 use crate::fs::{RESERVED_BITS, Request, data_reply, error_reply};
 use crate::session::Shared;
@@ -44,6 +45,9 @@ pub fn follow_self(shared: &Shared, request: &RequestHeader) {
         |call: &CurrentCall| memory::read_string(tid, path_argument(call)?, libc::PATH_MAX as usize).ok();
     let reply = |target: String| data_reply(request.unique, &[target.as_bytes()]);
     match current_call(tid).and_then(|call| Some((path_of(&call)?, call))) {
+        Some((path, call)) if ends_on_node(&path) && matches!(call.number, nr::OPEN | nr::OPENAT) => {
+            fdinfo::follow(shared, request.unique, (tid, pid), &path, hidden_path(target));
+        }
         Some((path, call)) if ends_on_node(&path) => {
             reply_with_link(shared, (tid, pid), &call, &path, reply(hidden_path(target)));
         }
@@ -138,7 +142,7 @@ fn ends_on_node(path: &[u8]) -> bool {
                 && rest.len() <= if entry == b"task" { 2 } else { 1 }
                 && !rest.contains(&&b".."[..])
         }
-        [b"thread-self", entry] => !matches!(entry, b"" | b"." | b".."),
+        [b"thread-self", entry] | [b"thread-self", b"fdinfo", entry] => !matches!(entry, b"" | b"." | b".."),
         _ => false,
     }
 }

@@ -1,0 +1,192 @@
+//! Serves a guest's `/proc/self/fdinfo/N` for a pidfd or a similar object at home.
+//!
+//! The node's procfs describes only the proxy file. When a guest opens such a path, the link that would lead there
+//! leads to a snapshot in the hidden directory instead, which adds the deputy's lines.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, ReadRequest};
+use afield_guests::descriptors::{DescriptorKind, HIDDEN_DIRECTORY, descriptor_kind};
+use afield_link::frame::FILE_ID;
+use afield_link::wire::{HandleOp, Variant};
+use afield_linux::{Errno, Pid, lock, proc};
+use zerocopy::IntoBytes;
+
+use super::hidden::directory;
+use super::open::open_reply;
+use super::operations::Operation;
+use super::replies::stand_in_statx;
+use super::{OperationKind, PendingOperation};
+use crate::fs::{HIDDEN, Outcome, Request, data_reply, error_reply};
+use crate::session::Shared;
+
+/// Starts the name of a snapshot's directory. Its number follows.
+const PREFIX: &str = "fdinfo-";
+
+/// A snapshot's inode IDs are `HIDDEN | number << NUMBER_SHIFT`, plus one of the parts below. Numbers start at 1.
+const NUMBER_SHIFT: u32 = 8;
+const TOP: u64 = 0;
+const FDINFO: u64 = 1;
+const FILE: u64 = 2;
+
+/// Beyond this, the oldest snapshot is dropped.
+const SNAPSHOTS_MAX: usize = 256;
+pub(super) const DETAILS_BYTES_MAX: usize = 256 << 10;
+
+/// Each snapshot's process and text, by number.
+#[derive(Debug, Default)]
+pub struct Snapshots(Mutex<BTreeMap<u64, (Pid, Vec<u8>)>>);
+
+/// A FUSE `READLINK` that waits for the deputy's lines.
+#[derive(Debug)]
+pub(super) struct PendingLink {
+    /// The node's lines.
+    text: Vec<u8>,
+    /// The link's usual target.
+    target: String,
+}
+
+/// Answers the `READLINK` request `unique`, which a guest has caused by opening `path`. The answer is `target`, unless
+/// the path needs a snapshot. Inspects the guest.
+pub fn follow(shared: &Shared, unique: u64, (tid, pid): (Pid, Pid), path: &[u8], target: String) {
+    let files = &shared.files;
+    let Some((handle, text)) = candidate(shared, (tid, pid), path) else {
+        return files.reply(&data_reply(unique, &[target.as_bytes()]));
+    };
+
+    let kind = OperationKind::Details(Box::new(PendingLink { text, target }));
+    files.expect(
+        unique,
+        PendingOperation {
+            pid,
+            interrupted: false,
+            tid,
+            handle,
+            kind,
+        },
+    );
+    let operation = Operation {
+        variant: Variant::Details,
+        size: DETAILS_BYTES_MAX,
+        ..Operation::new(HandleOp::Name, handle)
+    };
+    if let Err(errno) = operation.send(shared, pid, unique | FILE_ID) {
+        files.take(unique);
+        files.reply(&error_reply(unique, errno));
+    }
+}
+
+/// If `path` is the caller's `fdinfo` of an object that may have more lines at home, returns its handle and the node's lines.
+fn candidate(shared: &Shared, (tid, pid): (Pid, Pid), path: &[u8]) -> Option<(u64, Vec<u8>)> {
+    let (process, number) = str::from_utf8(path)
+        .ok()?
+        .strip_prefix("/proc/")?
+        .split_once("/fdinfo/")?;
+    if !matches!(process, "self" | "thread-self") && process != pid.to_string() {
+        return None;
+    }
+
+    let DescriptorKind::Handle(handle) = descriptor_kind(tid, number.parse().ok()?)? else {
+        return None;
+    };
+    shared
+        .files
+        .handles
+        .get(handle)
+        .filter(|known| !known.lacks_details)?;
+    Some((handle, proc::bytes(&format!("{tid}/fdinfo/{number}")).ok()?))
+}
+
+impl PendingLink {
+    /// Returns the link's target, given the deputy's lines.
+    pub(super) fn finish(
+        &self,
+        shared: &Shared,
+        request: &PendingOperation,
+        details: Option<&[u8]>,
+    ) -> String {
+        let Some(details) = details else {
+            shared
+                .files
+                .handles
+                .change(request.handle, |known| known.lacks_details = true);
+            return self.target.clone();
+        };
+
+        let mut snapshots = lock(&shared.files.fdinfo.0);
+        let number = snapshots.last_key_value().map_or(1, |(last, _)| last + 1);
+        snapshots.insert(number, (request.pid, [&self.text, details].concat()));
+        if snapshots.len() > SNAPSHOTS_MAX {
+            snapshots.pop_first();
+        }
+        format!("/{HIDDEN_DIRECTORY}/{PREFIX}{number}")
+    }
+}
+
+/// Returns the snapshot, if any, that a request in the hidden directory concerns.
+pub(super) fn number_of(request: &Request<'_>) -> Option<u64> {
+    match (request.opcode, request.header.inode) {
+        (Opcode::Lookup, HIDDEN) => str::from_utf8(request.name().ok()?)
+            .ok()?
+            .strip_prefix(PREFIX)?
+            .parse()
+            .ok(),
+        (_, inode) => Some((inode & !HIDDEN) >> NUMBER_SHIFT).filter(|number| *number > 0),
+    }
+}
+
+pub(super) fn serve(shared: &Shared, request: &Request<'_>, number: u64) -> Result<Outcome, Errno> {
+    let (unique, inode) = (request.header.unique, request.header.inode);
+    let (snapshots, first) = (&shared.files.fdinfo.0, HIDDEN | number << NUMBER_SHIFT);
+    let attributes = |inode| match inode == first | FILE {
+        true => Attributes {
+            mode: libc::S_IFREG | 0o444,
+            links: 1,
+            ..directory(inode)
+        },
+        false => directory(inode),
+    };
+
+    Ok(Outcome::Reply(match request.opcode {
+        Opcode::Lookup => {
+            let (_, caller) = shared
+                .guests
+                .find_inner(request.header.pid)
+                .ok_or(Errno::ENOENT)?;
+            lock(snapshots)
+                .get(&number)
+                .filter(|(owner, _)| *owner == caller)
+                .ok_or(Errno::ENOENT)?;
+            let inode = match (inode, request.name()?) {
+                (HIDDEN, _) => first | TOP,
+                (_, b"fdinfo") => first | FDINFO,
+                _ => first | FILE,
+            };
+            let entry = EntryReply {
+                inode,
+                attributes: attributes(inode),
+                ..EntryReply::default()
+            };
+            data_reply(unique, &[entry.as_bytes()])
+        }
+        Opcode::GetAttributes => {
+            let reply = AttributesReply {
+                attributes: attributes(inode),
+                ..AttributesReply::default()
+            };
+            data_reply(unique, &[reply.as_bytes()])
+        }
+        Opcode::Statx => data_reply(unique, &[stand_in_statx(&attributes(inode)).as_bytes()]),
+        Opcode::Open => open_reply(unique, 0, false),
+        Opcode::Read => {
+            let (read, snapshots): (ReadRequest, _) = (request.record()?, lock(snapshots));
+            let (_, text) = snapshots.get(&number).ok_or(Errno::ESTALE)?;
+            let rest = text.get(read.offset as usize..).unwrap_or_default();
+            data_reply(unique, &[&rest[..rest.len().min(read.size as usize)]])
+        }
+        Opcode::Flush | Opcode::Release => error_reply(unique, Errno::SUCCESS),
+        Opcode::Ioctl => return Err(Errno::ENOTTY),
+        _ => return Err(Errno::EACCES),
+    }))
+}
