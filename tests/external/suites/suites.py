@@ -51,8 +51,9 @@ class Coreutils(Suite):
     programs = "cat cp dd du ginstall head ln ls mkfifo mv nohup readlink rm shred sort split stat stty tac tail tee touch truncate tty"
 
     SELECTED = re.compile(
-        r"(chmod|cp|dd|du|install|ln|ls|mkdir|mv|readlink|rm|rmdir|split|tail-2|touch)/"
-        r"|misc/(cat|close-stdout|env-signal|head-|mknod|nice|nohup|pwd|readlink|realpath|shred|sort-(compress$|cont|merge)"
+        r"(chmod|cp|dd|du|install|ln|ls|mkdir|mv|readlink|rm|rmdir|split|tail|tail-2|touch)/"
+        # Later releases have moved most of these from `misc` to a directory for each program.
+        r"|\w+/(cat|close-stdout|env-signal|head-|mknod|nice|nohup|pwd|readlink|realpath|shred|sort-(compress$|cont|merge)"
         r"|stat-|stty|tac-2|tee|timeout|truncate|tty|wc-|xattr)"
     )
     # These try to change files that the test has not created.
@@ -204,9 +205,9 @@ SUITES = [Coreutils, Tar, Make, Libuv, Cpython]
 SLOW = set(
     """
     coreutils/chmod/usage coreutils/cp/cp-mv-backup coreutils/dd/no-allocate coreutils/dd/stats coreutils/du/long-sloop
-    coreutils/du/threshold coreutils/ls/abmon-align coreutils/misc/sort-compress coreutils/misc/wc-parallel
+    coreutils/du/threshold coreutils/ls/abmon-align coreutils/*/sort-compress coreutils/*/wc-parallel
     coreutils/mv/part-symlink coreutils/split/l-chunk coreutils/split/line-bytes coreutils/split/suffix-auto-length
-    coreutils/tail-2/inotify-hash-abuse2 cpython tar/chtype tar/extrac20 tar/grow tar/incr02 tar/listed01 tar/sptrcreat
+    coreutils/*/inotify-hash-abuse2 cpython tar/chtype tar/extrac20 tar/grow tar/incr02 tar/listed01 tar/sptrcreat
     tar/sptrdiff00 tar/sptrdiff01 tar/update01
     """.split()
 )
