@@ -79,6 +79,7 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
         process.title = digest(&arguments);
         process.build_step = is_build_step.then_some(process.build_step.unwrap_or(pid));
     }
+    mount.facts.executed(pid, mount.files.home.is_privileged());
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments
 }

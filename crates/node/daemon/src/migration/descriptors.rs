@@ -23,10 +23,10 @@ use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::{self, empty_if_gone};
-use afield_mount::fs::{HANDLE, PROC, SPECIAL};
+use afield_mount::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
 use rustix::fs::FileType;
 
-use super::common::{MEMFD, descriptors_of, leaves_behind};
+use super::common::{MEMFD, descriptors_of, is_unlinked, leaves_behind};
 use crate::sandbox::mounts::OWN_DEVICES;
 
 /// A description of a migrating guest's descriptor table, from which another machine can recreate it.
@@ -107,7 +107,7 @@ pub fn describe_table(
                         handle.and_then(|handle| supervisor.mount.files.handles.export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }
-                _ if node & PROC != 0 => {
+                _ if node & (PROC | HIDDEN) != 0 => {
                     return Err(Refusal::temporary(format!(
                         "it has a file of the node's /proc open: {}",
                         name()
@@ -121,7 +121,7 @@ pub fn describe_table(
                     }
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
-                        if text.ends_with(b" (deleted)") {
+                        if is_unlinked(supervisor, (leader, number), &text)? {
                             return Err(refuse(rows::REMOVED_DIRECTORY, number, &text));
                         }
                         flags |= libc::O_DIRECTORY as u32;

@@ -33,6 +33,7 @@ pub mod contents;
 pub mod deferred;
 pub mod delivery;
 pub mod dev;
+mod expiry;
 pub mod handles;
 pub mod home;
 mod lanes;
@@ -144,6 +145,7 @@ pub struct Files {
     /// The part of the FUSE server that serves descriptors held open at home, such as sockets and inherited
     /// files.
     pub handles: handles::Handles,
+    fdinfo: handles::fdinfo::Snapshots,
     /// The proxy inodes for home's devices and FIFOs. Each looks like a regular file, because the node's
     /// kernel would open a real device or FIFO locally instead of asking the FUSE server.
     pub special: dev::SpecialFiles,
@@ -156,6 +158,7 @@ pub struct Files {
     delivery: Mutex<delivery::Delays>,
     delay_ended: Condvar,
     barrier: barrier::Barrier,
+    expiry: expiry::Expiry,
     revalidation: revalidate::Revalidation,
 }
 
@@ -177,8 +180,10 @@ impl Files {
             mount_points: mount_points::MountPoints::default(),
             grafts: grafts::Grafts::default(),
             mapped: mapped::MappingBarrier::default(),
+            expiry: expiry::Expiry::new(),
             contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
+            fdinfo: handles::fdinfo::Snapshots::default(),
             special: dev::SpecialFiles::default(),
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
