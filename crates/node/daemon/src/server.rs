@@ -70,10 +70,11 @@ impl Node for Server {
 
     fn start(
         &self,
-        spawn: Spawn,
+        mut spawn: Spawn,
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
+        crate::sandbox::clocks::to_offsets(&mut spawn);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
         // The spawner lives as long as the session.
@@ -324,8 +325,8 @@ impl Node for Server {
         Ok(())
     }
 
-    fn run(&self, pid: Pid) -> Result<(), SessionError> {
-        self.moves.step(pid, Step::Run);
+    fn run(&self, pid: Pid, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
+        self.moves.step(pid, Step::Run(answer));
         Ok(())
     }
 

@@ -263,7 +263,9 @@ pub fn complete_call(supervisor: &SupervisorState, mut call: Call, reply: &Reply
         (None, ReplyAction::Execute) if result >= 0 => Answer::Continue,
         (None, _) => Answer::Result(result),
     };
-    if let Err(error) = call.listener.answer(call.notification, answer) {
-        warn!("answering a call of {}: {error}", call.pid);
-    }
+    supervisor.tracer.after_holds(call.pid, move || {
+        if let Err(error) = call.listener.answer(call.notification, answer) {
+            warn!("answering a call of {}: {error}", call.pid);
+        }
+    });
 }

@@ -165,7 +165,7 @@ pub(crate) fn map(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> 
         let object = home_handle(supervisor, tid, number as u32).map(Backing::Object);
         let inode = || inode_of(&supervisor.mount, tid, &format!("fd/{}", number as u32)).map(Backing::Inode);
         let file = object.or_else(inode).unwrap_or(Backing::Unknown);
-        mapped::note(&supervisor.mount, call.pid, file);
+        mapped::note(&supervisor.mount, call.pid, file).map_err(|_| Errno::EAGAIN)?;
     }
     if let Some(verdict) = rendezvous::map_at_home(supervisor, call) {
         return verdict;

@@ -2,6 +2,7 @@
 //! guests.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,6 +39,8 @@ pub struct Handle {
     /// The pending requests to start guests, by pid. Each is answered once its guest has started or failed to
     /// start.
     pub(super) starting: Mutex<HashMap<Pid, StartWaiter>>,
+    /// The number of [`Order::Hold`] commands that the tracer has yet to execute.
+    pub(super) holds_queued: AtomicUsize,
 }
 
 impl Handle {
@@ -50,12 +53,26 @@ impl Handle {
             spares: Spares::default(),
             injections: Mutex::default(),
             starting: Mutex::default(),
+            holds_queued: AtomicUsize::new(0),
         }
     }
 
     /// Queues a command for the tracer.
     pub fn send(&self, order: Order) {
+        if matches!(order, Order::Hold { .. }) {
+            self.holds_queued.fetch_add(1, Ordering::SeqCst);
+        }
         self.orders.send(order);
+    }
+
+    /// Runs `answer`, which resumes guest `pid`, once the guests that home has stopped so far are held. The answer
+    /// may reveal such a stop.
+    pub fn after_holds(&self, pid: Pid, answer: impl FnOnce() + Send + 'static) {
+        // The tracer waits for an injected call.
+        match self.holds_queued.load(Ordering::SeqCst) == 0 || self.mount.guests.is_injected(pid) {
+            true => answer(),
+            false => self.send(Order::Do(Task(Box::new(move |_: &mut Tracer| answer())))),
+        }
     }
 
     /// Runs `work` on the thread that ptraces guests, and waits for the result.

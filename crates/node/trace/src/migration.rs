@@ -203,6 +203,14 @@ impl Migrations {
         }
     }
 
+    /// Kills the process that was created for guest `pid`, whose move to this node has been cancelled.
+    pub fn discard(&self, tracees: &mut Tracees, pid: Pid) {
+        let state = tracees.guest_mut(pid).map(|process| process.migration);
+        if matches!(state, Some(MigrationState::Arriving | MigrationState::Restoring)) {
+            tracees.kill(pid);
+        }
+    }
+
     /// Starts restoring a migrating guest from its checkpoint `image`. The target is the new process `pid`,
     /// which is stopped after `execve`.
     ///

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use afield_abi::syscalls::CLONE3_AT_HOME;
@@ -10,6 +11,7 @@ use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::{self, State, bit};
 use afield_image::NodePriorities;
 use afield_link::control::Statistics;
+use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::ptrace::{self, WaitEvent};
@@ -100,6 +102,7 @@ impl Tracer {
     pub fn run(mut self) {
         // A guest may be killed while calls are injected into it.
         ptrace::leave_exits_to_poll();
+        afield_linux::inject::defer_stops();
 
         loop {
             while let Some(event) = next_event() {
@@ -130,9 +133,16 @@ impl Tracer {
         }
     }
 
-    /// Starts running a guest that has migrated to this node.
-    pub fn run_here(&mut self, pid: Pid) {
+    /// Starts running a guest that has migrated to this node. If its process is gone, reports its exit and fails.
+    pub fn run_here(&mut self, pid: Pid) -> Result<(), Refusal> {
+        if self.tracees.process(pid).is_none() {
+            // No other signal ends a process in a ptrace stop.
+            log_send_error(self.mount.home.exit(pid, libc::SIGKILL, Default::default()));
+            return Err("it was killed on its new node".into());
+        }
+
         self.migrations.start(&mut self.tracees, &mut self.signals, pid);
+        Ok(())
     }
 
     /// Returns how long the tracer may sleep before it must look for changes that raise no event.
@@ -211,7 +221,10 @@ impl Tracer {
             Order::KeepCpu { pid } => tracees.release(pid, None, Keep::Cpu),
             Order::DieHere { pid } => self.crashes.decline(tracees, pid),
 
-            Order::Hold { pid } => tracees.set_held(pid, true),
+            Order::Hold { pid } => {
+                tracees.set_held(pid, true);
+                self.handle.holds_queued.fetch_sub(1, Ordering::SeqCst);
+            }
             Order::Release { pid } => tracees.set_held(pid, false),
             Order::Pause(why, pids) => tracees.pause(why, &pids),
             Order::Unpause(why) => tracees.unpause(why),

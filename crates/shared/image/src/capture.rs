@@ -213,7 +213,7 @@ pub(crate) fn abort_rseq(tid: Pid, registers: &mut Registers) -> Result<(), Erro
 }
 
 /// Returns the signals pending for a thread, or for its process.
-fn pending(tid: Pid, of_process: bool) -> Result<Vec<Signal>, Error> {
+pub(crate) fn pending(tid: Pid, of_process: bool) -> Result<Vec<Signal>, Error> {
     let infos = ptrace::pending(tid, of_process, SIGNALS_MAX).step("pending signals")?;
     if infos.len() > SIGNALS_MAX {
         return Err(Refusal::state(rows::MANY_PENDING_SIGNALS, ""));

@@ -159,6 +159,15 @@ impl Signal {
         self.0.first_chunk().copied().map_or(0, i32::from_ne_bytes)
     }
 
+    pub(crate) fn is_stop(&self) -> bool {
+        [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU].contains(&self.number())
+    }
+
+    /// Returns whether one is a stop signal and the other `SIGCONT`, so that the later discards the earlier.
+    pub(crate) fn opposes(&self, other: &Self) -> bool {
+        self.is_stop() && other.number() == libc::SIGCONT || other.is_stop() && self.number() == libc::SIGCONT
+    }
+
     /// Returns whether this is a synchronous fault, which recurs when the instruction is re-executed.
     pub(crate) fn is_fault(&self) -> bool {
         let faults = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE];
@@ -273,6 +282,15 @@ pub struct Wait {
 }
 
 impl Image {
+    /// Adds a signal that was sent to the process after its capture.
+    pub fn add_pending(&mut self, signal: Signal) {
+        let of_threads = self.threads.iter_mut().map(|thread| &mut thread.pending);
+        for pending in of_threads.chain([&mut self.pending]) {
+            pending.retain(|earlier| !signal.opposes(earlier));
+        }
+        self.pending.push(signal);
+    }
+
     /// Serializes the image.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ use afield_linux::memory::{self, PIECES_MAX, Span};
 use crate::image::Image;
 use crate::maps::{Content, Mapping, flags};
 use crate::memory_file::Reader;
+use crate::removed::end_of_file;
 use crate::sys::pagemap::{self, Filter};
 
 /// Bits of an entry of `/proc/PID/pagemap`.
@@ -74,6 +75,8 @@ pub(crate) enum PageSelection {
     /// Selects every page. This is needed for shared memory with no backing file, because another process may
     /// have written any of its pages.
     All,
+    /// Like `All`, but omits the part of a mapping that lies beyond the end of its memfd.
+    WithinFile,
     /// Selects every page that the process has ever written.
     Present,
     /// Selects all pages ever written, but only in mappings registered for dirty-page tracking.
@@ -164,7 +167,9 @@ pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
     let wanted = image.mappings.iter().rev().filter_map(|mapping| {
         let all = is_memory(mapping) && !is_also_shared(mapping) || mapping.flags & flags::COPIED != 0;
         let travels = (mapping.is_private() || all) && mapping.flags & flags::DROPPABLE == 0;
-        let selection = if all {
+        let selection = if all && is_memory(mapping) && mapping.guards.is_empty() {
+            PageSelection::WithinFile
+        } else if all {
             PageSelection::All
         } else {
             PageSelection::Present
@@ -261,6 +266,11 @@ impl Pages {
         let end = match wanted.selection {
             PageSelection::All => {
                 found.push(wanted.span);
+                wanted.span.end
+            }
+            PageSelection::WithinFile => {
+                let end = end_of_file(&File::open(format!("/proc/{}/mem", self.tid))?, wanted.span)?;
+                found.extend((end > wanted.span.start).then_some(Span { end, ..wanted.span }));
                 wanted.span.end
             }
             _ => scan(&self.pagemap, wanted, &mut found)?,
@@ -368,7 +378,7 @@ fn is_zero(page: &[u8]) -> bool {
 fn scan(pagemap: &File, range: ScanRange, found: &mut Vec<Span>) -> io::Result<u64> {
     let ScanRange { span, selection, .. } = range;
     let (flags, all) = match selection {
-        PageSelection::All | PageSelection::Present => (0, 0),
+        PageSelection::All | PageSelection::WithinFile | PageSelection::Present => (0, 0),
         PageSelection::Tracked => (0, pagemap::TRACKED),
         // The kernel skips mappings that it cannot write-protect.
         PageSelection::Written => (pagemap::PROTECT, pagemap::WRITTEN),

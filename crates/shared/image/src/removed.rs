@@ -84,16 +84,17 @@ fn find_writer(file: &MappedFile) -> std::io::Result<bool> {
 
 /// Finds the address at which a mapped file ends, rounded up to a page boundary. Returns `span.end` if the
 /// file covers the whole mapping `span`.
-fn end_of_file(memory: &File, span: Span) -> u64 {
+pub(crate) fn end_of_file(memory: &File, span: Span) -> std::io::Result<u64> {
     let (mut low, mut high) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
     while low < high {
         let middle = low.midpoint(high);
         match memory.read_exact_at(&mut [0], middle * PAGE_BYTES) {
             Ok(()) => low = middle + 1,
-            Err(_) => high = middle,
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => high = middle,
+            Err(error) => return Err(error),
         }
     }
-    low * PAGE_BYTES
+    Ok(low * PAGE_BYTES)
 }
 
 impl Image {
@@ -166,7 +167,7 @@ impl Image {
 
     fn push_copy(&mut self, tid: Pid, mapping: Mapping, path: &str) -> Result<(), Error> {
         let memory = File::open(format!("/proc/{tid}/mem")).step(STEP)?;
-        let end = end_of_file(&memory, mapping.span);
+        let end = end_of_file(&memory, mapping.span).step(STEP)?;
 
         // The gaps between a library's segments may lie beyond its end. Elsewhere this could also be an I/O error.
         if end < mapping.span.end && mapping.protection != 0 || !mapping.guards.is_empty() {

@@ -52,6 +52,12 @@ impl Tracking {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
+    /// Like [`begin`](Self::begin), with the method of injection for which `process` was stopped.
+    pub fn begin_captured(process: &StoppedProcess, image: &Image) -> Result<Self, Error> {
+        let leader = process.threads.first().ok_or(Error::Malformed("no thread"))?;
+        Self::begin_with(leader.outer, image.mappings.clone(), process.injection)
+    }
+
     /// Starts tracking which pages a stopped process writes once it resumes. To keep the stop short, this
     /// does not capture the process's full state.
     pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {

@@ -211,9 +211,11 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn complete(&self, pid: Pid) -> Result<(), String>;
-    /// Finishes a move: the guest now belongs to this node and starts running.
-    #[maybe]
-    fn run(&self, pid: Pid);
+    /// Finishes a move: the guest now belongs to this node and starts running. If its process has been killed,
+    /// the node reports that as the guest's [exit](Home::exit), and the call fails.
+    #[at_most_once(timeout = "30s")]
+    #[later]
+    fn run(&self, pid: Pid) -> Result<(), String>;
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
     /// `names` is listed too.
     #[at_least_once(timeout = "5s")]

@@ -572,6 +572,15 @@ impl Writer {
         }
     }
 
+    /// Waits up to `timeout` until a frame of `length` bytes can be written without blocking, and returns whether
+    /// it can. The space is not reserved. A socketpair always counts as ready.
+    pub fn await_capacity(&self, length: usize, timeout: Duration) -> bool {
+        match &*self.shared.socket {
+            Socket::Carried(carrier) => carrier.await_capacity(length, timeout),
+            Socket::Unix(_) => true,
+        }
+    }
+
     /// Returns the link's connection state and statistics; `None` for a socketpair.
     pub fn status(&self) -> Option<Status> {
         match &*self.shared.socket {

@@ -260,7 +260,7 @@ pub struct Spawn {
     /// True if the process has no children and does not adopt orphans.
     pub childless: bool,
     /// Minimum values of the guest's `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, in nanoseconds, so that they do
-    /// not go backwards on the node. Set by home's agent daemon.
+    /// not go backwards on the node. Set by the agent. On receipt, the node converts them to time namespace offsets.
     pub clocks_ns: [i64; 2],
     /// The process's CPU affinity at home; empty if it is unrestricted. Set by the agent.
     pub cpus: Vec<u16>,

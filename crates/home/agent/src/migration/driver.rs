@@ -8,6 +8,7 @@
 //! finish each step before the next step begins, because one member may need shared memory that is restored
 //! with another. The first member's commit makes the whole group's migration irreversible.
 
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -27,6 +28,8 @@ use tracing::debug;
 
 use super::group::{self, blame};
 use super::in_progress::{ActiveMigrations, MigrationGuard};
+use super::node::Start;
+use super::waiting::Check;
 use super::{MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::session::event_log;
@@ -86,7 +89,8 @@ pub(super) trait Source {
     fn resume(&mut self);
 }
 
-/// The machine that processes migrate to. The methods are listed in the order in which they are called.
+/// The machine that processes migrate to. The methods are listed in the order in which they are called. Those
+/// that wait for another machine give up when their [`Check`] fails.
 pub(super) trait Target {
     fn name(&self) -> &str;
     fn cpu(&self) -> Cpu;
@@ -94,18 +98,24 @@ pub(super) trait Target {
         true
     }
     /// Prepares to receive the pre-copied memory of a process that is still running at the source.
-    fn prepare(&mut self, snapshot: Snapshot) -> Result<(), MoveError>;
+    fn prepare(&mut self, snapshot: Snapshot, check: &Check<'_>) -> Result<(), MoveError>;
     /// Prepares to receive the remaining memory of a process that is now stopped at the source.
-    fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure>;
+    fn create(
+        &mut self,
+        deputy: &Arc<DeputyEntry>,
+        snapshot: Snapshot,
+        check: &Check<'_>,
+    ) -> Result<(), Failure>;
     /// Stores memory of the migrating process `pid` on the target machine. `read` supplies it in chunks.
     fn write(
         &mut self,
         pid: Pid,
+        check: &Check<'_>,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
     ) -> Result<(), MoveError>;
     /// Finishes preparing the migrating process `pid` on the target machine. Called after the process's
     /// memory has been copied, while a failure can still be rolled back.
-    fn complete(&mut self, pid: Pid) -> Result<(), Refusal>;
+    fn complete(&mut self, pid: Pid, check: &Check<'_>) -> Result<(), Refusal>;
     /// Makes the target machine's final check before a migration becomes irreversible. After an error, all
     /// processes stay on the source machine.
     fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), MoveError> {
@@ -117,7 +127,7 @@ pub(super) trait Target {
         Ok(())
     }
     /// Resumes the migrated processes on the target machine.
-    fn run(&mut self, pids: &[Pid]);
+    fn run(&mut self, pids: &[Pid]) -> Vec<Start>;
     /// Logs a completed migration, and adds details about the target machine to the migration report.
     fn record(&mut self, _pid: Pid, _: &mut Moved) {}
     /// Called when the migration has failed and will not be retried, before the processes resume at the
@@ -185,6 +195,8 @@ pub(super) struct Driver<'a, 'b> {
     pub(super) retry_policy: RetryPolicy,
     pub(super) watcher: &'a mut Watcher<'b>,
     pub(super) movers: &'a ActiveMigrations,
+    /// The processes that the target has yet to report as running.
+    pub(super) starts: Vec<Start>,
 }
 
 impl<'a> Driver<'a, '_> {
@@ -204,6 +216,18 @@ impl<'a> Driver<'a, '_> {
             undo(source, target);
             refusal
         })
+    }
+
+    /// Waits until the processes of a successful [`run`](Self::run) are running. They may already need their next move, so
+    /// the caller should first end its reservation.
+    pub(super) fn await_starts(self) -> Result<(), Refusal> {
+        self.starts.into_iter().try_for_each(Start::wait)
+    }
+
+    /// Runs a step with a check that repeats `progress` to the watcher, which can thereby cancel it.
+    fn watched<T>(&mut self, progress: impl Fn() -> Progress, step: impl FnOnce(&Check<'_>) -> T) -> T {
+        let watcher = RefCell::new(&mut *self.watcher);
+        step(&|| watcher.borrow_mut()(progress()))
     }
 
     fn drive(
@@ -284,38 +308,51 @@ impl<'a> Driver<'a, '_> {
         let prepared = match source.track(self.pid) {
             Ok((snapshot, pause)) => match self.check(&snapshot, target) {
                 Err(refusal) if !refusal.is_temporary => return Err(refusal),
-                _ => target.prepare(snapshot).map(|()| pause),
+                _ => self
+                    .watched(|| Progress::Precopy(0), |check| target.prepare(snapshot, check))
+                    .map(|()| pause),
             },
             Err(refusal) if refusal.is_temporary => return Err(refusal),
             Err(refusal) => Err(refusal.into()),
         };
-        match prepared {
-            Ok(pause) => {
-                let (mut total, mut rounds, mut next) =
-                    (Precopy::default(), PrecopyRounds::default(), Some(pause));
-                while let Some(pause) = next.take() {
-                    let begun = Instant::now();
-                    let bytes = self.copy(source, target, self.pid, |count| {
-                        Progress::Precopy(total.bytes + count)
-                    })?;
-                    debug!(
-                        "pre-copied {bytes} bytes of process {} after a pause of {pause:?}",
-                        self.pid
-                    );
-                    total.bytes += bytes;
-                    total.pause += pause;
-                    if let Some(helpful) = rounds.record(bytes, begun.elapsed(), pause) {
-                        next = source.next_round(self.pid, helpful)?;
-                    }
-                }
-                Ok(Some(total))
-            }
+
+        // The process may invalidate the copy at any time, for example with `execve`.
+        match prepared.and_then(|pause| self.copy_rounds(source, target, pause)) {
+            Ok(total) => Ok(Some(total)),
+            Err(error @ (MoveError::Cancelled | MoveError::Link { .. })) => Err(error.into()),
             Err(why) => {
                 debug!("process {} is not pre-copied: {why}", self.pid);
                 undo(source, target);
                 Ok(None)
             }
         }
+    }
+
+    /// Copies the memory of the running process for as long as that helps. Its tracking has cost a `pause`.
+    fn copy_rounds(
+        &mut self,
+        source: &mut impl Source,
+        target: &mut impl Target,
+        pause: Duration,
+    ) -> Result<Precopy, MoveError> {
+        let (mut total, mut rounds, mut next) = (Precopy::default(), PrecopyRounds::default(), Some(pause));
+        while let Some(pause) = next.take() {
+            let begun = Instant::now();
+            let bytes = self.copy(source, target, self.pid, |count| {
+                Progress::Precopy(total.bytes + count)
+            })?;
+            debug!(
+                "pre-copied {bytes} bytes of process {} after a pause of {pause:?}",
+                self.pid
+            );
+
+            total.bytes += bytes;
+            total.pause += pause;
+            if let Some(helpful) = rounds.record(bytes, begun.elapsed(), pause) {
+                next = source.next_round(self.pid, helpful)?;
+            }
+        }
+        Ok(total)
     }
 
     /// Checks the conditions common to all migrations: the process's root directory, its System V IPC use,
@@ -359,7 +396,10 @@ impl<'a> Driver<'a, '_> {
         let mut members = Members::new();
         for (deputy, snapshot) in snapshots {
             source.hand_over(deputy.pid)?;
-            match target.create(&deputy, snapshot) {
+            match self.watched(
+                || Progress::Making,
+                |check| target.create(&deputy, snapshot, check),
+            ) {
                 Err(failure) if deputy.pid != self.pid => {
                     return Err(blame(self.pid, deputy.pid, failure).into());
                 }
@@ -378,8 +418,7 @@ impl<'a> Driver<'a, '_> {
         }
 
         for &pid in order {
-            target
-                .complete(pid)
+            self.watched(|| Progress::Copying(total), |check| target.complete(pid, check))
                 .map_err(|refusal| blame(self.pid, pid, refusal))?;
         }
 
@@ -396,23 +435,27 @@ impl<'a> Driver<'a, '_> {
         pid: Pid,
         progress: impl Fn(u64) -> Progress,
     ) -> Result<u64, MoveError> {
-        let (mut bytes, mut report_at) = (0, Instant::now());
-        target.write(pid, |sink| {
-            source.read(pid, &mut |piece| {
-                bytes += piece.len() as u64;
-                sink(piece)?;
-                if Instant::now() < report_at {
-                    return Ok(());
-                }
-                report_at = Instant::now() + PROGRESS_INTERVAL;
-                (self.watcher)(progress(bytes))
+        let (bytes, mut report_at) = (Cell::new(0), Instant::now());
+        let copy = |check: &Check<'_>| {
+            target.write(pid, check, |sink| {
+                source.read(pid, &mut |piece| {
+                    bytes.set(bytes.get() + piece.len() as u64);
+                    sink(piece)?;
+                    if Instant::now() < report_at {
+                        return Ok(());
+                    }
+                    report_at = Instant::now() + PROGRESS_INTERVAL;
+                    check()
+                })
             })
-        })?;
-        Ok(bytes)
+        };
+
+        self.watched(|| progress(bytes.get()), copy)?;
+        Ok(bytes.get())
     }
 
     fn commit(
-        &self,
+        &mut self,
         source: &mut impl Source,
         target: &mut impl Target,
         members: &Members,
@@ -430,7 +473,7 @@ impl<'a> Driver<'a, '_> {
             }
         }
 
-        target.run(&arrived);
+        self.starts = target.run(&arrived);
         match lost.is_empty() {
             true => Ok(()),
             false => Err(lost.join("; ").into()),

@@ -7,11 +7,10 @@ use std::collections::VecDeque;
 
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::migration::CHUNKS_IN_FLIGHT_MAX;
-use afield_link::stream::Writer;
+use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX};
 use afield_linux::Pid;
-use afield_rpc::endpoint::{Pending, Remote};
 
+use super::waiting::{Answer, Waiter};
 use super::{MoveError, flatten_reply};
 use crate::session::Session;
 use crate::session::sent_pages::PageSender;
@@ -19,10 +18,6 @@ use crate::session::sent_pages::PageSender;
 /// Number of frames of a migrating process's memory that home sends to a node before asking for an
 /// acknowledgement.
 const GROUP: usize = 8;
-
-/// A pending RPC in the transfer of a migrating process's memory. It asks a node either to send a chunk or to
-/// acknowledge received chunks. Home waits for these RPCs to limit the data in flight.
-type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.
 pub(super) struct MemoryReader<'a> {
@@ -82,6 +77,7 @@ impl Drop for MemoryReader<'_> {
 
 /// Writes a migrating guest's memory to its target node.
 pub(super) struct MemoryWriter<'a> {
+    waiter: Waiter<'a>,
     session: &'a Session,
     pid: Pid,
     /// Number of frames sent to the node since home last asked it for an acknowledgement.
@@ -92,9 +88,10 @@ pub(super) struct MemoryWriter<'a> {
 }
 
 impl<'a> MemoryWriter<'a> {
-    pub(super) fn new(session: &'a Session, pid: Pid) -> Self {
+    pub(super) fn new(waiter: Waiter<'a>, pid: Pid) -> Self {
         Self {
-            session,
+            waiter,
+            session: waiter.session,
             pid,
             unacknowledged: 0,
             store: None,
@@ -105,14 +102,18 @@ impl<'a> MemoryWriter<'a> {
     /// Sends a memory chunk, blocking if too many are in flight.
     pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), MoveError> {
         let (writer, id) = (&self.session.writer, self.pid.into());
-        let sent = match &mut self.store {
-            Some(store) => store.send(writer, id, piece),
-            None => writer
-                .write_frame(Kind::Memory, id, &[piece])
-                .map(|()| true)
-                .map_err(Into::into),
+        let await_capacity = || self.waiter.capacity(FRAME_BYTES_MAX);
+        let is_sent = match &mut self.store {
+            Some(store) => store.send(writer, id, piece, await_capacity)?,
+            None => {
+                await_capacity()?;
+                let sent = writer.write_frame(Kind::Memory, id, &[piece]);
+                sent.map_err(|error| MoveError::link(&self.session.name, error))?;
+                true
+            }
         };
-        self.unacknowledged += usize::from(sent.map_err(|error| MoveError::link(&self.session.name, error))?);
+
+        self.unacknowledged += usize::from(is_sent);
         if self.unacknowledged == GROUP {
             self.request_ack()?;
         }
@@ -120,7 +121,7 @@ impl<'a> MemoryWriter<'a> {
         if self.pending.len() == CHUNKS_IN_FLIGHT_MAX / GROUP
             && let Some(first) = self.pending.pop_front()
         {
-            flatten_reply(&self.session.name, first.wait())?;
+            self.waiter.reply(Ok(first))?;
         }
         Ok(())
     }
@@ -136,13 +137,14 @@ impl<'a> MemoryWriter<'a> {
     /// Waits until the node has written all chunks into the guest's memory.
     pub(super) fn finish(&mut self) -> Result<(), MoveError> {
         if let Some(store) = &mut self.store {
+            self.waiter.capacity(FRAME_BYTES_MAX)?;
             let sent = store.flush(&self.session.writer, self.pid.into());
             sent.map_err(|error| MoveError::link(&self.session.name, error))?;
         }
 
         self.request_ack()?;
         for answer in self.pending.drain(..) {
-            flatten_reply(&self.session.name, answer.wait())?;
+            self.waiter.reply(Ok(answer))?;
         }
         Ok(())
     }

@@ -31,6 +31,7 @@ pub(crate) mod return_supervisor;
 pub(crate) mod stopped;
 pub(crate) mod swap;
 pub(crate) mod vacate;
+mod waiting;
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -64,8 +65,8 @@ use self::return_supervisor::ReturnSupervisor;
 use crate::connect::Connections;
 use crate::process::job::Job;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
-use crate::session::Session;
 use crate::session::table::Sessions;
+use crate::session::{Session, reachability};
 use crate::stats::returned::Returned;
 pub(super) use error::MoveError;
 use error::UnusableFile;
@@ -246,6 +247,7 @@ impl Migrator {
             retry_policy,
             watcher,
             movers: &self.movers,
+            starts: Vec::new(),
         };
         loop {
             // A call cannot do without its move, so it waits for another one to end.
@@ -279,6 +281,7 @@ impl Migrator {
             match result {
                 Ok(moved) => {
                     self.frozen.moved(pid);
+                    driver.await_starts()?;
                     return Ok(moved);
                 }
                 Err(refusal) => driver.retry_policy.wait(refusal, driver.watcher)?,
@@ -312,6 +315,10 @@ impl Migrator {
                 None,
             )
             .map_err(MoveError::from)?;
+        if purpose == Purpose::Balancing && reachability::is_unreachable(&session) {
+            return Err(MoveError::Silent(session.name.clone()).into());
+        }
+
         let mut target = Node::new(&session);
         let supervisor = self.supervisors.above(pid);
         if purpose == Purpose::Balancing || supervisor.is_some() {

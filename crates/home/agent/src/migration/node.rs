@@ -7,16 +7,18 @@ use std::sync::Arc;
 use afield_abi::state::process::EXITED_DIRECTORY;
 use afield_home_sys::proc::Status;
 use afield_image::Privileges;
-use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::migration::{FRAME_BYTES_MAX, MovedGuest, Refusal};
 use afield_link::wire::plain_error;
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid};
+use afield_rpc::CallError;
 use rustix::fs::{CWD, Mode, OFlags};
 
+use super::MoveError;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::memory::MemoryWriter;
 use super::removed::path_for;
-use super::{MoveError, flatten_reply};
+use super::waiting::{Answer, Check, Waiter};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -26,6 +28,8 @@ pub(super) struct Node<'a> {
     /// resumed.
     copies: Vec<Pid>,
     store_bytes: Option<u64>,
+    /// Whether the process still runs at the source, so that an outage of the node does it no harm.
+    is_precopying: bool,
     /// The Python module of the processes' spread job.
     pub(super) python_module: Option<Vec<u8>>,
 }
@@ -36,7 +40,16 @@ impl<'a> Node<'a> {
             session,
             copies: Vec::new(),
             store_bytes: None,
+            is_precopying: false,
             python_module: None,
+        }
+    }
+
+    fn waiter<'b>(&'b self, check: &'b Check<'b>) -> Waiter<'b> {
+        Waiter {
+            session: self.session,
+            check,
+            outlasts_outages: self.is_precopying,
         }
     }
 
@@ -83,23 +96,31 @@ impl Target for Node<'_> {
         self.session.welcome.cpu
     }
 
-    fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot) -> Result<(), MoveError> {
+    fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot, check: &Check<'_>) -> Result<(), MoveError> {
         if self.fill_in(&mut guest)?.is_some() {
             return Err(MoveError::NoWorkingDirectory);
         }
         self.copies.push(guest.spawn.pid);
-        flatten_reply(self.name(), self.session.node.prepare(guest))
+        self.is_precopying = true;
+        self.waiter(check).reply(self.session.node.begin_prepare(guest))
     }
 
     fn create(
         &mut self,
         deputy: &Arc<DeputyEntry>,
         Snapshot { mut guest, .. }: Snapshot,
+        check: &Check<'_>,
     ) -> Result<(), Failure> {
+        self.is_precopying = false;
+        self.waiter(check).capacity(guest.image.len() + FRAME_BYTES_MAX)?;
+
         let (session, directory) = (self.session, self.fill_in(&mut guest)?);
         if self.copies.contains(&deputy.pid) {
             return match directory {
-                None => flatten_reply(&session.name, session.node.renew(guest)).map_err(Failure::Changed),
+                None => match self.waiter(check).reply(session.node.begin_renew(guest)) {
+                    Err(error @ MoveError::RefusedByNode(_)) => Err(Failure::Changed(error)),
+                    renewed => Ok(renewed?),
+                },
                 Some(_) => Err(Failure::Changed(MoveError::NoWorkingDirectory)),
             };
         }
@@ -118,15 +139,16 @@ impl Target for Node<'_> {
                 })
             })?;
         }
-        Ok(flatten_reply(&session.name, session.node.arrive(guest))?)
+        Ok(self.waiter(check).reply(session.node.begin_arrive(guest))?)
     }
 
     fn write(
         &mut self,
         pid: Pid,
+        check: &Check<'_>,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
     ) -> Result<(), MoveError> {
-        let mut places = MemoryWriter::new(self.session, pid);
+        let mut places = MemoryWriter::new(self.waiter(check), pid);
         places.store = self
             .store_bytes
             .map(|bytes| self.session.sent_pages.sender(bytes));
@@ -134,16 +156,21 @@ impl Target for Node<'_> {
         places.finish()
     }
 
-    fn complete(&mut self, pid: Pid) -> Result<(), Refusal> {
-        Ok(flatten_reply(self.name(), self.session.node.complete(pid))?)
+    fn complete(&mut self, pid: Pid, check: &Check<'_>) -> Result<(), Refusal> {
+        Ok(self.waiter(check).reply(self.session.node.begin_complete(pid))?)
     }
 
-    fn run(&mut self, pids: &[Pid]) {
+    fn run(&mut self, pids: &[Pid]) -> Vec<Start> {
         self.copies.retain(|pid| !pids.contains(pid));
-        for &pid in pids {
+        let start = |&pid: &Pid| {
             adopt_privileges(self.session, pid);
-            self.session.end_on_error(self.session.node.run(pid));
-        }
+            Start {
+                session: Arc::clone(self.session),
+                pid,
+                answer: self.session.node.begin_run(pid),
+            }
+        };
+        pids.iter().map(start).collect()
     }
 
     fn discard(&mut self) {
@@ -151,6 +178,33 @@ impl Target for Node<'_> {
             self.session.files.names.starts.end_start(pid);
             self.session.end_on_error(self.session.node.kill(pid));
         }
+    }
+}
+
+/// The outstanding request to run a process whose move has been committed.
+pub(super) struct Start {
+    session: Arc<Session>,
+    pid: Pid,
+    answer: Result<Answer<()>, CallError>,
+}
+
+impl Start {
+    /// Fails if the node reports that the process is lost.
+    pub(super) fn wait(self) -> Result<(), Refusal> {
+        let waiter = Waiter {
+            session: &self.session,
+            check: &|| Ok(()),
+            outlasts_outages: false,
+        };
+        match waiter.reply(self.answer) {
+            Ok(()) => {}
+            Err(MoveError::RefusedByNode(why)) => {
+                return Err(format!("process {} is lost: {why}", self.pid).into());
+            }
+            // It is that node's guest now, and its session handles the outage.
+            Err(error) => tracing::debug!("the start of process {} is not acknowledged: {error}", self.pid),
+        }
+        Ok(())
     }
 }
 

@@ -19,6 +19,7 @@ use super::guest::deputy::Migration;
 use super::memory::MemoryWriter;
 use super::native::process::refuse_foreign;
 use super::refuges::{Refuges, spare_bytes};
+use super::waiting::Waiter;
 use super::{Migrator, MoveError, RetryPolicy, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 
@@ -88,7 +89,12 @@ pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Optio
         return Ok(None);
     };
 
-    let mut writer = MemoryWriter::new(&session, pid);
+    let waiter = Waiter {
+        session: &session,
+        check: &|| Ok(()),
+        outlasts_outages: true,
+    };
+    let mut writer = MemoryWriter::new(waiter, pid);
     file.read(&mut |chunk| writer.put(chunk))?;
     writer.finish()?;
     lock(&deputy.status).mobility.swap.file = None;

@@ -412,6 +412,13 @@ pub enum SendError {
     Flood,
 }
 
+/// Returns the tracer of process `pid`, unless that is the agent.
+pub(crate) fn foreign_tracer(pid: Pid) -> Option<Pid> {
+    let tracer: Pid = Status::of(pid).ok()?.number("TracerPid")?;
+    (tracer != Pid::NONE && !std::path::Path::new(&format!("/proc/self/task/{tracer}")).exists())
+        .then_some(tracer)
+}
+
 /// Returns the mask of signals pending for a process or its main thread, or `None` if it is stopped or gone.
 pub(crate) fn pending_signals(pid: Pid) -> Option<u64> {
     let status = Status::of(pid).ok()?;

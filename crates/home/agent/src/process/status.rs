@@ -149,6 +149,8 @@ pub struct JobControl {
     /// The deputy is stopped, but runs under ptrace to take part in a migration.
     is_traced: bool,
     pub runner: Option<Runner>,
+    /// The guest has sent `SIGSTOP`, so its waits may report a stop that no poll has found yet.
+    pub has_sent_stop: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -341,6 +343,9 @@ impl Accounting {
     }
 }
 
+/// The contents and the descriptor of [`FromDeputy::Prepared`], for the thread that moves the guest home.
+type Prepared = (Result<Box<afield_image::Credentials>, String>, Option<OwnedFd>);
+
 /// A guest's current and past moves.
 #[derive(Debug, Default)]
 pub struct Mobility {
@@ -354,6 +359,7 @@ pub struct Mobility {
     pub needs_cpu: Option<u64>,
     /// Set while the guest is stopped for a move.
     pub buffered: Option<Vec<FromDeputy>>,
+    pub prepared: Option<Prepared>,
     pub swap: SwapState,
     /// The number of moves, and the most recent ones, oldest first.
     pub history: (u32, Vec<Moved>),

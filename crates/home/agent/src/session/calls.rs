@@ -91,6 +91,9 @@ pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), Ses
     if number == nr::RT_SIGACTION {
         deputy.job_record.set_reports_stops(false);
     }
+    if matches!(number, nr::KILL | nr::PIDFD_SEND_SIGNAL) && second as i32 == libc::SIGSTOP {
+        lock(&deputy.status).stop.has_sent_stop = true;
+    }
     if number == nr::INOTIFY_ADD_WATCH {
         session.files.cache.watch(header.arguments[2].get() as u32);
     }

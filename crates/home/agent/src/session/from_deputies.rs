@@ -9,7 +9,7 @@ use afield_jobs::THAWING_SIGNALS;
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire;
 use afield_linux::{Errno, Pid};
-use afield_proto::channel::{ChannelError, Received};
+use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_proto::trips::Operation;
 use afield_streams::table::canonical;
@@ -18,6 +18,7 @@ use super::calls::changes_rights;
 use super::events::Event;
 use super::{
     Outstanding, Session, SessionError, exits, group_signals, lost_writes, record_locks, shared, spares,
+    stops,
 };
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::check_child;
@@ -32,9 +33,8 @@ pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
     }
 
     deputy.has_reported.store(true, Ordering::Relaxed);
-    let received = match incoming.receive(deputy.channel(), false) {
+    let received = match receive(deputy, &mut incoming) {
         Ok(received) => received,
-        Err(ChannelError::Io(_)) => Received::End,
         Err(error) => return drop_deputy(session, deputy, &error),
     };
     if received == Received::End {
@@ -48,30 +48,47 @@ pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
     }
 
     loop {
-        let frame = match incoming.next_frame() {
-            Ok(Some(frame)) => frame,
+        match handle_next(session, deputy, &mut incoming) {
+            Ok(Some(handled)) => handled?,
             Ok(None) => return Ok(()),
             Err(error) => return drop_deputy(session, deputy, &error),
-        };
-        match frame.kind {
-            Kind::CallReply | Kind::HandleReply => pass_reply(session, deputy, &frame)?,
-            Kind::Control => {
-                let message: FromDeputy = match wire::decode(&frame.payload) {
-                    Ok(message) => message,
-                    Err(error) => return drop_deputy(session, deputy, &error.into()),
-                };
-                let descriptor = match message.has_descriptor() {
-                    true => match incoming.try_take_descriptor() {
-                        Ok(descriptor) => descriptor,
-                        Err(error) => return drop_deputy(session, deputy, &error),
-                    },
-                    false => None,
-                };
-                handle_message(session, deputy, frame.id, message, descriptor)?;
-            }
-            kind => tracing::warn!(pid = %deputy.pid, ?kind, "unexpected frame from a deputy"),
         }
     }
+}
+
+/// Reads what a deputy has sent, without blocking.
+pub(crate) fn receive(deputy: &DeputyEntry, incoming: &mut Incoming) -> Result<Received, ChannelError> {
+    match incoming.receive(deputy.channel(), false) {
+        Err(ChannelError::Io(_)) => Ok(Received::End),
+        received => received,
+    }
+}
+
+/// Handles the next received frame, if there is one. The outer error is the deputy's, and the inner one the session's.
+pub(crate) fn handle_next(
+    session: &Arc<Session>,
+    deputy: &Arc<DeputyEntry>,
+    incoming: &mut Incoming,
+) -> Result<Option<Result<(), SessionError>>, ChannelError> {
+    let Some(frame) = incoming.next_frame()? else {
+        return Ok(None);
+    };
+
+    Ok(Some(match frame.kind {
+        Kind::CallReply | Kind::HandleReply => pass_reply(session, deputy, &frame),
+        Kind::Control => {
+            let message: FromDeputy = wire::decode(&frame.payload)?;
+            let descriptor = match message.has_descriptor() {
+                true => incoming.try_take_descriptor()?,
+                false => None,
+            };
+            handle_message(session, deputy, frame.id, message, descriptor)
+        }
+        kind => {
+            tracing::warn!(pid = %deputy.pid, ?kind, "unexpected frame from a deputy");
+            Ok(())
+        }
+    }))
 }
 
 /// Drops a deputy that sent invalid data, which indicates tampering.
@@ -111,6 +128,10 @@ fn pass_reply(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Re
     }
     if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
         session.streams.recheck_outputs(deputy.pid);
+    }
+    if matches!(operation, Operation::Call(nr::WAIT4 | nr::WAITID)) && lock(&deputy.status).stop.has_sent_stop
+    {
+        stops::examine_children(session, deputy.pid)?;
     }
 
     session.pending.remove(frame.id);
@@ -207,8 +228,7 @@ pub(crate) fn handle_message(
             lock(&deputy.status).usage.child_reaped(pid);
             session.guests.exiting.reaped(pid);
         }
-        // The thread that migrates the guest home reads this reply itself.
-        FromDeputy::Prepared(_) => {}
+        FromDeputy::Prepared(answer) => lock(&deputy.status).mobility.prepared = Some((answer, descriptor)),
         FromDeputy::Notice(text) => session.notices.notice_once(pid, text)?,
         FromDeputy::Log(text) => tracing::warn!(%pid, "{text}"),
     }

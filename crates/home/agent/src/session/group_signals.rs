@@ -10,7 +10,7 @@ use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 
-use super::{Session, SessionError, reachability};
+use super::{Session, SessionError, reachability, stops};
 use crate::process::deputies::{DeputyEntry, pending_signals};
 
 /// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
@@ -33,6 +33,9 @@ pub(crate) fn forward(
     let (signal, code) = (word(0), word(8));
     if reachability::handle_signal_if_unreachable(session, deputy, signal)? {
         return Ok(());
+    }
+    if (signal, code) == (libc::SIGCHLD, libc::CLD_STOPPED) {
+        stops::examine_children(session, deputy.pid)?;
     }
     if !FATAL.contains(&signal) {
         return Ok(session.node.signal(deputy.pid, info)?);

@@ -235,7 +235,12 @@ pub(crate) fn closed(session: &Session, pid: Pid, target: Target) {
 
 /// Ends the job if guest `pid` exits without having received an error.
 pub(crate) fn exiting(session: &Session, pid: Pid) {
-    await_writebacks(session, pid);
+    if !await_writebacks(session, pid) {
+        let text = format!(
+            "process {pid} has exited, but its job's stores to a mapped file are still being written"
+        );
+        session.end_on_error(session.notices.notice_once(pid, text));
+    }
     if let Some(text) = session.guests.lost_writes.undelivered(pid) {
         end_job(session, pid, &text);
     }
@@ -251,7 +256,9 @@ pub(crate) fn expect_writeback(session: &Session, job: Pid, id: u64) {
 }
 
 /// Waits until the deputies of a guest's job have written back its mapped pages, or reported that they cannot.
-pub(crate) fn await_writebacks(session: &Session, pid: Pid) {
+/// Returns `false` if that takes too long.
+#[must_use]
+pub(crate) fn await_writebacks(session: &Session, pid: Pid) -> bool {
     let job = session.deputy(pid).map(|deputy| deputy.job);
     let is_busy = || {
         let mut all = lock(&session.guests.lost_writes.writebacks);
@@ -260,9 +267,13 @@ pub(crate) fn await_writebacks(session: &Session, pid: Pid) {
     };
 
     let deadline = Instant::now() + WRITEBACK_TIMEOUT;
-    while is_busy() && Instant::now() < deadline {
+    while is_busy() {
+        if Instant::now() >= deadline {
+            return false;
+        }
         std::thread::sleep(Duration::from_millis(1));
     }
+    true
 }
 
 /// Ends the job of guest `pid`, unless home has refused the write on purpose.

@@ -72,6 +72,14 @@ pub(crate) fn is_connected(session: &Session) -> bool {
     status.is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
 }
 
+/// Returns whether the node has been out of contact for longer than a routine reconnect takes.
+pub(crate) fn is_unreachable(session: &Session) -> bool {
+    session
+        .writer
+        .status()
+        .is_some_and(|status| is_without_contact(&status))
+}
+
 /// Checks whether the node is reachable and notifies its jobs of any change.
 pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
     let Some(status) = session.writer.status() else {

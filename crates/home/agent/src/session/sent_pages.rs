@@ -26,16 +26,27 @@ pub struct PageSender {
 
 impl PageSender {
     /// Sends or buffers a chunk of the memory of `pid`. Returns whether a frame was written.
-    pub fn send(&mut self, writer: &Writer, pid: u64, chunk: &[u8]) -> Result<bool, SessionError> {
+    ///
+    /// `await_capacity` runs under the lock, so that no other sender takes the link's free space first.
+    pub fn send<E: From<SessionError>>(
+        &mut self,
+        writer: &Writer,
+        pid: u64,
+        chunk: &[u8],
+        await_capacity: impl FnOnce() -> Result<(), E>,
+    ) -> Result<bool, E> {
         let chunk = HashedChunk::new(chunk);
 
         let mut sent = lock(&self.sent.0);
+        await_capacity()?;
         let (index, used) = sent.get_or_insert_with(|| (PageIndex::new(self.bytes_max), Instant::now()));
         *used = Instant::now();
         let Some(payload) = index.encode(&chunk, &mut self.batch) else {
             return Ok(false);
         };
-        writer.write_frame(Kind::CachedMemory, pid, &[&payload])?;
+        writer
+            .write_frame(Kind::CachedMemory, pid, &[&payload])
+            .map_err(SessionError::from)?;
         Ok(true)
     }
 

@@ -32,6 +32,13 @@ pub(super) fn watch(session: &Session, mut is_thorough: bool) -> Result<(), Sess
     Ok(())
 }
 
+/// Holds the stopped children of `parent` ahead of a message that may tell it of their stop.
+pub(super) fn examine_children(session: &Session, parent: Pid) -> Result<(), SessionError> {
+    let deputies = session.all_deputies();
+    let mut children = deputies.iter().filter(|deputy| deputy.parent == Some(parent));
+    children.try_for_each(|child| examine(session, child).map(drop))
+}
+
 /// Returns whether a deputy has sent nothing since the last call, although it would report a child's stop.
 fn is_quiet(deputy: &DeputyEntry) -> bool {
     let status = lock(&deputy.status);

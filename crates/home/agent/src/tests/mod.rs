@@ -139,10 +139,10 @@ impl Asked for RecordedCalls {
         rights_differ();
         stay(pid: Pid);
         departed(pid: Pid);
-        run(pid: Pid);
     }
 
     unexpected! {
+        run(Pid, Answer<Result<(), String>>);
         statistics(bool, Answer<Statistics>);
         load(Answer<Load>);
         devices(Vec<String>, Answer<afield_link::devices::Inventory>);

@@ -10,10 +10,10 @@ use afield_guests::SigchldDisposition;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
 use afield_guests::sys::inodes::fuse_inode;
-use afield_image::{Image, MappedFile};
+use afield_image::{Clocks, Image, MappedFile};
 use afield_intercept::SupervisorState;
 use afield_link::migration::{MovedGuest, Refusal};
-use afield_link::wire::Descriptor;
+use afield_link::wire::{Descriptor, Spawn};
 use afield_linux::{Pid, lock};
 use afield_rpc::Answer;
 use afield_trace::Order;
@@ -30,13 +30,13 @@ const START_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Restores a guest that is migrating to this node, by executing the `steps` that home requests. With
 /// `precopy`, the guest's memory arrives while it still runs elsewhere, and its remaining state follows
-/// later.
+/// later. Returns `false` once home has cancelled the move.
 pub(super) fn arrive(
     moves: &Moves,
     (guest, precopy): (MovedGuest, bool),
     steps: &Receiver<Step>,
     answer: Answer<Result<(), String>>,
-) {
+) -> bool {
     let (supervisor, pid) = (&moves.supervisor, guest.spawn.pid);
     // Guest memory arrives in large frames.
     afield_linux::process::keep_freed_memory();
@@ -50,7 +50,11 @@ pub(super) fn arrive(
             reply(answer, &Ok(()));
             begun
         }
-        Err(refusal) => return reply(answer, &Err(refusal.to_string())),
+        Err(refusal) => {
+            reply(answer, &Err(refusal.to_string()));
+            steps.iter().for_each(|step| step.refuse(&refusal.why));
+            return false;
+        }
     };
     let filler = restore.filler();
     let mut restore = Some(restore);
@@ -118,17 +122,39 @@ pub(super) fn arrive(
                 let completed = completed.unwrap_or_else(|| Err("it is complete".to_owned()));
                 reply(answer, &completed);
             }
-            Step::Run => {
+            Step::Run(answer) => {
                 poll_again(supervisor, pid);
-                if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.run_here(pid)) {
-                    debug!("{pid} does not run: {refusal}");
-                }
+                let started = supervisor.tracer.run(move |tracer| tracer.run_here(pid));
                 moves.set_priority_boost(pid, false);
-                return;
+                reply(answer, &started.and_then(|started| started).map_err(String::from));
+                return true;
             }
             other => other.refuse("it has not arrived yet"),
         }
     }
+    false
+}
+
+/// Removes the process of a cancelled move. Home's `kill` misses it if that arrives before the process is created.
+pub(super) fn discard(moves: &Moves, pid: Pid) {
+    let guests = &moves.supervisor.mount.guests;
+    if guests.process(pid) == Some(false) {
+        sharing::disown_mutexes(guests, pid);
+    }
+
+    let discarded = moves
+        .supervisor
+        .tracer
+        .run(move |tracer| tracer.migrations.discard(&mut tracer.tracees, pid));
+    if let Err(refusal) = discarded {
+        debug!("discarding the copy of {pid}: {refusal}");
+    }
+}
+
+/// Chooses clocks for an arriving guest that are behind neither home's nor its own.
+pub(super) fn set_clocks(spawn: &mut Spawn, image: &Image) {
+    spawn.clocks_ns = image.clocks.later(Clocks(spawn.clocks_ns)).0;
+    crate::sandbox::clocks::to_offsets(spawn);
 }
 
 /// Decodes the checkpoint image of a migrating guest. `mapped` is the expected number of memory-mapped files,
@@ -155,7 +181,7 @@ pub(super) fn start(moves: &Moves, pid: Pid, task: Task) -> Result<(), Refusal> 
         std::thread::sleep(POLL_INTERVAL_MIN);
     }
 
-    // The clocks in `task` grow stale while init waits for a CPU.
+    // The guest may be paused while init waits for a CPU.
     moves.set_priority_boost(pid, true);
     let (sender, started) = channel();
     supervisor.tracer.note_arrival(pid, sender);
@@ -188,7 +214,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     } = guest;
     let pid = spawn.pid;
     let image = decode(&image, mapped.len())?;
-    spawn.clocks_ns = image.clocks.later(afield_image::Clocks(spawn.clocks_ns)).0;
+    set_clocks(&mut spawn, &image);
     // Mapped files are opened at numbers above the guest's own descriptors.
     let highest = spawn.descriptors.iter().map(|descriptor| descriptor.number).max();
     let first = highest.map_or(3, |number| number.saturating_add(1).max(3));
@@ -208,7 +234,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
     start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))?;
-    sharing::note_mapped(supervisor, pid, &mapped);
+    sharing::note_mapped(supervisor, pid, &mapped)?;
     note(supervisor, pid, &image, (of_children, death_signal));
     note_locks(supervisor, pid, &locked);
     supervisor.tracer.run(move |tracer| {

@@ -15,7 +15,9 @@ use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Binding, Image};
 use afield_intercept::SupervisorState;
-use afield_intercept::sockets::promotion::{ApartKind as Kind, UnsharedObjects, outgoing_handle};
+use afield_intercept::sockets::promotion::{
+    ApartKind as Kind, UnsharedObjects, locked_file, outgoing_handle,
+};
 use afield_link::migration::Refusal;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::Pid;
@@ -121,11 +123,12 @@ pub fn describe_table(
                     }
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
-                        if text.ends_with(b" (deleted)") {
-                            return Err(refuse(rows::REMOVED_DIRECTORY, number, &text));
-                        }
                         flags |= libc::O_DIRECTORY as u32;
                     } else if flags & libc::O_PATH as u32 == 0 {
+                        // The next attempt passes the open file to the deputy, which keeps the lock.
+                        if locked_file(supervisor, pid, number)?.is_some() {
+                            return Err(Refusal::temporary(format!("it has just locked its {}", name())));
+                        }
                         positioned.entry(node).or_default().push(number);
                     }
                     Inherited::File {

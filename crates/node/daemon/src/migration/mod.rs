@@ -73,7 +73,7 @@ pub enum Step {
     /// Tells a migration's target node to finish restoring the guest, all of whose memory has now been sent.
     Complete(Answer<Result<(), String>>),
     /// Tells a migration's target node to resume the restored guest.
-    Run,
+    Run(Answer<Result<(), String>>),
 }
 
 impl Step {
@@ -89,10 +89,11 @@ impl Step {
             | Self::Swap(_, answer)
             | Self::Renew(_, answer)
             | Self::Filled(answer)
+            | Self::Run(answer)
             | Self::Complete(answer) => {
                 reply(answer, &Err(why.to_owned()));
             }
-            Self::Fill(_) | Self::FillStored(_) | Self::Stay | Self::Departed | Self::Run => debug!("{why}"),
+            Self::Fill(_) | Self::FillStored(_) | Self::Stay | Self::Departed => debug!("{why}"),
         }
     }
 }
@@ -280,7 +281,9 @@ impl Moves {
     ) {
         let pid = guest.spawn.pid;
         self.begin(pid, answer, move |moves, steps, answer| {
-            arrival::arrive(moves, (guest, precopy), &steps, answer);
+            if !arrival::arrive(moves, (guest, precopy), &steps, answer) {
+                arrival::discard(moves, pid);
+            }
         });
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use afield_image::{Clocks, Image, Restore};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
+use afield_linux::Pid;
 use afield_trace::{PrecopyState, Watch};
 use tracing::debug;
 
@@ -75,10 +76,8 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         .map_or(0, |limit| limit.0);
     let first = limit.clamp(3, FIRST_MAX) as u32;
 
-    // The guest's clocks keep running while it waits for a sibling.
-    let offsets = image.clocks.later(Clocks(spawn.clocks_ns)).minus(Clocks::now());
+    arrival::set_clocks(&mut spawn, &image);
     let (heap, sibling) = moves.siblings.join(&image).unzip();
-    spawn.clocks_ns = offsets.plus(Clocks::now()).0;
 
     // A fork already has its limit on descriptors, so the temporary ones must be below it.
     let has_room = first as usize >= 2 * mapped.len() + FORK_SPARE_MIN;
@@ -115,7 +114,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         channel: its.into(),
     };
     arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))?;
-    sharing::note_mapped(supervisor, pid, &mapped);
+    sharing::note_mapped(supervisor, pid, &mapped)?;
     let restore = supervisor
         .tracer
         .run(move |tracer| tracer.migrations.begin_restore(pid, image, (&files, &[])))?;
@@ -148,7 +147,7 @@ fn prepare_forked<'a>(
     let files = (3..).zip(mapped.iter().cloned());
     let files = files.map(|(number, object)| Descriptor { number, object });
     send_descriptors(moves, files.collect(), channel.try_clone()?)?;
-    sharing::note_mapped(&moves.supervisor, pid, mapped);
+    sharing::note_mapped(&moves.supervisor, pid, mapped)?;
     let restore = tracer.run(move |tracer| {
         tracer
             .migrations
@@ -186,6 +185,24 @@ fn send_descriptors(moves: &Moves, descriptors: Vec<Descriptor>, channel: OwnedF
         .map_err(|error| Refusal::new(error.to_string()))
 }
 
+/// Waits until the clocks of the process prepared for guest `pid` have reached those in `image`. They lag by the time
+/// for which the first request was under way. If that is long, the guest needs a new process.
+fn await_clocks(moves: &Moves, pid: Pid, image: &Image) -> Result<(), Refusal> {
+    let leader = moves
+        .supervisor
+        .mount
+        .guests
+        .leader_of(pid)
+        .ok_or("it was killed")?;
+    let lag = Clocks::of(leader).lag_behind(image.clocks);
+    if lag > Clocks::TOLERANCE {
+        return Err(Refusal::new("its clocks are ahead of its new process's"));
+    }
+
+    std::thread::sleep(lag);
+    Ok(())
+}
+
 impl Precopy<'_> {
     /// Applies a migrating guest's final state to its new process. That process has received most of the
     /// guest's memory in advance; the remaining pages follow separately. After an error, the process is
@@ -211,8 +228,9 @@ impl Precopy<'_> {
         let restore = self.end_heap(moves, restore)?;
         self.refuse_changes(&spawn)?;
         let image = arrival::decode(&image, mapped.len())?;
+        await_clocks(moves, pid, &image)?;
         let restore = match self.is_forked {
-            true => self.adapt_fork(moves, (&spawn, &image), restore)?,
+            true => self.adapt_fork(moves, &spawn, restore)?,
             false => restore,
         };
         arrival::note(supervisor, pid, &image, (of_children, death_signal));
@@ -249,7 +267,7 @@ impl Precopy<'_> {
             files,
         };
         send_descriptors(moves, descriptors, self.channel)?;
-        sharing::note_mapped(supervisor, pid, &mapped);
+        sharing::note_mapped(supervisor, pid, &mapped)?;
         let renewed = supervisor
             .tracer
             .run(move |tracer| tracer.migrations.finish_precopy(pid, restore, image, &renewal))?;
@@ -281,26 +299,9 @@ impl Precopy<'_> {
         Ok(restore)
     }
 
-    /// Makes up for the time namespace and the seccomp filter of a fork, which were made for its sibling.
-    fn adapt_fork(
-        &self,
-        moves: &Moves,
-        (spawn, image): (&Spawn, &Image),
-        mut restore: Restore,
-    ) -> Result<Restore, Refusal> {
+    /// Makes up for the seccomp filter of a fork, which was made for its sibling.
+    fn adapt_fork(&self, moves: &Moves, spawn: &Spawn, mut restore: Restore) -> Result<Restore, Refusal> {
         let pid = spawn.pid;
-        let leader = moves
-            .supervisor
-            .mount
-            .guests
-            .leader_of(pid)
-            .ok_or("it was killed")?;
-        let lag = Clocks::of(leader).lag_behind(image.clocks);
-        if lag > Clocks::TOLERANCE {
-            return Err(Refusal::new("its clocks are ahead of its sibling's"));
-        }
-        std::thread::sleep(lag);
-
         if !self.misses_seeks(spawn) {
             return Ok(restore);
         }

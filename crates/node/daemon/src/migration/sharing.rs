@@ -154,7 +154,11 @@ pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> In
 
 /// Registers an arriving guest's mapped files, so that their pages can be read from home and written back. The
 /// files must already be open.
-pub(super) fn note_mapped(supervisor: &SupervisorState, pid: Pid, files: &[Inherited]) {
+pub(super) fn note_mapped(
+    supervisor: &SupervisorState,
+    pid: Pid,
+    files: &[Inherited],
+) -> Result<(), Refusal> {
     for file in files {
         let (flags, handle) = match *file {
             Inherited::File { flags, .. } => (flags, None),
@@ -164,11 +168,12 @@ pub(super) fn note_mapped(supervisor: &SupervisorState, pid: Pid, files: &[Inher
 
         if flags as i32 & libc::O_ACCMODE == libc::O_RDWR {
             let file = handle.map_or(mapped::Backing::Unknown, mapped::Backing::Object);
-            mapped::note(&supervisor.mount, pid, file);
+            mapped::note(&supervisor.mount, pid, file).map_err(|error| error.to_string())?;
         } else if let Some(handle) = handle {
             supervisor.mount.files.handles.set_mapper(handle, pid);
         }
     }
+    Ok(())
 }
 
 /// Empties the robust futex lists of a process that is about to be killed.

@@ -159,7 +159,7 @@ impl Sibling {
     pub(super) fn fits(&self, spawn: &Spawn, image: &Image) -> bool {
         let settings = |spawn: &Spawn| (spawn.ids, spawn.ipc_owner, spawn.is_spread, spawn.cpus.len());
         let tid = self.template.tid();
-        let (ours, wanted) = (Clocks::of(tid), Clocks(spawn.clocks_ns));
+        let (ours, wanted) = (Clocks::offsets(tid), Clocks(spawn.clocks_ns));
 
         // The link changes if the template's directory is renamed, removed or replaced.
         let directory = std::fs::read_link(format!("/proc/{tid}/cwd"));

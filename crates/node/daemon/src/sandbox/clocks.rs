@@ -10,30 +10,33 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use afield_guests::sys::namespaces;
 use afield_image::Clocks;
+use afield_link::wire::Spawn;
+
+/// Converts the clock readings in a request that has just arrived to time namespace offsets. Unlike readings,
+/// those stay valid while the request waits for mounts, a sibling or a CPU.
+pub(crate) fn to_offsets(spawn: &mut Spawn) {
+    spawn.clocks_ns = Clocks(spawn.clocks_ns).minus(Clocks::of_kernel()).0;
+}
 
 /// Controls the time namespace in which this process's future children start.
 #[derive(Debug)]
 pub(super) struct ChildClocks {
     /// `/proc/self/timens_offsets`, kept open because it cannot be opened after a change of user id.
     file: File,
-    own_offsets: Clocks,
     child_offsets: Clocks,
 }
 
 impl ChildClocks {
     pub(super) fn open() -> io::Result<Self> {
-        let own_offsets = Clocks::offsets("self");
         Ok(Self {
             file: File::options().write(true).open("/proc/self/timens_offsets")?,
-            own_offsets,
-            child_offsets: own_offsets,
+            child_offsets: Clocks::offsets("self"),
         })
     }
 
-    /// Creates a time namespace in which the caller's future children see the clock values `wanted`. Does
-    /// nothing if the children would already see those values or slightly later ones.
-    pub(super) fn align(&mut self, wanted: Clocks) -> io::Result<()> {
-        let offsets = wanted.minus(Clocks::now().minus(self.own_offsets));
+    /// Creates a time namespace with `offsets` for the caller's future children. Does nothing if they would
+    /// already get those offsets or slightly larger ones.
+    pub(super) fn align(&mut self, offsets: Clocks) -> io::Result<()> {
         if self.child_offsets.lag_behind(offsets).is_zero()
             && offsets.lag_behind(self.child_offsets) <= Clocks::TOLERANCE
         {

@@ -100,7 +100,7 @@ fn enter(
     }
     let at_home = Clocks([hello.monotonic_ns as i64, hello.boottime_ns as i64]);
     ChildClocks::open()
-        .and_then(|mut clocks| clocks.align(at_home))
+        .and_then(|mut clocks| clocks.align(at_home.minus(Clocks::of_kernel())))
         .step("a new time namespace")?;
 
     // Unlike the node's log, a socket cannot be reopened through `/proc` by a guest that is being created.

@@ -11,7 +11,7 @@
 //! A node run as root maps guest IDs to a high range, so that no guest is the node's root. An unprivileged
 //! node maps its user's subordinate IDs, or else a single user and group.
 
-mod clocks;
+pub(crate) mod clocks;
 mod devices;
 pub mod ending;
 mod filesystems;

@@ -4,6 +4,7 @@
 //! The thread that reads from home waits briefly for it. After that, the client queues frames or lets them overtake,
 //! and guests that receive a reply stay stopped.
 
+use std::io;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -17,11 +18,11 @@ use afield_link::stream::LinkError;
 use super::connections::{self, ConnectionSet};
 use super::home::{self, Sending, step};
 use super::revalidator::Revalidator;
-use super::{Files, lock};
+use super::{Files, lock, timeout};
 use crate::session::{Shared, TracerCommand};
 
-/// Maximum time for which a call waits for a delayed invalidation.
-const SETTLING_TIME_MAX: Duration = Duration::from_secs(2);
+/// Maximum time for which a call waits for a delayed invalidation while the link works.
+const SETTLING_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Delays {
@@ -104,10 +105,19 @@ impl<'a> Delivery<'a> {
     }
 
     /// Gives up the right, and waits until the kernel has applied the invalidations so far.
-    pub(super) fn settle(self) {
+    pub(super) fn settle(self) -> io::Result<()> {
         let (ended, condition) = (self.delays.ended, &self.shared.files.delay_ended);
-        let goes_on = |delays: &mut Delays| delays.is_delayed && delays.ended == ended;
-        drop(condition.wait_timeout_while(self.delays, SETTLING_TIME_MAX, goes_on));
+        let goes_on = |delays: &Delays| delays.is_delayed && delays.ended == ended;
+        let is_excused = || timeout::is_link_delayed(self.shared);
+
+        let delays = timeout::wait_while((condition, self.delays), SETTLING_TIME_MAX, is_excused, goes_on);
+        match goes_on(&delays) {
+            true => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the node cannot drop outdated pages, because a file request is stuck at home",
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Passes the client's invalidations to the kernel. With `may_wait`, they are often complete on return.

@@ -184,8 +184,9 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     }
 }
 
-/// Starts tracking dirty pages for a new writable `MAP_SHARED` mapping of guest `pid`.
-pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) {
+/// Starts tracking dirty pages for a new writable `MAP_SHARED` mapping of guest `pid`. After an error, the
+/// mapping must not be made.
+pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) -> std::io::Result<()> {
     let files = &shared.files;
     if let Backing::Object(handle) = file {
         files.handles.set_mapper(handle, pid);
@@ -199,7 +200,7 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) {
         _ => client.mappable_inodes(),
     };
     if inodes.is_empty() {
-        return;
+        return Ok(());
     }
     let new = client.snapshots.begin(inodes);
     files.mapped.active.store(true, Ordering::SeqCst);
@@ -208,7 +209,9 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) {
     // Have the pages reread, so that they are snapshotted before the first store. A page without a snapshot would be
     // written back whole, over the changes of other processes.
     delivery.invalidate_pages(new);
-    delivery.settle();
+    delivery
+        .settle()
+        .inspect_err(|error| notify(shared, pid, format!("process {pid} cannot map a file: {error}")))
 }
 
 /// Handles the release of an open file. If no other one of `inode` can be mapped for writing, stops tracking its pages.
@@ -230,7 +233,21 @@ pub(super) fn released(shared: &Shared, inode: u64) {
 /// Must not be called on the FUSE server thread.
 pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
     shared.files.mapped.flushes.join(|| write_out(shared));
-    shared.files.handles.mapped.await_others(pid);
+
+    // Waiting longer could deadlock: the caller may be about to continue the stopped process.
+    let is_excused = || super::timeout::is_link_delayed(shared);
+    for late in shared.files.handles.mapped.await_others(pid, is_excused) {
+        let text = format!(
+            "process {late} is stopped or stuck at home; other processes miss its last stores to a mapped file until it continues"
+        );
+        notify(shared, pid.unwrap_or(late), text);
+    }
+}
+
+fn notify(shared: &Shared, pid: Pid, text: String) {
+    if let Err(error) = shared.home.notice(pid, text) {
+        debug!("notifying home: {error}");
+    }
 }
 
 fn write_out(shared: &Arc<Shared>) {

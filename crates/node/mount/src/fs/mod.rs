@@ -43,6 +43,7 @@ pub mod proc;
 mod readers;
 mod revalidate;
 mod terminal;
+mod timeout;
 
 use std::collections::HashMap;
 use std::io;

@@ -262,15 +262,33 @@ impl Restore {
         for (signal, own) in own.chain(shared.iter().map(|signal| (signal, false))) {
             // A trap at the end of the call would deliver the signal that the call has queued.
             self.injector.avoid_traps();
+            if self.is_superseded(signal, caller)? {
+                continue;
+            }
+
             self.write(place, &signal.0, "a pending signal")?;
             let number = signal.number() as u64;
             let call = match own {
                 true => Call::new(nr::RT_TGSIGQUEUEINFO, [process, thread.id.into(), number, place]),
                 false => Call::new(nr::RT_SIGQUEUEINFO, [process, number, place]),
             };
-            self.injector.call_checked(caller, "a pending signal", call)?;
+            match signal.is_stop() {
+                true => self.injector.queue_stop(caller, "a pending signal", call)?,
+                false => _ = self.injector.call_checked(caller, "a pending signal", call)?,
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether the image's `signal` would undo a stop or a `SIGCONT` that has arrived during the restore.
+    fn is_superseded(&mut self, signal: &Signal, caller: &Caller) -> Result<bool, Error> {
+        if !signal.is_stop() && signal.number() != libc::SIGCONT {
+            return Ok(false);
+        }
+
+        let is_stopped = self.injector.is_group_stopped(caller)?;
+        let newer = crate::capture::pending(caller.tid, true)?;
+        Ok(is_stopped && !signal.is_stop() || newer.iter().any(|newer| newer.opposes(signal)))
     }
 
     /// Lets a restored thread continue its interrupted timed wait, such as `nanosleep`. The wait is injected

@@ -2,12 +2,12 @@
 
 use std::io;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use afield_linux::lock;
 use rustix::event::{PollFd, PollFlags, epoll, poll};
 
-use super::handshake::run_handshake;
+use super::handshake::{run_handshake, timespec};
 use super::{CloseReason, HANDSHAKE_TIMEOUT, Inner, LinkEvent, Shared, UNACKNOWLEDGED_BYTES_HIGH, nonce};
 use crate::byte_stream::ByteStream;
 use crate::resume::handshake::{Handshake, Outcome};
@@ -82,14 +82,18 @@ impl Shared {
 
     /// Blocks a sending thread until the link's send queue may have free space. One of the blocked threads
     /// polls the connection itself, which saves waking the maintenance thread.
-    pub(super) fn wait_for_capacity<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
+    pub(super) fn wait_for_capacity<'a>(
+        &'a self,
+        mut inner: MutexGuard<'a, Inner>,
+        timeout: Option<Duration>,
+    ) -> MutexGuard<'a, Inner> {
         let stream = match &inner.stream {
             Some(stream) if !inner.writer_is_polling => Arc::clone(stream),
             _ => {
-                return self
+                let waited = self
                     .space_available
-                    .wait(inner)
-                    .unwrap_or_else(PoisonError::into_inner);
+                    .wait_timeout(inner, timeout.unwrap_or(Duration::MAX));
+                return waited.unwrap_or_else(PoisonError::into_inner).0;
             }
         };
         inner.writer_is_polling = true;
@@ -103,7 +107,7 @@ impl Shared {
             PollFd::new(&self.wake_writer, PollFlags::IN),
         ];
         // An interrupted poll is harmless: every condition is checked below.
-        let _ = poll(&mut polls, None);
+        let _ = poll(&mut polls, timeout.map(timespec).as_ref());
         let found = polls[0].revents();
         if !polls[1].revents().is_empty() {
             let _ = rustix::io::read(&self.wake_writer, &mut [0; 8]);

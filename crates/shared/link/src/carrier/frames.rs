@@ -76,7 +76,7 @@ impl Carrier {
             if inner.core.has_capacity(class, length) {
                 break;
             }
-            inner = self.shared.wait_for_capacity(inner);
+            inner = self.shared.wait_for_capacity(inner, None);
             waited = true;
         }
         for (kind, id, payload) in around.before().frames() {
@@ -99,6 +99,27 @@ impl Carrier {
             self.shared.wake();
         }
         Ok(())
+    }
+
+    /// See [`Writer::await_capacity`](crate::stream::Writer::await_capacity).
+    pub(crate) fn await_capacity(&self, length: usize, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        let mut inner = self.shared.lock();
+        self.shared.pump(&mut inner);
+
+        let mut waited = false;
+        loop {
+            let is_ready = inner.close_reason.is_some() || inner.core.has_capacity(Class::Ordered, length);
+            let left = deadline.saturating_duration_since(Instant::now());
+            if is_ready || left.is_zero() {
+                if waited && inner.blocked && !inner.writer_is_polling {
+                    self.shared.wake();
+                }
+                return is_ready;
+            }
+            inner = self.shared.wait_for_capacity(inner, Some(left));
+            waited = true;
+        }
     }
 
     /// Compresses a frame if that is likely to save time. No lock is held meanwhile.

@@ -10,6 +10,7 @@
 //!
 //! The injector always waits for one specific thread, so the caller misses no stops of other threads.
 
+use std::cell::Cell;
 use std::io;
 
 use rustix::process::{Signal, kill_process};
@@ -22,6 +23,17 @@ use crate::arch::{self, Call, PAGE_BYTES, RECORD_BYTES, Registers, STUB, STUB_EN
 use crate::proc::Status;
 use crate::ptrace::{self, Resume};
 use crate::{Pid, memory};
+
+thread_local! {
+    static DEFERS_STOPS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Keeps the calling thread's tracees out of group stops: a `SIGSTOP` during an injection is sent again afterwards.
+///
+/// By default it is delivered. The tracee still makes its calls, and stops on detach unless `SIGCONT` has followed.
+pub fn defer_stops() {
+    DEFERS_STOPS.set(true);
+}
 
 /// A stopped thread that executes injected calls.
 #[derive(Debug, Clone, Copy)]
@@ -65,8 +77,10 @@ pub struct Injector {
     /// The tracee memory that holds recovery code; `None` with `Injection::Fast`. If the tracer dies during
     /// an injected system call, that code resumes the tracee's program.
     rescue: Option<RescueArea>,
-    /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
+    /// Whether a `SIGSTOP` has been [deferred](defer_stops).
     stopped: bool,
+    /// The signal of the last `PTRACE_EVENT_STOP`: `SIGTRAP`, unless the process was in a group stop.
+    trap_signal: Option<i32>,
     /// The thread or process created by the last injected call.
     child: Option<Pid>,
 }
@@ -88,6 +102,7 @@ impl Injector {
             stub: None,
             rescue: None,
             stopped: false,
+            trap_signal: None,
             child: None,
         })
     }
@@ -95,10 +110,21 @@ impl Injector {
     /// Lets `work` inject calls into the stopped thread `tid`. Restores the thread's registers and signal mask
     /// afterwards, even if `work` fails.
     pub fn scope<T>(tid: Pid, work: impl FnOnce(&Caller, &mut Self) -> Result<T, Error>) -> Result<T, Error> {
-        let mut injector = Self::new(tid)?;
+        Self::scope_with(tid, Injection::Fast, work)
+    }
+
+    /// Like [`Injector::scope`], with a choice of the method.
+    pub fn scope_with<T>(
+        tid: Pid,
+        injection: Injection,
+        work: impl FnOnce(&Caller, &mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut injector = Self::with(tid, injection)?;
         let detour = Detour::save(tid).step("registers")?;
 
-        let result = Caller::prepare(tid).and_then(|caller| work(&caller, &mut injector));
+        let result = injector
+            .prepare(tid)
+            .and_then(|caller| work(&caller, &mut injector));
         let restored = detour.restore().step("registers");
         result.and_then(|value| restored.map(|()| value))
     }
@@ -198,22 +224,24 @@ impl Injector {
 
     /// Continues a thread until it traps, or stops at a system call.
     fn resume_to_trap(&mut self, tid: Pid, how: Resume) -> Result<(), Error> {
+        let mut delivered = 0;
         loop {
-            ptrace::resume(tid, how, 0).step("continuing a thread")?;
+            ptrace::resume(tid, how, std::mem::take(&mut delivered)).step("continuing a thread")?;
             let status = wait_for_stop(tid)?;
             let signal = libc::WSTOPSIG(status);
 
             match status >> 16 {
                 0 if signal & !0x80 == libc::SIGTRAP => return Ok(()),
-                // `SIGSTOP` cannot be blocked, so defer it.
-                0 if signal == libc::SIGSTOP => self.stopped = true,
+                0 if signal == libc::SIGSTOP && DEFERS_STOPS.get() => self.stopped = true,
+                0 if signal == libc::SIGSTOP => delivered = signal,
                 0 => return Err(Error::Signalled { tid, signal }),
                 libc::PTRACE_EVENT_CLONE | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK => {
                     self.child = Some(Pid::from_raw(
                         ptrace::event_message(tid).step("a new thread's id")? as i32,
                     ));
                 }
-                // A seccomp stop, an earlier interrupt, or an exit stop (the exit itself is reported next).
+                ptrace::EVENT_STOP => self.trap_signal = Some(signal),
+                // A seccomp stop or an exit stop (the exit itself is reported next).
                 _ => {}
             }
         }
@@ -238,6 +266,32 @@ impl Injector {
     /// Injects one call and turns its failure into an error.
     pub fn call_checked(&mut self, caller: &Caller, step: &str, call: Call) -> Result<u64, Error> {
         succeeded(self.call(caller, call)?).step(step)
+    }
+
+    /// Returns whether the process is in a group stop, to which it returns on detach.
+    pub fn is_group_stopped(&mut self, caller: &Caller) -> Result<bool, Error> {
+        ptrace::interrupt(caller.tid).step("interrupting a thread")?;
+        self.call(caller, Call::new(nr::GETPID, []))?;
+        Ok(self.trap_signal.is_some_and(|signal| signal != libc::SIGTRAP))
+    }
+
+    /// Injects a call that queues a stop signal, and so discards a pending `SIGCONT`. A `SIGCONT` that has arrived
+    /// since the previous call is sent again.
+    pub fn queue_stop(&mut self, caller: &Caller, step: &str, call: Call) -> Result<(), Error> {
+        self.trap_signal = None;
+        self.begin(caller, call)?;
+        self.resume_to_trap(caller.tid, Resume::ToCall)?;
+        succeeded(ptrace::registers(caller.tid).step("registers")?.result()).step(step)?;
+
+        // `SIGCONT` makes a seized thread trap on its way to user mode, even if the signal is gone by then.
+        self.avoid_traps();
+        self.call(caller, Call::new(nr::GETPID, []))?;
+        match (self.trap_signal, self.tid.to_rustix()) {
+            (Some(libc::SIGTRAP), Some(process)) => kill_process(process, Signal::CONT)
+                .map_err(io::Error::from)
+                .step(step),
+            _ => Ok(()),
+        }
     }
 
     /// Injects a call that creates a thread or process. Returns the child's ID once it has reached its

@@ -15,7 +15,7 @@ use crate::arch::{self, Registers};
 use crate::proc::Maps;
 use crate::{Pid, memory, ptrace};
 pub use detour::Detour;
-pub use injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES};
+pub use injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, defer_stops};
 pub use rescue::{Injection, RescueArea};
 
 /// Maximum number of vDSO bytes searched for a `syscall` instruction.

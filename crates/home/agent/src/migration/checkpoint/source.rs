@@ -75,15 +75,18 @@ pub(super) fn restore(
         described: HashMap::new(),
     };
 
-    let _reserved = migrator.movers.begin_with(pid, true)?;
+    let reserved = migrator.movers.begin_with(pid, true)?;
     let mut driver = Driver {
         pid,
         force: request.force,
         retry_policy: RetryPolicy::none(),
         watcher,
         movers: &migrator.movers,
+        starts: Vec::new(),
     };
-    driver.run(&mut source, &mut Node::new(&target)).map(drop)
+    driver.run(&mut source, &mut Node::new(&target))?;
+    drop(reserved);
+    driver.await_starts()
 }
 
 struct Stored<'a> {

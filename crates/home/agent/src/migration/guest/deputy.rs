@@ -53,7 +53,11 @@ impl Migration<'_> {
     /// Waits until home has flushed a migrating guest's buffered output. Otherwise the guest's writes after
     /// the migration, which go through the deputy, could overtake the buffered data.
     pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
-        lost_writes::await_writebacks(self.source, self.deputy.pid);
+        if !lost_writes::await_writebacks(self.source, self.deputy.pid) {
+            return Err(Refusal::temporary(
+                "its job's stores to a mapped file are still being written",
+            ));
+        }
         if let Some(text) = self.source.guests.lost_writes.undelivered(self.deputy.pid) {
             return Err(Refusal::temporary(format!("it has yet to get an error: {text}")));
         }

@@ -18,35 +18,30 @@ use super::deputy::Migration;
 use crate::session::Session;
 
 impl Migration<'_> {
-    /// Refuses to migrate a guest that would lose a `flock` or OFD lock. Such locks are normally handed to
-    /// the deputy before a migration. That is not always possible, for example for a lock on a directory.
+    /// Refuses to migrate a guest that may hold a lock on a directory, which cannot be passed to the deputy.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
-        // Reading `/proc/locks` waits for an RCU grace period, which would prolong the pause.
-        if !guest
+        let directories = guest
             .spawn
             .descriptors
             .iter()
-            .any(|open| matches!(open.object, Inherited::File { .. }))
-        {
+            .filter_map(|open| match open.object {
+                Inherited::File { inode, flags, .. } if flags & libc::O_DIRECTORY as u32 != 0 => {
+                    Some((self.source.files.tree.resolve_placeholder(inode), open.number))
+                }
+                _ => None,
+            });
+        let directories: BTreeMap<u64, u32> = directories.collect();
+        // Reading `/proc/locks` waits for an RCU grace period, which would prolong the pause.
+        if directories.is_empty() {
             return Ok(());
         }
 
         let mut locks = FileLock::all()?;
-        locks
-            .retain(|lock| lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == Some(Pid::current()));
-        for descriptor in &guest.spawn.descriptors {
-            if let Inherited::File { inode, flags, .. } = descriptor.object
-                && let inode = self.source.files.tree.resolve_placeholder(inode)
-                && locks.iter().any(|lock| lock.inode == inode)
-            {
-                let name = format!("descriptor {}", descriptor.number);
-                return Err(match flags & libc::O_DIRECTORY as u32 {
-                    0 => Refusal::temporary(format!("the file of its {name} is locked")),
-                    _ => DIRECTORY_LOCK.refusal(name).into(),
-                });
-            }
+        locks.retain(|lock| lock.kind == "FLOCK" && lock.pid == Some(Pid::current()));
+        match locks.iter().find_map(|lock| directories.get(&lock.inode)) {
+            Some(number) => Err(DIRECTORY_LOCK.refusal(format_args!("descriptor {number}")).into()),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Updates the FUSE inode numbers of a migrating guest's locked files. The deputy tracks record locks by

@@ -6,9 +6,12 @@ pub(super) mod locks;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use afield_abi::state::descriptors::REMOVED_DIRECTORY;
+use afield_descriptors::open_files::refuse;
 use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::migration::{MovedGuest, Refusal};
@@ -72,6 +75,7 @@ impl<'a> Guests<'a> {
             if matches!(*object, Inherited::File { node, .. } if lock(&deputy.status).locks.contains(node)) {
                 guest.locked.push(*number);
             }
+            self.refuse_removed_directory(*number, object)?;
             self.expose(deputy, object)
                 .map_err(|file| MoveError::Descriptor(*number, file))?;
         }
@@ -88,6 +92,27 @@ impl<'a> Guests<'a> {
             refuse_semaphores(&image)?;
         }
         Ok(Snapshot { guest, image })
+    }
+
+    /// Only home can tell: a node also shows a directory as deleted when it has merely dropped the cached name.
+    fn refuse_removed_directory(&self, number: u32, object: &Inherited) -> Result<(), MoveError> {
+        if let Inherited::File {
+            node,
+            path,
+            inode,
+            flags,
+            ..
+        } = object
+            && flags & libc::O_DIRECTORY as u32 != 0
+        {
+            let file = removed::guests_file(self.source, *node, path, *inode)
+                .map_err(|file| MoveError::Descriptor(number, file))?;
+            let link = afield_linux::proc::link(&format!("thread-self/fd/{}", file.as_raw_fd()))?;
+            if link.ends_with(b" (deleted)") {
+                return Err(refuse(REMOVED_DIRECTORY, number, &link).into());
+            }
+        }
+        Ok(())
     }
 
     /// Ensures that a guest can still use an open or mapped file after migrating. For a descriptor held at

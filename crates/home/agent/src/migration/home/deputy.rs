@@ -9,11 +9,10 @@ use afield_deputy::restore::first_mapped;
 use afield_export::files::rights::Rights;
 use afield_home_sys::thread::lock;
 use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
-use afield_link::frame::Kind;
 use afield_link::migration::Refusal;
-use afield_link::wire::{self, Inherited};
+use afield_link::wire::Inherited;
 use afield_linux::{Pid, ptrace};
-use afield_proto::channel::{ChannelError, Received};
+use afield_proto::channel::Received;
 use afield_proto::messages::{FromDeputy, RestoreSpec, ToDeputy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -23,7 +22,8 @@ use crate::migration::driver::Snapshot;
 use crate::migration::guest::deputy::Migration;
 use crate::migration::guest::locks::record_locks;
 use crate::migration::return_supervisor::ReturnSupervisor;
-use crate::migration::{Migrator, MoveError, removed, stopped};
+use crate::migration::{Migrator, MoveError, removed};
+use crate::session::from_deputies;
 
 /// Maximum time to wait for the deputy to reopen the guest's files.
 const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -199,14 +199,24 @@ impl Migration<'_> {
     /// Sends `request` to a deputy whose guest is migrating home, and waits for the reply
     /// [`FromDeputy::Prepared`]. The deputy's messages to its guest are queued in the meantime.
     fn ask(&self, request: ToDeputy) -> Result<DryRun, MoveError> {
+        // An earlier attempt may have given up before its answer came.
+        lock(&self.deputy.status).mobility.prepared = None;
         self.source.channels.tell(&self.deputy, &request)?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             self.deputy.flush().map_err(MoveError::DeputyChannel)?;
-            match self.read_messages()? {
-                ChannelEvent::Answer(answer) => return answer,
-                ChannelEvent::End => return Err(MoveError::EndedMeanwhile),
-                ChannelEvent::Nothing => self.wait_readable(),
+            let received = self.read_messages()?;
+            let prepared = lock(&self.deputy.status).mobility.prepared.take();
+            match (prepared, received) {
+                (Some((answer, channel)), _) => {
+                    let credentials = answer.map_err(MoveError::RefusedByDeputy)?;
+                    return Ok(DryRun::new(
+                        *credentials,
+                        channel.ok_or(MoveError::NoTrialProcess)?,
+                    ));
+                }
+                (None, Received::End) => return Err(MoveError::EndedMeanwhile),
+                (None, _) => self.wait_readable(),
             }
         }
         Err(MoveError::DeputySilent)
@@ -223,55 +233,24 @@ impl Migration<'_> {
     }
 
     /// Reads and handles the pending messages from a deputy whose guest is migrating home.
-    fn read_messages(&self) -> Result<ChannelEvent, MoveError> {
+    fn read_messages(&self) -> Result<Received, MoveError> {
         let mut incoming = lock(&self.deputy.incoming);
-        let received = match incoming.receive(self.deputy.channel(), false) {
-            Ok(received) => received,
-            Err(ChannelError::Io(_)) => Received::End,
-            Err(error) => return Err(error.into()),
-        };
-        while let Some(frame) = incoming.next_frame()? {
-            if frame.kind != Kind::Control {
-                continue;
-            }
-            let message: FromDeputy = wire::decode(&frame.payload)?;
-            let descriptor = match message.has_descriptor() {
-                true => Some(incoming.take_descriptor()?),
-                false => None,
-            };
-            match message {
-                FromDeputy::Prepared(answer) => {
-                    let trial = |credentials: Box<_>| Some(DryRun::new(*credentials, descriptor?));
-                    let answer = answer.map(trial).map_err(MoveError::RefusedByDeputy).transpose();
-                    return Ok(answer.map_or(ChannelEvent::Nothing, ChannelEvent::Answer));
-                }
-                FromDeputy::EventsFlushed => self.deputy.events_forwarded(),
-                FromDeputy::EpollCreated => self.deputy.set_watching(descriptor),
-                FromDeputy::Done => self
-                    .source
-                    .streams
-                    .confirm(self.deputy.pid, self.deputy.confirm()),
-                message => drop(lock(&self.deputy.status).mobility.buffer(message)),
-            }
+        let received = from_deputies::receive(&self.deputy, &mut incoming)?;
+        while let Some(handled) = from_deputies::handle_next(self.source, &self.deputy, &mut incoming)? {
+            // The process no longer depends on its node.
+            self.source.end_on_error(handled);
         }
-
-        Ok(match received {
-            Received::End => ChannelEvent::End,
-            _ => ChannelEvent::Nothing,
-        })
+        Ok(received)
     }
 
     /// Replaces the deputy with the restored guest in the same process, and returns the guest's stopped
-    /// threads. An error destroys the process, so the caller must do a dry run first.
+    /// threads. An error destroys the process, so the caller must do a dry run and seize the deputy first.
     pub(super) fn restore(
         &self,
         mut guest: Guest,
         spread_supervisor: Option<(&Migrator, &ReturnSupervisor)>,
     ) -> Result<Vec<ThreadId>, MoveError> {
         let pid = self.deputy.pid;
-        stopped::detach(&self.deputy);
-        ptrace::seize(pid, Restore::TRACE_OPTIONS)
-            .map_err(MoveError::system("its deputy cannot be stopped"))?;
         self.deputy.open_exit_gate();
         self.source
             .channels
@@ -284,10 +263,10 @@ impl Migration<'_> {
         // arrived since. Shut the channel down so that it reaches EOF even if another process holds its other
         // end.
         let _ = rustix::net::shutdown(self.deputy.channel(), rustix::net::Shutdown::Read);
-        while let ChannelEvent::Nothing | ChannelEvent::Answer(_) = self.read_messages()? {}
+        while self.read_messages()? != Received::End {}
         for message in lock(&self.deputy.status).mobility.take_buffered() {
             if let FromDeputy::Signal(info) = message {
-                guest.image.pending.push(Signal(info));
+                guest.image.add_pending(Signal(info));
             }
         }
 
@@ -323,12 +302,4 @@ impl Migration<'_> {
         }
         Ok(threads)
     }
-}
-
-/// The result of reading a deputy's socket while its guest migrates home.
-enum ChannelEvent {
-    Nothing,
-    Answer(Result<DryRun, MoveError>),
-    /// The deputy has closed its channel.
-    End,
 }

@@ -7,6 +7,7 @@
 mod clocks;
 mod deputy;
 mod restore;
+mod seized;
 mod sharing;
 mod walks;
 
@@ -26,10 +27,13 @@ use tracing::debug;
 
 use self::clocks::Pause;
 use self::deputy::Guest;
+use self::seized::Seized;
 use self::sharing::SharedFiles;
 use self::walks::find_recorded;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::guest::deputy::Migration;
+use super::node::Start;
+use super::waiting::Check;
 use super::{HOME, Migrator, ReturnReason, Watcher};
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
@@ -78,6 +82,7 @@ struct Group<'a> {
     precopy: PageBuffer,
     created: HashMap<Pid, (Migration<'a>, Snapshot, VecDeque<Vec<u8>>)>,
     completed: HashMap<Pid, (Migration<'a>, Guest)>,
+    seized: HashMap<Pid, Seized>,
     /// The restored threads, starting with those of the process whose migration was requested. `outer` is a
     /// thread's id at home, `inner` its id on the node.
     threads: Vec<ThreadId>,
@@ -121,11 +126,17 @@ impl Target for Home<'_, '_> {
         matches!(self.why, ReturnReason::Asked)
     }
 
-    fn prepare(&mut self, _: Snapshot) -> Result<(), MoveError> {
+    fn prepare(&mut self, _: Snapshot, _: &Check<'_>) -> Result<(), MoveError> {
         Ok(())
     }
 
-    fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure> {
+    fn create(
+        &mut self,
+        deputy: &Arc<DeputyEntry>,
+        snapshot: Snapshot,
+        _: &Check<'_>,
+    ) -> Result<(), Failure> {
+        seized::refuse_traced(deputy.pid)?;
         if matches!(self.why, ReturnReason::Waits(..))
             && snapshot.guest.spawn.descriptors.iter().any(is_directory)
         {
@@ -149,6 +160,7 @@ impl Target for Home<'_, '_> {
     fn write(
         &mut self,
         pid: Pid,
+        _: &Check<'_>,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), MoveError>,
     ) -> Result<(), MoveError> {
         let Some((_, Snapshot { image, .. }, pieces)) = self.group.created.get_mut(&pid) else {
@@ -172,7 +184,7 @@ impl Target for Home<'_, '_> {
         })
     }
 
-    fn complete(&mut self, pid: Pid) -> Result<(), Refusal> {
+    fn complete(&mut self, pid: Pid, _: &Check<'_>) -> Result<(), Refusal> {
         let group = &mut self.group;
         let (member, mut snapshot, pieces) = group.created.remove(&pid).ok_or(MoveError::NOT_ARRIVED)?;
         group
@@ -211,6 +223,11 @@ impl Target for Home<'_, '_> {
         if let Some(notice) = self.group.pauses.iter().find_map(|pause| pause.notice()) {
             watcher(Progress::Waiting(notice))?;
         }
+
+        for (&pid, (member, _)) in &self.group.completed {
+            self.group.seized.insert(pid, Seized::new(&member.deputy)?);
+        }
+
         let mut members = self.group.completed.values();
         match members.any(|(member, _)| !fencing::may_come_home(self.session, &member.deputy)) {
             true => Err(MoveError::EndedMeanwhile),
@@ -220,6 +237,11 @@ impl Target for Home<'_, '_> {
 
     fn commit(&mut self, pid: Pid) -> Result<(), MoveError> {
         let (member, guest) = self.group.completed.remove(&pid).ok_or(MoveError::NOT_ARRIVED)?;
+        self.group
+            .seized
+            .remove(&pid)
+            .ok_or(MoveError::NOT_ARRIVED)?
+            .keep();
         let threads = member.restore(guest, self.why.spread_supervisor(self.migrator))?;
         let at = if pid == self.named.pid {
             0
@@ -230,7 +252,7 @@ impl Target for Home<'_, '_> {
         Ok(())
     }
 
-    fn run(&mut self, pids: &[Pid]) {
+    fn run(&mut self, pids: &[Pid]) -> Vec<Start> {
         std::mem::take(&mut self.group.shared).seal(pids);
         // The agent must not exit for lack of guests during a pause.
         let _busy = self.migrator.connections.activity.begin();
@@ -240,6 +262,7 @@ impl Target for Home<'_, '_> {
             .filter(|_| pids.contains(&self.named.pid));
         self.group
             .run(hook.and_then(|hook| hook(&self.group.threads).err()));
+        Vec::new()
     }
 
     fn record(&mut self, pid: Pid, moved: &mut Moved) {

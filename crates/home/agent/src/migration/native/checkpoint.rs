@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use afield_image::{Injection, Pages, Tracking};
+use afield_image::{Pages, Tracking};
 use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_link::wire::Inherited;
@@ -88,10 +88,7 @@ impl Native {
             return Ok(None);
         }
 
-        let (process, begun) = (
-            Process::stop_for(self.pid, Injection::Recoverable)?,
-            Instant::now(),
-        );
+        let (process, begun) = (Process::stop(self.pid)?, Instant::now());
         process.held.record_waits();
         self.pages = Some(match &mut self.tracking {
             Some(tracking) => tracking.next_round()?,
@@ -104,7 +101,7 @@ impl Native {
     }
 
     pub fn stop(&mut self) -> Result<(), Refusal> {
-        let process = Process::stop_for(self.pid, Injection::Recoverable)?;
+        let process = Process::stop(self.pid)?;
         process.held.threads.first().ok_or(MoveError::Ended)?;
         check_address_space(self.pid)?;
         self.stopped = Some(process);

@@ -231,8 +231,7 @@ impl Source for Natives<'_> {
         // The survey was taken while it ran, so what fails here may still work in the final stop.
         let captured = self.capture(&process, &shared).map_err(MoveError::Refused)?;
         let guest = captured.describe_for_precopy()?;
-        let leader = *process.held.threads.first().ok_or(MoveError::Ended)?;
-        let tracking = Tracking::begin(leader, &captured.image).map_err(MoveError::from)?;
+        let tracking = Tracking::begin_captured(&process.held, &captured.image).map_err(MoveError::from)?;
         if self.migrator.supervisors.above(pid).is_some() && !captured.image.inherited().is_empty() {
             tracking.yield_cpu();
         }

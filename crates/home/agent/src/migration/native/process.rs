@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use afield_abi::state::process as rows;
 use afield_deputy::run::stand_in::{self, DeputyHandoff};
-use afield_image::{Image, Injection, Program, StoppedProcess, check_confinement, replace};
+use afield_image::{Image, Injection, Program, Restore, StoppedProcess, check_confinement, replace};
 use afield_link::migration::Refusal;
 use afield_linux::arch::{Call, PAGE_BYTES, nr};
 use afield_linux::inject::{self, Caller, Injector};
@@ -76,12 +76,8 @@ impl Drop for Process {
 
 impl Process {
     pub(super) fn stop(pid: Pid) -> Result<Self, MoveError> {
-        Self::stop_for(pid, Injection::Fast)
-    }
-
-    pub(super) fn stop_for(pid: Pid, injection: Injection) -> Result<Self, MoveError> {
         open_files::refuse_rings(pid)?;
-        let held = StoppedProcess::stop_for(pid, injection)?;
+        let held = StoppedProcess::stop_for(pid, Injection::Recoverable)?;
         Ok(Self {
             pid,
             held,
@@ -94,7 +90,7 @@ impl Process {
         &self,
         work: impl FnOnce(&Caller, &mut Injector) -> Result<T, inject::Error>,
     ) -> Result<T, MoveError> {
-        Ok(Injector::scope(self.pid, work)?)
+        Ok(Injector::scope_with(self.pid, self.held.injection, work)?)
     }
 
     /// Checks that a migrating process will be able to execute afield and become a deputy. This must be known
@@ -187,6 +183,8 @@ impl Process {
             environment: environment.map(<[u8]>::to_vec).collect(),
         };
 
+        // The preparations for `execve` leave the program unfit to continue, so it must not outlive the agent now.
+        ptrace::set_options(self.pid, Restore::TRACE_OPTIONS)?;
         let news = replace(&self.held.threads, image, &kept, &program)?;
         self.channel = None;
         // Block all signals: from now on they belong to the guest.

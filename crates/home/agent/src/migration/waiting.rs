@@ -1,0 +1,55 @@
+//! Waits for the target of a move in a way that can be given up, since the process may be paused meanwhile.
+
+use std::time::Duration;
+
+use afield_link::stream::Writer;
+use afield_rpc::CallError;
+use afield_rpc::endpoint::{Pending, Remote};
+
+use super::{MoveError, flatten_reply};
+use crate::session::{Session, reachability};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An outstanding call to a node.
+pub(super) type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
+
+/// Fails if the move is no longer wanted.
+pub(super) type Check<'a> = dyn Fn() -> Result<(), MoveError> + 'a;
+
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub(super) session: &'a Session,
+    pub(super) check: &'a Check<'a>,
+    /// Whether to wait for an unreachable node to return.
+    pub(super) outlasts_outages: bool,
+}
+
+impl Waiter<'_> {
+    fn check(&self) -> Result<(), MoveError> {
+        if !self.outlasts_outages && reachability::is_unreachable(self.session) {
+            return Err(MoveError::Silent(self.session.name.clone()));
+        }
+        (self.check)()
+    }
+
+    /// Waits until the link has capacity for a frame of `bytes`.
+    pub(super) fn capacity(&self, bytes: usize) -> Result<(), MoveError> {
+        while !self.session.writer.await_capacity(bytes, CHECK_INTERVAL) {
+            self.check()?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the result of a call.
+    pub(super) fn reply(&self, begun: Result<Answer<()>, CallError>) -> Result<(), MoveError> {
+        let mut answer = begun.map_err(|error| MoveError::link(&self.session.name, error))?;
+        loop {
+            answer = match answer.wait_for(CHECK_INTERVAL) {
+                Ok(result) => return flatten_reply(&self.session.name, result),
+                Err(answer) => answer,
+            };
+            self.check()?;
+        }
+    }
+}
