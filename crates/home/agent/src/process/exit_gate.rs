@@ -6,7 +6,8 @@
 //! the agent has attached to it. That zombie is the *gate*, and reaping it opens the gate. It takes no part in
 //! signals or stops, and the kernel reaps it if the agent dies.
 //!
-//! `execve` also waits for the gate.
+//! `execve` also waits for the gate. So does gdb, which tries for ever to attach to a zombie, so the gate of a process
+//! that a debugger has stopped is opened.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,7 +22,7 @@ use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Pid, pidfd};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
-use super::deputies::DeputyEntry;
+use super::deputies::{DeputyEntry, foreign_tracer};
 
 /// Interval between checks on threads that have yet to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -93,7 +94,7 @@ pub(crate) fn hold_parent(supervisor: Pid, tid: Pid, child: Pid, connection: Own
         while !run_to_exit(tid, false)? && !process::ends_within(&child, POLL_INTERVAL) {}
 
         let mut was_dead = false;
-        while !process::ends_within(&child, SWEEP_PERIOD) && !was_dead {
+        while !process::ends_within(&child, SWEEP_PERIOD) && !was_dead && !is_debugged(supervisor) {
             was_dead = proc::stat_field(supervisor, 3).is_none_or(|state| state == "Z");
         }
         Ok(())
@@ -115,7 +116,7 @@ fn trace(commands: &Receiver<Command>) {
     loop {
         let timeout = match (unsettled.is_empty(), closed.is_empty()) {
             (false, _) => POLL_INTERVAL,
-            (true, false) => SWEEP_PERIOD,
+            (true, false) => SWEEP_PERIOD.saturating_sub(swept.elapsed()),
             (true, true) => Duration::MAX,
         };
         match commands.recv_timeout(timeout) {
@@ -145,13 +146,17 @@ fn trace(commands: &Receiver<Command>) {
             swept = Instant::now();
             for (deputy, was_dead) in closed.values_mut() {
                 if let Some(deputy) = deputy.upgrade()
-                    && std::mem::replace(was_dead, deputy.is_dead())
+                    && (std::mem::replace(was_dead, deputy.is_dead()) || is_debugged(deputy.pid))
                 {
                     deputy.open_exit_gate();
                 }
             }
         }
     }
+}
+
+fn is_debugged(pid: Pid) -> bool {
+    proc::stat_field(pid, 3).is_some_and(|state| state == "t") && foreign_tracer(pid).is_some()
 }
 
 /// Resumes a traced thread if a signal has stopped it. Returns whether it has exited.
