@@ -9,15 +9,18 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use afield_home_sys::proc::Stat;
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 
-/// Maximum time that a node's request waits for pending record lock releases. A guest unlocks without
-/// waiting, and its deputy releases the lock later. The limit is needed because a stopped deputy cannot do so
-/// until it is continued.
-const WAIT_MAX: Duration = Duration::from_millis(200);
+/// Maximum time that a node's request waits for a deputy that is not stopped.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Interval between checks whether a deputy is stopped. It then releases nothing until it is continued, perhaps by the
+/// delayed request.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tracks the POSIX record locks that guests have unlocked but their deputies have yet to release.
 #[derive(Debug, Default)]
@@ -72,15 +75,20 @@ impl Unlocks {
         let asked = asked();
         let is_others =
             |pending: &mut HashMap<u64, Pid>| pending.values().any(|deputy| Some(*deputy) != asked);
-        let pending = lock(&self.pending);
-        let (mut pending, waited) = self
-            .changed
-            .wait_timeout_while(pending, WAIT_MAX, is_others)
-            .unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
-            pending.clear();
-            self.count.store(0, Ordering::Release);
+        let (mut pending, deadline) = (lock(&self.pending), Instant::now() + WAIT_MAX);
+        while is_others(&mut pending) {
+            let waited = self.changed.wait_timeout_while(pending, POLL_INTERVAL, is_others);
+            (pending, _) = waited.unwrap_or_else(PoisonError::into_inner);
+
+            let runs = |deputy: Pid| Stat::of(deputy).is_ok_and(|stat| stat.is_in("RSD"));
+            let is_late = |deputy| Some(deputy) != asked && (Instant::now() >= deadline || !runs(deputy));
+            for (_, deputy) in pending.extract_if(|_, deputy| is_late(*deputy)) {
+                tracing::warn!(
+                    "{deputy} is stopped or stuck, so other requests overtake its unlock or its new setting"
+                );
+            }
         }
+        self.count.store(pending.len(), Ordering::Release);
     }
 }
 
@@ -102,8 +110,8 @@ mod tests {
         unlocks.settle(|| Some(Pid::new(2)));
         assert!(lock(&unlocks.pending).is_empty());
         thread.join().unwrap();
-        // A stopped deputy does not block other requests forever.
-        unlocks.expect(8, Pid::new(1));
+        // A deputy that does not run blocks no other request forever.
+        unlocks.expect(8, Pid::new(u32::MAX));
         unlocks.settle(|| None);
         assert!(lock(&unlocks.pending).is_empty());
     }
