@@ -33,6 +33,7 @@ mod limits;
 mod link_faults;
 mod losses;
 mod mail_sockets;
+mod move_steps;
 mod moved_groups;
 mod moved_programs;
 mod moved_state;
