@@ -79,8 +79,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest, OPEN_ASYNC, Opcode,
-    OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+    ACCESS_JOB_START, AccessRequest, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC, LockRequest,
+    OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{Delegation, is_deferred};
 use afield_linux::Pid;

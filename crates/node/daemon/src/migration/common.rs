@@ -128,7 +128,7 @@ fn force(supervisor: &SupervisorState, pid: Pid) -> Result<Option<BlockedThread>
 }
 
 /// Returns whether the file behind a descriptor, whose link reads `link`, has lost that name.
-pub(super) fn is_unlinked(
+fn is_unlinked(
     supervisor: &SupervisorState,
     (leader, number): (Pid, u32),
     link: &[u8],
