@@ -68,6 +68,20 @@ pub fn write(flag: &Flag, file: BorrowedFd<'_>, data: &[u8], offset: Option<i64>
     result(unsafe { interrupt::call(flag, number, arguments) }).map(|count| count as usize)
 }
 
+/// Calls `pwritev2` on a regular file, which cannot block for long.
+pub fn write_with(
+    file: BorrowedFd<'_>,
+    data: &[u8],
+    offset: Option<i64>,
+    flags: i32,
+) -> Result<usize, Errno> {
+    let (offset, flags) = (
+        offset.unwrap_or(-1) as u64,
+        ReadWriteFlags::from_bits_retain(flags as u32),
+    );
+    rustix::io::pwritev2(file, &[IoSlice::new(data)], offset, flags).map_err(Errno::from)
+}
+
 /// Reads with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
 pub fn read_now(file: BorrowedFd<'_>, space: &mut [u8], offset: Option<i64>) -> Result<usize, Errno> {
     let offset = offset.unwrap_or(-1) as u64;
@@ -238,6 +252,13 @@ const COMMANDS: &[(u64, Operand)] = &[
 /// Returns the type of argument that the `ioctl` `command` takes. Returns `None` if guests may not use the
 /// command.
 pub fn operand(command: u32) -> Option<Operand> {
+    // Its structure grows with the kernel's version, and the command encodes the caller's size.
+    const PIDFD_GET_INFO: u32 = 0xc000_ff0b;
+    const SIZE: u32 = 0x3fff_0000;
+    if command & !SIZE == PIDFD_GET_INFO {
+        return Some(Operand::Memory(((command & SIZE) >> 16) as usize));
+    }
+
     COMMANDS
         .iter()
         .find(|(number, _)| *number as u32 == command)

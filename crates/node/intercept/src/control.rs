@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use afield_abi::syscalls::Restart;
-use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
+use afield_abi::filter::REDIRECTED;
+use afield_abi::syscalls::{Restart, nr};
+use afield_guests::descriptors::{Descriptor, descriptor_kind};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
+use afield_linux::proc::Status;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles;
 use afield_trace::Watch;
-use tracing::debug;
 
 use super::calls;
 use crate::descriptors::{home_handle, home_object};
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::intercepted::{InterceptedCall, Verdict, later};
-use crate::sockets::promotion::own_handle;
 use crate::{SupervisorState, forward};
 
 /// The `ioctl` that lists network interfaces.
@@ -46,7 +46,7 @@ pub(crate) fn control(
                 _ => (libc::O_ASYNC, ReplyAction::Answer),
             };
             let handles = &supervisor.mount.files.handles;
-            let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
+            let flags = u64::from(handles.status_flags(handle, descriptor)) & !(flag as u64);
             let flags = if on == [0; 4] { flags } else { flags | flag as u64 };
             handles.set_flags(handle, flags as u32, flag as u32);
             (
@@ -70,24 +70,6 @@ pub(crate) fn control(
     forward::operate(supervisor, call, op, handle, what, answer)
 }
 
-/// Sets `O_DIRECT` on the source of a guest's splice, if its size is unknown. Examples are a pipe at home
-/// and a `/proc` file. The kernel would otherwise read through the page cache, where such a file appears
-/// empty.
-pub(super) fn bypass_page_cache(supervisor: &Arc<SupervisorState>, tid: Pid, pid: Pid, number: u32) {
-    let is_unsized = match descriptor_kind(tid, number) {
-        Some(DescriptorKind::Handle(handle)) => !supervisor.mount.files.handles.is_seekable(handle),
-        Some(DescriptorKind::File) => is_synthetic(tid, number),
-        _ => false,
-    };
-    let is_direct = |descriptor: Descriptor| descriptor.flags & libc::O_DIRECT as u64 != 0;
-    if !is_unsized || look_up(tid, number).is_none_or(is_direct) {
-        return;
-    }
-    if let Err(error) = supervisor.installer.set_direct(pid, number) {
-        debug!("a descriptor of {pid}: {error}");
-    }
-}
-
 /// Handles `dup` and its variants. They matter only for files open at home: a later `close` must check for
 /// duplicates before the deputy closes the file, and `lseek` on the duplicate must reach home.
 pub(super) fn duplicate(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
@@ -105,11 +87,23 @@ pub(super) fn duplicate(supervisor: &Arc<SupervisorState>, call: &InterceptedCal
         process.duplicates.add(handle);
     }
 
-    // Shells duplicate their output for every redirection, and the watch would slow all their descendants.
-    let is_readable = |file: Descriptor| file.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
-    match mount.files.handles.is_seekable(handle) && look_up(tid, number).is_some_and(is_readable) {
+    match mount.files.handles.is_seekable(handle) && !is_redirection(call) {
         true => forward::continue_with_watch(supervisor, call, Watch::Seeks),
         false => Verdict::Answer(Answer::Continue),
+    }
+}
+
+/// Returns whether a duplicate will get a number on which `lseek` is already intercepted.
+fn is_redirection(call: &InterceptedCall) -> bool {
+    match call.number {
+        nr::DUP2 | nr::DUP3 => REDIRECTED.contains(&(call.arguments[1] as u32)),
+        // Another thread could take the number first.
+        nr::FCNTL if Status::of(call.tid).is_ok_and(|status| status.number("Threads") == Some(1_u32)) => {
+            (call.arguments[2] as u32..u32::MAX)
+                .take_while(|number| REDIRECTED.contains(number))
+                .any(|number| descriptor_kind(call.tid, number).is_none())
+        }
+        _ => false,
     }
 }
 
@@ -220,10 +214,12 @@ pub(super) fn seek(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) ->
     let arguments = notification.arguments;
     match home_object(supervisor, tid, arguments[0] as u32) {
         Some((handle, descriptor)) if supervisor.mount.files.handles.is_seekable(handle) => {
-            // The node's kernel keeps the offset of a reopened file, whatever its descriptor number.
-            if own_handle(supervisor, (pid, arguments[0] as u32), handle, &descriptor)? != handle {
-                return Ok(Verdict::Answer(Answer::Continue));
-            }
+            let mount = &supervisor.mount;
+            mount
+                .files
+                .handles
+                .transfers
+                .settle_file(mount, (tid, pid), handle);
 
             // The node's file offset does not change. Record it so that the next read is not mistaken for
             // a seek.
@@ -244,12 +240,6 @@ pub(super) fn seek(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) ->
         }
         _ => Ok(Verdict::Answer(Answer::Continue)),
     }
-}
-
-/// Returns whether a descriptor refers to a synthetic file in `/proc` or `/sys`.
-fn is_synthetic(tid: Pid, number: u32) -> bool {
-    let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
-    name.starts_with("/proc") || name.starts_with("/sys")
 }
 
 /// Returns whether a descriptor refers to a synthetic file that reports changes through `poll`, such as

@@ -46,8 +46,17 @@ pub(super) fn home_handle(supervisor: &Arc<SupervisorState>, tid: Pid, number: u
     }
 }
 
+/// Like [`home_object`], but cheaper for descriptors that are not open at home.
+pub(super) fn open_file(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    number: u32,
+) -> Option<(u64, Descriptor)> {
+    home_handle(supervisor, tid, number).and_then(|_| home_object(supervisor, tid, number))
+}
+
 /// Returns the handle of the file or socket at home behind a guest's descriptor, with the descriptor's
-/// flags and offset.
+/// flags and offset. Unlike [`home_handle`], it tells a reopened file from the original.
 pub(super) fn home_object(
     supervisor: &Arc<SupervisorState>,
     tid: Pid,
@@ -60,11 +69,11 @@ pub(super) fn home_object(
 
     let mount = &supervisor.mount;
     let named = mount.files.object_of(descriptor.inode)?;
-    if descriptor.inode & HANDLE != 0 {
+    if descriptor.inode & HANDLE != 0 && !mount.files.handles.is_reopened(named) {
         return Some((named, descriptor));
     }
 
-    // The open files on a FIFO or device can differ in everything, as its reading and writing ends do.
+    // The open files on one inode can differ in everything, as the ends of a FIFO do.
     let pid = mount.guests.pid_of(tid)?;
     let own = own_handle(supervisor, (pid, number), named, &descriptor);
     let own = own.inspect_err(|errno| debug!("identifying descriptor {number} of {pid}: {errno}"));

@@ -19,7 +19,7 @@ use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::{
     SupervisorState, affinity, attaching, control, forward, home_objects, limits, locked_memory, paths,
-    queries, queue_access, queues, semaphores, signals, sockets, status,
+    queries, queue_access, queues, semaphores, signals, sockets, status, transfers,
 };
 
 /// The `inotify` events that read-only access generates.
@@ -164,7 +164,11 @@ fn by_handler(
         }
         Handler::WorkingDirectory => paths::working_directory(supervisor, forwarder, call)?,
 
-        Handler::Copy => home_objects::copy_range(supervisor, call)?,
+        Handler::Append => {
+            afield_mount::fs::home::override_append(&supervisor.mount, tid);
+            EXECUTE
+        }
+        Handler::Copy => transfers::copy_range(supervisor, call)?,
         // The deputy opens the slave side of a pseudo-terminal.
         Handler::Ioctl if class == Class::Home => return Ok(None),
         Handler::Ioctl => home_objects::control_device(supervisor, forwarder, call)?,
@@ -189,11 +193,7 @@ fn by_handler(
             supervisor.segments.number(go_on);
             Verdict::Later
         }
-        Handler::Splice => {
-            let source = if number == nr::SPLICE { 0 } else { 1 };
-            control::bypass_page_cache(supervisor, tid, pid, arguments[source] as u32);
-            EXECUTE
-        }
+        Handler::Splice => transfers::splice(supervisor, call)?,
 
         Handler::Accept => return home_objects::accept(supervisor, call),
         Handler::Receive => {

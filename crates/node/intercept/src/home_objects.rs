@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, nr};
+use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER, nr};
 use afield_guests::descriptors::{has_free_descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -19,6 +19,7 @@ use crate::descriptors::{home_handle, home_object};
 use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::sockets::promotion;
 use crate::{SupervisorState, attaching, descriptors, forward, locked_memory, paths, rendezvous};
 
 /// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
@@ -70,19 +71,6 @@ pub(crate) fn watch_readiness(supervisor: &Arc<SupervisorState>, call: &Intercep
         supervisor.mount.files.handles.want_edges(handle);
     }
     EXECUTE
-}
-
-/// Handles `copy_file_range`, which is valid only for regular files.
-pub(crate) fn copy_range(
-    supervisor: &Arc<SupervisorState>,
-    call: &InterceptedCall,
-) -> Result<Verdict, Errno> {
-    match descriptors::is_stream(supervisor, call.tid, call.arguments[0])
-        || descriptors::is_stream(supervisor, call.tid, call.arguments[2])
-    {
-        true => Err(Errno::EINVAL),
-        false => Ok(EXECUTE),
-    }
 }
 
 /// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute. If the pipe is at
@@ -208,18 +196,14 @@ pub(crate) fn control_file(
     if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
         return Ok(control::duplicate(supervisor, call));
     }
-    match home_handle(supervisor, call.tid, number as u32) {
-        Some(handle) if command as i32 == libc::F_GETFL => {
-            let at_home = u64::from(supervisor.mount.files.handles.home_flags(handle));
-            if at_home == 0 {
-                return Ok(EXECUTE);
-            }
-            let here = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?.flags;
+    match descriptors::open_file(supervisor, call.tid, number as u32) {
+        Some((handle, file)) if command as i32 == libc::F_GETFL => {
+            let flags = supervisor.mount.files.handles.status_flags(handle, &file);
             Ok(Verdict::Answer(Answer::Result(
-                (here & !(libc::O_CLOEXEC as u64) | at_home) as i64,
+                (flags & !(libc::O_CLOEXEC as u32)).into(),
             )))
         }
-        Some(handle) if command as i32 == libc::F_SETFL => {
+        Some((handle, _)) if command as i32 == libc::F_SETFL => {
             let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
             supervisor
                 .mount
@@ -230,8 +214,8 @@ pub(crate) fn control_file(
             let then = (ReplyAction::Execute, vec![]);
             forward::operate(supervisor, call, HandleOp::SetFlags, handle, change, then)
         }
-        Some(handle) => control::control_owner(supervisor, call, handle),
-        None => Ok(EXECUTE),
+        Some((handle, _)) => control::control_owner(supervisor, call, handle),
+        None => Ok(promotion::set_owner(supervisor, call)),
     }
 }
 
@@ -247,6 +231,8 @@ pub(crate) fn control_device(
         return control::interfaces(supervisor, call);
     }
     match home_object(supervisor, tid, arguments[0] as u32) {
+        Some(_) if SET_OWNER.contains(&request) => Ok(EXECUTE),
+        None if SET_OWNER.contains(&request) => Ok(promotion::set_owner(supervisor, call)),
         Some((handle, descriptor)) => control::control(supervisor, call, handle, &descriptor),
         // FUSE would treat the argument as a pointer.
         None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {

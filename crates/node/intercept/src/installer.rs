@@ -61,8 +61,8 @@ const INSTALL: u32 = 1;
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
 /// The opcode that asks the sandbox's init to set `O_DIRECT` on a guest's descriptor. In the `InitRequest`,
-/// `listener` holds the descriptor number and `notification` holds the guest's pid in the sandbox. Init
-/// replies with 0 or a negated errno.
+/// `listener` holds the descriptor number and `notification` holds the guest's pid in the sandbox. If `flags`
+/// is 1, init also refreshes the size. It replies with 0 or a negated errno.
 const SET_DIRECT: u32 = 4;
 /// Asks the sandbox's init to write back the dirty pages of memory-mapped files. The `handle` field is a bit
 /// mask of the FUSE connections to sync. Init replies with a four-byte result, in the format of the
@@ -274,10 +274,11 @@ impl Installer {
         Ok(number)
     }
 
-    /// Sets `O_DIRECT` on the open file behind a guest's descriptor.
-    pub fn set_direct(&self, pid: Pid, number: u32) -> io::Result<()> {
+    /// Sets `O_DIRECT` on the open file behind a guest's descriptor, and optionally refreshes its size.
+    pub fn set_direct(&self, pid: Pid, number: u32, refreshes: bool) -> io::Result<()> {
         self.ask(InitRequest {
             opcode: SET_DIRECT,
+            flags: refreshes.into(),
             listener: number,
             notification: u64::from(pid),
             ..InitRequest::default()
@@ -523,6 +524,7 @@ impl Helper {
                 let result = seccomp::set_direct(
                     Pid::from_raw(request.notification as i32),
                     request.listener as i32,
+                    request.flags != 0,
                 );
                 let answer = result.map_or_else(|error| -Errno::from(&error).as_raw(), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;

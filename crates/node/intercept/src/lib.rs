@@ -57,6 +57,7 @@ mod state;
 mod status;
 mod threads;
 mod traced;
+mod transfers;
 pub mod waits;
 
 pub use locate::NODE_DIRECTORIES;

@@ -153,6 +153,9 @@ impl SyscallSupervisor {
             return answer(Answer::Continue);
         }
 
+        let mount = &self.supervisor.mount;
+        mount.files.handles.transfers.settle_thread(mount, tid);
+
         let call = InterceptedCall {
             listener: &self.listener,
             notification,

@@ -14,6 +14,7 @@ use crate::installer::Installer;
 use crate::mounted::SessionRef;
 use crate::process_tree::SharedProcessTree;
 use crate::segments::Segments;
+use crate::sockets::file_receivers::FileReceivers;
 use crate::sockets::promotion::Promotions;
 
 /// Work that accesses guest memory, and therefore runs on the thread dedicated to that.
@@ -35,6 +36,7 @@ pub struct SupervisorState {
     pub(crate) forwarded: PendingCalls,
     /// Descriptors in transit between guests over sockets at home.
     pub(crate) in_flight: DescriptorsInFlight,
+    pub(crate) file_receivers: FileReceivers,
     /// State for moving a guest's pipe, socket or file to home when the guest passes its descriptor to a
     /// process there.
     pub(crate) promotions: Promotions,
@@ -70,6 +72,7 @@ impl SupervisorState {
                 installer: Installer::default(),
                 forwarded: PendingCalls::default(),
                 in_flight: DescriptorsInFlight::default(),
+                file_receivers: FileReceivers::default(),
                 promotions: Promotions::default(),
                 segments,
                 queues,

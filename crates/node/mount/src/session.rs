@@ -84,6 +84,11 @@ pub enum TracerCommand {
         tid: Pid,
         then: Box<dyn FnOnce() + Send>,
     },
+    /// Likewise for `lseek`, because the process has reopened a file that is open at home.
+    WatchSeeks {
+        tid: Pid,
+        then: Box<dyn FnOnce() + Send>,
+    },
     /// Do not resume threads from ptrace stops until the current file cache invalidation ends.
     HoldStopped,
     /// Resume those threads.

@@ -216,6 +216,11 @@ impl From<FileOrder> for Order {
                 watch: Watch::Links,
                 then: Task(then),
             },
+            FileOrder::WatchSeeks { tid, then } => Self::Watch {
+                tid,
+                watch: Watch::Seeks,
+                then: Task(then),
+            },
             FileOrder::HoldStopped => Self::BeginInvalidation,
             FileOrder::ReleaseStopped => Self::EndInvalidation,
             FileOrder::ReplyAndStop { tid, reply } => Self::ReplyAndStop { tid, reply },

@@ -286,12 +286,12 @@ impl Tracer {
                 answer.send();
             }
             Order::Watch { tid, watch, then } => {
-                tracees.watch(tid, watch);
+                watches::start(&self.mount, tracees, tid, watch);
                 then.0();
             }
             Order::AnswerReceived { received, answer } => {
                 if received.seekable {
-                    tracees.watch(answer.tid, Watch::Seeks);
+                    watches::start(&self.mount, tracees, answer.tid, Watch::Seeks);
                 }
                 if !received.sockets.is_empty()
                     && let Some(thread) = tracees.thread_mut(answer.tid)

@@ -4,7 +4,7 @@
 //! The node's kernel cannot answer these calls for a file that is open at home. A guest therefore gets an
 //! additional seccomp filter in two cases:
 //!
-//! * For `lseek`, when the guest receives a regular file over a socket, or duplicates a readable one that is
+//! * For `lseek`, when the guest receives a regular file over a socket, or duplicates or reopens one that is
 //!   open at home. Home keeps that file's offset.
 //! * For `readlink`, when the guest's working directory is `/proc/PID/fd`.
 //!
@@ -20,6 +20,19 @@ use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restar
 use afield_linux::{Pid, ptrace};
 use afield_mount::fs::proc::descriptor_of_link;
 use afield_mount::session::Shared;
+
+use crate::Watch;
+use crate::tracees::Tracees;
+
+/// Intercepts the calls of `watch` from the end of a thread's current call on, unless it has a filter of its own.
+pub(crate) fn start(mount: &Shared, tracees: &mut Tracees, tid: Pid, watch: Watch) {
+    tracees.watch(tid, watch);
+
+    let process = tracees.thread(tid).and_then(|thread| tracees.process(thread.pid));
+    if watch == Watch::Seeks && process.is_some_and(|process| !process.filters.has(watch)) {
+        mount.files.handles.expect_missed_seeks();
+    }
+}
 
 /// Handles the seccomp stop of `lseek`. For a file that is open at home, substitutes a fake system call number,
 /// so that afield answers instead of the node's kernel.

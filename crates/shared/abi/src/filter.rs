@@ -64,6 +64,10 @@ pub const FILE_WRITES: [u32; 7] = [
 /// [`FilterOptions::seekable`] lists more, the filter intercepts every `lseek`.
 pub const SEEKABLE_MAX: usize = 64;
 
+/// The numbers between which shells copy descriptors for each redirection. If a job inherits any regular file, `lseek` is
+/// intercepted on these too, so that shells need no filter for all descriptors.
+pub const REDIRECTED: [u32; 6] = [1, 2, 10, 11, 12, 13];
+
 /// The argument bits that rule out a semaphore in a `futex` call: a semaphore is at the start of a page, and its
 /// futex is not private.
 const OTHER_FUTEX: [(usize, u32); 2] = [
@@ -84,7 +88,11 @@ impl FilterOptions {
         match row(number) {
             Some(row) if row.owners && self.correct_owners => Class::Event(Interception::Notify),
             Some(_) if self.notify_ipc && is_ipc => Class::Event(Interception::Notify),
-            Some(_) if self.limit_files && FILE_WRITES.contains(&number) => Class::Event(Interception::Trace),
+            Some(row)
+                if self.limit_files && FILE_WRITES.contains(&number) && row.class(arguments) == row.class =>
+            {
+                Class::Event(Interception::Trace)
+            }
             Some(row) => row.class(arguments),
             None => Class::Never(Errno::ENOSYS),
         }
@@ -112,14 +120,14 @@ impl FilterOptions {
         if row.owners && self.correct_owners || self.notify_ipc && IPC_CALLS.contains(&number) {
             return Leaf::Return(Action::Notify);
         }
-        if self.limit_files && FILE_WRITES.contains(&number) {
-            return Leaf::Return(Action::Trace);
-        }
-        let default = action_for(row.class);
+        let default = match self.limit_files && FILE_WRITES.contains(&number) {
+            true => Action::Trace,
+            false => action_for(row.class),
+        };
         if row.rules.iter().all(|rule| action_for(rule.class) == default) {
             return Leaf::Return(default);
         }
-        Leaf::Rules(row)
+        Leaf::Rules(row, default)
     }
 }
 
@@ -143,8 +151,8 @@ enum Leaf {
     /// A fixed verdict, regardless of arguments.
     Return(Action),
     /// The seccomp verdict depends on the call's arguments, as specified by this row of the system call
-    /// table.
-    Rules(&'static Row),
+    /// table. The action applies if no rule does.
+    Rules(&'static Row, Action),
     /// Intercept `lseek` only on the descriptor numbers of files inherited from home. Home keeps those files'
     /// offsets.
     Seek,
@@ -201,7 +209,7 @@ fn fragment(leaf: Leaf, options: &FilterOptions) -> Filter {
             }
             filter.otherwise(Action::Notify)
         }
-        Leaf::Rules(row) => {
+        Leaf::Rules(row, default) => {
             for rule in row.rules {
                 let argument = Word::argument(rule.argument.into());
                 let mut add = |test| filter.rule(&[test], action_for(rule.class));
@@ -212,7 +220,7 @@ fn fragment(leaf: Leaf, options: &FilterOptions) -> Filter {
                     Test::MaskClear(mask) => add(!argument.has_any(mask)),
                 }
             }
-            filter.otherwise(action_for(row.class))
+            filter.otherwise(default)
         }
     }
 }

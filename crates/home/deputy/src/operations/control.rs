@@ -90,6 +90,9 @@ pub(super) fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Out
         Ok(record) => record,
         Err(errno) => return Outcome::error(Errno::from(errno)),
     };
+    if let whence @ (libc::SEEK_CUR | libc::SEEK_END) = operation.argument as i32 {
+        (record.l_whence, record.l_start) = (whence as i16, operation.offset);
+    }
     let command = match (request.flags & locks::LOCK_OFD != 0, test, wait) {
         (false, true, _) => libc::F_GETLK,
         (false, false, true) => libc::F_SETLKW,
@@ -100,6 +103,10 @@ pub(super) fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Out
     };
 
     let result = worker.wait(|flag| object::record_lock(flag, operation.file(), command, &mut record));
+    if record.l_type == libc::F_UNLCK as i16 {
+        // The kernel has left the range as it was, possibly relative.
+        (record.l_start, record.l_len) = (0, 0);
+    }
     Outcome {
         result,
         data: if test {

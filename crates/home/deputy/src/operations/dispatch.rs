@@ -10,6 +10,8 @@ use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::wire::{self, HandleHeader, HandleOp, Variant, WireError};
 use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::socket_domain;
 use zerocopy::IntoBytes;
 
 use super::control::{lock_object, set_attributes};
@@ -76,6 +78,7 @@ impl Deputy {
             open_files: Arc::clone(&self.open_files),
             signals: Arc::clone(&self.signals),
         };
+        operation.nonblocking |= is_nonblocking_splice(&operation);
         if let Some(replayed) = effects::before(&mut operation) {
             self.answer_replayed(&operation, &replayed);
             return Ok(());
@@ -247,6 +250,16 @@ impl Deputy {
             );
         }
         operation.answer(outcome.result, &outcome.data);
+    }
+}
+
+/// Returns whether the guest has given `SPLICE_F_NONBLOCK`, and the kernel would apply that to this file.
+fn is_nonblocking_splice(operation: &Operation) -> bool {
+    let is_pipe = || rustix::pipe::fcntl_getpipe_size(operation.file()).is_ok();
+    match operation.variant {
+        Variant::SpliceRead => is_pipe() || socket_domain(operation.file()) == Ok(AddressFamily::UNIX),
+        Variant::SpliceWrite => is_pipe(),
+        _ => false,
     }
 }
 

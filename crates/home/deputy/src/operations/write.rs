@@ -31,7 +31,7 @@ pub(super) fn begin_write(workers: &Arc<Workers>, operation: Operation) {
     }
     let delivered = operation.delivered;
 
-    if operation.handle.kind == FileKind::Terminal || delivered > 0 {
+    if operation.handle.kind == FileKind::Terminal || delivered > 0 || call_flags(&operation) != 0 {
         return write_in_worker(workers, operation, delivered);
     }
 
@@ -65,6 +65,15 @@ pub(super) fn begin_write(workers: &Arc<Workers>, operation: Operation) {
     write_in_worker(workers, operation, done);
 }
 
+/// Returns the flags of the guest's `pwritev2` that affect the result.
+fn call_flags(operation: &Operation) -> i32 {
+    const FLAGS: i32 = libc::RWF_APPEND | libc::RWF_NOAPPEND | libc::RWF_DSYNC | libc::RWF_SYNC;
+    match operation.handle.kind {
+        FileKind::Regular => operation.argument as i32 & FLAGS,
+        _ => 0,
+    }
+}
+
 fn write_in_worker(workers: &Arc<Workers>, operation: Operation, done: usize) {
     operation.submit(workers, move |worker, operation| {
         write_all(worker, operation, done)
@@ -79,7 +88,10 @@ fn write_all(worker: &mut Worker<'_>, operation: &Operation, mut done: usize) ->
         let position = operation.position().map(|offset| offset + done as i64);
         let result = operation.with_terminal(|| {
             operation.transfer(worker, |flag| {
-                let write = |flag: &Flag| object::write(flag, operation.file(), &data[done..], position);
+                let write = |flag: &Flag| match call_flags(operation) {
+                    0 => object::write(flag, operation.file(), &data[done..], position),
+                    flags => object::write_with(operation.file(), &data[done..], position, flags),
+                };
                 match write(flag) {
                     // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
                     Err(Errno::EINTR)
@@ -124,8 +136,12 @@ fn write_back_mapped(operation: &Operation) -> Outcome {
     let data = operation.data();
     let length = data.len();
     let flags = rustix::fs::fcntl_getfl(operation.file()).unwrap_or(OFlags::APPEND);
-    let Some(position) = operation.position().filter(|_| !flags.contains(OFlags::APPEND)) else {
-        // With `O_APPEND` the data would land at the end of the file.
+    let flags = if flags.contains(OFlags::APPEND) {
+        libc::RWF_NOAPPEND
+    } else {
+        0
+    };
+    let Some(position) = operation.position() else {
         return Outcome::error(Errno::EIO);
     };
 
@@ -137,7 +153,7 @@ fn write_back_mapped(operation: &Operation) -> Outcome {
     let mut rest = &data[..length.min(reaches)];
     let mut position = position;
     while !rest.is_empty() {
-        match object::write(&Flag::default(), operation.file(), rest, Some(position)) {
+        match object::write_with(operation.file(), rest, Some(position), flags) {
             Ok(count) => {
                 rest = &rest[count..];
                 position += count as i64;

@@ -86,9 +86,13 @@ fn extents(file: &OwnedFd, header: &HandleHeader, data: &[u8]) -> io::Result<Vec
     let extent = match HandleOp::from_wire(header.op.get()) {
         Some(HandleOp::Write) => {
             let length = data.len() as u64;
-            let extent = |(position, flags): (u64, u64)| match flags & libc::O_APPEND as u64 {
-                0 => Extent::At(header.offset.get().try_into().unwrap_or(position), length),
-                _ => Extent::End(length),
+            let has = |flag: i32| header.argument.get() & flag as u64 != 0;
+            let appends = |flags| {
+                has(libc::RWF_APPEND) || flags & libc::O_APPEND as u64 != 0 && !has(libc::RWF_NOAPPEND)
+            };
+            let extent = |(position, flags): (u64, u64)| match appends(flags) {
+                false => Extent::At(header.offset.get().try_into().unwrap_or(position), length),
+                true => Extent::End(length),
             };
             return Ok(writers(header.pid.get(), file)?.into_iter().map(extent).collect());
         }

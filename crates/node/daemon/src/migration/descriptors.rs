@@ -68,6 +68,9 @@ pub fn describe_table(
     image: &mut Image,
 ) -> Result<Table, Refusal> {
     open_files::check_table(leader, supervisor.mount.guests.leaders())?;
+    let mount = &supervisor.mount;
+    mount.files.handles.transfers.settle_process(mount, pid);
+
     let mut numbers = proc::descriptors(leader)?;
     let leaves = leaves_behind(supervisor, (pid, leader));
     numbers.retain(|number| !leaves(*number));

@@ -171,7 +171,10 @@ fn prepare(
 
     "the system-call filter".clone_into(step);
     let mut program = filter::build(&FilterOptions {
-        seekable,
+        seekable: match seekable.is_empty() {
+            true => seekable,
+            false => [&seekable[..], &filter::REDIRECTED].concat(),
+        },
         correct_owners,
         limit_files,
         notify_ipc: spawn.is_spread,

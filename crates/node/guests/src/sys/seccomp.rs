@@ -173,14 +173,17 @@ pub fn test_lock(leader: Pid, number: RawFd, start: i64) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// Sets `O_DIRECT` on descriptor `number` of process `leader`.
+/// Sets `O_DIRECT` on descriptor `number` of process `leader`. If it `refreshes`, the kernel asks for the file's size again.
 ///
 /// Call this from inside the sandbox, never from the FUSE server's process. This function briefly duplicates
 /// the descriptor, and closing a FUSE file waits for the server. A server that exited while holding the
 /// duplicate would wait for itself forever.
-pub fn set_direct(leader: Pid, number: RawFd) -> io::Result<()> {
+pub fn set_direct(leader: Pid, number: RawFd, refreshes: bool) -> io::Result<()> {
     let file = pidfd::descriptor_of(leader, number)?;
     let flags = rustix::fs::fcntl_getfl(&file)?;
     rustix::fs::fcntl_setfl(&file, flags | rustix::fs::OFlags::DIRECT)?;
+    if refreshes {
+        rustix::fs::fstat(&file)?;
+    }
     Ok(())
 }

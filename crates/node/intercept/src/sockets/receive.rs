@@ -45,6 +45,13 @@ pub(crate) fn receive(supervisor: &Arc<SupervisorState>, call: &InterceptedCall)
             // The message may carry duplicates of descriptors that the process already has.
             process.duplicates.add_any();
         }
+        if number != nr::RECVFROM && supervisor.file_receivers.includes(tid, arguments[0] as u32) {
+            return Ok(crate::forward::continue_with_watch(
+                supervisor,
+                call,
+                afield_trace::Watch::Seeks,
+            ));
+        }
         return Ok(Verdict::Answer(Answer::Continue));
     };
     let flags = match number {
@@ -596,6 +603,11 @@ fn install(
         .files
         .handles
         .set_size(object.handle, object.size);
+    supervisor
+        .mount
+        .files
+        .handles
+        .set_flags(object.handle, object.flags, !0);
     if object.terminal {
         supervisor.mount.files.handles.mark_terminal(object.handle);
     }

@@ -25,7 +25,7 @@ use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, LocalObject, Promoted, Refusal};
 use super::{CHUNK_BYTES, restart};
 use crate::calls::complete_call;
-use crate::descriptors::home_handle;
+use crate::descriptors::{home_handle, open_file};
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::intercepted::{InterceptedCall, Verdict, later};
 use crate::{SupervisorState, locate, rendezvous};
@@ -297,7 +297,7 @@ fn object_of(
         inode: node.map(|(_, node)| node),
         named: link.starts_with(b"/") && !link.ends_with(b" (deleted)"),
         only_path: descriptor.flags & libc::O_PATH as u64 != 0,
-        has_offset: uses_offset(descriptor.flags),
+        has_offset: descriptor.flags as i32 & (libc::O_PATH | libc::O_DIRECTORY) == 0,
     });
     Ok(PassedDescriptor::File {
         path: link,
@@ -341,7 +341,7 @@ fn send_on_local_socket(supervisor: &Arc<SupervisorState>, call: &InterceptedCal
             let (places, _) = control[piece.data()].as_chunks::<4>();
             for place in places {
                 let descriptor = i32::from_ne_bytes(*place) as u32;
-                if let Some(handle) = home_handle(supervisor, tid, descriptor) {
+                if let Some((handle, _)) = open_file(supervisor, tid, descriptor) {
                     travelling.push(handle);
                 }
             }
@@ -350,6 +350,17 @@ fn send_on_local_socket(supervisor: &Arc<SupervisorState>, call: &InterceptedCal
     if travelling.is_empty() {
         return Ok(EXECUTE);
     }
+
+    let handles = &supervisor.mount.files.handles;
+    if travelling.iter().any(|handle| handles.is_seekable(*handle))
+        && let Err(error) = supervisor
+            .file_receivers
+            .add(supervisor, tid, arguments[0] as u32)
+    {
+        debug!("finding the receivers of {}: {error}", call.pid);
+        handles.expect_missed_seeks();
+    }
+
     let pending = call.pending((ReplyAction::Execute, Vec::new()), Restart::Always, None);
     later(share(supervisor, pending, travelling))
 }
@@ -362,14 +373,6 @@ pub(super) const REOPEN_FLAGS: u32 = (libc::O_ACCMODE
     | libc::O_DIRECT
     | libc::O_DIRECTORY
     | libc::O_PATH) as u32;
-
-/// Returns whether a file opened with `flags` uses its offset for reading or writing. Returns false for
-/// `O_PATH`, `O_DIRECTORY` and `O_WRONLY | O_APPEND`.
-fn uses_offset(flags: u64) -> bool {
-    let flags = flags as i32;
-    let kind = flags & (libc::O_ACCMODE | libc::O_APPEND);
-    flags & (libc::O_PATH | libc::O_DIRECTORY) == 0 && kind != libc::O_WRONLY | libc::O_APPEND
-}
 
 /// Link target prefixes in `/proc/PID/fd` that identify node-local objects.
 const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"];

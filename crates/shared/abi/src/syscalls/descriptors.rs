@@ -7,7 +7,7 @@ use super::Class::{Event, File, Home, Never, Node};
 use super::Interception::{Notify, Trace};
 use super::Len::{Argument, Fixed, Pointee};
 use super::Restart::{Fails, NoHandler, Restart};
-use super::Test::{Any, Equal};
+use super::Test::{Any, Equal, MaskSet};
 use super::{Handler, Len, Row, call, nr, rule};
 
 /// The `ioctl` commands that afield intercepts with seccomp, because they do not work through FUSE.
@@ -21,6 +21,8 @@ const COMMANDS: &[u32] = &[
     libc::TIOCSIG as u32,
     libc::SIOCGIFCONF as u32,
 ];
+/// `FIOSETOWN` and `SIOCSPGRP`, which do for a socket what `F_SETOWN` does.
+pub const SET_OWNER: &[u32] = &[0x8901, 0x8902];
 /// `FS_IOC_SETFLAGS`, which takes an `int` despite the size encoded in the command.
 pub const SET_FILE_FLAGS: u32 = 0x4008_6602;
 /// `FS_IOC_FSSETXATTR`, with a `struct fsxattr`.
@@ -65,7 +67,16 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::PREADV, File).interrupted(Restart),
     call(nr::PWRITEV, File).interrupted(Restart),
     call(nr::PREADV2, File).interrupted(Restart),
-    call(nr::PWRITEV2, File).interrupted(Restart),
+    call(nr::PWRITEV2, File)
+        .handler(Handler::Append)
+        .interrupted(Restart)
+        .rules(&[rule(
+            5,
+            MaskSet((libc::RWF_APPEND | libc::RWF_NOAPPEND) as u32),
+            Event(Notify),
+            "flags has RWF_APPEND or RWF_NOAPPEND",
+        )
+        .interrupted(Restart)]),
     call(nr::SENDFILE, Event(Notify))
         .handler(Handler::Splice)
         .interrupted(Restart)
@@ -150,6 +161,12 @@ pub(super) const ROWS: &[Row] = &[
                 Any(COMMANDS),
                 Event(Notify),
                 "request is FIONREAD, FIONBIO, FIOASYNC, TIOCSIG or SIOCGIFCONF",
+            ),
+            rule(
+                1,
+                Any(SET_OWNER),
+                Event(Notify),
+                "request is FIOSETOWN or SIOCSPGRP",
             ),
             rule(1, Equal(libc::TIOCGPTPEER as u32), Home, "request is TIOCGPTPEER")
                 .shaped([Fd, Value, Value]),

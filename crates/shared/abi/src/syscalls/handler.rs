@@ -73,6 +73,8 @@ pub enum Handler {
     /// Handles `getcwd`.
     WorkingDirectory,
 
+    /// Handles a `pwritev2` that overrides `O_APPEND`.
+    Append,
     /// Handles `copy_file_range`.
     Copy,
     /// Handles `ioctl`.

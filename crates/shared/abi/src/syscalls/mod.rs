@@ -24,7 +24,7 @@ use afield_linux::Errno;
 
 use afield_linux::arch::CALLS;
 pub use afield_linux::arch::nr;
-pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
+pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER};
 pub use handler::Handler;
 pub use process::{HOME_LIMITS, TRACERS_FILTER};
 

@@ -11,10 +11,11 @@ use super::{WireError, WirePid};
 #[repr(u32)]
 pub enum HandleOp {
     /// Read up to `size` bytes from the deputy's open file, at `offset` or, if that is -1, at the current
-    /// file position. Reply: the byte count and the bytes read.
+    /// file position. Reply: the byte count and the bytes read. See also [`Variant::SpliceRead`].
     Read = 1,
     /// Write the attached data to the deputy's open file, at `offset` or, if that is -1, at the current file
-    /// position. Reply: the number of bytes written. See also [`Variant::WriteBack`].
+    /// position. `argument` holds the flags of `pwritev2`. Reply: the number of bytes written. See also
+    /// [`Variant::WriteBack`] and [`Variant::SpliceWrite`].
     Write = 2,
     /// Poll the deputy's open file for the events in `argument`, without blocking. Reply: the events that are
     /// ready. See also [`Variant::NotifyOnce`] and [`reply_flags::READY`].
@@ -58,7 +59,8 @@ pub enum HandleOp {
     /// target.
     Name = 14,
     /// Set a lock on the deputy's open file without blocking. The request's data describes the lock as a
-    /// `fuse_lk_in`. See also [`Variant::TestLock`] and [`Variant::AwaitLock`].
+    /// `fuse_lk_in`. If `argument` is `SEEK_CUR` or `SEEK_END`, the range begins `offset` bytes from there instead.
+    /// See also [`Variant::TestLock`] and [`Variant::AwaitLock`].
     ///
     /// Reply: 0 and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
     Lock = 15,
@@ -204,10 +206,14 @@ pub enum Variant {
     LockedFile = 8,
     /// An `Append` whose data the node has added to the reader's read-ahead, so that home must not send it.
     Delivered = 9,
+    /// A `Read` for `SPLICE_F_NONBLOCK`, which does not wait for a pipe or a UNIX socket.
+    SpliceRead = 10,
+    /// A `Write` for `SPLICE_F_NONBLOCK`, which does not wait for a pipe.
+    SpliceWrite = 11,
 }
 
 impl Variant {
-    pub(super) const ALL: [(Self, HandleOp); 9] = [
+    pub(super) const ALL: [(Self, HandleOp); 11] = [
         (Self::WriteBack, HandleOp::Write),
         (Self::NotifyOnce, HandleOp::Poll),
         (Self::NotifyEdges, HandleOp::Poll),
@@ -217,6 +223,8 @@ impl Variant {
         (Self::ManyMessages, HandleOp::Send),
         (Self::LockedFile, HandleOp::Open),
         (Self::Delivered, HandleOp::Append),
+        (Self::SpliceRead, HandleOp::Read),
+        (Self::SpliceWrite, HandleOp::Write),
     ];
 }
 

@@ -177,12 +177,6 @@ impl Promotion {
     /// redirected to the replacements there.
     fn finish(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
-            let packets = end.flags & libc::O_DIRECT as u32 != 0;
-            if let (true, Some(holding)) = (packets, self.first(end.thing, end.end))
-                && let Err(error) = supervisor.installer.set_direct(holding.pid, holding.number)
-            {
-                debug!("descriptor {} of {}: {error}", holding.number, holding.pid);
-            }
             if let Object::File(..) = self.objects[end.thing] {
                 self.watch_seeks(supervisor, end, &call);
             }

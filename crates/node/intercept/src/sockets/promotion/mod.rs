@@ -63,6 +63,7 @@ use zerocopy::IntoBytes;
 pub(super) use self::files::{SharedFile, begin_files};
 pub use self::files::{locked_file, outgoing_handle, own_handle};
 use self::memory::Copied;
+pub(crate) use self::owners::set_owner;
 use self::peers::SockDiag;
 pub(super) use self::refusal::Refusal;
 pub use self::shared::{SharedDescriptors, promote_shared};

@@ -4,15 +4,21 @@
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use afield_abi::syscalls::{Restart, nr};
+use afield_guests::sys::memory;
 use afield_link::wire::HandleOp;
-use afield_linux::Pid;
 use afield_linux::owner::{self, Owner};
+use afield_linux::{Pid, proc};
+use zerocopy::IntoBytes;
 
-use super::{Promotion, Refusal, ask};
+use super::{LocalObject, Promoted, Promotion, Refusal, ask, begin, refuse};
 use crate::SupervisorState;
-use crate::forwarded::{Call, Reply};
+use crate::calls::{ERESTARTNOINTR, complete_call};
+use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
 const F_SETSIG: u64 = 10;
+const F_SETOWN_EX: i32 = 15;
 
 /// An `fcntl` operation that sets up signal-driven I/O on a file moved to home. The fields are the operation,
 /// the file's handle and the arguments.
@@ -21,6 +27,51 @@ pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 /// Callback that runs once home has set up signal-driven I/O (`O_ASYNC`). It performs the next step of moving
 /// a guest's pipes, sockets or files to home.
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
+
+/// Handles a call that may set the owner of an object in the node's kernel. Process groups exist only at home, so for such
+/// an owner a pipe or socket pair moves there, and the call restarts.
+pub(crate) fn set_owner(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Verdict {
+    let number = call.arguments[0] as u32;
+    let sends_signals = |link: Vec<u8>| link.starts_with(b"pipe:") || link.starts_with(b"socket:");
+    if !names_group(call) || !proc::link(&format!("{}/fd/{number}", call.tid)).is_ok_and(sends_signals) {
+        return EXECUTE;
+    }
+
+    let restart = |supervisor: &Arc<SupervisorState>, mut call: Call, moved: Result<Promoted, Refusal>| {
+        if let Err(refusal) = moved {
+            return refuse(supervisor, call, refusal);
+        }
+        call.cancelled = true;
+        let reply = Reply {
+            result: -ERESTARTNOINTR,
+            notes: 0,
+            data: Vec::new(),
+        };
+        complete_call(supervisor, call, &reply);
+    };
+    let object = LocalObject {
+        index: 0,
+        number,
+        placeholder: 0,
+    };
+    let call = call.pending((ReplyAction::Answer, Vec::new()), Restart::Always, None);
+    supervisor.with_memory(Box::new(move |supervisor| {
+        begin(supervisor, call, vec![object], Box::new(restart))
+    }));
+    Verdict::Later
+}
+
+/// Returns whether an `fcntl` or `ioctl` makes a process group the owner. The kernel reports an invalid address.
+fn names_group(call: &InterceptedCall) -> bool {
+    let read = |words: &mut [i32]| memory::read(call.tid, call.arguments[2], words.as_mut_bytes()).is_ok();
+    let mut words = [0; 2];
+    match (call.number, call.arguments[1] as i32) {
+        (nr::IOCTL, _) => read(&mut words[..1]) && words[0] < 0,
+        (_, libc::F_SETOWN) => (call.arguments[2] as i32) < 0,
+        (_, F_SETOWN_EX) => read(&mut words) && words[0] == owner::GROUP && words[1] != 0,
+        _ => false,
+    }
+}
 
 impl Promotion {
     /// Returns the `fcntl` operations that restore signal-driven I/O when a guest's file, pipe or socket pair

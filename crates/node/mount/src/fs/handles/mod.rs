@@ -3,13 +3,12 @@
 //! Each open file description appears as an inode in a hidden directory, and uses FUSE direct I/O. The
 //! calling guest's deputy executes the requests on that inode.
 //!
-//! An inherited regular file shares its offset with home, so the node intercepts `lseek` on inherited
-//! descriptors. A seek on a write-only duplicate is detected only at the next operation on the file. If a
-//! guest maps the file, the guest's deputy writes the dirty pages back.
+//! A regular file's offset is home's ([`offsets`]). If a guest maps the file, the guest's deputy writes the dirty pages back.
 
 mod closing;
 mod hidden;
 mod mapped;
+pub mod offsets;
 mod open;
 mod operations;
 mod replies;
@@ -87,7 +86,7 @@ impl PendingOperation {
 /// handle the deputy's reply.
 #[derive(Debug)]
 enum OperationKind {
-    /// Repeats at home a seek that the node's kernel has executed. No FUSE request waits for it.
+    /// Corrects home's offset. No FUSE request waits for it.
     FollowSeek,
     Attributes {
         inode: u64,

@@ -2,7 +2,7 @@
 //! both FUSE requests and intercepted system calls.
 
 use afield_guests::descriptors::current_call;
-use afield_link::frame::{FILE_ID, Kind};
+use afield_link::frame::Kind;
 use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_linux::arch::nr;
 use afield_linux::{Errno, Pid};
@@ -10,21 +10,13 @@ use tracing::debug;
 use zerocopy::IntoBytes;
 
 use super::streams::BlockedRead;
-use super::table::ObjectState;
-use super::{OperationKind, PendingOperation};
 use crate::session::Shared;
 
-/// Returns whether a thread's current read or write has an explicit offset.
-pub(super) fn is_positional(tid: Pid) -> bool {
-    match current_call(tid).map(|call| call.number) {
-        Some(nr::PREAD64 | nr::PWRITE64 | nr::PREADV | nr::PWRITEV) => true,
-        Some(nr::PREADV2 | nr::PWRITEV2) => {
-            current_call(tid).is_some_and(|call| call.arguments[3] != u64::MAX)
-        }
-        Some(_) => false,
-        // A page fault.
-        None => true,
-    }
+/// Returns whether a thread is in a `splice` with `SPLICE_F_NONBLOCK`, which FUSE does not pass on.
+pub(super) fn is_nonblocking_splice(tid: Pid) -> bool {
+    current_call(tid).is_some_and(|call| {
+        call.number == nr::SPLICE && call.arguments[5] as u32 & libc::SPLICE_F_NONBLOCK != 0
+    })
 }
 
 /// Returns true if a FUSE write continues a system call that the kernel has split. Use only for non-seekable
@@ -153,43 +145,4 @@ pub fn block_receive(
         ..Operation::new(HandleOp::Receive, handle)
     };
     shared.files.handles.streams.block(shared, read, operation)
-}
-
-/// Asks the deputy to seek file `handle` to `offset`, if necessary. A guest's `lseek` may have moved the
-/// offset only in the node's kernel. Call before any operation that uses the offset.
-pub(super) fn follow_seek(
-    shared: &Shared,
-    pid: Pid,
-    handle: u64,
-    known: ObjectState,
-    offset: i64,
-) -> Result<(), Errno> {
-    if known.stream || known.is_at(offset) {
-        return Ok(());
-    }
-    shared.files.handles.set_offset(handle, offset);
-    if known.superseded == Some(offset) {
-        return Ok(());
-    }
-
-    // Home answers, so concurrent seeks need distinct IDs.
-    let unique = shared.files.home.client().new_request_id();
-    let pending = PendingOperation {
-        pid,
-        interrupted: false,
-        tid: Pid::NONE,
-        handle,
-        kind: OperationKind::FollowSeek,
-    };
-    shared.files.expect(unique, pending);
-
-    Operation {
-        offset,
-        argument: libc::SEEK_SET as u64,
-        ..Operation::new(HandleOp::Seek, handle)
-    }
-    .send(shared, pid, unique | FILE_ID)
-    .inspect_err(|_| {
-        shared.files.take(unique);
-    })
 }

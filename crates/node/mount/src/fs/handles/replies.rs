@@ -99,7 +99,7 @@ fn failed(shared: &Shared, unique: u64, request: &PendingOperation, result: i64,
 }
 
 fn succeeded(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     unique: u64,
     request: &PendingOperation,
     result: i64,
@@ -118,7 +118,10 @@ fn succeeded(
         }
         OperationKind::Reopen { new, truncates } => {
             record_reopen(shared, request, new, truncates);
-            open_reply(unique, new, false)
+            let (tid, own) = (request.tid, Arc::clone(shared));
+            let then = Box::new(move || own.files.reply(&open_reply(unique, new, false)));
+            shared.session.order(TracerCommand::WatchSeeks { tid, then });
+            return Ok(());
         }
         OperationKind::Read {
             shared_offset,
@@ -134,6 +137,10 @@ fn succeeded(
             }
             if shared_offset {
                 files.handles.advance(request.handle, result);
+                files
+                    .handles
+                    .transfers
+                    .note_read(request.tid, request.handle, result);
             }
             data_reply(unique, &[data])
         }

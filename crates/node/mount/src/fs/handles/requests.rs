@@ -14,15 +14,16 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
-use afield_linux::{Errno, Pid};
+use afield_linux::{Errno, Pid, lock};
 use zerocopy::IntoBytes;
 
+use super::offsets::{follow_seek, reads_at_offset, writes_at_offset};
 use super::open::{open_known, open_special, release, without_caller};
-use super::operations::{Operation, follow_seek, is_continuation, is_positional};
+use super::operations::{Operation, is_continuation, is_nonblocking_splice};
 use super::streams::{BlockedRead, Read, ReadOptions};
-use super::table::poll_events;
+use super::table::{ObjectState, poll_events};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, replies};
-use crate::fs::home::annotate::mark_description_lock;
+use crate::fs::home::annotate::{appends, mark_description_lock, write_flags};
 use crate::fs::terminal::{Transfer, legacy_transfer};
 use crate::fs::{HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again};
 use crate::session::{Shared, is_status_call};
@@ -43,6 +44,9 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>) -> Result<Outco
     else {
         return without_caller(shared, request.opcode, &request.header, request.body());
     };
+    if caller.is_some() {
+        shared.files.handles.transfers.settle_requester(shared, tid);
+    }
     let call = Call {
         shared,
         request,
@@ -96,6 +100,15 @@ impl Call<'_> {
         let (files, inode) = (&self.shared.files, self.request.header.inode);
         let special = files.special.handle_of(inode, self.pid);
         special.or_else(|| files.object_of(inode)).ok_or(Errno::EBADF)
+    }
+
+    /// Returns the state of an object that is about to be read or written.
+    fn state_of(&self, handle: u64) -> Result<ObjectState, Errno> {
+        let handles = &self.shared.files.handles;
+        handles
+            .transfers
+            .settle_file(self.shared, (self.tid, self.pid), handle);
+        handles.get(handle).ok_or(Errno::EBADF)
     }
 
     fn reply(&self, body: &[u8]) -> Outcome {
@@ -235,20 +248,27 @@ impl Call<'_> {
             Read::Forward => false,
         };
 
-        let known = handles.get(request.handle).ok_or(Errno::EBADF)?;
+        let known = self.state_of(request.handle)?;
         // Reads that fill the page cache have no lock owner.
         let mapped = !known.stream && request.read_flags & READ_LOCK_OWNER == 0;
         let filling = mapped.then(|| PageFill::new(inode, request.offset, size));
         if mapped {
             handles.change(request.handle, |known| known.mapper = pid);
         }
-        let shared_offset = known.stream || !mapped && !is_positional(tid);
+        let shared_offset = known.stream || !mapped && current_call(tid).is_some_and(reads_at_offset);
         if shared_offset {
             follow_seek(shared, pid, request.handle, known, request.offset as i64)?;
         }
 
         let size = if known.stream { piece } else { size };
+        let is_splice =
+            known.stream && request.flags & libc::O_DIRECT as u32 != 0 && is_nonblocking_splice(tid);
         let operation = Operation {
+            variant: if is_splice {
+                Variant::SpliceRead
+            } else {
+                Variant::Plain
+            },
             offset: if shared_offset { -1 } else { request.offset as i64 },
             size,
             flags: request.flags | handles.job_control_flags(tid, request.handle),
@@ -259,7 +279,7 @@ impl Call<'_> {
             size,
             filling,
         };
-        match blocks {
+        match blocks && !is_splice {
             true => self.block(kind, operation),
             false => self.forward(kind, operation),
         }
@@ -295,8 +315,15 @@ impl Call<'_> {
         let Self { shared, tid, pid, .. } = *self;
         let handles = &shared.files.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
-        let known = handles.get(request.handle).ok_or(Errno::EBADF)?;
-        let appends = request.flags & libc::O_APPEND as u32 != 0;
+        let known = self.state_of(request.handle)?;
+        let call = (!known.stream).then(|| current_call(tid)).flatten();
+        let shared_offset = known.stream || call.is_some_and(writes_at_offset);
+        let call_flags = call.map_or(0, write_flags);
+        let appends = appends(request.flags, call_flags);
+        if shared_offset && appends {
+            // The kernel continues from what it takes for the end of the file.
+            handles.set_offset(request.handle, request.offset as i64);
+        }
 
         let keep = |errno: &Errno| {
             if is_continuation(tid, request.offset) {
@@ -305,7 +332,8 @@ impl Call<'_> {
         };
         let who = (request.handle, pid);
         // Asynchronous writes use home's current file offset, so it must match.
-        let goes_on = known.stream || !is_positional(tid) && (appends || known.is_at(request.offset as i64));
+        let goes_on = known.stream
+            || shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64));
         let is_sent = goes_on && handles.streams.write(shared, who, data).inspect_err(keep)?;
         let others = shared.files.special.handles_of_file(self.request.header.inode);
         for other in others.into_iter().filter(|other| *other != request.handle) {
@@ -326,12 +354,19 @@ impl Call<'_> {
             return Ok(self.reply(reply.as_bytes()));
         }
 
-        let shared_offset = known.stream || !is_positional(tid);
         if shared_offset && !appends {
             follow_seek(shared, pid, request.handle, known, request.offset as i64)?;
         }
 
+        let is_splice =
+            known.stream && request.flags & libc::O_NONBLOCK as u32 == 0 && is_nonblocking_splice(tid);
         let operation = Operation {
+            variant: if is_splice {
+                Variant::SpliceWrite
+            } else {
+                Variant::Plain
+            },
+            argument: call_flags as u64,
             offset: if shared_offset { -1 } else { request.offset as i64 },
             flags: request.flags | handles.job_control_flags(tid, request.handle),
             data,
@@ -445,13 +480,48 @@ impl Call<'_> {
                 _ => Variant::AwaitLock,
             },
             size: size_of::<FileLock>(),
-            data: &marked[size_of::<RequestHeader>()..],
             ..Operation::new(HandleOp::Lock, request.handle)
         };
         let kind = OperationKind::Lock {
             test: opcode == Opcode::GetLock,
         };
-        self.forward(kind, operation)
+
+        let (tid, unique) = (self.tid, self.request.header.unique);
+        let Some(call) = current_call(tid).filter(|call| call.number == nr::FCNTL) else {
+            let data = &marked[size_of::<RequestHeader>()..];
+            return self.forward(kind, Operation { data, ..operation });
+        };
+        let pending = self.pending(request.handle, kind);
+        self.shared.files.expect(unique, pending);
+        let pid = self.pid;
+        self.shared.with_memory(Box::new(move |shared| {
+            let data = &marked[size_of::<RequestHeader>()..];
+            let sent = lock_start(tid, call.arguments[2]).and_then(|(argument, offset)| {
+                Operation {
+                    offset,
+                    argument,
+                    data,
+                    ..operation
+                }
+                .send(shared, pid, unique | FILE_ID)
+            });
+            match sent {
+                // Home has ignored a cancellation that came first.
+                Ok(())
+                    if lock(&shared.files.operations)
+                        .get(&unique)
+                        .is_some_and(|own| own.interrupted) =>
+                {
+                    shared.cancel(unique | FILE_ID)
+                }
+                Ok(()) => {}
+                Err(errno) => {
+                    shared.files.take(unique);
+                    shared.files.reply(&error_reply(unique, errno));
+                }
+            }
+        }));
+        Ok(Outcome::Later)
     }
 
     fn sync(&self, request: SyncRequest) -> Result<Outcome, Errno> {
@@ -501,6 +571,16 @@ impl Call<'_> {
         };
         self.forward(OperationKind::ListAttributes { size }, operation)
     }
+}
+
+/// Returns `l_whence` of a guest's `struct flock`, and where the range begins relative to that. The node's kernel has
+/// resolved them with the proxy's position or size, which are not the file's.
+fn lock_start(tid: Pid, address: u64) -> Result<(u64, i64), Errno> {
+    let mut words = [0_i64; 3];
+    memory::read(tid, address, words.as_mut_bytes())?;
+    let [head, start, length] = words;
+    let [_, whence, ..]: [u16; 4] = zerocopy::transmute!(head);
+    Ok((whence.into(), start.saturating_add(length.min(0))))
 }
 
 /// Returns whether a thread polls three descriptors for no events and without waiting. Runtimes such as Rust's do

@@ -12,7 +12,7 @@ use afield_linux::{Errno, Pid};
 
 use super::closing::DescriptorScanner;
 use super::mapped::MappedObjects;
-use super::operations::follow_seek;
+use super::offsets::{Transfers, follow_seek};
 use super::streams::Streams;
 use crate::fs::owners::Owner;
 use crate::fs::{HANDLE, lock};
@@ -33,9 +33,10 @@ pub(super) struct ObjectState {
     pub(super) stream: bool,
     /// The status flags of the open file at home. Only the bits in [`HOME_FLAGS`] are recorded.
     flags: u32,
-    /// The file position in the node's kernel after the last operation that moved it. A read or write that
-    /// starts elsewhere needs a seek at home first.
+    /// The file position in the node's kernel after the last operation that moved it.
     pub(super) offset: i64,
+    /// A guest's `lseek` may escape interception, so a read or write that starts at another position needs a seek at home.
+    misses_seeks: bool,
     /// The position in the node's kernel when home executed an `lseek`, until the next read or write. One that
     /// starts there needs no seek. It cannot replace `offset`: it is stale if another thread was writing.
     pub(super) superseded: Option<i64>,
@@ -91,7 +92,7 @@ impl ObjectState {
     /// Returns true if a read or write at `offset` needs no preceding seek at home. `offset` is the file
     /// position in the node's kernel.
     pub(super) fn is_at(&self, offset: i64) -> bool {
-        self.several || self.offset == offset
+        !self.misses_seeks || self.several || self.offset == offset
     }
 
     fn record_notification(&mut self, pid: Pid, sample: ReadinessSample) {
@@ -151,6 +152,7 @@ pub struct Handles {
     pollers: Mutex<HashMap<u64, Vec<Pid>>>,
     /// The read-ahead buffers and write flow-control state of the sockets and pipes at home.
     pub streams: Streams,
+    pub transfers: Transfers,
     /// The state of memory-mapped files that guests have received from processes at home.
     pub mapped: MappedObjects,
     /// The thread that scans a guest's descriptor table on `close`. The deputy may close a file only if the
@@ -168,6 +170,7 @@ impl Handles {
             watchers: Mutex::default(),
             pollers: Mutex::default(),
             streams: Streams::default(),
+            transfers: Transfers::default(),
             mapped: MappedObjects::default(),
             closings: DescriptorScanner::default(),
         }
@@ -179,7 +182,7 @@ impl Handles {
         let known = self.get(inode & !HANDLE).filter(|_| inode & HANDLE != 0);
         Attributes {
             inode,
-            size: known.map_or(0, |known| known.size),
+            size: known.map_or(0, |known| known.size.max(self.transfers.size_for(inode))),
             mode: libc::S_IFREG | 0o666,
             links: 1,
             block_size: 4096,
@@ -240,7 +243,7 @@ impl Handles {
         self.streams.export(handle);
         Some(Inherited::Handle {
             handle,
-            flags: file.flags as u32 | known.flags,
+            flags: self.status_flags(handle, file),
             stream: known.stream,
             offset: file.offset,
             size: known.size,
@@ -262,10 +265,17 @@ impl Handles {
         });
     }
 
-    /// Returns the file status flags that are set on the open file at home, but that the node's kernel may
-    /// not know.
-    pub fn home_flags(&self, handle: u64) -> u32 {
-        self.get(handle).map_or(0, |known| known.flags)
+    /// Returns the flags that `file`, a proxy for `handle`, has natively. The proxy lacks some, and gets `O_DIRECT` for a
+    /// `splice`.
+    pub fn status_flags(&self, handle: u64, file: &Descriptor) -> u32 {
+        file.flags as u32 & !(libc::O_DIRECT as u32) | self.get(handle).map_or(0, |known| known.flags)
+    }
+
+    /// Records that a guest may seek in any of the files that are now open, without being intercepted.
+    pub fn expect_missed_seeks(&self) {
+        self.known()
+            .values_mut()
+            .for_each(|known| known.misses_seeks = true);
     }
 
     /// Updates the node's cached size of the open file `handle` at home. Does nothing for a socket or pipe.
@@ -347,6 +357,7 @@ impl Handles {
     pub fn forget(&self, handle: u64) {
         self.known().remove(&handle);
         self.streams.closed(handle);
+        self.transfers.forget(handle);
         self.take_watchers(handle);
         self.pollers
             .lock()

@@ -1,7 +1,7 @@
 //! Adds information to FUSE requests that the kernel does not supply.
 
 use afield_abi::fuse::{
-    ACCESS_CHDIR, AccessRequest, LOCK_OFD, LockRequest, Opcode, OpenRequest, RequestHeader,
+    ACCESS_CHDIR, AccessRequest, LOCK_OFD, LockRequest, Opcode, OpenRequest, RequestHeader, WriteRequest,
 };
 use afield_guests::descriptors::current_call;
 use afield_linux::Pid;
@@ -30,6 +30,33 @@ pub(in crate::fs) fn mark_description_lock(tid: Pid, request: &mut [u8]) {
     if let (true, Some(Ok((lock, _)))) = (by_description, body.map(LockRequest::mut_from_prefix)) {
         lock.flags |= LOCK_OFD;
     }
+}
+
+/// Returns the `RWF_*` flags of a call that writes.
+pub(in crate::fs) fn write_flags(call: CurrentCall) -> i32 {
+    match call.number {
+        nr::PWRITEV2 => call.arguments[5] as i32,
+        _ => 0,
+    }
+}
+
+/// Returns whether a write appends, given the open file's flags and the call's.
+pub(in crate::fs) fn appends(file_flags: u32, call_flags: i32) -> bool {
+    call_flags & libc::RWF_APPEND != 0
+        || file_flags as i32 & libc::O_APPEND != 0 && call_flags & libc::RWF_NOAPPEND == 0
+}
+
+/// Makes `O_APPEND` in a `WRITE` request say what the call does. FUSE passes on only the open file's flag.
+/// Returns whether the call has flags.
+pub(super) fn mark_append(tid: Pid, request: &mut Request<'_>) -> bool {
+    let flags = current_call(tid).map_or(0, write_flags);
+    if let Some(write) = request.edit::<WriteRequest>() {
+        match appends(write.flags, flags) {
+            true => write.flags |= libc::O_APPEND as u32,
+            false => write.flags &= !(libc::O_APPEND as u32),
+        }
+    }
+    flags != 0
 }
 
 /// Flags a FUSE `ACCESS` request that comes from `chdir` or `fchdir`, so that the deputy changes its working

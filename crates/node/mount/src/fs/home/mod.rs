@@ -25,7 +25,7 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 
-use self::annotate::{mark_description_lock, mark_directory, truncates_read_only};
+use self::annotate::{mark_append, mark_description_lock, mark_directory, truncates_read_only};
 pub(super) use self::driving::{Sending, answer_locally, send_held, start, step};
 pub use self::forgets::forget;
 use self::replies::Note;
@@ -58,6 +58,8 @@ pub struct Home {
     /// Guests whose descriptors afield is replacing. The resulting closes must not release their record
     /// locks.
     replacing: Mutex<Vec<Pid>>,
+    /// The threads whose current call may override `O_APPEND`.
+    overriding: Mutex<HashSet<Pid>>,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
 }
@@ -79,6 +81,7 @@ impl Home {
             has_short_setxattr: AtomicBool::new(false),
             polled: Mutex::default(),
             replacing: Mutex::default(),
+            overriding: Mutex::default(),
             limit_files: cgroup::LimitFiles::default(),
             retained: retained::RetainedFiles::default(),
         }
@@ -225,6 +228,13 @@ impl Driver for Home {
     fn request(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, Errno> {
         let (files, header) = (&shared.files, request.header);
         let (tid, caller) = self.caller(shared, &request).unzip();
+        if let (Opcode::Write, Some(tid)) = (request.opcode, tid)
+            && lock(&self.overriding).contains(&tid)
+            && !mark_append(tid, &mut request)
+        {
+            lock(&self.overriding).remove(&tid);
+        }
+
         let mut context = Context {
             caller,
             is_mounter: files.mount_points.is_mounter(header.pid),
@@ -264,6 +274,15 @@ fn describe_caller(shared: &Shared, pid: Pid) -> Caller {
         has_started: process.is_none_or(|process| process.executed),
         job,
         scope,
+    }
+}
+
+/// Records that thread `tid` is about to write with `RWF_APPEND` or `RWF_NOAPPEND`. Inspecting the call behind every
+/// write would be slow.
+pub fn override_append(shared: &Shared, tid: Pid) {
+    let mut threads = lock(&shared.files.home.overriding);
+    if threads.insert(tid) {
+        threads.retain(|thread| shared.guests.pid_of(*thread).is_some());
     }
 }
 

@@ -1,0 +1,78 @@
+//! Intercepts the `lseek` of guests that receive a file which is open at home over a socket pair on the node. The node's
+//! kernel delivers such a descriptor by itself.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Mutex;
+
+use afield_abi::syscalls::nr;
+use afield_guests::descriptors::look_up;
+use afield_linux::proc::{self, Call, call_now};
+use afield_linux::{Pid, lock};
+use afield_trace::{Order, Task, Watch};
+
+use super::promotion::UnsharedObjects;
+use crate::SupervisorState;
+
+const PAIRS_MAX: usize = 1024;
+
+/// The inodes of the latest socket pairs that have carried such a file.
+#[derive(Debug, Default)]
+pub(crate) struct FileReceivers(Mutex<VecDeque<[u64; 2]>>);
+
+impl FileReceivers {
+    /// Returns whether such a file may arrive on a guest's `socket`.
+    pub(super) fn includes(&self, tid: Pid, socket: u32) -> bool {
+        let has_any = !lock(&self.0).is_empty();
+        has_any
+            && look_up(tid, socket)
+                .is_some_and(|socket| lock(&self.0).iter().any(|ends| ends.contains(&socket.inode)))
+    }
+
+    /// Records that thread `sender` is about to send such a file, and watches the guests that already wait for it.
+    pub(super) fn add(&self, supervisor: &SupervisorState, sender: Pid, socket: u32) -> io::Result<()> {
+        let objects = UnsharedObjects {
+            supervisor,
+            leader: sender,
+        };
+        let ends = objects
+            .ends_of(&proc::link(&format!("{sender}/fd/{socket}"))?)
+            .map_err(io::Error::other)?;
+        let mut pairs = lock(&self.0);
+        if pairs.contains(&ends) {
+            return Ok(());
+        }
+        pairs.truncate(PAIRS_MAX - 1);
+        pairs.push_front(ends);
+        drop(pairs);
+
+        let is_end = |tid, number| look_up(tid, number).is_some_and(|socket| ends.contains(&socket.inode));
+        let may_receive = |&tid: &Pid| match call_now(tid) {
+            _ if tid == sender => false,
+            Call::Blocked(call) => call.is_some_and(|call| {
+                matches!(call.number, nr::RECVMSG | nr::RECVMMSG) && is_end(tid, call.arguments[0] as u32)
+            }),
+            Call::Running => {
+                proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(|number| is_end(tid, number)))
+            }
+        };
+        for (_, leader) in supervisor.mount.guests.leaders() {
+            if let Some(tid) = proc::empty_if_gone(proc::threads(leader))?
+                .into_iter()
+                .find(may_receive)
+            {
+                supervisor.tracer.send(Order::Watch {
+                    tid,
+                    watch: Watch::Seeks,
+                    then: Task(Box::new(|| ())),
+                });
+            }
+        }
+
+        // The message must not arrive before the tracer has interrupted them.
+        supervisor
+            .tracer
+            .run(|_| ())
+            .map_err(|refusal| io::Error::other(refusal.why))
+    }
+}

@@ -1,0 +1,166 @@
+//! `splice`, `sendfile` and `copy_file_range`, which the node's kernel executes on proxy files.
+//!
+//! It would read the source through its page cache, at its own position and up to the size that it last saw. With
+//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_mount::fs::handles::offsets`]).
+
+use std::sync::Arc;
+
+use afield_abi::syscalls::nr;
+use afield_guests::descriptors::{Descriptor, look_up};
+use afield_guests::sys::memory;
+use afield_link::wire::HandleOp;
+use afield_linux::{Errno, Pid, proc};
+use afield_mount::fs::handles::offsets::Transfer;
+use tracing::debug;
+
+use crate::descriptors::{is_stream, open_file};
+use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::{SupervisorState, calls, forward};
+
+/// The kernel transfers less than this in one call.
+const CALL_BYTES_MAX: u64 = 1 << 31;
+
+/// Handles `splice` and `sendfile`.
+pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+    let [first, second, third, _, _, flags] = call.arguments.map(|argument| argument as u32);
+    let number = if call.number == nr::SPLICE { first } else { second };
+    let Some((handle, source)) = open_file(supervisor, call.tid, number) else {
+        if is_synthetic(call.tid, number) {
+            bypass_page_cache(supervisor, call, number)?;
+        }
+        return Ok(EXECUTE);
+    };
+
+    let is_seekable = supervisor.mount.files.handles.is_seekable(handle);
+    if is_seekable && call.number == nr::SENDFILE {
+        if call.arguments[2] == 0 {
+            check_distinct(supervisor, call.tid, handle, first)?;
+        }
+        begin(supervisor, call, (number, handle, source), 0);
+    }
+    if source.flags & libc::O_DIRECT as u64 == 0 {
+        bypass_page_cache(supervisor, call, number)?;
+    }
+
+    let may_wait = source.flags & libc::O_NONBLOCK as u64 == 0 && flags & libc::SPLICE_F_NONBLOCK == 0;
+    match call.number == nr::SPLICE && !is_seekable && may_wait && !holds_reader(call.tid, third) {
+        true => refuse_pipe(supervisor, call, handle),
+        false => Ok(EXECUTE),
+    }
+}
+
+/// Handles `copy_file_range`, which is valid only for regular files.
+pub(crate) fn copy_range(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
+    let (tid, [number, from, target, to, length, _]) = (call.tid, call.arguments);
+    if is_stream(supervisor, tid, number) || is_stream(supervisor, tid, target) {
+        return Err(Errno::EINVAL);
+    }
+    let number = number as u32;
+    let Some((handle, source)) = open_file(supervisor, tid, number) else {
+        return if is_synthetic(tid, number) {
+            Err(Errno::EXDEV)
+        } else {
+            Ok(EXECUTE)
+        };
+    };
+
+    // The kernel would compare the wrong ranges to see whether they overlap.
+    if from == 0 || to == 0 {
+        check_distinct(supervisor, tid, handle, target as u32)?;
+    }
+    let mut start = source.offset.to_ne_bytes();
+    if from != 0 {
+        memory::read(tid, from, &mut start)?;
+    }
+
+    let end = i64::from_ne_bytes(start).saturating_add_unsigned(length.min(CALL_BYTES_MAX));
+    begin(supervisor, call, (number, handle, source), end.max(0) as u64);
+    bypass_page_cache(supervisor, call, number).and(Ok(EXECUTE))
+}
+
+fn begin(
+    supervisor: &SupervisorState,
+    call: &InterceptedCall,
+    (number, handle, source): (u32, u64, Descriptor),
+    size: u64,
+) {
+    let transfer = Transfer {
+        pid: call.pid,
+        number,
+        handle,
+        source,
+        size,
+        advance: 0,
+    };
+    supervisor.mount.files.handles.transfers.begin(call.tid, transfer);
+}
+
+/// Refuses a transfer within one open file, whose offset both the reads and the writes would advance.
+fn check_distinct(
+    supervisor: &Arc<SupervisorState>,
+    tid: Pid,
+    source: u64,
+    target: u32,
+) -> Result<(), Errno> {
+    match open_file(supervisor, tid, target) {
+        Some((handle, _)) if handle == source => Err(Errno::EINVAL),
+        _ => Ok(()),
+    }
+}
+
+/// Prepares the source, or returns the error after which programs fall back to `read`.
+fn bypass_page_cache(supervisor: &SupervisorState, call: &InterceptedCall, number: u32) -> Result<(), Errno> {
+    supervisor
+        .installer
+        .set_direct(call.pid, number, call.number == nr::COPY_FILE_RANGE)
+        .map_err(|error| {
+            debug!("descriptor {number} of {}: {error}", call.pid);
+            Errno::EINVAL
+        })
+}
+
+/// Returns whether a descriptor refers to a file in home's `/proc` or `/sys`, whose size says nothing.
+fn is_synthetic(tid: Pid, number: u32) -> bool {
+    let name = proc::link(&format!("{tid}/fd/{number}")).unwrap_or_default();
+    name.starts_with(b"/proc/") || name.starts_with(b"/sys/")
+}
+
+/// Returns whether a thread has the read end of the pipe `number`, as it does if that is only its buffer.
+fn holds_reader(tid: Pid, number: u32) -> bool {
+    let Some(pipe) = look_up(tid, number) else {
+        return false;
+    };
+    let is_reader = |other| {
+        look_up(tid, other).is_some_and(|other| {
+            (other.mount, other.inode) == (pipe.mount, pipe.inode)
+                && other.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY
+        })
+    };
+    is_reader(number.wrapping_sub(1))
+        || proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(is_reader))
+}
+
+/// Fails a blocking `splice` if its source is a pipe. The node's kernel would keep the target locked while it waits,
+/// so that another process could not read what is already there. Natively, it does so only for other sources.
+fn refuse_pipe(
+    supervisor: &Arc<SupervisorState>,
+    call: &InterceptedCall,
+    handle: u64,
+) -> Result<Verdict, Errno> {
+    let decide = |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
+        let result = if reply.result < 0 {
+            0
+        } else {
+            Errno::EINVAL.negated()
+        };
+        call.then = ReplyAction::Execute;
+        calls::complete_call(supervisor, call, &Reply { result, ..reply });
+    };
+    let query = (0, libc::F_GETPIPE_SZ as u64, 0);
+    let then = (ReplyAction::Continue(Box::new(decide)), vec![]);
+    forward::operate(supervisor, call, HandleOp::Control, handle, query, then)
+}

@@ -1,0 +1,210 @@
+//! The offset of a regular file that is open at home.
+//!
+//! Home's kernel keeps the only offset. The node's kernel has a position for the proxy file, but that means nothing:
+//! `lseek` is intercepted, and a read or write without an explicit offset is sent without one. There are two exceptions:
+//!
+//! * `sendfile` and `copy_file_range` read before they write, so they may read more than they transfer. The position
+//!   then tells how far home's offset must go back ([`Transfers`]).
+//! * The `lseek` of a guest with its own seccomp filter may escape interception ([`follow_seek`]).
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_guests::descriptors::{Descriptor, current_call, look_up};
+use afield_link::frame::FILE_ID;
+use afield_link::wire::HandleOp;
+use afield_linux::arch::nr;
+use afield_linux::proc::{Call, CurrentCall, call_now};
+use afield_linux::{Errno, Pid, lock};
+use tracing::debug;
+
+use super::operations::Operation;
+use super::table::ObjectState;
+use super::{OperationKind, PendingOperation};
+use crate::session::Shared;
+
+/// Returns whether `call` reads at the open file's offset.
+pub(super) fn reads_at_offset(call: CurrentCall) -> bool {
+    match call.number {
+        nr::READ | nr::READV => true,
+        nr::PREADV2 => call.arguments[3] == u64::MAX,
+        nr::SENDFILE => call.arguments[2] == 0,
+        nr::SPLICE | nr::COPY_FILE_RANGE => call.arguments[1] == 0,
+        _ => false,
+    }
+}
+
+/// Returns whether `call` writes at the open file's offset.
+pub(super) fn writes_at_offset(call: CurrentCall) -> bool {
+    match call.number {
+        nr::WRITE | nr::WRITEV | nr::SENDFILE => true,
+        nr::PWRITEV2 => call.arguments[3] == u64::MAX,
+        nr::SPLICE | nr::COPY_FILE_RANGE => call.arguments[3] == 0,
+        _ => false,
+    }
+}
+
+fn is_transfer(call: CurrentCall) -> bool {
+    matches!(call.number, nr::SENDFILE | nr::COPY_FILE_RANGE)
+}
+
+/// A `sendfile` or `copy_file_range` whose source is a regular file that is open at home.
+#[derive(Debug, Clone, Copy)]
+pub struct Transfer {
+    pub pid: Pid,
+    /// The source's descriptor number.
+    pub number: u32,
+    pub handle: u64,
+    /// The source's state before the call.
+    pub source: Descriptor,
+    /// The least size that the proxy file must have, so that only home reports the end of the file.
+    pub size: u64,
+    /// By how many bytes the call has advanced home's offset.
+    pub advance: i64,
+}
+
+impl Transfer {
+    /// Returns the call's result if it used the offset. The kernel updates the position only when the call ends.
+    fn transferred(&self, tid: Pid) -> Option<i64> {
+        let now = look_up(tid, self.number).filter(|now| now.inode == self.source.inode)?;
+        Some(now.offset.wrapping_sub(self.source.offset))
+    }
+
+    fn has_ended(&self, tid: Pid) -> bool {
+        matches!(call_now(tid), Call::Blocked(call) if !call.is_some_and(is_transfer))
+            || self.transferred(tid) != Some(0)
+    }
+}
+
+/// The latest transfer of each thread. Nothing reports the end of the call, so a transfer is settled at the thread's next
+/// intercepted call or use of a descriptor at home, or when another thread uses the file.
+#[derive(Debug, Default)]
+pub struct Transfers {
+    by_thread: Mutex<HashMap<Pid, Transfer>>,
+    /// Spares all other calls the lock.
+    has_any: AtomicBool,
+}
+
+impl Transfers {
+    pub fn begin(&self, tid: Pid, transfer: Transfer) {
+        let mut all = lock(&self.by_thread);
+        all.insert(tid, transfer);
+        self.has_any.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that thread `tid` has read `count` bytes at the offset of `handle`.
+    pub(super) fn note_read(&self, tid: Pid, handle: u64, count: i64) {
+        if self.has_any.load(Ordering::Relaxed)
+            && let Some(transfer) = lock(&self.by_thread).get_mut(&tid)
+            && transfer.handle == handle
+        {
+            transfer.advance += count;
+        }
+    }
+
+    /// Returns the least size that transfers need the proxy file `inode` to have.
+    pub(super) fn size_for(&self, inode: u64) -> u64 {
+        let all = lock(&self.by_thread);
+        let own = all.values().filter(|transfer| transfer.source.inode == inode);
+        own.map(|transfer| transfer.size).max().unwrap_or(0)
+    }
+
+    pub(super) fn forget(&self, handle: u64) {
+        lock(&self.by_thread).retain(|_, transfer| transfer.handle != handle);
+    }
+
+    /// Settles the transfer of a thread that has begun another call.
+    pub fn settle_thread(&self, shared: &Shared, caller: Pid) {
+        self.settle(shared, None, |tid, _| tid == caller);
+    }
+
+    /// Settles the transfer of a thread that has made a FUSE request, unless the request is part of it.
+    pub(super) fn settle_requester(&self, shared: &Shared, caller: Pid) {
+        let is_other_call = || current_call(caller).is_some_and(|call| !is_transfer(call));
+        self.settle(shared, None, |tid, _| tid == caller && is_other_call());
+    }
+
+    /// Settles other threads' finished transfers from `handle`, before `caller` uses its offset.
+    pub fn settle_file(&self, shared: &Shared, (caller, pid): (Pid, Pid), handle: u64) {
+        self.settle(shared, Some(pid), |tid, transfer| {
+            tid != caller && transfer.handle == handle && transfer.has_ended(tid)
+        });
+    }
+
+    /// Settles the transfers of a stopped process.
+    pub fn settle_process(&self, shared: &Shared, pid: Pid) {
+        self.settle(shared, None, |_, transfer| transfer.pid == pid);
+    }
+
+    /// Seeks back over what the selected transfers have read in excess. If a `deputy` is given, it seeks, which orders
+    /// that before its next operation.
+    fn settle(&self, shared: &Shared, deputy: Option<Pid>, is_due: impl Fn(Pid, &Transfer) -> bool) {
+        if !self.has_any.load(Ordering::Relaxed) {
+            return;
+        }
+
+        let mut all = lock(&self.by_thread);
+        let due = all.extract_if(|tid, transfer| is_due(*tid, transfer));
+        let excesses: Vec<_> = due
+            .filter_map(|(tid, transfer)| {
+                let transferred = transfer.transferred(tid)?;
+                let is_short = (0..transfer.advance).contains(&transferred);
+                is_short.then(|| (transfer, transfer.advance - transferred))
+            })
+            .collect();
+        self.has_any.store(!all.is_empty(), Ordering::Relaxed);
+        drop(all);
+
+        for (Transfer { pid, handle, .. }, excess) in excesses {
+            shared.files.handles.advance(handle, -excess);
+            if let Err(errno) = seek(shared, deputy.unwrap_or(pid), handle, -excess, libc::SEEK_CUR) {
+                debug!("seeking back in object {handle}: {errno}");
+            }
+        }
+    }
+}
+
+/// Repeats at home an `lseek` that was not intercepted. `position` is that of the node's kernel. Call before any
+/// operation that uses the offset.
+pub(super) fn follow_seek(
+    shared: &Shared,
+    pid: Pid,
+    handle: u64,
+    known: ObjectState,
+    position: i64,
+) -> Result<(), Errno> {
+    if known.stream {
+        return Ok(());
+    }
+
+    shared.files.handles.set_offset(handle, position);
+    match known.is_at(position) || known.superseded == Some(position) {
+        true => Ok(()),
+        false => seek(shared, pid, handle, position, libc::SEEK_SET),
+    }
+}
+
+/// Makes the deputy of `pid` seek, without waiting for it.
+fn seek(shared: &Shared, pid: Pid, handle: u64, offset: i64, whence: i32) -> Result<(), Errno> {
+    // Home answers, so concurrent seeks need distinct IDs.
+    let unique = shared.files.home.client().new_request_id();
+    let pending = PendingOperation {
+        pid,
+        interrupted: false,
+        tid: Pid::NONE,
+        handle,
+        kind: OperationKind::FollowSeek,
+    };
+    shared.files.expect(unique, pending);
+
+    Operation {
+        offset,
+        argument: whence as u64,
+        ..Operation::new(HandleOp::Seek, handle)
+    }
+    .send(shared, pid, unique | FILE_ID)
+    .inspect_err(|_| {
+        shared.files.take(unique);
+    })
+}
