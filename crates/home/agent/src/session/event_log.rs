@@ -91,6 +91,11 @@ pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage
         let trips = causes.into_iter().fold(Count::default(), Count::and);
         notify(deputy, GuestEvent::Exited { status, cpu, trips });
         report_traffic(session, supervisor);
+
+        // The supervisor may be watching such a descendant, and closes its record as soon as the deputy exits.
+        if deputy.pid != deputy.job && cpu >= afield_sched::WORKER_CPU_MIN {
+            supervisor.flush();
+        }
     }
 }
 
