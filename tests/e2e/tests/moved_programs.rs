@@ -57,7 +57,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
         .setup(&setup)
         .tools(&["python3", tool])
         .with_executable(env!("CARGO_BIN_EXE_tokio-server"))
-        .seconds(rounds(60, 1800));
+        .seconds(rounds(120, 1800));
     let prepare = |arena: &mut afield_e2e::Arena| arena.start_more_nodes(2);
     check_with(name, &case.comes_home(), mode, prepare, |_| Vec::new());
 }
@@ -83,7 +83,6 @@ for each in clients: each.join()
 print('wrong:', wrong)";
 
 #[test]
-#[ignore = "long run"]
 fn redis() {
     let script = script!("moved_programs/redis.sh");
     moved(
@@ -278,13 +277,11 @@ rm base* begun"
 
 /// Migrates SQLite in WAL mode, in which it permanently holds a lock on a mapped file.
 #[test]
-#[ignore = "long run"]
 fn sqlite() {
     database("sqlite", "wal", (5, 300));
 }
 
 #[test]
-#[ignore = "long run"]
 fn sqlite_with_a_journal() {
     database("sqlite_with_a_journal", "delete", (5, 300));
 }
@@ -346,7 +343,6 @@ leave('exit 7\r')";
 }
 
 #[test]
-#[ignore = "long run"]
 fn vim() {
     let dialog = r#"
 type_in(':echo "be" . "gun"\r', b'begun')
@@ -412,7 +408,6 @@ rm -rf log server* Server*"
 }
 
 #[test]
-#[ignore = "long run"]
 fn node_js() {
     let server = script!("moved_programs/node_js.js");
     lines(
@@ -438,7 +433,6 @@ for _ in range(5): threading.Thread(target=client).start()";
 /// Migrates a tokio server started at home, then one started on a node. This covers tokio's internal
 /// descriptors whether home's kernel or the node's created them.
 #[test]
-#[ignore = "long run"]
 fn tokio() {
     let script = "for start in '' \"$AF\"; do
             $start $BIN/tokio-server > log & p=$!; until grep -qs ready log; do sleep 0.05; done
@@ -487,24 +481,25 @@ fn find() {
 
 /// Migrates a Go server, whose runtime needs its thread IDs preserved.
 #[test]
-#[ignore = "long run"]
 fn go() {
     let server = script!("moved_programs/go.go");
     let prepare = format!(
-        "cat > server.go <<'END'\n{server}\nEND\nGOCACHE=$TMPDIR/go GOFLAGS=-mod=mod go build -o server server.go; rm -r $TMPDIR/go"
+        "cat > server.go <<'END'\n{server}\nEND\nexport GOCACHE=$SHARED/go GO111MODULE=off GOFLAGS=-trimpath CGO_ENABLED=0
+        flock $SHARED/go.lock go build -o server server.go"
     );
     lines("go", "go", &prepare, "./server");
 }
 
 /// Migrates a Java server; the JVM holds a file lock for its whole life.
 #[test]
-#[ignore = "long run"]
 fn java() {
     let server = script!("moved_programs/java.java");
     lines(
         "java",
-        "javac",
-        &format!("cat > Server.java <<'END'\n{server}\nEND\njavac Server.java"),
+        "java",
+        &format!(
+            "cat > Server.java <<'END'\n{server}\nEND\njava -m jdk.compiler/com.sun.tools.javac.Main Server.java"
+        ),
         "java Server",
     );
 }

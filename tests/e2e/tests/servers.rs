@@ -111,7 +111,7 @@ cases! {
 }
 
 cases! {
-    postgres [long_unprivileged]: postgres();
+    postgres [unprivileged]: postgres();
     ssh_client [long_unprivileged]: ssh("", "$AF");
     /// `sftp-server` moves home to clear `PR_SET_DUMPABLE`.
     ssh_server [unprivileged]: ssh("$AF", "").comes_home();
