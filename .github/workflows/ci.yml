@@ -23,9 +23,6 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-nextest
       - name: Prepare the runner
         run: |
           rustup component add clippy rustfmt

@@ -19,9 +19,6 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-nextest
       - name: Prepare the runner
         run: |
           git config --global --add safe.directory "$PWD"

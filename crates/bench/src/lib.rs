@@ -4,6 +4,12 @@
 //! that drift in machine speed affects both. Rely on medians and ratios; single measurements on a shared
 //! machine mean little.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 mod baseline;
 mod between_nodes;
 mod capacity;

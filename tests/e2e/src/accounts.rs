@@ -1,6 +1,4 @@
 //! The accounts of home and the node. They exist only in a private mount namespace, which each test enters.
-//!
-//! A suite that does not run as root can create neither, and uses its own account for both sides.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
@@ -55,8 +53,7 @@ pub(crate) struct Accounts {
 impl Accounts {
     /// Moves the calling thread, and so all that it starts, into the namespace that has the accounts.
     pub fn enter(account: Account) -> Self {
-        if !rustix::process::getuid().is_root() {
-            assert_eq!(account, Account::User, "this test needs root");
+        if account == Account::Own {
             return Self::default();
         }
 
@@ -69,7 +66,7 @@ impl Accounts {
         let [home, node] = match account {
             Account::User => WITH_SUBIDS.map(Some),
             Account::NoSubids => WITHOUT_SUBIDS.map(Some),
-            Account::Root => [None; 2],
+            Account::Own | Account::Root => [None; 2],
         };
         Self { home, node }
     }

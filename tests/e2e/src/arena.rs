@@ -16,13 +16,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::accounts::{Accounts, User};
 use crate::case::Stdin;
-use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, is_listening};
+use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, free_address, is_listening};
 use crate::process::{Backoff, MARKER, Process, Watch, list};
 use crate::run::{Outcome, Running};
 use crate::sys::ChildSetup;
 use crate::terminal::Terminal;
 use crate::tree::Tree;
-use crate::{Mode, Place, panics, product, tools};
+use crate::{Account, Mode, Place, panics, product, tools};
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
@@ -62,6 +62,8 @@ pub struct Arena {
     /// Whether the test provokes panics on purpose.
     expects_panics: AtomicBool,
     network: Option<Network>,
+    /// Where the first node listens.
+    listen_address: String,
     node: Option<Running>,
     /// Additional node daemons, which home knows as `node2` and so on.
     more_nodes: Vec<Running>,
@@ -78,12 +80,14 @@ pub struct Arena {
 
 impl Arena {
     pub fn new(mode: Mode) -> Self {
+        mode.require();
         Self::below(&std::env::temp_dir(), mode, Accounts::enter(mode.account))
     }
 
     /// Creates an arena on a tmpfs that only this test sees. Neither a busy disk nor changes to `/tmp`
     /// add round trips there. Needs root.
     pub fn undisturbed(mode: Mode) -> Self {
+        mode.require();
         let accounts = Accounts::enter(mode.account);
 
         // A node keeps idle files cached only on a few well-known mounts.
@@ -105,7 +109,7 @@ impl Arena {
         // The fixed width keeps one test's path from being a prefix of another's.
         let base = parent.join(format!("afield-e2e-{}-{number:04}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
-        let network = (mode.place == Place::Tcp).then(Network::new);
+        let network = (mode.place == Place::Tcp && mode.account != Account::Own).then(Network::new);
         let watch = Watch::new(base.to_str().expect("a temporary directory with a plain name"));
         let arena = Self {
             base,
@@ -113,6 +117,7 @@ impl Arena {
             accounts,
             expects_panics: AtomicBool::new(false),
             network,
+            listen_address: listen_address(mode, NODE_PORT),
             node: None,
             more_nodes: Vec::new(),
             relay: None,
@@ -258,7 +263,7 @@ impl Arena {
     /// The node's address, as `--on` takes it.
     pub fn node_address(&self) -> String {
         match self.relay {
-            None => format!("{NODE_ADDRESS}:{NODE_PORT}"),
+            None => self.listen_address.clone(),
             Some(_) => format!("{}:{RELAY_PORT}", HOME_ADDRESSES[0]),
         }
     }
@@ -389,6 +394,13 @@ impl Arena {
         self.network
             .as_ref()
             .map(|network| network.home.clone())
+            .unwrap_or_default()
+    }
+
+    fn node_namespaces(&self) -> Vec<(i32, Arc<OwnedFd>)> {
+        self.network
+            .as_ref()
+            .map(|network| network.node.clone())
             .unwrap_or_default()
     }
 
@@ -532,10 +544,9 @@ impl Arena {
 
     /// Starts the node daemon, if the test reaches its node over TCP.
     pub fn start_node(&mut self) {
-        let Some(network) = &self.network else { return };
-        let namespaces = network.node.clone();
-        let address = self.node_address();
-        self.start_node_in(namespaces, &address);
+        if self.mode.place == Place::Tcp {
+            self.start_node_in(self.node_namespaces(), &self.node_address());
+        }
     }
 
     /// Starts the node daemon in the mount namespace of `process`.
@@ -550,7 +561,6 @@ impl Arena {
 
     /// Starts `count` additional node daemons, each with its own key and directories.
     pub fn start_more_nodes(&mut self, count: u16) {
-        let namespaces = self.network.as_ref().expect("a mode with a network").node.clone();
         let home = self.fingerprint(self.afield(&[]));
         for number in 2..2 + count {
             let folder = self.base.join(format!("node{number}"));
@@ -563,8 +573,7 @@ impl Arena {
                 "authorized_homes",
                 &format!("priority=normal {home}\n"),
             );
-            let port = NODE_PORT + number;
-            let address = format!("{NODE_ADDRESS}:{port}");
+            let address = listen_address(self.mode, NODE_PORT + number);
             let with_its_own = |mut job: Job| {
                 job.as_node = true;
                 job.environment = vec![
@@ -579,9 +588,9 @@ impl Arena {
             self.run(&self.afield(&["trust", "add", &name, &address, &key]))
                 .expect_exit(0);
             let job = with_its_own(self.afield(&["node", "--listen", &address]));
-            let node = self.start_daemon(job, namespaces.clone());
+            let node = self.start_daemon(job, self.node_namespaces());
             assert!(
-                is_listening(node.pid(), port, DAEMON_TIMEOUT),
+                node.prints_before("listening on ", Instant::now() + DAEMON_TIMEOUT),
                 "{name} does not listen"
             );
             self.more_nodes.push(node);
@@ -827,6 +836,14 @@ impl Drop for Arena {
             "an afield process {}",
             panics[0]
         );
+    }
+}
+
+/// Chooses a node's address. A fixed `port` is free only in a network namespace of the test's own.
+fn listen_address(mode: Mode, port: u16) -> String {
+    match mode.account {
+        Account::Own => free_address(),
+        _ => format!("{NODE_ADDRESS}:{port}"),
     }
 }
 

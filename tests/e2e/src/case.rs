@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::arena::{Arena, Job};
 use crate::intent::{Intent, STOP_AGENT};
 use crate::run::{Ended, Outcome};
-use crate::{Mode, Place, compare, product, programs, tools};
+use crate::{Mode, Place, compare, product, programs, require};
 
 /// The standard input of a job.
 #[derive(Clone, Debug)]
@@ -240,21 +240,10 @@ pub fn check_with(
     prepare: impl FnOnce(&mut Arena),
     inspect: impl FnOnce(&Arena) -> Vec<String>,
 ) {
-    if !mode.is_wanted(name) {
-        return;
-    }
-    for tool in case
-        .tools
-        .iter()
-        .copied()
-        .chain(case.paths.iter().map(String::as_str))
-    {
-        if !tools::need(name, tool) {
-            return;
-        }
-    }
+    require(&case.tools);
+    case.paths.iter().for_each(|path| require(&[path]));
     if case.dumps_core && rustix::process::getrlimit(rustix::process::Resource::Core).maximum == Some(0) {
-        return tools::skip(name, "the hard limit on core files is 0");
+        afield_runner::missing("the hard limit on core files is 0");
     }
 
     let mut compiled = case.programs.clone();
@@ -267,9 +256,6 @@ pub fn check_with(
     {
         compiled.push(name);
         is_static = *linked;
-    }
-    if !compiled.is_empty() && !tools::need(name, "cc") {
-        return;
     }
 
     let mode = mode.for_comparison();

@@ -4,6 +4,7 @@
 //! `tests/*.rs` define the cases as data, one module per family. A case becomes one test per [`Mode`]:
 //!
 //! ```text
+//! cargo test --test e2e            # the cases that need neither root nor packages
 //! tests/run shell::                # a family
 //! tests/run shell::pipeline::      # one case
 //! tests/long shell::               # the long run: all modes, and many more rounds
@@ -27,7 +28,8 @@
 //! | `AFIELD_TEST_NO_FANOTIFY` | passed to afield: watch files with inotify, as on btrfs before Linux 6.8 |
 //! | `AFIELD_TEST_NO_KILLABLE_WAIT` | passed to afield: intercept calls as before Linux 5.19 |
 //! | `AFIELD_PTRACE_SCOPE` | passed to afield: the value assumed for `kernel.yama.ptrace_scope` |
-//! | `CI` | if `true`, a test that cannot run fails instead of being skipped |
+//!
+//! [`afield_runner`] has further variables.
 
 mod accounts;
 mod arena;
@@ -49,6 +51,9 @@ mod terminal;
 mod tools;
 mod tree;
 
+use afield_runner::{Runner, Suite};
+
+pub use afield_runner::require;
 pub use arena::{Arena, Job};
 pub use case::{Case, Stdin, check, check_with};
 pub use mode::{Account, Mode, Place};
@@ -59,10 +64,22 @@ pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};
 pub use tools::{need, report_skip, skip};
 
+/// Returns the runner of the end-to-end tests. Plain `cargo test` runs those in [`Mode::LOOPBACK`].
+pub fn runner() -> Runner {
+    Runner {
+        is_basic: |name| name.ends_with("::loopback"),
+        prepare: || vec![("AFIELD_BIN", product::binary().into())],
+        ..Runner::default()
+    }
+}
+
 /// Chooses a test's repeat count: `long` under `tests/long`, otherwise `short`.
 pub fn rounds<T>(short: T, long: T) -> T {
-    let is_long = std::env::var_os("NEXTEST_PROFILE").is_some_and(|profile| profile == "long");
-    if is_long { long } else { short }
+    if Suite::current() == Suite::Long {
+        long
+    } else {
+        short
+    }
 }
 
 /// Expands to the text of a file in the calling suite's `scripts` directory. The final newline is removed, so

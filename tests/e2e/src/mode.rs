@@ -1,6 +1,6 @@
 //! The set-ups in which a test runs, and the macros that generate one test for each.
 
-use crate::{need, skip};
+use afield_runner::{missing, require, require_fuse, require_namespaces};
 
 /// Where a test's programs run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,16 +9,18 @@ pub enum Place {
     Native,
     /// On the embedded node, which runs as home's user.
     Embedded,
-    /// On a node in another network namespace, reached over TCP.
+    /// On a node that is reached over TCP. Except with [`Account::Own`], it is in another network namespace.
     Tcp,
 }
 
-/// The kind of account that home and the node use. Except for root, each side has its own.
+/// The kind of account that home and the node use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Account {
-    /// An unprivileged user with subordinate ids, as distributions create it.
+    /// Whoever runs the tests, on both sides.
+    Own,
+    /// Two unprivileged users with subordinate ids, as distributions create them.
     User,
-    /// An unprivileged user without subordinate ids, as in most directory services.
+    /// Two unprivileged users without subordinate ids, as in most directory services.
     NoSubids,
     Root,
 }
@@ -31,6 +33,8 @@ pub struct Mode {
 }
 
 impl Mode {
+    /// The only mode that needs neither root nor packages.
+    pub const LOOPBACK: Self = Self::new(Place::Tcp, Account::Own);
     /// The default.
     pub const TCP: Self = Self::new(Place::Tcp, Account::User);
     pub const TCP_NO_SUBIDS: Self = Self::new(Place::Tcp, Account::NoSubids);
@@ -44,7 +48,7 @@ impl Mode {
     }
 
     pub fn is_root(self) -> bool {
-        self.account == Account::Root
+        self.account == Account::Root || self.account == Account::Own && rustix::process::getuid().is_root()
     }
 
     /// Applies `AFIELD_E2E_NATIVE`.
@@ -55,22 +59,40 @@ impl Mode {
         }
     }
 
-    /// Returns false, and reports `test` as skipped, if this machine cannot provide the mode.
-    pub fn is_wanted(self, test: &str) -> bool {
-        if self.account != Account::User && !rustix::process::getuid().is_root() {
-            skip(test, "needs root");
-            return false;
+    /// Ends the test if this machine cannot provide the mode.
+    pub(crate) fn require(self) {
+        require_fuse();
+        if self.account == Account::Own {
+            return require_namespaces();
         }
 
-        (self.place != Place::Tcp || need(test, "ip"))
-            && (self.account != Account::User || need(test, "newuidmap"))
+        if !rustix::process::getuid().is_root() {
+            missing("needs root; use tests/run");
+        }
+        if self.place == Place::Tcp {
+            require(&["ip"]);
+        }
+        if self.account == Account::User {
+            require(&["newuidmap"]);
+        }
+    }
+
+    /// Ends the test if this machine cannot provide the mode.
+    pub fn is_wanted(self, _test: &str) -> bool {
+        self.require();
+        true
     }
 }
 
 /// Generates a module with one test per [`Mode`] from each entry `name: case;` or `name [set]: case;`.
 ///
-/// | set | short run | long run adds |
+/// Only the first three sets have the mode `loopback`, which plain `cargo test` runs.
+///
+/// | set | `tests/run` | `tests/long` adds |
 /// |---|---|---|
+/// | `basic` | `loopback` | all other modes |
+/// | `basic_remote` | `loopback` | `tcp`, `tcp_no_subids`, `tcp_root` |
+/// | `basic_everywhere` | `loopback`, `tcp`, `tcp_no_subids`, `embedded` | all other modes |
 /// | none | `tcp` | all other modes |
 /// | `everywhere` | `tcp`, `tcp_no_subids`, `tcp_root`, `embedded` | all other modes |
 /// | `remote` | `tcp` | `tcp_no_subids`, `tcp_root` |
@@ -106,15 +128,16 @@ macro_rules! modes {
 
             fn run_in(mode: $crate::Mode) {
                 let body: fn($crate::Mode) = $body;
-                if mode.is_wanted(stringify!($name)) {
-                    body(mode);
-                }
+                body(mode);
             }
 
             $crate::modes!(@set $set);
         }
     };
 
+    (@set [basic]) => { $crate::modes!(@tests loopback; tcp tcp_no_subids tcp_root embedded embedded_no_subids embedded_root); };
+    (@set [basic_remote]) => { $crate::modes!(@tests loopback; tcp tcp_no_subids tcp_root); };
+    (@set [basic_everywhere]) => { $crate::modes!(@tests loopback tcp tcp_no_subids embedded; tcp_root embedded_no_subids embedded_root); };
     (@set []) => { $crate::modes!(@tests tcp; tcp_no_subids tcp_root embedded embedded_no_subids embedded_root); };
     (@set [everywhere]) => { $crate::modes!(@tests tcp tcp_no_subids tcp_root embedded; embedded_no_subids embedded_root); };
     (@set [remote]) => { $crate::modes!(@tests tcp; tcp_no_subids tcp_root); };
@@ -127,10 +150,11 @@ macro_rules! modes {
     (@set [long_remote]) => { $crate::modes!(@tests ; tcp tcp_no_subids tcp_root); };
 
     (@tests $($short:ident)*; $($long:ident)*) => {
-        $(#[test] fn $short() { run_in($crate::modes!(@mode $short)) })*
-        $(#[test] #[ignore = "long run"] fn $long() { run_in($crate::modes!(@mode $long)) })*
+        $(::afield_runner::register!($short, None, || run_in($crate::modes!(@mode $short)));)*
+        $(::afield_runner::register!($long, Some("long run"), || run_in($crate::modes!(@mode $long)));)*
     };
 
+    (@mode loopback) => { $crate::Mode::LOOPBACK };
     (@mode tcp) => { $crate::Mode::TCP };
     (@mode tcp_no_subids) => { $crate::Mode::TCP_NO_SUBIDS };
     (@mode tcp_root) => { $crate::Mode::TCP_ROOT };

@@ -22,8 +22,6 @@ pub(crate) const NODE_ADDRESS: &str = "10.77.0.2";
 pub(crate) const HOME_ADDRESSES: [&str; 2] = ["10.77.0.1", "10.77.0.3"];
 
 /// Two network namespaces joined by a `veth` pair, with no external connectivity.
-///
-/// Root creates them directly. An unprivileged user gets a user namespace around both, in which it is root.
 pub(crate) struct Network {
     pub home: Vec<(i32, Arc<OwnedFd>)>,
     pub node: Vec<(i32, Arc<OwnedFd>)>,
@@ -38,15 +36,18 @@ struct Holder {
 }
 
 impl Holder {
-    /// Starts an idle `cat` process in the new namespaces specified by `surroundings`, to keep those
-    /// namespaces alive.
-    fn new(surroundings: &ChildSetup) -> Self {
+    /// Starts an idle `cat` process in a new network namespace.
+    fn new() -> Self {
+        let surroundings = ChildSetup {
+            unshare: libc::CLONE_NEWNET,
+            ..ChildSetup::default()
+        };
         let mut command = Command::new("cat");
         command
             .env("PATH", tools::PATH)
             .stdin(Stdio::piped())
             .stdout(Stdio::null());
-        prepare(&mut command, surroundings);
+        prepare(&mut command, &surroundings);
         let mut child = command
             .spawn()
             .expect("namespaces can be made (see afield doctor)");
@@ -54,8 +55,8 @@ impl Holder {
         Self { child, input }
     }
 
-    fn namespace(&self, name: &str) -> Arc<OwnedFd> {
-        let path = format!("/proc/{}/ns/{name}", self.child.id());
+    fn namespace(&self) -> Arc<OwnedFd> {
+        let path = format!("/proc/{}/ns/net", self.child.id());
         Arc::new(File::open(path).expect("a holder's namespaces are ours").into())
     }
 }
@@ -69,30 +70,8 @@ impl Drop for Holder {
 
 impl Network {
     pub fn new() -> Self {
-        let is_root = rustix::process::getuid().is_root();
-        let unshare = if is_root {
-            libc::CLONE_NEWNET
-        } else {
-            libc::CLONE_NEWUSER | libc::CLONE_NEWNET
-        };
-        let home_holder = Holder::new(&ChildSetup {
-            unshare,
-            ..ChildSetup::default()
-        });
-        let mut users = Vec::new();
-        if !is_root {
-            users.push((libc::CLONE_NEWUSER, home_holder.namespace("user")));
-        }
-        let node_holder = Holder::new(&ChildSetup {
-            namespaces: users.clone(),
-            unshare: libc::CLONE_NEWNET,
-            ..ChildSetup::default()
-        });
-        let join = |holder: &Holder| {
-            let mut namespaces = users.clone();
-            namespaces.push((libc::CLONE_NEWNET, holder.namespace("net")));
-            namespaces
-        };
+        let (home_holder, node_holder) = (Holder::new(), Holder::new());
+        let join = |holder: &Holder| vec![(libc::CLONE_NEWNET, holder.namespace())];
         let (home, node) = (join(&home_holder), join(&node_holder));
         let peer = node_holder.child.id();
         let [first, second] = HOME_ADDRESSES;

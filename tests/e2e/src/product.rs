@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Returns the `afield` binary to test: `AFIELD_BIN`, or else a release build, which cargo updates if needed.
+/// Returns the `afield` binary to test: `AFIELD_BIN`, or else that of this profile, which cargo updates if needed.
 pub(crate) fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| match std::env::var_os("AFIELD_BIN") {
@@ -36,8 +36,8 @@ fn build() -> PathBuf {
         .args([
             "build",
             "--quiet",
-            "--package",
-            "afield",
+            // Selects the same features as `cargo test`, so that nothing is compiled twice.
+            "--workspace",
             "--bin",
             "afield",
             "--target-dir",

@@ -51,13 +51,7 @@ pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
             check(calls::become_user(user))?;
         }
         if surroundings.unshare != 0 {
-            let (uid, gid) = calls::ids();
             check(calls::unshare(surroundings.unshare))?;
-            if surroundings.unshare & libc::CLONE_NEWUSER != 0 {
-                map(c"/proc/self/setgroups", b"deny", None)?;
-                map(c"/proc/self/uid_map", b"0 ", Some(uid))?;
-                map(c"/proc/self/gid_map", b"0 ", Some(gid))?;
-            }
         }
         Ok(())
     };
@@ -77,31 +71,6 @@ fn check(result: i64) -> io::Result<()> {
     } else {
         Ok(())
     }
-}
-
-/// Writes `text` to `path` without allocating. If `id` is given, writes `{text}{id} 1` instead, which forms a
-/// `uid_map` or `gid_map` line.
-fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
-    let mut line = [0_u8; 32];
-    let mut length = text.len();
-    line[..length].copy_from_slice(text);
-    if let Some(id) = id {
-        let mut digits = [0_u8; 10];
-        let mut count = 0;
-        let mut rest = id;
-        while rest > 0 || count == 0 {
-            digits[count] = b'0' + (rest % 10) as u8;
-            rest /= 10;
-            count += 1;
-        }
-        for digit in digits[..count].iter().rev() {
-            line[length] = *digit;
-            length += 1;
-        }
-        line[length..length + 2].copy_from_slice(b" 1");
-        length += 2;
-    }
-    calls::write_file(path, &line[..length])
 }
 
 /// Safe wrappers for the system calls that set up a child between `fork` and `exec`.
@@ -160,11 +129,6 @@ mod calls {
         i64::from(unsafe { libc::unshare(flags) })
     }
 
-    pub fn ids() -> (u32, u32) {
-        // SAFETY: no arguments.
-        unsafe { (libc::geteuid(), libc::getegid()) }
-    }
-
     pub fn become_user(user: u32) -> i64 {
         // SAFETY: an empty group list needs no memory. Dropping root clears the dumpable flag, which would
         // deny the process access to its own `/proc` entries.
@@ -174,19 +138,6 @@ mod calls {
             let user = libc::setresuid(user, user, user);
             libc::prctl(libc::PR_SET_DUMPABLE, 1, 0, 0, 0);
             i64::from(groups.min(group).min(user))
-        }
-    }
-
-    pub fn write_file(path: &std::ffi::CStr, bytes: &[u8]) -> io::Result<()> {
-        // SAFETY: the path is NUL-terminated, the buffer has the stated length, and the descriptor is closed
-        // again.
-        unsafe {
-            let descriptor = libc::open(path.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-            check(i64::from(descriptor))?;
-            let written = libc::write(descriptor, bytes.as_ptr().cast(), bytes.len());
-            let result = check(written as i64);
-            libc::close(descriptor);
-            result
         }
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use afield_e2e::{Arena, Job, Mode, Place, modes, need, script};
 
 modes! {
-    counter in locked_counter_has_no_duplicates;
-    mail in messages_stay_in_order_when_receivers_fail;
+    counter in locked_counter_has_no_duplicates [basic];
+    mail in messages_stay_in_order_when_receivers_fail [basic];
     sockets in any_language_can_use_a_mailbox;
-    services in services_are_found_while_they_run;
+    services in services_are_found_while_they_run [basic];
 }
 
 /// Script that sets up two homes, `a` and `b`, and three nodes, all on this machine. Both homes trust the

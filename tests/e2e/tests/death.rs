@@ -10,7 +10,7 @@ modes! {
     kills in kills_at_random;
     kill_during_startup in guest_killed_as_it_begins;
     start_during_teardown in jobs_during_sandbox_teardown;
-    node_loss_message in session_killed_under_children;
+    node_loss_message in session_killed_under_children [basic];
     stops in agent_stopped_after_a_job;
     starts in job_killed_while_it_starts;
     changes in session_killed_while_files_change;

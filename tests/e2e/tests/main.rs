@@ -1,6 +1,10 @@
 //! The end-to-end tests that may run concurrently, one module per family. A single binary is linked only once
 //! and schedules all tests across the CPUs.
 
+#[macro_use(test)]
+extern crate afield_runner;
+
+mod basics;
 mod bench;
 mod between_guests;
 mod bootstrap;
@@ -71,3 +75,7 @@ mod unpacking;
 mod ways;
 mod workers;
 mod writes;
+
+fn main() -> std::process::ExitCode {
+    afield_e2e::runner().run()
+}

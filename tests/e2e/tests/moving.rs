@@ -43,14 +43,14 @@ cases! {
     children [remote]: moved(CHILDREN, 0);
     /// A process migrates while three of its threads constantly write, map, remap, protect, discard and unmap
     /// memory, including during pre-copy.
-    memory [remote]: Case::home(&format!(
+    memory [basic_remote]: Case::home(&format!(
         "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
     /// Migrates a guest that constantly forks. The guest shares pipes with its short-lived children, so the
     /// migration must wait for a moment when no pipe is shared.
-    busy [remote]: Case::home(&format!(
+    busy [basic_remote]: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));
     /// Migrates a whole job whose processes share a pipe and a file offset.

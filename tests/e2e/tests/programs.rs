@@ -4,15 +4,15 @@
 use afield_e2e::{Case, cases, mask, script};
 
 cases! {
-    files [everywhere]: Case::program("files");
+    files [basic_everywhere]: Case::program("files");
     attributes [everywhere]: Case::program("attributes");
     privileged [everywhere]: Case::program("privileged").stderr("of-nobody: Permission denied");
     queue_access [everywhere]: Case::program("queue_access");
-    children [everywhere]: Case::program("children");
+    children [basic_everywhere]: Case::program("children");
 }
 
 cases! {
-    names [everywhere]: Case::program("names");
+    names [basic_everywhere]: Case::program("names");
     senders: Case::program("senders");
     ownership [everywhere]: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
@@ -45,19 +45,19 @@ cases! {
     devices: Case::program("devices");
     devices_with_pipe: Case::program("devices").stdin("");
     direct: Case::program("direct");
-    directories [everywhere]: Case::program("directories");
+    directories [basic_everywhere]: Case::program("directories");
     /// Once a guest reports that a child has exited, that child is also gone at home.
     ends_as_seen_at_home: Case::home_bash(script!("programs/ends_as_seen_at_home.sh"));
     execute: Case::program("execute").exits(5);
-    execute_static: Case::static_program("execute").exits(5);
-    faults: Case::program("faults");
-    files_static: Case::static_program("files");
+    execute_static [basic]: Case::static_program("execute").exits(5);
+    faults [basic]: Case::program("faults");
+    files_static [basic]: Case::static_program("files");
     forking: Case::program("forking");
     groups: Case::program("groups");
-    locks [everywhere]: Case::program("locks");
+    locks [basic_everywhere]: Case::program("locks");
     new_locks: Case::program("new_locks");
-    mapping [everywhere]: Case::program("mapping");
-    private: Case::program("private");
+    mapping [basic_everywhere]: Case::program("mapping");
+    private [basic]: Case::program("private");
     /// A guest receives signals from a process at home as it does natively.
     senders_at_home: Case::home_bash(script!("programs/senders_at_home.sh")).with_program("senders");
     senders_afield: Case::home_bash(script!("programs/senders_afield.sh")).with_program("senders");

@@ -27,7 +27,7 @@ fn when_connected(script: &str) -> Case {
 cases! {
     /// The second program's limit leaves no room for a deputy.
     little_memory: when_connected(r#"$S bash -c 'awk "BEGIN { print 1 }"; ulimit -d 1000; awk "BEGIN { print 2 }"; exit $?'"#);
-    programs: when_connected(script!("spread/programs.sh")).tools(&["awk"]);
+    programs [basic]: when_connected(script!("spread/programs.sh")).tools(&["awk"]);
     make: when_connected(script!("spread/make.sh")).setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. afield intercepts `execve` in
     /// such a job, so the call must keep working after the intercepting process exits or is killed.
@@ -43,13 +43,13 @@ cases! {
     /// Under `--spread`, programs start correctly with a custom `argv[0]`, as a script, in another working
     /// directory, through `execveat`, and from a secondary thread.
     ways_to_execute: when_connected(script!("spread/ways_to_execute.sh")).tools(&["awk", "python3"]).seconds(60);
-    input: when_connected(script!("spread/input.sh")).stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
+    input [basic]: when_connected(script!("spread/input.sh")).stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
 
 modes! {
     over_three_nodes in compilers_on_three_nodes [remote];
     build_tool_on_a_node in a_build_tool_is_recognized_on_a_node [remote];
-    node_killed in a_killed_node_is_named [remote];
+    node_killed in a_killed_node_is_named [basic_remote];
     interrupted in ctrl_c_ends_all_programs [remote];
     cmake in a_project_with_cmake_and_ninja [long_remote];
 }

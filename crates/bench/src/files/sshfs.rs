@@ -386,8 +386,6 @@ fn captured_output(program: &'static str, words: &[&str]) -> Result<String, Sshf
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-
     use super::*;
 
     /// Returns whether any process has `place` in its command line.
@@ -412,11 +410,7 @@ mod tests {
         let sshfs = match Sshfs::new(&home, None) {
             Ok(sshfs) => sshfs,
             Err(error @ (SshfsError::Missing(_) | SshfsError::Device(_))) => {
-                let is_ci = std::env::var_os("CI").is_some_and(|ci| ci == "true");
-                assert!(!is_ci, "{error}");
-                // Not `eprintln`, which libtest swallows for tests that pass.
-                let _ = writeln!(io::stderr(), "SKIP bench::files::sshfs: {error}");
-                return;
+                afield_runner::missing(&error.to_string())
             }
             Err(error) => panic!("{error}"),
         };

@@ -21,11 +21,15 @@
 //! Never send to a node while holding `Coherence::state`. Sending takes that lock to collect invalidations,
 //! and would deadlock.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 pub mod chain;
 pub mod coherence;
 pub mod files;
 pub mod mounts;
-#[cfg(test)]
-mod skip;
 #[cfg(test)]
 mod test_support;

@@ -2,6 +2,12 @@
 //!
 //! [`flow`] holds the state of one stream, and [`table`] all streams of one node.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 pub mod backlog;
 pub mod flow;
 pub mod input;

@@ -1,6 +1,10 @@
 //! Tests real node processes against misbehaving homes. Each protocol violation must end only the offending
 //! home's connection, with a clean error.
 
+#[macro_use(test)]
+extern crate afield_runner;
+use afield_runner::main;
+
 mod common;
 
 use std::time::{Duration, Instant};

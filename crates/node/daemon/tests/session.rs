@@ -1,6 +1,10 @@
 //! Tests a node process against a mock home. The tests cover the handshake, creating a sandbox with an empty
 //! root, and requests that the node must refuse.
 
+#[macro_use(test)]
+extern crate afield_runner;
+use afield_runner::main;
+
 mod common;
 
 use std::os::unix::net::UnixStream;

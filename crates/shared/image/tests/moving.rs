@@ -1,10 +1,13 @@
 //! Moves real programs between pid namespaces on this machine and checks that their output is unchanged.
 
+#[macro_use(test)]
+extern crate afield_runner;
+use afield_runner::main;
+
 mod support;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use afield_image::{Image, StoppedProcess, capture};
 use afield_linux::Pid;
@@ -72,6 +75,8 @@ print(json.dumps(results, sort_keys=True), re.sub('a+', 'b', 'caat'), len(open(_
 
 #[test]
 fn python_resumes_computing() {
+    afield_runner::require(&["/usr/bin/python3"]);
+
     let directory = Directory::create();
     let python = || {
         let mut command = Command::new("/usr/bin/python3");
@@ -117,7 +122,7 @@ fn a_program_that_writes_all_the_time_is_moved_while_it_runs() {
     running.await_line("ready");
     let moved = running.relocate_ahead(&directory, 3, |_| {});
     // Let the program keep working on the restored memory.
-    std::thread::sleep(Duration::from_millis(200));
+    moved.await_work();
     moved.signal("-USR1");
     assert_eq!(moved.finish(), "ready\nall is as it was written\n");
 }

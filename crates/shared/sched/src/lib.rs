@@ -14,6 +14,8 @@
 //! * [`RunQueues`] holds programs that are waiting for capacity.
 //! * [`Program`] determines which past runs are comparable.
 
+use std::sync;
+
 mod homeward;
 mod load;
 mod locality;
@@ -39,3 +41,35 @@ pub use program::{CpuMatch, Program};
 pub use queues::{QueueKind, RunQueues};
 pub use sampling::Sampler;
 pub use starts::HomeStarts;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn home_prefers_home_only_jobs_and_nodes_skip_them() {
+        let queues = RunQueues::default();
+        assert!(queues.is_empty());
+        for (line, priority, job) in [
+            (QueueKind::Any, 0, "a"),
+            (QueueKind::Home, 0, "h"),
+            (QueueKind::Any, 0, "b"),
+            (QueueKind::Any, 5, "urgent"),
+            (QueueKind::Home, -1, "late"),
+        ] {
+            queues.push(line, priority, job);
+        }
+        assert_eq!(
+            queues.list(QueueKind::Any, |job, priority| (*job, priority)),
+            [("urgent", 5), ("a", 0), ("b", 0)]
+        );
+        assert_eq!(queues.take_for_node(|job| *job != "urgent"), Some("a"));
+        assert_eq!(queues.take_for_home(|_| true), Some("h"));
+        assert!(queues.set_priority(9, |job| *job == "b") && !queues.set_priority(9, |job| *job == "x"));
+        assert_eq!(queues.take_for_home(|_| false), Some("late"));
+        assert_eq!(queues.take_for_home(|_| false), None);
+        assert_eq!(queues.take_for_home(|_| true), Some("b"));
+        assert_eq!(queues.remove(|_| true), ["urgent"]);
+        assert_eq!(queues.take_for_node(|_| true), None);
+    }
+}

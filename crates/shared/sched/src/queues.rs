@@ -7,11 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
-#[cfg(not(feature = "loom"))]
-use std::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
 
-#[cfg(feature = "loom")]
-use loom::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
+// `tests/interleavings` compiles this file with loom's versions of these.
+use crate::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
 
 /// Selects a run queue: for programs that must run at home, or for those that can run anywhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -174,37 +172,5 @@ impl<Job> RunQueues<Job> {
                 .map(|((urgency, _), job)| show(job, -urgency as i32))
                 .collect()
         })
-    }
-}
-
-#[cfg(all(test, not(feature = "loom")))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn home_prefers_home_only_jobs_and_nodes_skip_them() {
-        let queues = RunQueues::default();
-        assert!(queues.is_empty());
-        for (line, priority, job) in [
-            (QueueKind::Any, 0, "a"),
-            (QueueKind::Home, 0, "h"),
-            (QueueKind::Any, 0, "b"),
-            (QueueKind::Any, 5, "urgent"),
-            (QueueKind::Home, -1, "late"),
-        ] {
-            queues.push(line, priority, job);
-        }
-        assert_eq!(
-            queues.list(QueueKind::Any, |job, priority| (*job, priority)),
-            [("urgent", 5), ("a", 0), ("b", 0)]
-        );
-        assert_eq!(queues.take_for_node(|job| *job != "urgent"), Some("a"));
-        assert_eq!(queues.take_for_home(|_| true), Some("h"));
-        assert!(queues.set_priority(9, |job| *job == "b") && !queues.set_priority(9, |job| *job == "x"));
-        assert_eq!(queues.take_for_home(|_| false), Some("late"));
-        assert_eq!(queues.take_for_home(|_| false), None);
-        assert_eq!(queues.take_for_home(|_| true), Some("b"));
-        assert_eq!(queues.remove(|_| true), ["urgent"]);
-        assert_eq!(queues.take_for_node(|_| true), None);
     }
 }

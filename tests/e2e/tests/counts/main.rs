@@ -3,6 +3,9 @@
 //! These tests have their own program and run one at a time. A concurrent test would add round trips: by
 //! changing `/tmp` or opening the same system files, it invalidates what the node has cached.
 
+#[macro_use(test)]
+extern crate afield_runner;
+
 mod between_guests;
 mod idle_agent;
 mod known;
@@ -15,4 +18,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 fn exclusive() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn main() -> std::process::ExitCode {
+    let mut runner = afield_e2e::runner();
+    runner.is_serial = true;
+    runner.run()
 }

@@ -76,20 +76,20 @@ fn is_pending(pid: Pid, signal: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
+    use std::io::{Read as _, Write as _};
     use std::process::{Command, Stdio};
 
     use super::*;
 
     #[test]
     fn pending_signals_are_seen_unless_stopped() {
-        let script = "import signal, sys\nsignal.pthread_sigmask(signal.SIG_BLOCK, [2])\nprint(flush=True)\nsys.stdin.read()";
-        let mut child = Command::new("python3")
-            .args(["-c", script])
+        let mut child = Command::new("env")
+            .args(["--block-signal=INT", "cat"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+        child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let pid = Pid::of(&child);
         let send = |signal| {

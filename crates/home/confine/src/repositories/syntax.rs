@@ -126,6 +126,8 @@ mod tests {
 
     #[test]
     fn git_reads_the_same_values() {
+        afield_runner::require(&["git"]);
+
         for seed in 0..20 {
             let (mut random, mut text) = (fastrand::Rng::with_seed(seed), String::new());
             for _ in 0..50 {

@@ -13,7 +13,6 @@ use afield_link::invalidation::decode;
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
 
 use super::*;
-use crate::skip::skip;
 use crate::test_support;
 
 /// A test inode table that maps inode IDs to descriptors.
@@ -348,6 +347,8 @@ struct MmapWriter(Child);
 
 impl MmapWriter {
     fn of(home: &Home, name: &str) -> Self {
+        afield_runner::require(&["python3"]);
+
         let script = "import mmap,sys,os\nf=os.open(sys.argv[1],os.O_RDWR)\nm=mmap.mmap(f,4)\nos.close(f)\nprint(flush=True)\n\
             for line in sys.stdin:\n m[0:1]=b'x'\n print(flush=True)\n";
         let child = test_support::start(
@@ -537,16 +538,9 @@ fn overflow_invalidates_everything() {
         .parse()
         .unwrap();
     if max > 100_000 {
-        return skip("the fanotify queue is too long to overflow");
+        afield_runner::skip("the fanotify queue is too long to overflow");
     }
-    let script = format!("import os\nfor n in range({}): os.mkfifo(str(n))", max + 10);
-    let status = test_support::run(
-        Command::new("python3")
-            .args(["-c", &script])
-            .current_dir(&home.directory),
-    )
-    .unwrap();
-    assert!(status.success());
+    home.run_external(&format!("seq {} | xargs mkfifo", max + 10));
     assert_eq!(home.invalidations().last(), Some(&OwnedChange::Everything));
     assert!(!mark.is_alive());
     home.watch(3, ".");
@@ -587,6 +581,8 @@ fn background_thread_notifies_idle_session() {
 /// the same file system ID and file handle through every mount.
 #[test]
 fn changes_through_another_mount_are_reported() {
+    afield_runner::require_namespaces();
+
     let home = Home::new();
     home.make("file", "");
     fs::create_dir(home.path("mounted")).unwrap();
@@ -600,9 +596,7 @@ fn changes_through_another_mount_are_reported() {
             .current_dir(&home.directory)
             .stderr(Stdio::null()),
     );
-    if !status.is_ok_and(|status| status.success()) {
-        return skip("cannot mount in a user namespace");
-    }
+    assert!(status.unwrap().success());
     let invalidated = home.invalidations();
     assert!(invalidated.contains(&OwnedChange::Contents(2)), "{invalidated:?}");
     assert!(
@@ -618,11 +612,11 @@ fn changes_through_another_mount_are_reported() {
 fn other_mounts_change_names() {
     const INSIDE: &str = "AFIELD_TEST_MOUNTS";
     if std::env::var_os(INSIDE).is_none() {
+        afield_runner::require_namespaces();
         let status = test_support::run(
             Command::new("unshare")
                 .args(["-rm", "--propagation", "private"])
                 .arg(std::env::current_exe().unwrap())
-                .args(["--exact", "coherence::tests::other_mounts_change_names"])
                 .env(INSIDE, "1"),
         );
         assert!(status.unwrap().success());

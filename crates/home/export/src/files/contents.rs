@@ -601,7 +601,6 @@ fn content_info(stamp: &Stamp, file: BorrowedFd<'_>) -> OwnedContentInfo {
 mod tests {
     use super::*;
 
-    use crate::skip::skip;
     use std::fs::File;
 
     /// A temporary file that is deleted on drop.
@@ -637,7 +636,7 @@ mod tests {
         let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
         assert!(matches!(say(&stamp, &file), OwnedContentInfo::Whole(data) if data == b"contents"));
         let Some((stamp, file)) = place.settled() else {
-            return skip("contents on this file system are not cached by hash");
+            afield_runner::skip("contents on this file system are not cached by hash");
         };
         // The hash was not cached above, because the new file could have been rewritten within the same clock
         // tick.
@@ -665,7 +664,7 @@ mod tests {
     fn change_with_restored_mtime_is_detected() {
         let place = Temporary::new(&[1; 100_000]);
         let Some((stamp, file)) = place.settled() else {
-            return skip("contents on this file system are not cached by hash");
+            afield_runner::skip("contents on this file system are not cached by hash");
         };
         assert!(matches!(say(&stamp, &file), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
         let times = file.metadata().unwrap().modified().unwrap();
@@ -677,7 +676,7 @@ mod tests {
             .set_modified(times)
             .unwrap();
         let Some((changed, file)) = place.settled() else {
-            return skip("contents on this file system are not cached by hash");
+            afield_runner::skip("contents on this file system are not cached by hash");
         };
         assert_ne!(changed, stamp);
         let piece = hash(&[2; CHUNK_BYTES]);
@@ -690,7 +689,7 @@ mod tests {
     fn a_file_that_keeps_changing_is_hashed_in_the_background() {
         let place = Temporary::new(&[3; 100_000]);
         let Some((stamp, file)) = place.settled() else {
-            return skip("contents on this file system are not cached by hash");
+            afield_runner::skip("contents on this file system are not cached by hash");
         };
         let until = Instant::now() + Duration::from_secs(60);
         for size in 0..VERSIONS_MAX as u64 {

@@ -48,18 +48,13 @@ pub fn start() -> (Child, Reader, Writer) {
 pub fn start_raw() -> (UnixStream, Child) {
     use std::os::fd::AsRawFd;
     session_in_this_process();
-    let test = std::thread::current();
+    afield_runner::require_fuse();
+    afield_runner::require_namespaces();
+
     let (ours, theirs) = UnixStream::pair().unwrap();
     let theirs = rustix::io::dup(&theirs).unwrap();
     rustix::io::fcntl_setfd(&theirs, rustix::io::FdFlags::empty()).unwrap();
     let child = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            test.name().unwrap(),
-            "--include-ignored",
-            "--test-threads=1",
-            "--nocapture",
-        ])
         .env(SESSION, theirs.as_raw_fd().to_string())
         .spawn()
         .unwrap();

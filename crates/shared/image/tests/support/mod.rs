@@ -34,6 +34,8 @@ pub struct Directory(tempfile::TempDir);
 
 impl Directory {
     pub fn create() -> Self {
+        afield_runner::require_namespaces();
+
         Self(tempfile::tempdir().unwrap())
     }
 
@@ -120,9 +122,21 @@ impl Running {
         self.finish()
     }
 
+    /// Waits until the program has computed for another 10 clock ticks.
+    pub fn await_work(&self) {
+        let user_ticks = || {
+            let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap();
+            stat.split(' ').nth(13).unwrap().parse::<u64>().unwrap()
+        };
+        let goal = user_ticks() + 10;
+        await_some("CPU time", || (user_ticks() >= goal).then_some(()));
+    }
+
     /// Sends a signal to the program. `name` is a `kill` option such as `-USR1`.
     pub fn signal(&self, name: &str) {
-        let status = Command::new("kill").args([name, &self.pid.to_string()]).status();
+        let status = Command::new("sh")
+            .args(["-c", &format!("kill {name} {}", self.pid)])
+            .status();
         assert!(status.unwrap().success());
     }
 

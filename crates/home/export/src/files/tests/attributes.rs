@@ -11,7 +11,6 @@ use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::{Client, record, z};
-use crate::skip::skip;
 
 fn set(client: &Client, inode: u64, request: SetAttributesRequest) -> Result<Attributes, Errno> {
     let reply: AttributesReply = record(&client.with(Opcode::SetAttributes, inode, &request)?);
@@ -198,7 +197,7 @@ fn extended_attributes() {
         client.call(Opcode::GetExtended, inode, &[request.as_bytes(), &z(name)])
     };
     if set("user.one", b"value", 0) == Err(Errno::EOPNOTSUPP) {
-        return skip("the file system has no user extended attributes");
+        afield_runner::skip("the file system has no user extended attributes");
     }
     assert_eq!(set("user.one", b"v", libc::XATTR_CREATE), Err(Errno::EEXIST));
     assert_eq!(set("user.two", b"v", libc::XATTR_REPLACE), Err(Errno::ENODATA));

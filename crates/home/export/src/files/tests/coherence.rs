@@ -18,7 +18,6 @@ use super::super::{FileService, Options, Tree};
 use super::{Client, encode, record, z};
 use crate::coherence::Coherence;
 use crate::files::prefetch::{PrefetchBudget, Prefetcher};
-use crate::skip::skip;
 use crate::test_support;
 
 const KEEP: u32 = open_reply_flag::KEEP_CACHE;
@@ -182,7 +181,7 @@ fn idle_handles_are_closed_but_remain_usable() {
     });
     if !may_rest {
         assert_eq!(suspend(&client, inode, open.handle), Err(Errno::EBUSY));
-        return skip("the temporary directory is not on the mount of /, /tmp or /var");
+        afield_runner::skip("the temporary directory is not on the mount of /, /tmp or /var");
     }
     assert_eq!(suspend(&client, inode, open.handle), Ok(()));
     assert!(!is_open(&client.path("file")));
@@ -362,6 +361,8 @@ fn stale_reply_is_followed_by_its_invalidation() {
 
 #[test]
 fn externally_writable_mappings_are_cached_briefly() {
+    afield_runner::require(&["python3"]);
+
     let client = caching_client();
     test_support::write(&client.path("file"), "text");
     let inode = client.inode("file");
@@ -448,7 +449,7 @@ fn names_in_restricted_directories_are_per_caller() {
     // Entries are cacheable while all guests run as the service's user.
     assert_eq!(client.lookup(d, "file").unwrap().entry_valid, FOREVER_SECONDS);
     if !rustix::process::geteuid().is_root() {
-        return skip("needs root");
+        afield_runner::skip("needs root");
     }
     client.service.cache.coherence().unwrap().set_mixed_credentials();
     assert_eq!(invalidations(&client), ["everything"]);
@@ -463,15 +464,6 @@ fn names_in_restricted_directories_are_per_caller() {
 #[test]
 fn metadata_is_prefetched_throughout_a_large_directory() {
     const FILES: usize = 4200;
-    // The test executes itself, because it would leave concurrent tests no descriptors.
-    if std::env::var_os("ALONE").is_none() {
-        let mut command = std::process::Command::new("/proc/self/exe");
-        command.arg("throughout_a_large_directory").env("ALONE", "1");
-        let child = test_support::start(command.stdout(std::process::Stdio::piped()));
-        let output = child.unwrap().wait_with_output().unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        return assert!(report.contains("ok. 1 passed"), "{report}");
-    }
 
     let client = prefetching_client();
     let mut inode = ROOT_INODE;

@@ -12,7 +12,6 @@ use zerocopy::IntoBytes;
 
 use super::super::Outcome;
 use super::{Client, encode, record, z};
-use crate::skip::skip;
 
 #[test]
 fn data_round_trips() {
@@ -196,7 +195,7 @@ fn a_temporary_file_gets_a_name() {
     };
     let parts: [&[u8]; 2] = [create.as_bytes(), &z("#0")];
     let body = match client.call(Opcode::TemporaryFile, ROOT_INODE, &parts) {
-        Err(Errno::EOPNOTSUPP) => return skip("the file system does not support O_TMPFILE"),
+        Err(Errno::EOPNOTSUPP) => afield_runner::skip("the file system does not support O_TMPFILE"),
         body => body.unwrap(),
     };
     let entry: EntryReply = record(&body);
@@ -228,7 +227,7 @@ fn holes_are_made_and_found() {
         padding: 0,
     };
     if client.with(Opcode::Allocate, inode, &allocate) == Err(Errno::EOPNOTSUPP) {
-        return skip("the file system does not support this fallocate mode");
+        afield_runner::skip("the file system does not support this fallocate mode");
     }
     let seek = |offset, whence: i32| -> Result<u64, Errno> {
         let record = SeekRequest {

@@ -10,7 +10,6 @@ use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::{Client, z};
-use crate::skip::skip;
 
 fn make_directory(client: &Client, parent: u64, name: &str) -> Result<EntryReply, Errno> {
     let record = MakeDirectoryRequest {
@@ -274,7 +273,7 @@ fn create_opens_an_existing_file() {
 fn root_serves_others_with_their_own_rights() {
     let mut client = Client::new();
     if client.uid != 0 {
-        return skip("needs root");
+        afield_runner::skip("needs root");
     }
     std::fs::write(client.path("secret"), "x").unwrap();
     let open_to_all = std::fs::Permissions::from_mode(0o755);

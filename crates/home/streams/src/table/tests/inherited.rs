@@ -161,10 +161,7 @@ fn file_writes_use_the_shared_offset() {
     begin(&streams, file.try_clone().unwrap().into());
     let payload = stream_updates(&streams);
     if payload.is_empty() {
-        // libtest would capture `eprintln`.
-        let line = b"SKIP file_writes_use_the_shared_offset: the disk is nearly full\n";
-        let _ = std::io::stderr().write_all(line);
-        return;
+        afield_runner::skip("the disk is nearly full");
     }
     (&file).write_all(b"before ").unwrap();
     streams.append(HANDLE, (Some(PID), 0), b"between").unwrap();

@@ -1,11 +1,16 @@
 //! Checks the run queues under every interleaving of their locks and atomics:
-//! `cargo test -p afield-sched --features loom --test interleavings`.
+//! `cargo test -p afield-interleavings --features loom`.
+
+#[allow(dead_code, reason = "only the methods that can race are checked")]
+#[path = "../../../crates/shared/sched/src/queues.rs"]
+mod queues;
 
 use std::sync::Arc;
 
-use afield_sched::QueueKind::{Any, Home};
-use afield_sched::{QueueKind, RunQueues};
+use loom::sync;
 use loom::thread::JoinHandle;
+use queues::QueueKind::{Any, Home};
+use queues::{QueueKind, RunQueues};
 
 type Queues = RunQueues<char>;
 
