@@ -12,6 +12,12 @@
 //! (`jail`). They reach the agent only through a socket on which they can start programs on the job's nodes, with the
 //! job's grant.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate afield_runner;
+#[cfg(test)]
+use afield_runner::main;
+
 pub mod files;
 pub mod grant;
 pub mod jail;
