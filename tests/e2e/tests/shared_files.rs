@@ -46,7 +46,7 @@ fn a_lookup_finds_what_a_stale_listing_lacks() {
 
 #[test]
 fn files_with_one_number_are_told_apart() {
-    check(Mode::EMBEDDED, &["rclone"], "reused_numbers");
+    check(Mode::EMBEDDED, &["rclone", "perl"], "reused_numbers");
 }
 
 /// Only root can mount an image.

@@ -87,7 +87,9 @@ stale_listing() {
 reused_numbers() {
     rclone mount --config /dev/null --cache-dir $W/rclone server shared &
     await mountpoint -q shared
+    # mv itself would compare the numbers.
     local script='mkdir shared/$0; cd shared/$0
+        mv() { perl -e "rename shift, shift or die" $1 $2; }
         for i in 1 2 3; do
             echo $i > next; mv next current; cat current
             echo $i > part; mv part file$i

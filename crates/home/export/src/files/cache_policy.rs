@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
@@ -186,21 +186,6 @@ impl CachePolicy {
         }
     }
 
-    /// Briefly releases an inode that a guest is about to rename. rclone gives it a number of its own only if home's
-    /// kernel forgets it, which a watch prevents. `mv` would then take the next file of the old name for the same one.
-    pub(super) fn pause_watch(&self, inode: &Inode) {
-        let mut watch = inode.watch();
-        watch.paused_until = Some(Instant::now() + Duration::from_secs(1));
-        let mark = watch.mark.take();
-        drop(watch);
-
-        if let (Some(session), Some(mark)) = (&self.session, mark) {
-            session.unwatch(inode.id, &mark, None);
-            self.invalidate(inode.id);
-        }
-        inode.close();
-    }
-
     /// Ends caching of a shared file that a guest locks. The holder of a lock must see all earlier writes.
     pub(super) fn prepare_lock(&self, id: u64) {
         if let Ok(inode) = self.tree.inodes.get(id)
@@ -347,10 +332,6 @@ impl CachePolicy {
             return Some(mark);
         }
         if inode.is_unwatchable()
-            || inode
-                .watch()
-                .paused_until
-                .is_some_and(|until| Instant::now() < until)
             || !matches!(inode.identity.kind, libc::S_IFREG | libc::S_IFDIR | libc::S_IFLNK)
         {
             return None;

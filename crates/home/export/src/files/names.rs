@@ -531,12 +531,6 @@ impl Names {
         ];
         let moves = moves.map(|it| it.map(|(from, to)| (is_by_name.then(|| self.tree.inode_at(from)), to)));
 
-        if let Some((Some(Some(inode)), _)) = &moves[0]
-            && !inode.is_open()
-        {
-            self.cache.pause_watch(inode);
-        }
-
         self.tree.layers_for(request.header.pid).rename(
             &old_directory.entry(old),
             &new_directory.entry(new),

@@ -4,7 +4,6 @@ use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Instant;
 
 use afield_linux::lock;
 use rustix::io::Errno;
@@ -71,8 +70,6 @@ pub struct Watch {
     pub names: Option<NameMap>,
     /// Why this directory cannot be watched, if the user should know.
     pub failure: Option<WatchError>,
-    /// The inode is not watched before this time.
-    pub paused_until: Option<Instant>,
 }
 
 impl std::fmt::Debug for Watch {
