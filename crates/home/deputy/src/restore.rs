@@ -411,8 +411,10 @@ impl PreparedExec {
                     }
                 }
                 Inherited::Handle { flags, .. } | Inherited::File { flags, .. } if !is_trial => {
+                    // The flags of a file that stayed open here are current, and another process may have changed them.
+                    let of_guest = matches!(object, Inherited::File { .. }).then_some(*flags);
                     // `O_PATH` descriptors have no status flags.
-                    let _ = restore_flags(borrow(*number), *flags);
+                    let _ = restore_flags(borrow(*number), of_guest);
                 }
                 _ => {}
             }
@@ -432,9 +434,10 @@ impl PreparedExec {
 
 /// Copies `O_NONBLOCK` and `O_APPEND` from the guest's flags, `of_guest`, to `file`. While the guest ran on a
 /// node, changes to these two flags did not reach home.
-fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
+fn restore_flags(file: BorrowedFd<'_>, of_guest: Option<u32>) -> Result<(), Errno> {
     let nodes = OFlags::NONBLOCK | OFlags::APPEND;
-    let flags = (rustix::fs::fcntl_getfl(file)? - nodes) | (OFlags::from_bits_retain(of_guest) & nodes);
+    let now = rustix::fs::fcntl_getfl(file)?;
+    let flags = (now - nodes) | (of_guest.map_or(now, OFlags::from_bits_retain) & nodes);
     // `si_fd` is the descriptor through which `O_ASYNC` was switched on.
     if flags.contains(OFlags::ASYNC) {
         rustix::fs::fcntl_setfl(file, flags - OFlags::ASYNC)?;

@@ -251,7 +251,10 @@ impl Forwarder {
         if let Some(opens) = row.new_descriptor(&arguments) {
             result = self.supervisor.installer.new_handles(1);
             self.supervisor.mount.files.handles.add(result, true, 0);
-            let mut access = libc::O_RDWR as u32;
+            let mut access = match number {
+                nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => libc::O_RDONLY as u32,
+                _ => libc::O_RDWR as u32,
+            };
             if number == nr::IOCTL {
                 // `TIOCGPTPEER` opens the slave side of a pseudo-terminal.
                 self.supervisor.mount.files.handles.mark_terminal(result);

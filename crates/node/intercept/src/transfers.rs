@@ -6,20 +6,18 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_guests::descriptors::{Descriptor, look_up};
+use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid, proc};
 use afield_mount::fs::handles::offsets::Transfer;
+use afield_mount::fs::handles::send_operation;
 use tracing::debug;
 
 use crate::descriptors::{is_stream, open_file};
-use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::{SupervisorState, calls, forward};
-
-/// The kernel transfers less than this in one call.
-const CALL_BYTES_MAX: u64 = 1 << 31;
 
 /// Handles `splice` and `sendfile`.
 pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
@@ -27,7 +25,7 @@ pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) 
     let number = if call.number == nr::SPLICE { first } else { second };
     let Some((handle, source)) = open_file(supervisor, call.tid, number) else {
         if is_synthetic(call.tid, number) {
-            bypass_page_cache(supervisor, call, number)?;
+            bypass_page_cache(supervisor, call.pid, number, false)?;
         }
         return Ok(EXECUTE);
     };
@@ -37,10 +35,11 @@ pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) 
         if call.arguments[2] == 0 {
             check_distinct(supervisor, call.tid, handle, first)?;
         }
-        begin(supervisor, call, (number, handle, source), 0);
+        let transfer = Transfer::new(call.pid, (number, source), handle);
+        supervisor.mount.files.handles.transfers.begin(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
-        bypass_page_cache(supervisor, call, number)?;
+        bypass_page_cache(supervisor, call.pid, number, false)?;
     }
 
     let may_wait = source.flags & libc::O_NONBLOCK as u64 == 0 && flags & libc::SPLICE_F_NONBLOCK == 0;
@@ -55,7 +54,7 @@ pub(crate) fn copy_range(
     supervisor: &Arc<SupervisorState>,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
-    let (tid, [number, from, target, to, length, _]) = (call.tid, call.arguments);
+    let (tid, [number, from, target, to, ..]) = (call.tid, call.arguments);
     if is_stream(supervisor, tid, number) || is_stream(supervisor, tid, target) {
         return Err(Errno::EINVAL);
     }
@@ -77,26 +76,76 @@ pub(crate) fn copy_range(
         memory::read(tid, from, &mut start)?;
     }
 
-    let end = i64::from_ne_bytes(start).saturating_add_unsigned(length.min(CALL_BYTES_MAX));
-    begin(supervisor, call, (number, handle, source), end.max(0) as u64);
-    bypass_page_cache(supervisor, call, number).and(Ok(EXECUTE))
+    let start = i64::from_ne_bytes(start);
+
+    let mount = &supervisor.mount;
+    mount
+        .files
+        .handles
+        .transfers
+        .settle_file(mount, call.caller(), handle);
+    let transfer = Transfer::new(call.pid, (number, source), handle);
+    let with_status = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let size = reply
+            .data
+            .get(std::mem::offset_of!(libc::stat, st_size)..)
+            .and_then(<[u8]>::first_chunk);
+        match size.map(|size| i64::from_ne_bytes(*size)) {
+            None => execute_unless(supervisor, call, Err(Errno::EINVAL)),
+            Some(size) if from != 0 => copy(
+                supervisor,
+                call,
+                transfer.limited(start, size.saturating_sub(start)),
+            ),
+            Some(size) => copy_from_offset(supervisor, call, transfer, (start, size)),
+        }
+    };
+    let then = (ReplyAction::Continue(Box::new(with_status)), vec![]);
+    forward::operate(supervisor, call, HandleOp::Stat, handle, (0, 0, 0), then)
 }
 
-fn begin(
-    supervisor: &SupervisorState,
-    call: &InterceptedCall,
-    (number, handle, source): (u32, u64, Descriptor),
-    size: u64,
+/// Asks home for the source's offset, and then copies what follows it.
+fn copy_from_offset(
+    supervisor: &Arc<SupervisorState>,
+    mut call: Call,
+    transfer: Transfer,
+    (start, size): (i64, i64),
 ) {
-    let transfer = Transfer {
-        pid: call.pid,
-        number,
-        handle,
-        source,
-        size,
-        advance: 0,
-    };
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, call, reply| match reply.result {
+        offset @ 0.. => copy(
+            supervisor,
+            call,
+            transfer.limited(start, size.saturating_sub(offset)),
+        ),
+        _ => execute_unless(supervisor, call, Err(Errno::EINVAL)),
+    }));
+
+    let (pid, query) = (call.pid, (0, libc::SEEK_CUR as u64, 0));
+    let send = |id| send_operation(&supervisor.mount, id, pid, HandleOp::Seek, transfer.handle, query);
+    if let Err(Unsent {
+        errno,
+        call: Some(call),
+    }) = supervisor.begin(call, false, send)
+    {
+        execute_unless(supervisor, *call, Err(errno));
+    }
+}
+
+fn copy(supervisor: &SupervisorState, call: Call, transfer: Transfer) {
     supervisor.mount.files.handles.transfers.begin(call.tid, transfer);
+    let prepared = bypass_page_cache(supervisor, call.pid, transfer.number, true);
+    execute_unless(supervisor, call, prepared);
+}
+
+/// Lets the node's kernel execute a call that has waited for home, unless `outcome` is an error.
+fn execute_unless(supervisor: &SupervisorState, mut call: Call, outcome: Result<(), Errno>) {
+    let reply = Reply {
+        result: outcome.map_or_else(|errno| errno.negated(), |()| 0),
+        notes: 0,
+        data: Vec::new(),
+    };
+    call.then = ReplyAction::Execute;
+    calls::complete_call(supervisor, call, &reply);
 }
 
 /// Refuses a transfer within one open file, whose offset both the reads and the writes would advance.
@@ -113,12 +162,17 @@ fn check_distinct(
 }
 
 /// Prepares the source, or returns the error after which programs fall back to `read`.
-fn bypass_page_cache(supervisor: &SupervisorState, call: &InterceptedCall, number: u32) -> Result<(), Errno> {
+fn bypass_page_cache(
+    supervisor: &SupervisorState,
+    pid: Pid,
+    number: u32,
+    refreshes: bool,
+) -> Result<(), Errno> {
     supervisor
         .installer
-        .set_direct(call.pid, number, call.number == nr::COPY_FILE_RANGE)
+        .set_direct(pid, number, refreshes)
         .map_err(|error| {
-            debug!("descriptor {number} of {}: {error}", call.pid);
+            debug!("descriptor {number} of {pid}: {error}");
             Errno::EINVAL
         })
 }
@@ -151,14 +205,16 @@ fn refuse_pipe(
     call: &InterceptedCall,
     handle: u64,
 ) -> Result<Verdict, Errno> {
-    let decide = |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
-        let result = if reply.result < 0 {
-            0
-        } else {
-            Errno::EINVAL.negated()
-        };
-        call.then = ReplyAction::Execute;
-        calls::complete_call(supervisor, call, &Reply { result, ..reply });
+    let decide = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        execute_unless(
+            supervisor,
+            call,
+            if reply.result < 0 {
+                Ok(())
+            } else {
+                Err(Errno::EINVAL)
+            },
+        );
     };
     let query = (0, libc::F_GETPIPE_SZ as u64, 0);
     let then = (ReplyAction::Continue(Box::new(decide)), vec![]);

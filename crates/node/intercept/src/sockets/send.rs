@@ -264,7 +264,11 @@ fn object_of(
     number: u32,
     letter: &mut OutgoingMessages,
 ) -> Result<PassedDescriptor, Errno> {
-    let descriptor = look_up(tid, number).ok_or(Errno::EBADF)?;
+    let mut descriptor = look_up(tid, number).ok_or(Errno::EBADF)?;
+    // `O_TMPFILE` includes `O_DIRECTORY`.
+    if descriptor.flags as i32 & libc::O_TMPFILE == libc::O_TMPFILE {
+        descriptor.flags &= !(libc::O_TMPFILE as u64);
+    }
     if let Some(named) = home_handle(supervisor, tid, number) {
         let handle = promotion::outgoing_handle(supervisor, (pid, number), named, &descriptor)?;
         let streams = &supervisor.mount.files.handles.streams;

@@ -10,7 +10,7 @@ use afield_linux::Pid;
 use afield_trace::{InjectedCall, Order};
 use tracing::debug;
 
-use super::survey::{DescriptorRef, Object};
+use super::survey::DescriptorRef;
 use super::{End, Promotion, Refusal, files};
 use crate::SupervisorState;
 use crate::calls::ERESTARTNOINTR;
@@ -177,7 +177,7 @@ impl Promotion {
     /// redirected to the replacements there.
     fn finish(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
-            if let Object::File(..) = self.objects[end.thing] {
+            if end.offset.is_some() {
                 self.watch_seeks(supervisor, end, &call);
             }
             // The sender's deputy created this end, but only other guests hold it.
@@ -203,7 +203,7 @@ impl Promotion {
         }
         drop(self.turn);
         let (then, moved) = (self.then, self.moved);
-        if !self.objects.iter().any(|thing| matches!(thing, Object::File(..))) {
+        if self.ends.iter().all(|end| end.offset.is_none()) {
             return then(supervisor, call, Ok(moved));
         }
         files::when_watched(supervisor, call, move |supervisor, call| {

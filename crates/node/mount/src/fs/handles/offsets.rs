@@ -52,19 +52,43 @@ fn is_transfer(call: CurrentCall) -> bool {
 /// A `sendfile` or `copy_file_range` whose source is a regular file that is open at home.
 #[derive(Debug, Clone, Copy)]
 pub struct Transfer {
-    pub pid: Pid,
+    pid: Pid,
     /// The source's descriptor number.
     pub number: u32,
     pub handle: u64,
     /// The source's state before the call.
-    pub source: Descriptor,
-    /// The least size that the proxy file must have, so that only home reports the end of the file.
-    pub size: u64,
+    source: Descriptor,
+    /// The least size that the proxy file must have, so that the kernel sees no false end.
+    size: u64,
+    /// How many more bytes the call may read.
+    left: usize,
     /// By how many bytes the call has advanced home's offset.
-    pub advance: i64,
+    advance: i64,
 }
 
 impl Transfer {
+    pub fn new(pid: Pid, (number, source): (u32, Descriptor), handle: u64) -> Self {
+        Self {
+            pid,
+            number,
+            handle,
+            source,
+            size: 0,
+            left: usize::MAX,
+            advance: 0,
+        }
+    }
+
+    /// Makes the source end `length` bytes after `start`, where the node's kernel begins. `copy_file_range` stops at the
+    /// size that the file had before the call, which matters if it extends that file.
+    pub fn limited(self, start: i64, length: i64) -> Self {
+        Self {
+            size: start.saturating_add(length).max(0) as u64,
+            left: length.max(0) as usize,
+            ..self
+        }
+    }
+
     /// Returns the call's result if it used the offset. The kernel updates the position only when the call ends.
     fn transferred(&self, tid: Pid) -> Option<i64> {
         let now = look_up(tid, self.number).filter(|now| now.inode == self.source.inode)?;
@@ -91,6 +115,15 @@ impl Transfers {
         let mut all = lock(&self.by_thread);
         all.insert(tid, transfer);
         self.has_any.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns how much of `size` thread `tid` may read, and counts that.
+    pub(super) fn admit_read(&self, tid: Pid, size: usize) -> usize {
+        lock(&self.by_thread).get_mut(&tid).map_or(size, |transfer| {
+            let size = size.min(transfer.left);
+            transfer.left -= size;
+            size
+        })
     }
 
     /// Records that thread `tid` has read `count` bytes at the offset of `handle`.

@@ -260,7 +260,11 @@ impl Call<'_> {
             follow_seek(shared, pid, request.handle, known, request.offset as i64)?;
         }
 
-        let size = if known.stream { piece } else { size };
+        let size = match (known.stream, mapped) {
+            (true, _) => piece,
+            (_, true) => size,
+            _ => handles.transfers.admit_read(tid, size),
+        };
         let is_splice =
             known.stream && request.flags & libc::O_DIRECT as u32 != 0 && is_nonblocking_splice(tid);
         let operation = Operation {

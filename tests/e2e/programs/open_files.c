@@ -1,0 +1,85 @@
+// Calls on descriptors that involve a signal or a waiting process, which generated programs cannot express.
+#include "check.h"
+
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+
+static void group_owner(void) {
+    sigset_t set;
+    sigemptyset(&set);
+    sigaddset(&set, SIGIO);
+    sigprocmask(SIG_BLOCK, &set, NULL);
+    MUST(setpgid(0, 0));
+
+    for (int way = 0; way < 3; way++) {
+        int ends[2], group = getpgrp();
+        struct f_owner_ex owner = {F_OWNER_PGRP, group};
+        MUST(way ? socketpair(AF_UNIX, SOCK_STREAM, 0, ends) : pipe(ends));
+        MUST(fcntl(ends[0], F_SETFL, O_ASYNC));
+        MUST(way == 0   ? fcntl(ends[0], F_SETOWN, -group)
+             : way == 1 ? fcntl(ends[0], F_SETOWN_EX, &owner)
+                        : ioctl(ends[0], FIOSETOWN, &(int){-group}));
+        HOLDS(fcntl(ends[0], F_GETOWN) == -group);
+        MUST(write(ends[1], "x", 1));
+        CALL(sigwaitinfo(&set, NULL));
+    }
+}
+
+static void process_information(void) {
+    uint32_t words[16] = {0};
+    CALL(ioctl(MUST(syscall(SYS_pidfd_open, getpid(), 0)), _IOWR(0xff, 11, words), words));
+    printf("pid %d, parent %d\n", words[4] == getpid(), words[6] == getppid());
+}
+
+static bool is_asleep(pid_t pid) {
+    char path[64], state = 0;
+    sprintf(path, "/proc/%d/stat", pid);
+    FILE *file = fopen(path, "r");
+    fscanf(file, "%*d %*s %c", &state);
+    fclose(file);
+    return state == 'S';
+}
+
+// Passes standard input to a child that already waits for it.
+static void waiting_receiver(void) {
+    struct {
+        struct cmsghdr head;
+        int file;
+    } control = {{CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS}, 0};
+    struct msghdr message = {NULL, 0, &(struct iovec){&(char){0}, 1}, 1, &control, sizeof control};
+    int ends[2];
+    MUST(socketpair(AF_UNIX, SOCK_STREAM, 0, ends));
+    MUST(lseek(0, 4, SEEK_SET));
+
+    pid_t child = CHILD({
+        MUST(write(ends[1], "x", 1));
+        MUST(recvmsg(ends[1], &message, 0));
+        CALL(lseek(control.file, 2, SEEK_CUR));
+    });
+    MUST(read(ends[0], &(char){0}, 1));
+    while (!is_asleep(child))
+        sched_yield();
+    MUST(sendmsg(ends[0], &message, 0));
+    wait_for("receiver", child);
+}
+
+// Copies standard input as a current `cat` does.
+static void copy(void) {
+    char byte;
+    while (splice(0, NULL, 1, NULL, 4096, 0) > 0) {
+    }
+    while (read(0, &byte, 1) > 0)
+        MUST(write(1, &byte, 1));
+}
+
+int main(int count, char **words) {
+    setvbuf(stdout, NULL, _IOLBF, 0);
+    if (!strcmp(words[1], "owner"))
+        wait_for("leader", CHILD(group_owner()));
+    else if (!strcmp(words[1], "information"))
+        process_information();
+    else if (!strcmp(words[1], "receiver"))
+        waiting_receiver();
+    else
+        copy();
+}

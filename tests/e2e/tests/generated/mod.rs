@@ -1,0 +1,130 @@
+//! Generated programs, which cross the kinds of descriptor, their origins and the calls that take one.
+//! `docs/internals/testing.md` says how to run new seeds and how to repeat a difference.
+
+mod comparison;
+mod grammar;
+mod interpreter;
+mod program;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use afield_abi::syscalls::{self, Arg, Class};
+use afield_e2e::{Arena, Mode, Random, modes, need, rounds};
+
+use self::comparison::Comparison;
+use self::grammar::{Grammar, lines_of};
+use self::interpreter::Interpreter;
+
+/// Further differences with the same symptom are only counted.
+const SHRUNK_PER_SYMPTOM: usize = 3;
+
+modes! {
+    random_programs [remote];
+    regressions [remote];
+}
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name)
+        .ok()
+        .map(|text| text.parse().expect("a number"))
+}
+
+fn with_comparison(name: &str, mode: Mode, test: impl FnOnce(&mut Comparison)) {
+    if !mode.is_wanted(name) || !need(name, "cc") {
+        return;
+    }
+
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    let seconds = setting("AFIELD_GENERATED_SECONDS").unwrap_or(0) + 3600;
+    let mut comparison = Comparison::new(Interpreter::start(&arena, Duration::from_secs(seconds)));
+    test(&mut comparison);
+    comparison.interpreter.stop();
+    arena.expect_clean();
+}
+
+fn random_programs(mode: Mode) {
+    with_comparison("random_programs", mode, |comparison| {
+        let (grammar, mut seeds) = (Grammar::load("calls.txt"), Random::seeded("random_programs"));
+        let end =
+            setting("AFIELD_GENERATED_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+        let (mut count, mut symptoms, mut shown) = (0, BTreeMap::<_, usize>::new(), BTreeSet::new());
+
+        while end.map_or(count < rounds(120, 3000) && symptoms.is_empty(), |end| {
+            Instant::now() < end
+        }) {
+            count += 1;
+            let Some(found) = comparison.check(&program::generate(&grammar, seeds.number())) else {
+                continue;
+            };
+
+            let seen = symptoms.entry(found.symptom()).or_default();
+            *seen += 1;
+            if *seen <= SHRUNK_PER_SYMPTOM {
+                let shrunk = match setting("AFIELD_GENERATED_SHRINK") {
+                    Some(0) => found,
+                    _ => comparison.shrink(found),
+                };
+                if shown.insert(shrunk.signature()) {
+                    eprintln!("# program {count}, {}\n{shrunk}", shrunk.symptom());
+                }
+            }
+        }
+
+        eprintln!("{count} programs; equal successes: {:?}", comparison.successes);
+        assert!(symptoms.is_empty(), "differences: {symptoms:#?}");
+        // These may be refused, but not always.
+        for name in ["move", "restore", "splice", "sendfile", "copy_file_range"] {
+            assert!(comparison.successes.contains_key(name), "no {name} has succeeded");
+        }
+    });
+}
+
+/// Runs the programs of `regressions.txt`, in which no difference is allowed.
+fn regressions(mode: Mode) {
+    with_comparison("regressions", mode, |comparison| {
+        let lines = lines_of("regressions.txt");
+        let steps: Vec<_> = lines
+            .iter()
+            .map(|line| line.split("  #").next().unwrap().to_owned())
+            .collect();
+        comparison.allow_nothing();
+
+        let found = steps
+            .split(|step| step == "--")
+            .filter_map(|steps| comparison.check(steps));
+        let report: Vec<_> = found.map(|found| found.to_string()).collect();
+        assert!(report.is_empty(), "{}", report.join("--\n"));
+    });
+}
+
+/// A call that is added to the table must be generated, or listed in `excluded.txt`.
+#[test]
+fn every_call_is_generated_or_excluded() {
+    let (grammar, exclusions) = (Grammar::load("calls.txt"), Grammar::load("excluded.txt"));
+    let steps = (0..3000).flat_map(|seed| program::generate(&grammar, seed));
+    let generated: BTreeSet<_> = steps
+        .filter(|step| step.starts_with("guest") && (step.contains('$') || step.contains("set:")))
+        .map(|step| interpreter::operation(&step).to_owned())
+        .collect();
+    let mut excluded: BTreeMap<_, _> = exclusions
+        .alternatives()
+        .flat_map(|(reason, names)| names.split_whitespace().map(move |name| (name, reason)))
+        .collect();
+
+    for row in syscalls::rows() {
+        let (name, reason) = (row.name, excluded.remove(row.name));
+        // The table gives the reason for these.
+        let is_refused = matches!(row.class, Class::Never(_)) && row.rules.is_empty();
+        assert!(
+            is_refused || generated.contains(name) != reason.is_some(),
+            "{name} must be either generated or excluded"
+        );
+        assert!(
+            reason != Some("takes no descriptor") || !row.shape.contains(&Arg::Fd),
+            "{name} takes a descriptor"
+        );
+    }
+    assert!(excluded.is_empty(), "not in the table: {excluded:?}");
+}

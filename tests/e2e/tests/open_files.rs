@@ -1,0 +1,17 @@
+//! Offsets and signals of open files. `generated` covers the calls that one process makes without waiting.
+
+use afield_e2e::{Case, cases};
+
+cases! {
+    copy_after_header: Case::home_bash("seq 50000 > in; { $AF bash -c 'read line; cat > rest'; wc -c; } < in");
+    seek_in_redirected_output:
+        Case::home("{ echo first; $AF sh -c 'echo x | dd bs=1 seek=3 status=none >&2' 2>&1 > /dev/null; echo last; } > out");
+    signal_to_group: Case::program("open_files").arguments(&["owner"]);
+    pidfd_information: Case::program("open_files").arguments(&["information"]);
+    seek_by_waiting_receiver:
+        Case::home("seq 9 > in; { $AF $BIN/open_files receiver; cat; } < in").with_program("open_files");
+    /// The input ends only after the reader has got its first line.
+    waiting_splice_lets_the_reader_read:
+        Case::home("mkfifo seen; { echo one; cat seen; } | $AF sh -c '$BIN/open_files copy | { read a; echo $a > seen; cat; }'")
+            .with_program("open_files");
+}
