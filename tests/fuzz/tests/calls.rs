@@ -382,8 +382,8 @@ impl Node for StubPeer {
         answer.send(&Ok(())).map_err(|_| ())
     }
 
-    fn run(&self, _: Pid) -> Result<(), ()> {
-        Ok(())
+    fn run(&self, _: Pid, answer: Answer<Result<(), String>>) -> Result<(), ()> {
+        answer.send(&Ok(())).map_err(|_| ())
     }
 }
 
