@@ -76,12 +76,6 @@ impl Mode {
             require(&["newuidmap"]);
         }
     }
-
-    /// Ends the test if this machine cannot provide the mode.
-    pub fn is_wanted(self, _test: &str) -> bool {
-        self.require();
-        true
-    }
 }
 
 /// Generates a module with one test per [`Mode`] from each entry `name: case;` or `name [set]: case;`.

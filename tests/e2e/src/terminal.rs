@@ -20,7 +20,7 @@ use crate::arena::{Arena, Job};
 use crate::process::{Backoff, POLL_INTERVAL, Process, Watch};
 use crate::run::Ended;
 use crate::sys::{ChildSetup, prepare};
-use crate::{Mode, Place, mask, programs, tools};
+use crate::{Mode, Place, mask, programs, require};
 
 /// Timeout for a screen to reach the expected state.
 const BOUND: Duration = Duration::from_secs(60);
@@ -361,27 +361,20 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts the same command on two terminals, one natively and one under afield. Returns `None` if a
-    /// required tool is missing.
-    pub fn open(mode: Mode, test: &str, session: &Session, needs: &[&str]) -> Option<Self> {
-        Self::open_with(mode, test, session, needs, |_| ())
+    /// Starts the same command on two terminals, one natively and one under afield.
+    pub fn open(mode: Mode, session: &Session, needs: &[&str]) -> Self {
+        Self::open_with(mode, session, needs, |_| ())
     }
 
     /// Starts the same command on two terminals, one natively and one under afield. Calls `prepare` first,
-    /// once the node is running. Returns `None` if a required tool is missing.
+    /// once the node is running.
     pub fn open_with(
         mode: Mode,
-        test: &str,
         session: &Session,
         needs: &[&str],
         prepare: impl FnOnce(&mut Arena),
-    ) -> Option<Self> {
-        if !mode.is_wanted(test) || !needs.iter().all(|tool| tools::need(test, tool)) {
-            return None;
-        }
-        if !session.programs.is_empty() && !tools::need(test, "cc") {
-            return None;
-        }
+    ) -> Self {
+        require(needs);
         let mode = mode.for_comparison();
         let mut arena = Arena::new(mode);
         for program in &session.programs {
@@ -420,13 +413,13 @@ impl Pair {
             arena.open_terminal(&job, &folders[usize::from(is_afield)], session.size)
         };
         let (native, afield) = (start(false), start(true));
-        Some(Self {
+        Self {
             native,
             afield,
             arena,
             folders,
             mask: session.mask,
-        })
+        }
     }
 
     /// Types `keys` on both the native and the afield terminal.

@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Mode, need, skip};
+use afield_e2e::{Arena, Mode, require};
 use serde_json::Value;
 
 /// Runs `afield bench files` with `options` and checks that it also measures native and sshfs access.
-fn compares(name: &str, options: &[&str]) {
+fn compares(options: &[&str]) {
     // The benchmark mounts sshfs and switches users, which needs root.
     let mode = Mode::EMBEDDED_ROOT;
-    let tools = [
+    let tools = &[
         "git",
         "fusermount3",
         "setpriv",
@@ -19,11 +19,9 @@ fn compares(name: &str, options: &[&str]) {
         "ssh-keygen",
         "sshd",
     ];
-    if !mode.is_wanted(name) || !tools.iter().all(|tool| need(name, tool)) {
-        return;
-    }
+    require(tools);
     if !Path::new("/dev/fuse").exists() {
-        return skip(name, "needs /dev/fuse");
+        afield_runner::missing("needs /dev/fuse");
     }
     let mut arena = Arena::new(mode);
     let mut job = arena.afield(&["bench", "--json", "--runs", "1"]);
@@ -55,13 +53,13 @@ fn compares(name: &str, options: &[&str]) {
 #[test]
 #[ignore = "long run"]
 fn files_near() {
-    compares("files_near", &[]);
+    compares(&[]);
 }
 
 #[test]
 #[ignore = "long run"]
 fn files_far() {
-    compares("files_far", &["--delay", "2"]);
+    compares(&["--delay", "2"]);
 }
 
 /// Each way to run a build gets a figure, and all of its programs are counted.
@@ -70,9 +68,7 @@ fn files_far() {
 fn capacity() {
     // The benchmark creates network namespaces and cgroups.
     let mode = Mode::EMBEDDED_ROOT;
-    if !mode.is_wanted("capacity") || !["gcc", "make", "ip"].iter().all(|tool| need("capacity", tool)) {
-        return;
-    }
+    require(&["gcc", "make", "ip"]);
     let arena = Arena::new(mode);
     let mut job = arena.afield(&["bench", "capacity", "--json", "--trial"]);
     job.arguments
@@ -104,9 +100,7 @@ fn capacity() {
 #[test]
 fn trips() {
     let mode = Mode::EMBEDDED;
-    if !mode.is_wanted("trips") || !need("trips", "gcc") {
-        return;
-    }
+    require(&["gcc"]);
     let mut arena = Arena::new(mode);
     arena.prepare("mkdir bin; for tool in as gcc mkdir sh true; do ln -s $(which $tool) bin; done");
     let mut job = arena.afield(&["bench", "trips", "--json", "--delay=0", "--tools=gcc,jest"]);

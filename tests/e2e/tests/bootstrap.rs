@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, modes, need, rounds, script};
+use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, modes, require, rounds, script};
 
 /// A test fixture with an OpenSSH server.
 struct Site {
@@ -25,10 +25,9 @@ modes! {
 }
 
 fn by_ssh(mode: Mode, test: fn(&Site)) {
-    if let Some(site) = Site::open(mode, None) {
-        test(&site);
-        site.close();
-    }
+    let site = Site::open(mode, None);
+    test(&site);
+    site.close();
 }
 
 /// Script that configures an sshd for key logins by its own user, and a matching `ssh` wrapper.
@@ -37,11 +36,9 @@ const SERVER: &str = script!("bootstrap/server.sh");
 impl Site {
     /// Starts the test's sshd. If a `setup` script is given, sshd runs in new namespaces that this script
     /// prepares.
-    fn open(mode: Mode, setup: Option<&str>) -> Option<Self> {
-        let (name, server) = ("bootstrap", "/usr/sbin/sshd");
-        if !mode.is_wanted(name) || !need(name, "ssh") || !need(name, "ssh-keygen") || !need(name, server) {
-            return None;
-        }
+    fn open(mode: Mode, setup: Option<&str>) -> Self {
+        let server = "/usr/sbin/sshd";
+        require(&["ssh", "ssh-keygen", server]);
         let by_root = mode.is_root();
         if by_root {
             // sshd requires this directory, which its package normally creates.
@@ -82,11 +79,11 @@ impl Site {
             assert!(Instant::now() < until, "the server does not listen");
             std::thread::sleep(Duration::from_millis(5));
         }
-        Some(Self {
+        Self {
             url: format!("ssh://{address}"),
             arena,
             server,
-        })
+        }
     }
 
     fn job(&self, command: &[&str]) -> afield_e2e::Job {
@@ -218,9 +215,6 @@ fn a_waiting_job_shows_why_the_command_fails() {
 #[ignore = "long run"]
 fn commands_that_give_a_shell() {
     let mode = Mode::EMBEDDED;
-    if !mode.is_wanted("commands_that_give_a_shell") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     // Use an absolute path: the agent has a different working directory.
     let shell = format!(
@@ -410,9 +404,6 @@ fn asked(site: &Site) {
 #[test]
 fn unreachable_node_is_reported() {
     let mode = Mode::EMBEDDED;
-    if !mode.is_wanted("unreachable_node_is_reported") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     let config = "[node.box]\noptions = 'priority=normal'\ncommand = [\"sh\"]\n";
     fs::write(arena.work().join("config.toml"), config).unwrap();
@@ -568,17 +559,13 @@ fn no_user_namespaces_there() {
 #[test]
 fn no_network_namespaces_there() {
     let setup = "echo 0 > /proc/sys/user/max_net_namespaces";
-    let Some(site) = Site::open(Mode::EMBEDDED, Some(setup)) else {
-        return;
-    };
+    let site = Site::open(Mode::EMBEDDED, Some(setup));
     site.run("echo 7 | (read status; exit $status)").expect_exit(7);
     site.close();
 }
 
 fn check_deficient_machine(mode: Mode, setup: &str, words: &[&str]) {
-    let Some(site) = Site::open(mode, Some(setup)) else {
-        return;
-    };
+    let site = Site::open(mode, Some(setup));
     let outcome = site.run("true");
     outcome.expect_exit(125);
     let message = outcome.message();

@@ -3,17 +3,16 @@
 use std::fs;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Ended, Job, Mode, need};
+use afield_e2e::{Arena, Ended, Job, Mode, require};
 
 /// Runs one checkpoint test with a home and two nodes. `words` names a shell function in the file
 /// `scenarios`, followed by any arguments.
 fn scenario(words: &str, mode: Mode) {
-    let mut tools = words
+    let tools: Vec<_> = words
         .split(' ')
-        .filter(|word| ["xz", "ffmpeg", "java", "go"].contains(word));
-    if !mode.is_wanted(words) || !tools.all(|tool| need(words, tool)) {
-        return;
-    }
+        .filter(|word| ["xz", "ffmpeg", "java", "go"].contains(word))
+        .collect();
+    require(&tools);
     let mut arena = Arena::new(mode);
     arena.set_grace("600");
     arena.start_node();

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need, script};
+use afield_e2e::{Arena, Job, Mode, require, script};
 
 /// Runs `script` at home, after the shared definitions.
 fn check(tools: &[&str], script: &str) {
-    if !tools.iter().all(|tool| need("clusters", tool)) {
-        return;
-    }
+    require(tools);
     let mut arena = Arena::new(Mode::EMBEDDED);
     let script = format!(
         "PATH={}:$PATH\n{}\n{script}",

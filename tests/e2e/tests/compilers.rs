@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need};
+use afield_e2e::{Arena, Job, Mode, require};
 
 /// Script that compiles a file natively and on a node, and compares the results.
 ///
@@ -35,9 +35,7 @@ results | diff native -
 
 #[test]
 fn assembly_text_is_readable_at_home() {
-    if !need("compilers", "gcc") {
-        return;
-    }
+    require(&["gcc"]);
 
     let mut arena = Arena::new(Mode::TCP);
     arena.start_node();

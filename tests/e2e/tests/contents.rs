@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use afield_e2e::{Arena, Job, Mode, modes, need, script, skip};
+use afield_e2e::{Arena, Job, Mode, modes, require, script};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ fn with_file(mode: Mode, run: fn(&mut Arena, &str)) {
         .output();
     let kind = String::from_utf8(kind.expect("stat runs").stdout).expect("a number");
     if !["ef53", "58465342", "9123683e", "f2f52010", "ca451a4e"].contains(&kind.trim()) {
-        return skip("contents", "the temporary directory's file system");
+        afield_runner::missing("the temporary directory's file system");
     }
     arena.prepare(&format!(
         "head -c {FILE_BYTES} /dev/urandom > data; md5sum < data > sum"
@@ -155,9 +155,7 @@ fn warm(arena: &mut Arena, sum: &str) {
 
 /// Scattered faults in a program beyond the size limit for other files fetch it in blocks, and only once.
 fn large_program(arena: &mut Arena, _: &str) {
-    if !need("large_program", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let program = "import mmap, os
 memory = mmap.mmap(os.open('large', 0), 0, prot=mmap.PROT_READ); memory.madvise(mmap.MADV_RANDOM)
 print(sum(memory[(256 << 20) + (page * 611 % 2048 << 12)] for page in range(2048)))";
@@ -192,9 +190,7 @@ print(sum(memory[(256 << 20) + (page * 611 % 2048 << 12)] for page in range(2048
 /// A node neither fetches nor caches a file from home's `/usr` if it has an identical copy. In this test it
 /// always has one, since home and the node are the same machine.
 fn system(arena: &mut Arena, _: &str) {
-    if !need("system", "perl") {
-        return;
-    }
+    require(&["perl"]);
     let program = fs::canonicalize("/usr/bin/perl").expect("it is there");
     let bytes = fs::metadata(&program).expect("it is there").len();
     arena.prepare(
@@ -306,7 +302,7 @@ fn full(arena: &mut Arena, sum: &str) {
     let output = holder.stdout.as_mut().expect("a pipe");
     if output.read_exact(&mut printed).is_err() {
         holder.wait().expect("it has ended");
-        return skip("full", "the right to mount");
+        afield_runner::missing("the right to mount");
     }
     arena.start_node_with_mounts_of(holder.id());
     for _ in 0..2 {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, modes, need, script};
+use afield_e2e::{Arena, Job, Mode, Place, modes, require, script};
 
 modes! {
     counter in locked_counter_has_no_duplicates [basic];
@@ -72,9 +72,6 @@ fn tokens_and_names_go_between_homes() {
 #[test]
 fn a_cut_off_holder_loses_its_lock() {
     let mode = Mode::TCP;
-    if !mode.is_wanted("a_cut_off_holder_loses_its_lock") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.set_grace("60");
     arena.start_node();
@@ -91,17 +88,14 @@ fn a_cut_off_holder_loses_its_lock() {
     arena.expect_clean();
 }
 
-/// Starts a home with three TCP nodes. Returns `None` if the test is skipped.
-fn three_nodes(test: &str) -> Option<Arena> {
+/// Starts a home with three TCP nodes.
+fn three_nodes() -> Arena {
     let mode = Mode::TCP;
-    if !mode.is_wanted(test) {
-        return None;
-    }
     let mut arena = Arena::new(mode);
     arena.set_grace("60");
     arena.start_node();
     arena.start_more_nodes(2);
-    Some(arena)
+    arena
 }
 
 /// Several processes increment a counter file under an `afield lock`. One holder is killed. Another loses its
@@ -110,9 +104,7 @@ fn three_nodes(test: &str) -> Option<Arena> {
 #[test]
 #[ignore = "long run"]
 fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
-    let Some(mut arena) = three_nodes("a_counter_is_right_when_holders_are_killed_and_cut_off") else {
-        return;
-    };
+    let mut arena = three_nodes();
     let kill = "exec $RUN $AFIELD lock --no-fork counter -- sh -c 'echo held; exec sleep 100'";
     let mut killed = arena.start(&script(&arena, kill));
     killed.until_output("held\n");
@@ -160,9 +152,7 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
 #[test]
 #[ignore = "long run"]
 fn mail_and_names_follow_processes_that_move() {
-    let Some(mut arena) = three_nodes("mail_and_names_follow_processes_that_move") else {
-        return;
-    };
+    let mut arena = three_nodes();
     let printed = prints(
         &arena,
         r#"
@@ -292,9 +282,7 @@ else:
 "#;
 
 fn sockets(mode: Mode) {
-    if !need("sockets", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = begin(mode);
     std::fs::write(arena.work().join("use.py"), SERVER).expect("the directory is ours");
     let printed = prints(

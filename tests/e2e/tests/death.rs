@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, need, rounds};
+use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require, rounds};
 
 modes! {
     kills in kills_at_random;
@@ -247,9 +247,7 @@ fn kill_during_startup(mode: Mode) {
 /// Kills a randomly chosen afield process or guest during a build. In the long run, the
 /// variants of this test make more than fifty kills in total.
 fn kills(mode: Mode) {
-    if !need("kills", "make") || !need("kills", "cc") {
-        return;
-    }
+    require(&["make", "cc"]);
     let name = format!("kills {mode:?}");
     let mut random = Random::seeded(&name);
     let mut hits = std::collections::BTreeMap::new();

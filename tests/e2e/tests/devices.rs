@@ -11,9 +11,6 @@ const NOBODY: &str = "65534";
 /// Runs a function of the script `scenarios`, with nodes that run as the user `uid`.
 fn scenario(function: &str, uid: &str) {
     // Only root can create the simulated devices.
-    if !Mode::EMBEDDED_ROOT.is_wanted(function) {
-        return;
-    }
 
     let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/devices/scenarios");

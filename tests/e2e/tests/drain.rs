@@ -12,9 +12,6 @@ fn run(scenario: &str) {
 /// Runs a scenario. `prepare` returns further shell code, which may define it.
 pub fn run_with(scenario: &str, prepare: impl FnOnce(&Arena) -> &'static str) {
     let mode = Mode::TCP;
-    if !mode.is_wanted(scenario) {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.install_program("holder");
     let script = format!(

@@ -92,9 +92,6 @@ fn unreachable_node() {
 #[test]
 fn unreachable_node_over_the_cable() {
     let mode = Mode::TCP;
-    if !mode.is_wanted("unreachable_node_over_the_cable") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     let address = arena.node_address();
     arena.exchange_keys(&address);

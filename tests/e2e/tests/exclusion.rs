@@ -9,7 +9,7 @@ use crate::unpacking::arena;
 
 /// Runs a scenario of `rivals.py` with `--on` and `--spread`, in an old directory and in one that a job makes.
 fn compete(scenario: &str) {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
     fs::write(arena.work().join("rivals.py"), script!("exclusion/rivals.py")).unwrap();
@@ -50,7 +50,7 @@ fn a_backup_has_the_database_that_jobs_use() {
 
 #[test]
 fn a_lost_claim_under_own_reaches_no_server_on_the_node() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     fs::write(arena.work().join("submit.py"), script!("exclusion/submit.py")).unwrap();
     arena.start_delay(Duration::from_millis(10));
 

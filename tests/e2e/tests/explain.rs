@@ -188,9 +188,7 @@ mod on_a_long_link {
     #[test]
     fn tcp() {
         let mode = Mode::TCP;
-        if mode.is_wanted("on_a_long_link") {
-            super::delayed(mode);
-        }
+        super::delayed(mode);
     }
 }
 

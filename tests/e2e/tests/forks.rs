@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Outcome, check_with, modes, need, script};
+use afield_e2e::{Arena, Case, Job, Mode, Outcome, check_with, modes, require, script};
 use serde_json::Value;
 
 modes! {
@@ -18,14 +18,12 @@ modes! {
 const BOUND: Duration = Duration::from_secs(120);
 
 /// Creates a test fixture whose node has a 10 ms delay in each direction.
-fn far(mode: Mode) -> Option<Arena> {
-    if !need("forks", "python3") {
-        return None;
-    }
+fn far(mode: Mode) -> Arena {
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_delay(Duration::from_millis(10));
-    Some(arena)
+    arena
 }
 
 /// Runs a command in a fresh directory: on the node if `is_far`, otherwise natively.
@@ -49,7 +47,7 @@ fn run(arena: &Arena, is_far: bool, words: &[&str]) -> Outcome {
 
 /// Asserts that a program behaves the same natively and on a distant node.
 fn compare(mode: Mode, words: &[&str]) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     let native = run(&arena, false, words);
     native.expect_exit(0);
     // The second run has warm caches and thus different timing.
@@ -141,7 +139,7 @@ fn groups(mode: Mode) {
 const COUNTED: &str = "for i in $(seq 26); do x=$(echo $(echo $i)); y=$(:); done; echo $x";
 
 fn counts(mode: Mode) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     let mut job = Job::new(BOUND);
     job.arguments = arena.prefix();
     job.arguments.insert(2, "--stay".into());

@@ -9,7 +9,7 @@ use crate::unpacking::{FILES, arena, expect_trips, job, race, trips};
 
 #[test]
 fn random_changes_have_native_results() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let mut random = Random::seeded("random_changes_have_native_results");
     // Changes stay unconfirmed for a while.
     arena.start_delay(Duration::from_millis(1));
@@ -40,7 +40,7 @@ fn random_changes_have_native_results() {
 
 #[test]
 fn unpacking_does_not_wait_for_each_file() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
     arena.start_delay(Duration::from_millis(5));
     for command in [
@@ -59,7 +59,7 @@ fn unpacking_does_not_wait_for_each_file() {
 
 #[test]
 fn extended_attributes_are_native_and_their_absence_is_known() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     fs::write(arena.work().join("xattrs.py"), script!("holding/xattrs.py")).unwrap();
     arena
         .run(&job(&arena, "", "python3 -S xattrs.py there > remote"))
@@ -79,7 +79,7 @@ fn extended_attributes_are_native_and_their_absence_is_known() {
 
 #[test]
 fn a_named_directory_is_held_only_by_that_job() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let script = "rm out/src/a/f*; tar xf src.tar -C out";
     let changes = |options| {
         arena.prepare("rm -rf out; mkdir out; tar xf src.tar -C out");
@@ -95,7 +95,7 @@ fn a_named_directory_is_held_only_by_that_job() {
 
 #[test]
 fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.install_program("deferred_failure");
 
     let exclusive = job(&arena, "--own d", "exec ../bin/deferred_failure exclusive");
@@ -121,7 +121,7 @@ fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
 
 #[test]
 fn by_default_a_job_gets_its_errors_itself() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
     let writer = job(
         &arena,
@@ -138,7 +138,7 @@ fn by_default_a_job_gets_its_errors_itself() {
 
 #[test]
 fn written_data_is_read_back_on_the_node() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let program = r#"
 import os
 file = os.open("data", os.O_RDWR | os.O_CREAT)
@@ -160,7 +160,7 @@ for round in range(3):
 /// Each of these leaves the job's own request free to succeed.
 #[test]
 fn any_overlapping_change_to_the_tree_stops_the_job() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.install_program("deferred_failure");
 
     for (options, interference) in [
@@ -189,7 +189,7 @@ fn any_overlapping_change_to_the_tree_stops_the_job() {
 
 #[test]
 fn a_kept_promise_stops_no_job() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.start_delay(Duration::from_millis(2));
     arena.prepare(&format!(
         "PATH={}:$PATH; node={}\n{}",
@@ -202,7 +202,7 @@ fn a_kept_promise_stops_no_job() {
 
 #[test]
 fn only_the_named_tree_is_held() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let fill = |directory: &str| format!("for n in $(seq {FILES}); do echo > {directory}/$n; done");
     for script in [
         format!("mkdir -p out/a other; {}", fill("other")),

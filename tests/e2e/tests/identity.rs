@@ -156,9 +156,6 @@ modes! {
 /// node the account that it promises.
 fn owners(mode: Mode) {
     // Only root can create the files of other users.
-    if !Mode::TCP_ROOT.is_wanted("owners") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("touch zero high; chmod 666 high; mkfifo go");

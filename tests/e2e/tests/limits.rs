@@ -5,15 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need, report_skip};
+use afield_e2e::{Arena, Job, Mode, require};
 
 /// Tests that create time namespaces, pid namespaces or control groups need [`Mode::TCP_ROOT`].
-fn arena(mode: Mode) -> Option<Arena> {
-    mode.is_wanted("limits").then(|| {
-        let mut arena = Arena::new(mode);
-        arena.start_node();
-        arena
-    })
+fn arena(mode: Mode) -> Arena {
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena
 }
 
 /// Runs a script at home with `afield` and the test programs on its path, and returns its output.
@@ -29,8 +27,8 @@ pub fn output(arena: &Arena, script: &str) -> String {
 
 /// Runs `programs/suspended.c`, which simulates home having been suspended, and migrates it to each machine
 /// in `route`. Returns any migration errors and the program's output.
-fn after_suspension(arguments: &str, route: &str) -> Option<String> {
-    let mut arena = arena(Mode::TCP_ROOT)?;
+fn after_suspension(arguments: &str, route: &str) -> String {
+    let mut arena = arena(Mode::TCP_ROOT);
     arena.install_program("suspended");
     let script = format!(
         "unshare -T --monotonic 100000 --boottime 100000 suspended {arguments} > out & p=$!
@@ -40,31 +38,25 @@ fn after_suspension(arguments: &str, route: &str) -> Option<String> {
     );
     let text = output(&arena, &script);
     arena.expect_clean();
-    Some(text)
+    text
 }
 
 #[test]
 fn clocks_never_go_back_on_any_route() {
-    let Some(text) = after_suspension("5000", "node embedded home node home") else {
-        return;
-    };
+    let text = after_suspension("5000", "node embedded home node home");
     assert_eq!(text, "begun\nended\n");
 }
 
 #[test]
 #[ignore = "long run"]
 fn an_unprivileged_process_waits_for_homes_clock() {
-    let Some(text) = after_suspension("8 unprivileged", "node home") else {
-        return;
-    };
+    let text = after_suspension("8 unprivileged", "node home");
     assert_eq!(text, "begun\nended\n");
 }
 
 #[test]
 fn a_long_pause_is_refused() {
-    let Some(text) = after_suspension("5000 unprivileged", "node home") else {
-        return;
-    };
+    let text = after_suspension("5000 unprivileged", "node home");
     assert!(
         text.contains("s ahead of home's") && text.ends_with("\nbegun\nended\n"),
         "{text}"
@@ -73,9 +65,7 @@ fn a_long_pause_is_refused() {
 
 #[test]
 fn a_pause_does_not_hold_up_a_drain() {
-    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
-        return;
-    };
+    let mut arena = arena(Mode::TCP_ROOT);
     arena.install_program("suspended");
     let script = format!(
         "set -e; for i in 1 2; do
@@ -92,9 +82,7 @@ fn a_pause_does_not_hold_up_a_drain() {
 
 #[test]
 fn each_job_starts_with_homes_current_clock() {
-    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
-        return;
-    };
+    let mut arena = arena(Mode::TCP_ROOT);
     let script = "afield run --on node true
         for offset in 5000 0 9000; do
             unshare -Tf --boottime $offset sh -c 'cat /proc/uptime; afield run --on node cat /proc/uptime; cat /proc/uptime' |
@@ -106,9 +94,8 @@ fn each_job_starts_with_homes_current_clock() {
 
 #[test]
 fn taskset_limits_the_number_of_cpus_across_moves() {
-    let Some(mut arena) = arena(Mode::TCP).filter(|_| need("taskset", "taskset")) else {
-        return;
-    };
+    require(&["taskset"]);
+    let mut arena = arena(Mode::TCP);
     let script = r#"cpu=$(taskset -cp $$ | grep -o '[0-9]*$'); mkfifo ask answer
         for prefix in "taskset -c $cpu afield run --on node" "afield run --on node taskset -c $cpu" "afield run --on node"; do
             $prefix sh -c 'while read x; do nproc; done' < ask > answer & p=$!
@@ -180,11 +167,10 @@ impl Drop for Limit {
 fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     const MEMORY: u64 = 900 << 20;
     let (Some(cpu), Some(memory)) = (Limit::cpu("small", 100), Limit::memory("small", MEMORY)) else {
-        return report_skip("limits", "control groups cannot be created");
+        afield_runner::skip("control groups cannot be created");
     };
-    let Some(mut arena) = arena(Mode::TCP_ROOT).filter(|_| need("limits", "java")) else {
-        return;
-    };
+    require(&["java"]);
+    let mut arena = arena(Mode::TCP_ROOT);
     arena.start_more_nodes(1);
     let mut enter = String::new();
     for group in [&cpu, &memory] {
@@ -220,7 +206,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
 /// but may not call `setgroups`.
 #[test]
 fn a_guest_drops_capabilities_in_a_rootless_home() {
-    let Some(mut arena) = arena(Mode::TCP) else { return };
+    let mut arena = arena(Mode::TCP);
     let script =
         "echo contents > file; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Ur sh -c '
         afield run --stay --on node setpriv --bounding-set -sys_time cat file; afield agent stop'";
@@ -231,11 +217,9 @@ fn a_guest_drops_capabilities_in_a_rootless_home() {
 #[test]
 fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     let Some(memory) = Limit::memory("full", 600 << 20) else {
-        return report_skip("limits", "control groups cannot be created");
+        afield_runner::skip("control groups cannot be created");
     };
-    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
-        return;
-    };
+    let mut arena = arena(Mode::TCP_ROOT);
     arena.install_program("holder");
     fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
     let script = "afield run --on node holder big 545 &
@@ -249,11 +233,9 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
 #[test]
 fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
     if !std::path::Path::new("/proc/self/numa_maps").exists() {
-        return afield_e2e::skip("limits", "the kernel lacks NUMA support");
+        afield_runner::missing("the kernel lacks NUMA support");
     }
-    let Some(mut arena) = arena(Mode::TCP) else {
-        return;
-    };
+    let mut arena = arena(Mode::TCP);
     let script = r#"mkfifo ready moved
         /usr/bin/python3 -c 'if True:
             import ctypes
@@ -270,9 +252,7 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
 /// In a new pid namespace, the inherited process group has the ID 0. Forwarding a signal must not change it.
 #[test]
 fn spreading_works_in_a_process_group_from_another_pid_namespace() {
-    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
-        return;
-    };
+    let mut arena = arena(Mode::TCP_ROOT);
     let script = r#"cat > job <<'END'
         trap 'cut -d" " -f5 /proc/$PPID/stat; exit 7' USR1
         kill -USR1 $PPID; while :; do sleep 0.02; done

@@ -126,9 +126,7 @@ fn half_open(mode: Mode) {
 
 /// An interactive shell with job control behaves as it does natively while the link is repeatedly cut.
 fn session(mode: Mode) {
-    let Some(pair) = Pair::open_with(mode, "session", &Session::bash(), &["bash"], disturb(CUTS)) else {
-        return;
-    };
+    let pair = Pair::open_with(mode, &Session::bash(), &["bash"], disturb(CUTS));
     for round in 0..6 {
         pair.line(
             &format!("echo round $(({round}+10))"),

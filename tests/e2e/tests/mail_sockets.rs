@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need, rounds, script};
+use afield_e2e::{Arena, Job, Mode, require, rounds, script};
 
 /// Source of the Python test program that sends and receives `afield mail` messages.
 const PROGRAM: &str = include_str!("../programs/mail_sockets.py");
@@ -25,17 +25,15 @@ const EXCHANGES: &str = r#"
     $ON2 $use receive $COUNT $((COUNT / 2))
     $AFIELD mail receive box; echo"#;
 
-/// Starts a home with `1 + more_nodes` nodes. Returns `None` if the test is skipped.
-fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
+/// Starts a home with `1 + more_nodes` nodes.
+fn begin(more_nodes: u16) -> Arena {
     let mode = Mode::TCP;
-    if !mode.is_wanted(test) || !need(test, "python3") {
-        return None;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(more_nodes);
     std::fs::write(arena.work().join("mail_sockets.py"), PROGRAM).expect("the directory is ours");
-    Some(arena)
+    arena
 }
 
 /// Builds a script job at home, in which `$AFIELD` is the program under test and `$NODE1` runs a command on
@@ -70,9 +68,7 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
 #[test]
 #[ignore = "long run"]
 fn programs_on_one_node_exchange_messages() {
-    let Some(mut arena) = begin("programs_on_one_node_exchange_messages", 0) else {
-        return;
-    };
+    let mut arena = begin(0);
     let count = ("COUNT", "80");
     let at_home = prints(&arena, &[count, ("ON1", ""), ("ON2", "")], EXCHANGES);
     assert_eq!(at_home, "last: b''\nserver: 137\nall 40\nall 80\nlast\n");
@@ -93,9 +89,7 @@ const SEEN: &str = r#"
 
 #[test]
 fn programs_on_two_nodes_exchange_messages() {
-    let Some(mut arena) = begin("programs_on_two_nodes_exchange_messages", 1) else {
-        return;
-    };
+    let mut arena = begin(1);
     let places = [
         ("COUNT", "80"),
         ("ON1", "$NODE1"),
@@ -111,10 +105,7 @@ fn programs_on_two_nodes_exchange_messages() {
 /// The guests use an event loop, edge-triggered polling or socket timeouts.
 #[test]
 fn programs_that_do_not_wait_in_a_call_exchange_messages() {
-    let test = "programs_that_do_not_wait_in_a_call_exchange_messages";
-    let Some(mut arena) = begin(test, 1) else {
-        return;
-    };
+    let mut arena = begin(1);
     // The next test also covers timeouts.
     let all = ["asyncio", "edges", "settimeout", "SO_RCVTIMEO"];
     for waiting in &all[..rounds(2, 4)] {
@@ -139,10 +130,7 @@ const READS: &str = r#"
 
 #[test]
 fn reads_end_as_they_do_at_home() {
-    let test = "reads_end_as_they_do_at_home";
-    let Some(mut arena) = begin(test, 1) else {
-        return;
-    };
+    let mut arena = begin(1);
     for waiting in ["settimeout", "SO_RCVTIMEO"] {
         let script = format!("export WAITING={waiting} LIMIT=0.05; {READS}");
         let expected = "nothing\n15 b'0 an'\nb'0 and '\nb'1 and some more'\n";
@@ -155,13 +143,8 @@ fn reads_end_as_they_do_at_home() {
 
 #[test]
 fn programs_in_go_exchange_messages() {
-    let test = "programs_in_go_exchange_messages";
-    if !need(test, "go") {
-        return;
-    }
-    let Some(mut arena) = begin(test, 1) else {
-        return;
-    };
+    require(&["go"]);
+    let mut arena = begin(1);
     std::fs::write(arena.work().join("mail_sockets.go"), GO_PROGRAM).expect("the directory is ours");
     let script = r#"
         use="./mail_sockets $($AFIELD mail open go)"
@@ -177,10 +160,7 @@ fn programs_in_go_exchange_messages() {
 /// Calls get their own replies while the client and the server move.
 #[test]
 fn calls_continue_while_their_programs_move() {
-    let test = "calls_continue_while_their_programs_move";
-    let Some(mut arena) = begin(test, 2) else {
-        return;
-    };
+    let mut arena = begin(2);
     let printed = prints(
         &arena,
         &[],
@@ -203,9 +183,7 @@ fn calls_continue_while_their_programs_move() {
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_in_order_while_their_reader_moves() {
-    let Some(mut arena) = begin("messages_arrive_in_order_while_their_reader_moves", 2) else {
-        return;
-    };
+    let mut arena = begin(2);
     let printed = prints(
         &arena,
         &[],
@@ -225,9 +203,7 @@ fn messages_arrive_in_order_while_their_reader_moves() {
 #[test]
 #[ignore = "long run"]
 fn no_message_is_lost_with_its_readers_node() {
-    let Some(mut arena) = begin("no_message_is_lost_with_its_readers_node", 1) else {
-        return;
-    };
+    let mut arena = begin(1);
     let node = arena
         .node_pids()
         .into_iter()
@@ -254,9 +230,7 @@ fn no_message_is_lost_with_its_readers_node() {
 #[test]
 #[ignore = "long run"]
 fn caller_is_notified_of_server_partition() {
-    let Some(mut arena) = begin("caller_is_notified_of_server_partition", 0) else {
-        return;
-    };
+    let mut arena = begin(0);
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
     let (job, caller) = (

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use afield_e2e::{Arena, need};
+use afield_e2e::{Arena, require};
 
 fn install(arena: &Arena) -> &'static str {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/move_steps"));
@@ -16,9 +16,8 @@ macro_rules! scenarios {
     ($($name:ident: $tool:literal;)*) => {$(
         #[test]
         fn $name() {
-            if need(stringify!($name), $tool) {
-                crate::drain::run_with(stringify!($name), install);
-            }
+            require(&[$tool]);
+            crate::drain::run_with(stringify!($name), install);
         }
     )*};
 }

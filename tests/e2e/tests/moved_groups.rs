@@ -265,9 +265,6 @@ cases! {
 #[test]
 fn verbose_names_the_member_that_cannot_come_home() {
     let mode = Mode::TCP;
-    if !mode.is_wanted("verbose_names_the_member_that_cannot_come_home") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.install_program("harness");
     arena.start_node();

@@ -41,9 +41,6 @@ const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.pat
 /// `$p`, usually an instance of `tool`, at random moments.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
     let mode = Mode::TCP;
-    if !mode.is_wanted(name) {
-        return;
-    }
     let seed = Random::seeded(name).number();
     let count = rounds(short, long);
     let mut setup = format!("cat > wander.py <<'END'\n{WANDER}\nEND\n");

@@ -26,9 +26,7 @@ fn check(name: &str, case: &Case) {
         arena.start_more_nodes(1);
         arena.admit(&format!("{}\n", arena.fingerprint(arena.afield(&[]))));
     };
-    if mode.is_wanted(name) {
-        check_with(name, case, mode, prepare, |_| Vec::new());
-    }
+    check_with(name, case, mode, prepare, |_| Vec::new());
 }
 
 #[test]

@@ -54,9 +54,6 @@ fn memory_refused() {
 
 fn check(name: &str, fault: Fault) {
     let mode = Mode::TCP;
-    if !mode.is_wanted(name) {
-        return;
-    }
     let mut random = Random::seeded(name);
     for round in 0..rounds(1, 50) {
         let moment = Duration::from_millis(random.below(MOVE_MS));

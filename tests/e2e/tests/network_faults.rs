@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Case, Mode, Process, Running, cases, modes, need, script};
+use afield_e2e::{Arena, Case, Mode, Process, Running, cases, modes, require, script};
 
 const BOUND: Duration = Duration::from_secs(20);
 
@@ -194,9 +194,7 @@ fn sockets_of_agent(arena: &Arena) -> usize {
 
 fn leak(mode: Mode) {
     const COUNT: usize = 1_200;
-    if !need("leak", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.run(&arena.afield_script("exit 3")).expect_exit(3);
@@ -265,9 +263,7 @@ fn port_of(job: &Running) -> u16 {
 }
 
 fn listeners(mode: Mode) {
-    if !need("listeners", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let mut port = "0".to_owned();
@@ -290,9 +286,7 @@ fn listeners(mode: Mode) {
 /// When the sandbox on the node dies, processes at home that were connected to its guests see EOF, as when a
 /// local process dies.
 fn connections(mode: Mode) {
-    if !need("connections", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let mut job = arena.start(&arena.afield_script(&LISTENER.replace("PORT", "0")));

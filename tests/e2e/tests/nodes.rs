@@ -9,13 +9,11 @@ use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Running};
 use serde_json::Value;
 
 /// Creates a test fixture with a running node, reached over TCP.
-fn arena() -> Option<Arena> {
+fn arena() -> Arena {
     let mode = Mode::TCP;
-    mode.is_wanted("nodes").then(|| {
-        let mut arena = Arena::new(mode);
-        arena.start_node();
-        arena
-    })
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena
 }
 
 fn afield(arena: &Arena, arguments: &[&str]) -> Outcome {
@@ -52,7 +50,7 @@ fn afield_e2e_setup(arena: &Arena) {
 
 #[test]
 fn nodes_are_listed_whether_they_answer_or_not() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let trusted = arena.config().join("afield/trusted_nodes");
     let text = std::fs::read_to_string(&trusted).unwrap();
     let address = arena.node_address();
@@ -92,7 +90,7 @@ fn nodes_are_listed_whether_they_answer_or_not() {
 
 #[test]
 fn a_drained_node_ends_after_its_guests() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     // A System V segment keeps the job on its node.
     let script = "exec python3 -c 'import ctypes; c = ctypes.CDLL(None); c.shmat(c.shmget(0, 4096, 0o600), None, 0)\n\
         print(\"there\", flush=True); open(\"go\").readline(); exit(7)'";
@@ -149,7 +147,7 @@ fn a_drained_node_ends_after_its_guests() {
 /// On a node with one CPU, a second queued job waits until the first has exited.
 #[test]
 fn queued_job_starts_when_capacity_is_free() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let home = arena.fingerprint(arena.afield(&[]));
     arena.admit(&format!("cpus=1,priority=normal {home}\n"));
     let queue = |options: &[&str], script: &str| {
@@ -191,7 +189,7 @@ fn queued_job_starts_when_capacity_is_free() {
 
 #[test]
 fn guests_of_a_drained_node_continue_elsewhere() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.start_more_nodes(1);
     let (job, mut go) = start_waiting(&arena);
     // Evacuation considers only nodes that respond promptly, so connect first.
@@ -211,7 +209,7 @@ fn guests_of_a_drained_node_continue_elsewhere() {
 
 #[test]
 fn guests_of_the_only_node_come_home_when_it_is_drained() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let (job, mut go) = start_waiting(&arena);
     arena
         .run(&arena.afield_at_node(&["node", "drain"]))
@@ -228,7 +226,7 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
 /// with batch systems and service managers.
 #[test]
 fn guests_come_home_when_the_whole_node_terminates() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let (job, mut go) = start_waiting(&arena);
     let daemon = arena.node_pid().expect("a node");
     let signalled = Command::new("sh")
@@ -251,7 +249,7 @@ fn guests_come_home_when_the_whole_node_terminates() {
 
 #[test]
 fn top_shows_and_ends_processes() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let (job, _go) = start_waiting(&arena);
     let mut top = arena.afield(&["top"]);
     top.environment.push(("TERM".into(), "vt100".into()));

@@ -1,7 +1,7 @@
 //! Kernels that lack features. `tests/external/machines/try` boots a real one.
 
 use afield_abi::syscalls::nr;
-use afield_e2e::{Arena, Case, Mode, cases, need};
+use afield_e2e::{Arena, Case, Mode, cases, require};
 
 /// Runs a program as on a kernel without `SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`.
 fn masked(program: &'static str, arguments: &[&'static str]) -> Case {
@@ -26,10 +26,7 @@ cases! {
 }
 
 fn expect_refusal(script: &str, words: &str) {
-    let name = "old_kernels";
-    if !Mode::EMBEDDED.is_wanted(name) || !need(name, "cc") {
-        return;
-    }
+    require(&["cc"]);
     let mut arena = Arena::new(Mode::EMBEDDED);
     arena.install_program("without_call");
     let mut job = arena.afield(&[]);

@@ -32,9 +32,6 @@ spread() {
 #[track_caller]
 fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, expected: &[&str]) {
     let mode = Mode::TCP;
-    if !mode.is_wanted("other_cpus") {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.mask_cpu_features(home_lacks, node_lacks);
     arena.start_node();

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Ended, Job, Mode, need, script};
+use afield_e2e::{Arena, Ended, Job, Mode, require, script};
 
 /// Rebuilds in a loop until the file `enough` exists.
 const BUILD: &str = "while [ ! -e enough ]; do make -B -s -j2 -C p || exit 9; done; p/program; exit 3";
@@ -16,9 +16,7 @@ const PIPELINE: &str = script!("outages/pipeline.sh");
 #[ignore = "long run"]
 fn tcp() {
     let mode = Mode::TCP;
-    if !mode.is_wanted("outages") || !["make", "cc", "vim"].iter().all(|tool| need("outages", tool)) {
-        return;
-    }
+    require(&["make", "cc", "vim"]);
     let mut arena = Arena::new(mode);
     arena.set_grace("120");
     arena.start_node();

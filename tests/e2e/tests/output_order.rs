@@ -1,6 +1,6 @@
 //! Tests that a guest's output arrives at home before anything that the guest does afterwards.
 
-use afield_e2e::{Arena, Mode, need};
+use afield_e2e::{Arena, Mode, require};
 
 use crate::limits::output;
 
@@ -30,9 +30,7 @@ END
 #[test]
 fn output_precedes_a_later_signal() {
     let mode = Mode::TCP;
-    if !mode.is_wanted("output_order") || !need("output_order", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     assert_eq!(output(&arena, SCRIPT), "0 late, status 0\n");

@@ -1,6 +1,6 @@
 //! Tests spread jobs whose processes share POSIX semaphores across machines.
 
-use afield_e2e::{Arena, Mode, need, rounds};
+use afield_e2e::{Arena, Mode, require, rounds};
 
 use crate::limits::output;
 
@@ -18,9 +18,8 @@ mkfifo signal stopped
 
 fn run(needs: &[&'static str], script: &str) {
     let mode = Mode::TCP;
-    if !mode.is_wanted("pools") || !["python3"].iter().chain(needs).all(|tool| need("pools", tool)) {
-        return;
-    }
+    require(&["python3"]);
+    require(needs);
 
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use afield_abi::syscalls::{self, Class};
-use afield_e2e::{Arena, Job, Mode, Outcome, modes, need};
+use afield_e2e::{Arena, Job, Mode, Outcome, modes, require};
 
 modes! {
     refused in every_refused_call_fails_as_the_table_says;
@@ -23,9 +23,7 @@ fn run_verbosely(arena: &Arena, words: &[String]) -> Outcome {
 }
 
 fn refused(mode: Mode) {
-    if !need("refused", "cc") {
-        return;
-    }
+    require(&["cc"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.install_program("probes");
@@ -131,9 +129,7 @@ fn tools(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     for (tool, script, status, says, call) in TOOLS {
-        if !need("tools", tool) {
-            continue;
-        }
+        require(&[tool]);
         let words = ["sh", "-c", script].map(str::to_owned);
         let outcome = run_verbosely(&arena, &words);
         outcome.expect_exit(status);
@@ -148,9 +144,7 @@ fn tools(mode: Mode) {
 
 /// With `--stay`, a guest's `clone3` fails if it requests new namespaces, specific pids or a target cgroup.
 fn odd(mode: Mode) {
-    if !need("odd", "python3") {
-        return;
-    }
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let script = "import ctypes, errno, struct
@@ -179,9 +173,7 @@ clone3(0)
 }
 
 fn named(mode: Mode) {
-    if !need("named", "cc") || !need("named", "python3") {
-        return;
-    }
+    require(&["cc", "python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.install_program("namespaces");

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, modes, need, script};
+use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, modes, require, script};
 use serde_json::Value;
 
 modes! {
@@ -45,16 +45,14 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
 
 /// Creates a test fixture with enough link delay that latency-bound jobs migrate home, even on a busy
 /// machine.
-fn far(mode: Mode) -> Option<Arena> {
-    if !need("configure", "cc") {
-        return None;
-    }
+fn far(mode: Mode) -> Arena {
+    require(&["cc"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_delay(Duration::from_millis(25));
     let configure = include_str!("../programs/configure.sh");
     arena.prepare(&format!("{SETUP}{configure}SCRIPT\n"));
-    Some(arena)
+    arena
 }
 
 fn job(words: Vec<std::ffi::OsString>, folder: &str) -> Job {
@@ -67,9 +65,8 @@ fn job(words: Vec<std::ffi::OsString>, folder: &str) -> Job {
 }
 
 fn advice(mode: Mode) {
-    let Some(mut arena) = need("advice", "script").then(|| far(mode)).flatten() else {
-        return;
-    };
+    require(&["script"]);
+    let mut arena = far(mode);
     let mut job = Job::new(BOUND);
     job.arguments = ["sh", "-c", script!("returning/advice.sh"), "sh"]
         .map(Into::into)
@@ -101,7 +98,7 @@ fn traced_by_ancestors(mode: Mode) {
 }
 
 fn come_home(mode: Mode, environment: &[(&str, &str)]) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     arena.prepare("echo > native/enough");
     let native = arena.run(&job(Vec::new(), "native"));
     native.expect_exit(7);
@@ -160,7 +157,7 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
 /// must forward signals and the job's exit status, because the caller of `afield run` knows only the
 /// supervisor's pid.
 fn signals(mode: Mode) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     let start = |arena: &mut Arena, script: &str| {
         let mut job = Job::new(BOUND);
         job.arguments = arena.prefix();
@@ -198,7 +195,7 @@ fn signals(mode: Mode) {
 }
 
 fn stay(mode: Mode) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     let mut words = arena.prefix();
     words.insert(2, "--stay".into());
     let script = "cd far; for i in $(seq 80); do : > file; rm file; done; echo ready; until [ -e enough ]; do sleep 0.1; done";
@@ -217,7 +214,7 @@ fn stay(mode: Mode) {
 /// Tools that identify files by device and inode number, such as `cp` and `find`, keep working when they
 /// migrate home. This includes tools with a child process, such as `tar -z`.
 fn trees(mode: Mode) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     let script = "set -e\nmkdir -p in/a/b in/c; for i in $(seq 8); do echo $i > in/a/$i; echo $i > in/a/b/$i; done\n\
         tar -czf in.tar in; mkdir out; tar -xzf in.tar -C out; diff -r in out/in; cp -a in copy; \
         diff -r in copy; find copy -type f -exec cat {} + | sort | uniq -c | sort | tail -n 2; \
@@ -245,7 +242,7 @@ fn trees(mode: Mode) {
 /// A job that mostly waited for round trips starts at home on its next run. Its CPU-bound children still run
 /// on the node.
 fn again(mode: Mode) {
-    let Some(mut arena) = far(mode) else { return };
+    let mut arena = far(mode);
     arena
         .prepare("mkdir in; for i in $(seq 100); do echo $i > in/$i; done; tar -cf in.tar in; echo > enough");
     // In an existing directory, each creation waits for home.

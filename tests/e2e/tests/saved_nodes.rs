@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode};
+use afield_e2e::{Arena, Job, Mode, require};
 
 /// Shell prelude for this file's test scripts. It simulates the node's user account with separate `HOME`,
 /// configuration and runtime directories.
@@ -31,10 +31,6 @@ set -x
 
 /// Runs a script that must succeed and leave no process behind. `wrapper` is the command that starts bash.
 fn check_in(mode: Mode, wrapper: &[&str], script: &str) {
-    if !mode.is_wanted("nodes") {
-        return;
-    }
-
     let mut arena = Arena::new(mode);
     let mut job = Job::new(Duration::from_secs(180));
     let script = format!("{PRELUDE}{script}");
@@ -222,9 +218,7 @@ finish_job
 
 /// Types lines with a Tab at their end into an interactive `shell`, which `command` starts.
 fn completes_nodes_and_jobs(shell: &str, command: &str) {
-    if !afield_e2e::need("nodes", shell) {
-        return;
-    }
+    require(&[shell]);
 
     let script = r#"
 add; printf '[node.box]\naddress = "ssh://box"\n' >$config; start_job afield run --stay --on big
@@ -268,9 +262,7 @@ fn fish_completes_nodes_and_jobs() {
 
 #[test]
 fn a_jupyter_kernel_runs_on_its_node_and_is_interrupted_at_home() {
-    if !afield_e2e::need("nodes", "python3") {
-        return;
-    }
+    require(&["python3"]);
     check(
         r#"
 add; export PYTHONPATH=$PWD JUPYTER_DATA_DIR=$PWD/data
@@ -320,7 +312,7 @@ finish_job
 #[test]
 fn a_starving_job_says_why_and_runs_when_told_to_end() {
     if !std::path::Path::new("/proc/self/autogroup").exists() {
-        return afield_e2e::report_skip("nodes", "the kernel has no autogroups");
+        afield_runner::skip("the kernel has no autogroups");
     }
     check(
         r#"

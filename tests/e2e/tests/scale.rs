@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need};
+use afield_e2e::{Arena, Job, Mode, require};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -52,9 +52,6 @@ fn the_queue_holds_ten_thousand_jobs() {
 /// Runs `afield bench` on simulated machines, and passes the JSON results to `inspect`.
 fn bench(arguments: &str, inspect: impl FnOnce(&[Value])) {
     // Only root can create the network namespaces of the simulated machines.
-    if !Mode::EMBEDDED_ROOT.is_wanted(arguments) {
-        return;
-    }
     let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let mut job = arena.afield(&["bench", "--json"]);
     job.arguments.extend(arguments.split(' ').map(Into::into));
@@ -78,12 +75,7 @@ fn two_hundred_nodes_run_a_thousand_guests() {
 #[test]
 #[ignore = "long run"]
 fn the_spread_benchmark_compares_all_contenders() {
-    if !["distcc", "icecc"]
-        .iter()
-        .all(|tool| need("the spread benchmark", tool))
-    {
-        return;
-    }
+    require(&["distcc", "icecc"]);
     bench("spread --nodes 1 --files 4", |rows| {
         for field in ["nodes", "native", "afield", "distcc", "icecc", "calls"] {
             assert!(rows[0][field].as_f64() > Some(0.0), "{field}: {rows:?}");
@@ -99,13 +91,12 @@ fn the_spread_benchmark_compares_all_contenders() {
 #[test]
 #[ignore = "long run"]
 fn the_task_benchmarks_compare_all_contenders() {
-    if need("the task benchmarks", "dask") {
-        bench("spread --trial --workloads pool,fork,pytest,short,heap", |rows| {
-            let runs: Vec<_> = rows
-                .iter()
-                .map(|row| row["builds"].as_array().unwrap().len())
-                .collect();
-            assert_eq!(runs, [4, 4, 4, 2, 1]);
-        });
-    }
+    require(&["dask"]);
+    bench("spread --trial --workloads pool,fork,pytest,short,heap", |rows| {
+        let runs: Vec<_> = rows
+            .iter()
+            .map(|row| row["builds"].as_array().unwrap().len())
+            .collect();
+        assert_eq!(runs, [4, 4, 4, 2, 1]);
+    });
 }

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need, script};
+use afield_e2e::{Arena, Job, Mode, require, script};
 
 /// Runs a function of the script at home.
 fn check(mode: Mode, tools: &[&str], function: &str) {
-    if !tools.iter().all(|tool| need(function, tool)) {
-        return;
-    }
+    require(tools);
     let mut arena = Arena::new(mode);
     let (common, scenarios) = (
         script!("clusters/common.sh"),

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Case, Ended, Job, Mode, cases, modes, need, report_skip, script};
+use afield_e2e::{Arena, Case, Ended, Job, Mode, cases, modes, require, script};
 
 use crate::limits::Limit;
 
@@ -77,9 +77,7 @@ wait $make; wait; diff -r far native"#;
 
 /// A parallel make with compilers on three nodes produces the same files as natively.
 fn over_three_nodes(mode: Mode) {
-    if !need("over_three_nodes", "make") {
-        return;
-    }
+    require(&["make"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(2);
@@ -107,9 +105,7 @@ on_node() {
   echo > gate; wait $p
 }
 mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
-    if !need("build_tool_on_a_node", "awk") {
-        return;
-    }
+    require(&["awk"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let script = format!("A={}{SCRIPT}", arena.bin().join("afield").display());
@@ -177,9 +173,7 @@ fn compare(mode: Mode, build: &Build) {
 }
 
 fn cmake(mode: Mode) {
-    if !need("cmake", "cmake") || !need("cmake", "ninja") {
-        return;
-    }
+    require(&["cmake", "ninja"]);
     let build = Build {
         go: "cc1",
         setup: r#"
@@ -209,9 +203,7 @@ cmake -S p -B out -G Ninja -DCMAKE_BUILD_TYPE=RelWithDebInfo > log"#,
 #[test]
 #[ignore = "long run: compiles a part of the standard library"]
 fn a_project_in_go() {
-    if !need("go", "go") {
-        return;
-    }
+    require(&["go"]);
     let build = Build {
         go: "compile",
         setup: script!("spread/a_project_in_go.sh"),
@@ -360,10 +352,7 @@ fn long_programs_move_to_a_free_node() {
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {
     let (Some(home), Some(node)) = (Limit::cpu("home", 90), Limit::cpu("node", 25)) else {
-        return report_skip(
-            "a_long_program_comes_home_from_a_slow_node",
-            "control groups cannot be created",
-        );
+        afield_runner::skip("control groups cannot be created");
     };
     let mut arena = Arena::new(Mode::TCP);
     arena.start_node();

@@ -1,6 +1,6 @@
 //! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
-use afield_e2e::{Arena, Mode, need, script};
+use afield_e2e::{Arena, Mode, require, script};
 
 use crate::limits::output;
 
@@ -24,9 +24,7 @@ spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent${3:+,$3
 
 pub fn check(tools: &[&'static str], script: &str, expected: &str) {
     let mode = Mode::TCP;
-    if !mode.is_wanted("spread_safely") || !tools.iter().all(|tool| need("spread_safely", tool)) {
-        return;
-    }
+    require(tools);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(1);

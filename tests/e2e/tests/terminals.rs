@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use afield_e2e::{
-    Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, cases, modes, need, script,
+    Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, cases, modes, require, script,
 };
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
@@ -41,8 +41,8 @@ modes! {
     moved_before in node_killed_after_a_move [remote];
 }
 
-fn open(mode: Mode, test: &str, session: Session, needs: &[&str]) -> Option<Pair> {
-    Pair::open(mode, test, &session, needs)
+fn open(mode: Mode, session: Session, needs: &[&str]) -> Pair {
+    Pair::open(mode, &session, needs)
 }
 
 /// Returns whether a job, not the shell, is the terminal's foreground group.
@@ -52,9 +52,7 @@ fn job_has_terminal(terminal: &Terminal) -> bool {
 
 /// Job control in an interactive bash works on a node as it does natively.
 fn bash_jobs(mode: Mode) {
-    let Some(pair) = open(mode, "bash_jobs", Session::bash(), &["bash"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["bash"]);
     pair.line("tty >/dev/null && echo on a $((40+2))", "on a 42\n$");
     // Stop a job, list it, resume it in the foreground and end it.
     pair.line("echo reading $((1)); cat", "reading 1");
@@ -106,9 +104,7 @@ fn bash_jobs(mode: Mode) {
 
 /// Pipelines run as foreground and background jobs of an interactive bash, as they do natively.
 fn bash_pipelines(mode: Mode) {
-    let Some(pair) = open(mode, "bash_pipelines", Session::bash(), &["bash"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["bash"]);
     pair.line(
         "sed -u s/x/X/ | sed -u s/z/Z/ | (echo up $((1)) >&2; exec sed -u s/X/Y/)",
         "up 1",
@@ -157,9 +153,7 @@ fn bash_pipelines(mode: Mode) {
 /// Background jobs of a guest bash use the terminal as they do natively. Reading stops such a job, whereas
 /// writing stops it only if `tostop` is set.
 fn bash_background(mode: Mode) {
-    let Some(pair) = open(mode, "bash_background", Session::bash(), &["bash"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["bash"]);
     pair.line(
         "cat & until jobs -s | grep -q cat; do :; done; jobs; echo listed $((1))",
         "listed 1\n$",
@@ -206,9 +200,7 @@ fn bash_background(mode: Mode) {
 
 /// Job control of `afield run` from a shell at home: foreground, background, stop and resume.
 fn home_shell(mode: Mode) {
-    let Some(pair) = open(mode, "home_shell", Session::home_bash(), &["bash"]) else {
-        return;
-    };
+    let pair = open(mode, Session::home_bash(), &["bash"]);
     pair.line("$AF sh -c 'echo up $((2)); exec cat'", "up 2");
     pair.keys("text\r");
     pair.until("text\ntext");
@@ -271,9 +263,7 @@ fn status_line_is_at(terminal: &Terminal, row: usize) -> bool {
 /// vim behaves as it does natively while inserting, saving, suspending, resuming, resizing, running a command
 /// and quitting.
 fn vim(mode: Mode) {
-    let Some(pair) = open(mode, "vim", Session::bash(), &["vim"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["vim"]);
     pair.line("vim -u NONE -N -i NONE text", "\"text\" [New");
     pair.keys("ifirst line\rsecond line\x1b");
     pair.until("first line\nsecond line");
@@ -316,9 +306,7 @@ fn less(mode: Mode) {
     let session = Session::bash()
         .setup("seq 1 300 > numbers")
         .variable("LESSHISTFILE", "-");
-    let Some(pair) = open(mode, "less", session, &["less"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["less"]);
     pair.line("less numbers", "\n23\nnumbers");
     pair.keys(" ");
     pair.until("46\n:");
@@ -356,9 +344,7 @@ fn less(mode: Mode) {
 /// since they vary between runs.
 fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();
-    let Some(pair) = open(mode, "top", session, &["top"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["top"]);
     // Restrict `top` to a stopped process. Any other could be runnable in only one of the two samples.
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = ["sh", "-c", "kill -STOP $$"].map(Into::into).into();
@@ -381,9 +367,7 @@ fn top(mode: Mode) {
 
 /// Sets and restores each terminal mode with `stty`.
 fn stty(mode: Mode) {
-    let Some(pair) = open(mode, "stty", Session::bash(), &["stty"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["stty"]);
     pair.line("save=$(stty -g); echo ${#save} $save", "\n$");
     for flags in [
         "raw -echo",
@@ -431,9 +415,7 @@ fn stty(mode: Mode) {
 
 /// A guest can create and use a nested pseudo-terminal with `script(1)`.
 fn script(mode: Mode) {
-    let Some(pair) = open(mode, "script", Session::bash(), &["script"]) else {
-        return;
-    };
+    let pair = open(mode, Session::bash(), &["script"]);
     pair.line(
         "script -q -c 'tty >/dev/null && echo on one $((1)); stty size; exit 5' -e log; echo status $?",
         "status 5\n$",
@@ -490,9 +472,7 @@ pty.spawn(['sh', '-c', 'echo spawned; read a; echo got $a'])
 print('end', 1 + 1)
 "#;
     let session = Session::bash().setup(&format!("cat > p.py <<'END'\n{program}\nEND"));
-    let Some(pair) = open(mode, "python_pty", session, &["python3"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["python3"]);
     pair.line("python3 p.py", "spawned");
     pair.keys("answer\r");
     pair.until("end 2\n$");
@@ -533,9 +513,7 @@ interact_not_used_here
             "spawn -noecho sh -c {echo talk; read x; echo $x}\ninteract\nputs \"left [expr 1+1]\""
         )
     ));
-    let Some(pair) = open(mode, "expect", session, &["expect"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["expect"]);
     pair.line("expect p.exp", "talk");
     pair.keys("words\r");
     pair.until("left 2\n$");
@@ -553,9 +531,7 @@ fn resized(mode: Mode) {
         print('up', 1 + 1, flush=True)\n\
         while True: signal.sigwait(resized); print(*os.get_terminal_size(), flush=True)";
     let session = Session::bash().setup(&format!("cat > watch.py <<'END'\n{watch}\nEND"));
-    let Some(pair) = open(mode, "resized", session, &["python3"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["python3"]);
     pair.line("shopt -s checkwinsize; stty size; echo $((1))", "24 80\n1\n$");
     pair.resize(20, 60);
     pair.line("stty size; echo $COLUMNS $((2))", "20 60\n60 2\n$");
@@ -574,9 +550,7 @@ fn resized(mode: Mode) {
 /// When its terminal hangs up, a guest shell and its background jobs react as they do natively.
 fn hung_up(mode: Mode) {
     let session = Session::bash();
-    let Some(pair) = open(mode, "hung_up", session, &["bash"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["bash"]);
     pair.line(
         "(trap 'echo hup > behind; exit' HUP; echo > ready; while :; do sleep 0.05; done) &",
         "[1] ",
@@ -591,14 +565,11 @@ fn hung_up(mode: Mode) {
 
 /// A guest reacts as it does natively when its terminal hangs up in raw mode.
 fn hung_up_raw(mode: Mode) {
-    let Some(pair) = open(
+    let pair = open(
         mode,
-        "hung_up_raw",
         Session::guest(&["vim", "-u", "NONE", "-N", "-n", "text"]),
         &["vim"],
-    ) else {
-        return;
-    };
+    );
     pair.until("\"text\" [New");
     pair.keys("ione two\x1b");
     pair.until("one two");
@@ -630,9 +601,7 @@ fn until_modes_restored(terminal: &Terminal) {
 /// If the node dies while a program has the terminal in raw mode, the user's shell regains it with the
 /// original modes.
 fn node_killed(mode: Mode) {
-    if !need("node_killed", "vim") {
-        return;
-    }
+    require(&["vim"]);
     for agent in [false, true] {
         let mut arena = Arena::new(mode);
         arena.start_node();
@@ -668,9 +637,7 @@ fn node_killed(mode: Mode) {
 /// Terminal modes are also restored for a program that set raw mode at home and was then moved to a node that
 /// dies.
 fn moved_before(mode: Mode) {
-    if !need("moved_before", "vim") {
-        return;
-    }
+    require(&["vim"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let terminal = shell(&arena);
@@ -698,9 +665,7 @@ fn tmux(mode: Mode) {
     let session = Session::bash()
         .setup(script!("terminals/tmux_setup.sh"))
         .variable("TMUX_TMPDIR", ".");
-    let Some(pair) = open(mode, "tmux", session, &["tmux"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["tmux"]);
     pair.line("tmux -L t -f conf new", "[0] 0:env*");
     pair.until_row("$");
     pair.line(
@@ -757,9 +722,7 @@ fn tmux(mode: Mode) {
 /// Checks that htop draws, accepts keys and restores the terminal. Its contents vary between runs.
 fn htop(mode: Mode) {
     let session = Session::bash().variable("HTOPRC", "htoprc").only_layout();
-    let Some(pair) = open(mode, "htop", session, &["htop"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["htop"]);
     pair.until_row("$");
     pair.keys("htop --readonly --delay 100\r");
     pair.until_both("F10Quit");
@@ -790,9 +753,7 @@ print('up', 1 + 1, flush=True)
 while True: time.sleep(100)
 "#;
     let session = Session::bash().setup(&format!("cat > p.py <<'END'\n{program}\nEND"));
-    let Some(pair) = open(mode, "threads", session, &["python3"]) else {
-        return;
-    };
+    let pair = open(mode, session, &["python3"]);
     pair.line("python3 p.py", "up 2");
     pair.keys("one\r");
     pair.until("read ONE");

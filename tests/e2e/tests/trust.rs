@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Outcome, Random, free_address, modes, need, script};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Outcome, Random, free_address, modes, require, script};
 use afield_link::carrier::{Carrier, Dial, RedialError};
 use afield_link::frame::Kind;
 use afield_link::preamble::{self, SessionId};
@@ -248,9 +248,7 @@ fn hours(arena: &mut Arena) {
 }
 
 fn cpus(arena: &mut Arena) {
-    if !need("cpus", "taskset") {
-        return;
-    }
+    require(&["taskset"]);
     let key = home_key(arena);
     arena.admit(&format!("cpus=1 {key}\n"));
     let outcome = run(
@@ -269,9 +267,7 @@ fn cpus(arena: &mut Arena) {
 }
 
 fn memory(arena: &mut Arena) {
-    if !need("memory", "perl") {
-        return;
-    }
+    require(&["perl"]);
     let key = home_key(arena);
     arena.admit(&format!("memory=80M,priority=normal {key}\n"));
     run(arena, "exec perl -e '$x = \"x\" x 20_000_000; sleep 1; exit 9'").expect_exit(9);

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Outcome, Process, Random, cases, need, script};
+use afield_e2e::{Arena, Case, Job, Mode, Outcome, Process, Random, cases, require, script};
 use serde_json::Value;
 
 /// Number of regular files that `TREE` creates.
@@ -96,19 +96,15 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
         script!("unpacking/moved_with_new_files_open.sh"));
 }
 
-pub fn arena() -> Option<Arena> {
+pub fn arena() -> Arena {
     let mode = Mode::TCP;
-    let has_tools = ["git", "perl", "python3", "unzip"]
-        .iter()
-        .all(|tool| need("unpacking", tool));
-    (mode.is_wanted("unpacking") && has_tools).then(|| {
-        let mut arena = Arena::new(mode);
-        arena.set_grace("30");
-        arena.start_node();
-        arena.prepare(TREE);
-        arena.prepare("mkfifo go; ln -s /bin/sh cc");
-        arena
-    })
+    require(&["git", "perl", "python3", "unzip"]);
+    let mut arena = Arena::new(mode);
+    arena.set_grace("30");
+    arena.start_node();
+    arena.prepare(TREE);
+    arena.prepare("mkfifo go; ln -s /bin/sh cc");
+    arena
 }
 
 pub fn job(arena: &Arena, options: &str, script: &str) -> Job {
@@ -154,7 +150,7 @@ pub fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max
 
 #[test]
 fn layers_allow_deferral_except_above_protected_paths() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.prepare("mkdir out; tar xf src.tar -C out");
     let script = format!("mkdir new; for n in $(seq {FILES}); do echo $n > new/$n; done");
     expect_trips(&arena, ("cc --read-only src", &script), &["change"], FILES / 4);
@@ -175,7 +171,7 @@ fn layers_allow_deferral_except_above_protected_paths() {
 
 #[test]
 fn a_job_that_can_run_again_changes_names_beyond_path_max() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let descend = "for (('x' x 200) x 25) { -d or mkdir; chdir \\$_ or die }";
     arena.prepare(&format!("perl -e \"{descend} mkdir 'old'\""));
 
@@ -200,7 +196,7 @@ for number in range(20):
 
 #[test]
 fn changes_to_names_wait_except_in_build_steps_and_named_trees() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
 
     // Each round has one `mkdir`, a creation in the new directory, and five other changes to names.
@@ -224,7 +220,7 @@ fn changes_to_names_wait_except_in_build_steps_and_named_trees() {
 /// Compilers write their output in a temporary directory, move it out, and remove the directory's tree.
 #[test]
 fn a_spent_directory_is_listed_in_advance() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let program = r#"
 import os
 for number in range(20):
@@ -242,7 +238,7 @@ for number in range(20):
 
 #[test]
 fn races_for_names_have_one_winner() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     let mut random = Random::seeded("races_for_names_have_one_winner");
     // A deferred request can lose a race only while it is on its way.
     arena.start_delay(Duration::from_millis(1));
@@ -267,7 +263,7 @@ fn races_for_names_have_one_winner() {
 /// The copy must wait until home has opened its source.
 #[test]
 fn a_new_file_is_copied_at_once() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.start_delay(Duration::from_millis(10));
 
     let outcome = arena.run(&job(
@@ -323,7 +319,7 @@ pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
 
 #[test]
 fn a_deferred_change_that_fails_stops_the_job() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.install_program("deferred_failure");
 
     for (options, interference) in [
@@ -349,7 +345,7 @@ fn a_deferred_change_that_fails_stops_the_job() {
 
 #[test]
 fn a_build_step_whose_deferred_change_fails_gets_the_real_error() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.install_program("deferred_failure");
     arena.prepare("cp ../bin/deferred_failure gcc; ln -s /bin/sh probe");
 
@@ -375,7 +371,7 @@ fn a_build_step_whose_deferred_change_fails_gets_the_real_error() {
 
 #[test]
 fn removing_a_tree_does_not_send_its_contents() {
-    let Some(mut arena) = arena() else { return };
+    let mut arena = arena();
     arena.prepare(
         "for d in $(seq 8); do mkdir -p old/$d; head -c 160k /dev/urandom | split -b 8k - old/$d/; done; \
          while [ $(($(date +%s) - $(stat -c %Z old/8))) -le 2 ]; do sleep 0.1; done",

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need, script};
+use afield_e2e::{Arena, Job, Mode, require, script};
 
 /// Runs a function of the script at home.
 fn check(function: &str) {
-    if !need(function, "perl") || !need(function, "script") {
-        return;
-    }
+    require(&["perl", "script"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     arena.start_delay(Duration::from_millis(25));

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use afield_e2e::{Arena, need};
+use afield_e2e::{Arena, require};
 
 fn install(arena: &Arena) -> &'static str {
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/workers"))
@@ -20,9 +20,8 @@ macro_rules! scenarios {
         #[test]
         $(#[$attribute])*
         fn $name() {
-            if need(stringify!($name), $tool) {
-                crate::drain::run_with(stringify!($name), install);
-            }
+            require(&[$tool]);
+            crate::drain::run_with(stringify!($name), install);
         }
     )*};
 }

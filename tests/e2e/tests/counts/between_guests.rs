@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, need, script};
+use afield_e2e::{Arena, Job, Mode, modes, require, script};
 use serde_json::Value;
 
 modes! {
@@ -34,7 +34,6 @@ fn measured<const N: usize>(
     arguments: [u64; N],
     measure: impl Fn(&Arena, &str) -> u64,
 ) -> [u64; N] {
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -61,9 +60,7 @@ fn measured<const N: usize>(
 }
 
 fn batches(mode: Mode) {
-    if !need("batches", "python3") {
-        return;
-    }
+    require(&["python3"]);
 
     let bytes = |arena: &Arena, _: &str| {
         let links = report(arena, &["ps", "--links", "--json"]);
@@ -85,9 +82,7 @@ fn batches(mode: Mode) {
 
 fn requests(mode: Mode) {
     const REQUESTS: u64 = 150;
-    if !need("requests", "python3") {
-        return;
-    }
+    require(&["python3"]);
 
     let waits = |arena: &Arena, pid: &str| {
         let explained = report(arena, &["explain", "--json", pid]);
@@ -105,9 +100,7 @@ fn requests(mode: Mode) {
 }
 
 fn lines(mode: Mode) {
-    if !need("lines", "python3") {
-        return;
-    }
+    require(&["python3"]);
 
     let waits = |arena: &Arena, pid: &str| {
         let explained = report(arena, &["explain", "--json", pid]);

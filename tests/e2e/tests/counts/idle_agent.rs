@@ -21,13 +21,10 @@ fn start(arena: &Arena, script: &str) -> Running {
     running
 }
 
-fn with_node(name: &str, test: fn(&Arena)) {
-    if Mode::TCP.is_wanted(name) {
-        let _exclusive = crate::exclusive();
-        let mut arena = Arena::undisturbed(Mode::TCP);
-        arena.start_node();
-        test(&arena);
-    }
+fn with_node(test: fn(&Arena)) {
+    let mut arena = Arena::undisturbed(Mode::TCP);
+    arena.start_node();
+    test(&arena);
 }
 
 /// Returns the directory of the session's event loop in `/proc`.
@@ -49,7 +46,7 @@ fn field(path: &str, name: &str) -> u64 {
 
 #[test]
 fn sleeping_deputies_are_not_read() {
-    with_node("sleeping_deputies_are_not_read", |arena| {
+    with_node(|arena| {
         let _job = start(arena, &format!("for n in $(seq {GUESTS}); do sleep 60 & done; :"));
         let thread = event_loop(arena);
 
@@ -70,7 +67,7 @@ fn sleeping_deputies_are_not_read() {
 
 #[test]
 fn opens_are_watched_only_for_own_files() {
-    with_node("opens_are_watched_only_for_own_files", |arena| {
+    with_node(|arena| {
         arena.prepare("echo text > own");
         let _job = start(arena, "cat own");
         // The agent's main thread has its own table of descriptors.

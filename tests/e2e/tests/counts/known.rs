@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, need, report_skip};
+use afield_e2e::{Arena, Job, Mode, modes, require};
 use serde_json::Value;
 
 modes! {
@@ -22,11 +22,8 @@ modes! {
 }
 
 fn run(mode: Mode, test: fn(&Arena)) {
-    if !Mode::TCP_ROOT.is_wanted("known") || !need("known", "python3") {
-        return;
-    }
+    require(&["python3"]);
 
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     test(&arena);
@@ -92,7 +89,7 @@ fn cgroup_limits(arena: &Arena) {
         .iter()
         .flat_map(|group| ["memory.max", "memory.limit_in_bytes"].map(|name| group.join(name)));
     let Some(file) = files.into_iter().find(|file| file.exists()) else {
-        return report_skip("known", "this process has no memory cgroup");
+        afield_runner::skip("this process has no memory cgroup");
     };
 
     // Unlike the shell, `cat` also calls `fstat`.
@@ -177,11 +174,8 @@ fn changed_directories(arena: &Arena) {
 
 #[test]
 fn the_stat_of_a_new_directory_brings_its_listing() {
-    if !Mode::TCP.is_wanted("known") || !need("known", "python3") {
-        return;
-    }
+    require(&["python3"]);
 
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::undisturbed(Mode::TCP);
     arena.start_node();
     // Without a delay, home's confirmation of the `unlink` may come first and answer the `stat`.

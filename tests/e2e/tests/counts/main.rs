@@ -12,14 +12,6 @@ mod known;
 mod prefetch;
 mod round_trips;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Waits until no other test is running, and blocks other tests while the guard lives.
-fn exclusive() -> MutexGuard<'static, ()> {
-    static RUNNING: Mutex<()> = Mutex::new(());
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn main() -> std::process::ExitCode {
     let mut runner = afield_e2e::runner();
     runner.is_serial = true;

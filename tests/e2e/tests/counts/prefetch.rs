@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, need};
+use afield_e2e::{Arena, Job, Mode, modes, require};
 use serde_json::Value;
 
 modes! {
@@ -24,10 +24,7 @@ modes! {
 }
 
 fn run(mode: Mode, test_of: fn(&mut Arena)) {
-    if !["gcc", "python3"].iter().all(|tool| need("prefetch", tool)) {
-        return;
-    }
-    let _exclusive = crate::exclusive();
+    require(&["gcc", "python3"]);
     let mut arena = Arena::new(mode);
     test_of(&mut arena);
     arena.expect_clean();

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, Stdin, modes, need, script};
+use afield_e2e::{Arena, Job, Mode, Place, Stdin, modes, require, script};
 use serde_json::Value;
 
 modes! {
@@ -79,10 +79,7 @@ fn trips(arena: &Arena, pid: i32) -> Value {
 }
 
 fn settings(mode: Mode) {
-    if !need("settings", "perl") {
-        return;
-    }
-    let _exclusive = crate::exclusive();
+    require(&["perl"]);
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
 
@@ -136,15 +133,7 @@ fn children(explained: &Value) -> u64 {
 }
 
 fn warm(mode: Mode) {
-    if !Mode::TCP_ROOT.is_wanted("warm") {
-        return;
-    }
-    for tool in ["gcc", "git", "make", "python3", "tar"] {
-        if !need("warm", tool) {
-            return;
-        }
-    }
-    let _exclusive = crate::exclusive();
+    require(&["gcc", "git", "make", "python3", "tar"]);
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare(TREE);
@@ -246,10 +235,7 @@ const REQUESTS: u64 = 200;
 /// A guest serves requests without round trips: incoming data is pushed to the node, and writes are
 /// asynchronous.
 fn served(mode: Mode) {
-    if !need("served", "python3") {
-        return;
-    }
-    let _exclusive = crate::exclusive();
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -311,7 +297,6 @@ const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
 fn printed(mode: Mode) {
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -360,7 +345,6 @@ fn sequential_read(mode: Mode) {
 /// Runs `script` on the node and passes the job's `afield explain` report to `inspect`. The script `setup`
 /// runs first, at home. The report is taken before the job's shell exits.
 fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -408,10 +392,6 @@ const JOBS: u64 = 20;
 /// With warm caches, running `true` on a node takes only one message from home. That message is the request
 /// to start the program. The node never waits for a reply from home.
 fn warm_start(mode: Mode) {
-    if !Mode::TCP_ROOT.is_wanted("warm_start") {
-        return;
-    }
-    let _exclusive = crate::exclusive();
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare("mkfifo go");

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::{self, Arg, Class};
-use afield_e2e::{Arena, Mode, Random, modes, need, rounds};
+use afield_e2e::{Arena, Mode, Random, modes, require, rounds};
 
 use self::comparison::Comparison;
 use self::grammar::{Grammar, lines_of};
@@ -30,10 +30,8 @@ fn setting(name: &str) -> Option<u64> {
         .map(|text| text.parse().expect("a number"))
 }
 
-fn with_comparison(name: &str, mode: Mode, test: impl FnOnce(&mut Comparison)) {
-    if !mode.is_wanted(name) || !need(name, "cc") {
-        return;
-    }
+fn with_comparison(mode: Mode, test: impl FnOnce(&mut Comparison)) {
+    require(&["cc"]);
 
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -45,7 +43,7 @@ fn with_comparison(name: &str, mode: Mode, test: impl FnOnce(&mut Comparison)) {
 }
 
 fn random_programs(mode: Mode) {
-    with_comparison("random_programs", mode, |comparison| {
+    with_comparison(mode, |comparison| {
         let (grammar, mut seeds) = (Grammar::load("calls.txt"), Random::seeded("random_programs"));
         let end =
             setting("AFIELD_GENERATED_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
@@ -83,7 +81,7 @@ fn random_programs(mode: Mode) {
 
 /// Runs the programs of `regressions.txt`, in which no difference is allowed.
 fn regressions(mode: Mode) {
-    with_comparison("regressions", mode, |comparison| {
+    with_comparison(mode, |comparison| {
         let lines = lines_of("regressions.txt");
         let steps: Vec<_> = lines
             .iter()

@@ -23,7 +23,6 @@ fn split(options: &str, directory: &str) {
         echo exit >&4; echo 'wait; exit' >&3; wait $!; test ! -e d/new"#
     );
     check(
-        "split",
         Place::Tcp,
         &script,
         "one new\none\nnew\ntwo three four\ndash f i five\n",

@@ -70,7 +70,6 @@ fn data_stays_on_the_node_and_follows_the_job() {
         exec 3>&-; wait $!
         grep -c "$name/a\",\"access\":\"read" log"#;
     check(
-        "private_tmp",
         Place::Tcp,
         script,
         "made\n0\n7 400 1 2 unlinked\ncopied\n0\n0\n1\n",
@@ -86,7 +85,7 @@ fn the_node_frees_deleted_files() {
         kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); $AS_NODE tail -1 ${kept:?}; : > go
         while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done
         : > ready; wait $!"#;
-    check("private_tmp", Place::Tcp, script, "99999\n");
+    check(Place::Tcp, script, "99999\n");
 }
 
 #[test]
@@ -100,5 +99,5 @@ fn the_next_job_removes_the_files_of_a_killed_agent() {
         # Wait for the lock: the dying agent holds it at first, and another test's agent while it removes the files.
         flock 3; flock -u 3
         run --private-tmp true 3<&-; flock 3; test ! -e $store"#;
-    check("private_tmp", Place::Embedded, script, "125\n");
+    check(Place::Embedded, script, "125\n");
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, need};
+use afield_e2e::{Arena, Job, Mode, require};
 
 /// Shell functions for the tests of restricted nodes.
 ///
@@ -62,9 +62,7 @@ pub fn check(tools: &[&str], script: &str) {
 
 /// Like [`check`], in another mode.
 pub fn check_as(mode: Mode, tools: &[&str], script: &str) {
-    if !mode.is_wanted("restricted") || !tools.iter().all(|tool| need("restricted", tool)) {
-        return;
-    }
+    require(tools);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(script.contains("node2").into());

@@ -6,15 +6,12 @@ use afield_e2e::{Arena, Job, Mode, Place};
 
 /// Runs `script` at home as an unprivileged user. In it, `run` stands for `afield run --on $NODE`. A second node is
 /// started if the script mentions `node2`.
-pub fn check(name: &str, place: Place, script: &str, expected: &str) {
+pub fn check(place: Place, script: &str, expected: &str) {
     let mode = if place == Place::Tcp {
         Mode::TCP
     } else {
         Mode::EMBEDDED
     };
-    if !mode.is_wanted(name) {
-        return;
-    }
     let mut arena = Arena::new(mode);
     arena.start_node();
     if script.contains("node2") {
@@ -47,13 +44,13 @@ macro_rules! transcripts {
             #[test]
             $(#[$attribute])*
             fn tcp() {
-                crate::layers::transcript::check(stringify!($name), afield_e2e::Place::Tcp, $script, $expected);
+                crate::layers::transcript::check(afield_e2e::Place::Tcp, $script, $expected);
             }
 
             #[test]
             #[ignore = "long run"]
             fn embedded() {
-                crate::layers::transcript::check(stringify!($name), afield_e2e::Place::Embedded, $script, $expected);
+                crate::layers::transcript::check(afield_e2e::Place::Embedded, $script, $expected);
             }
         }
     )* };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Backoff, Process, Random, need, rounds};
+use afield_e2e::{Arena, Backoff, Process, Random, require, rounds};
 use rustix::process::Signal;
 
 use super::{Fault, cluster, inject, read, script, session_with, signal};
@@ -130,32 +130,30 @@ touch ../done"
 
 #[test]
 fn c() {
-    if need("builds::c", "make") {
-        let setup = format!("SUFFIX=c; {MAKE_PROJECT}");
-        survives(
-            "builds::c",
-            &setup,
-            "make -s -j4 CC=gcc",
-            &["cc1", "cc1,as,ld", "gcc"],
-            "out/*",
-        );
-    }
+    require(&["make"]);
+    let setup = format!("SUFFIX=c; {MAKE_PROJECT}");
+    survives(
+        "builds::c",
+        &setup,
+        "make -s -j4 CC=gcc",
+        &["cc1", "cc1,as,ld", "gcc"],
+        "out/*",
+    );
 }
 
 #[test]
 #[ignore = "long run"]
 fn c_plus_plus() {
-    if need("builds::c_plus_plus", "g++") {
-        let setup = format!("SUFFIX=cc; {MAKE_PROJECT}; sed -i '1i #include <vector>' a.cc main.cc");
-        let sent = ["g++", "cc1plus,as,collect2"];
-        survives(
-            "builds::c_plus_plus",
-            &setup,
-            "make -s -j4 CC=g++",
-            &sent,
-            "out/*",
-        );
-    }
+    require(&["g++"]);
+    let setup = format!("SUFFIX=cc; {MAKE_PROJECT}; sed -i '1i #include <vector>' a.cc main.cc");
+    let sent = ["g++", "cc1plus,as,collect2"];
+    survives(
+        "builds::c_plus_plus",
+        &setup,
+        "make -s -j4 CC=g++",
+        &sent,
+        "out/*",
+    );
 }
 
 #[test]

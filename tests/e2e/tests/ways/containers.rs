@@ -1,7 +1,7 @@
 //! Tests the container setup from `docs/reference/nodes.md` with podman, as an ordinary user and with a
 //! busybox image.
 
-use afield_e2e::{Arena, Outcome, need};
+use afield_e2e::{Arena, Outcome, require};
 
 use super::{arena_with, recipe, script};
 
@@ -55,18 +55,13 @@ impl Drop for Podman {
 const DOCTOR: &str = "podman exec box sh -c 'set -- ~/.cache/afield/node-*; $1 doctor'";
 
 /// Starts a container with the `podman run` command from the documentation, minus the option `omitted`.
-fn start_without(omitted: &str) -> Option<Podman> {
-    if !["podman", "runc", "busybox"]
-        .iter()
-        .all(|tool| need("containers", tool))
-    {
-        return None;
-    }
+fn start_without(omitted: &str) -> Podman {
+    require(&["podman", "runc", "busybox"]);
     let podman = Podman(arena_with(recipe("[node.box]")));
     let command = recipe("podman run").replace("IMAGE", "localhost/image");
     assert!(command.contains(omitted), "{command}");
     podman.expect(&format!("{SETUP}{}", command.replace(omitted, "")), 0);
-    Some(podman)
+    podman
 }
 
 /// A node works in a container started with the documented podman options. If an option is omitted, afield's
@@ -82,7 +77,7 @@ fn podman_recipe() {
 }
 
 fn the_documented_options_suffice() {
-    let Some(podman) = start_without("") else { return };
+    let podman = start_without("");
     let job = "bash -c 'id -u; pwd; sha256sum image.tar; seq 1000 | sort -rn > out; head -1 out; exit 7'";
     assert_eq!(
         podman.expect(&format!("afield run --on box -- {job} 2> messages"), 7),
@@ -93,9 +88,7 @@ fn the_documented_options_suffice() {
 
 fn exactly_the_missing_option_is_named() {
     for omitted in OPTIONS {
-        let Some(podman) = start_without(omitted) else {
-            return;
-        };
+        let podman = start_without(omitted);
         for text in [
             podman.expect("afield run --on box -- true", 125),
             podman.expect(DOCTOR, 1),

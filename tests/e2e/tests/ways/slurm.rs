@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use afield_e2e::{Arena, Process, Running, need};
+use afield_e2e::{Arena, Process, Running, require};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{TIME_MAX, arena_with, recipe, script, wait_until};
@@ -13,9 +13,7 @@ const QUEUED: &str = "node cluster.1: srun: job 7 queued and waiting for resourc
 const UNTIL_END: &str = "echo started; until [ -e end ]; do :; done; echo finished; exit 4";
 
 fn with_cluster(test: impl FnOnce(&Arena)) {
-    if !need("slurm", "/usr/bin/python3") {
-        return;
-    }
+    require(&["/usr/bin/python3"]);
     let mut arena = arena_with(recipe("[node.cluster]"));
     fs::write(arena.work().join("srun.py"), include_str!("srun.py")).unwrap();
     arena.prepare("install srun.py srun");

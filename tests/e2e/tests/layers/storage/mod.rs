@@ -5,7 +5,7 @@ mod keep;
 mod scratch;
 mod workloads;
 
-use afield_e2e::{Arena, Case, Mode, need};
+use afield_e2e::{Arena, Case, Mode, require};
 
 /// Shell functions for the storage tests.
 ///
@@ -37,11 +37,7 @@ fn differential(script: &str) -> Case {
 /// Runs a script and compares its standard output and error with `expected`. The working directory's path is
 /// replaced with `.` before comparing. Used for behaviour that has no native counterpart to compare with.
 fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
-    let thread = std::thread::current();
-    let name = thread.name().unwrap_or_default();
-    if !mode.is_wanted(name) || !tools.iter().all(|tool| need(name, tool)) {
-        return;
-    }
+    require(tools);
     let mut arena = Arena::new(mode);
     arena.start_node();
     let mut job = afield_e2e::Job::new(std::time::Duration::from_secs(180));
