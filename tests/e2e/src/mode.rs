@@ -16,7 +16,7 @@ pub enum Place {
 /// The kind of account that home and the node use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Account {
-    /// Whoever runs the tests, on both sides.
+    /// The current user, on both sides.
     Own,
     /// Two unprivileged users with subordinate ids, as distributions create them.
     User,
