@@ -69,6 +69,10 @@ const SURE_AFTER: Duration = Duration::from_secs(1);
 /// example to compress their output.
 const FORKS_MIN: u32 = 2;
 
+/// A process that changes more files than this for each fork, as pip does, moves like one that does not fork. At home, its
+/// work on files would look like computing, and it would be sent back.
+const CHANGES_PER_FORK_MAX: u64 = 8;
+
 /// Polling interval while waiting for the first round-trip measurement to a newly connected node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -461,7 +465,18 @@ impl<'a> JobMonitor<'a> {
             if index == 1 {
                 std::thread::sleep(round_trip * SHORT_TRIPS);
             }
-            self.bring(guest, loss, Renumbering::Allowed);
+            let changes = lock(&guest.tally).by_cause()[Cause::Change as usize].trips;
+            let forks = u64::from(lock(&guest.status).program.fork_count);
+            let is_script = changes <= CHANGES_PER_FORK_MAX * forks || self.sent.job.supervisor.is_some();
+            self.bring(
+                guest,
+                loss,
+                if is_script {
+                    Renumbering::Allowed
+                } else {
+                    Renumbering::Forbidden
+                },
+            );
         }
     }
 
