@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::{Account, programs, sys, tools};
+use crate::{Account, programs, sys};
 
 /// A tmpfs in the private mount namespace, filled by `accounts.sh`.
 const PRIVATE_TMPFS: &str = "/run/afield-e2e";
@@ -107,7 +107,7 @@ fn create_namespace() -> File {
         .args(["-euc", include_str!("accounts.sh"), "accounts.sh", PRIVATE_TMPFS])
         .args([toolchain(), programs::cache()])
         .args(users.flat_map(|user| [user.name.to_owned(), user.id.to_string()]))
-        .env("PATH", tools::PATH)
+        .env("PATH", afield_runner::PATH)
         .status();
     assert!(
         status.expect("bash runs").success(),

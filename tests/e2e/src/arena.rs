@@ -22,7 +22,7 @@ use crate::run::{Outcome, Running};
 use crate::sys::ChildSetup;
 use crate::terminal::Terminal;
 use crate::tree::Tree;
-use crate::{Account, Mode, Place, panics, product, tools};
+use crate::{Account, Mode, Place, panics, product};
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
@@ -417,7 +417,7 @@ impl Arena {
         let (program, arguments) = job.arguments.split_first().expect("a job has a program");
         let path = program
             .to_str()
-            .and_then(tools::find)
+            .and_then(afield_runner::find)
             .unwrap_or_else(|| program.into());
         let mut command = Command::new(path);
         command
@@ -426,7 +426,7 @@ impl Arena {
             .current_dir(self.work())
             .env_clear();
         command
-            .env("PATH", tools::PATH)
+            .env("PATH", afield_runner::PATH)
             .env("HOME", self.base.join("home"))
             // The only category that differs from the C locale. With `LANG`, each process would open a dozen
             // more files.

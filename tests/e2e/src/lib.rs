@@ -48,7 +48,6 @@ mod run;
 pub mod samples;
 mod sys;
 mod terminal;
-mod tools;
 mod tree;
 
 use afield_runner::{Runner, Suite};
@@ -62,7 +61,6 @@ pub use process::{Backoff, Process, Watch};
 pub use random::Random;
 pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};
-pub use tools::{need, report_skip, skip};
 
 /// Returns the runner of the end-to-end tests. Plain `cargo test` runs those in [`Mode::LOOPBACK`].
 pub fn runner() -> Runner {

@@ -13,7 +13,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, soc
 
 use crate::process::Backoff;
 use crate::sys::{ChildSetup, prepare};
-use crate::tools;
 
 /// The node's address on the veth link.
 pub(crate) const NODE_ADDRESS: &str = "10.77.0.2";
@@ -44,7 +43,7 @@ impl Holder {
         };
         let mut command = Command::new("cat");
         command
-            .env("PATH", tools::PATH)
+            .env("PATH", afield_runner::PATH)
             .stdin(Stdio::piped())
             .stdout(Stdio::null());
         prepare(&mut command, &surroundings);
@@ -106,7 +105,7 @@ impl Network {
 }
 
 fn configure(namespaces: &[(i32, Arc<OwnedFd>)], batch: &str) {
-    let mut command = Command::new(tools::find("ip").expect("looked for before"));
+    let mut command = Command::new(afield_runner::find("ip").expect("looked for before"));
     command.args(["-batch", "-"]).stdin(Stdio::piped());
     prepare(
         &mut command,

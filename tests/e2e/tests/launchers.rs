@@ -1,6 +1,6 @@
 //! Tests the settings that launchers inherit, and the naming and changing of saved nodes.
 
-use afield_e2e::{need, script};
+use afield_e2e::{require, script};
 
 use crate::saved_nodes::check;
 
@@ -36,7 +36,6 @@ fn a_login_raises_the_default_size_of_the_cache() {
 
 #[test]
 fn a_container_with_default_options_names_what_works() {
-    if need("launchers", "bwrap") && need("launchers", "python3") {
-        check(script!("launchers/container.sh"));
-    }
+    require(&["bwrap", "python3"]);
+    check(script!("launchers/container.sh"));
 }
