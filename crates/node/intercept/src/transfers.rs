@@ -23,11 +23,18 @@ use crate::{SupervisorState, calls, forward};
 pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) -> Result<Verdict, Errno> {
     let [first, second, third, _, _, flags] = call.arguments.map(|argument| argument as u32);
     let number = if call.number == nr::SPLICE { first } else { second };
+    let waits =
+        |number| look_up(call.tid, number).is_some_and(|file| file.flags & libc::O_NONBLOCK as u64 == 0);
+    let may_wait = call.number == nr::SPLICE && flags & libc::SPLICE_F_NONBLOCK == 0 && waits(number);
+
     let Some((handle, source)) = open_file(supervisor, call.tid, number) else {
         if is_synthetic(call.tid, number) {
             bypass_page_cache(supervisor, call.pid, number, false)?;
         }
-        return Ok(EXECUTE);
+        let target = (may_wait && !waits(third)).then(|| open_file(supervisor, call.tid, third));
+        return target
+            .flatten()
+            .map_or(Ok(EXECUTE), |(handle, _)| refuse_pipe(supervisor, call, handle));
     };
 
     let is_seekable = supervisor.mount.files.handles.is_seekable(handle);
@@ -42,8 +49,7 @@ pub(crate) fn splice(supervisor: &Arc<SupervisorState>, call: &InterceptedCall) 
         bypass_page_cache(supervisor, call.pid, number, false)?;
     }
 
-    let may_wait = source.flags & libc::O_NONBLOCK as u64 == 0 && flags & libc::SPLICE_F_NONBLOCK == 0;
-    match call.number == nr::SPLICE && !is_seekable && may_wait && !holds_reader(call.tid, third) {
+    match !is_seekable && may_wait && !(waits(third) && holds_reader(call.tid, third)) {
         true => refuse_pipe(supervisor, call, handle),
         false => Ok(EXECUTE),
     }
@@ -54,7 +60,11 @@ pub(crate) fn copy_range(
     supervisor: &Arc<SupervisorState>,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
-    let (tid, [number, from, target, to, ..]) = (call.tid, call.arguments);
+    let (tid, [number, from, target, to, _, flags]) = (call.tid, call.arguments);
+    if flags as u32 != 0 {
+        // The kernel rejects them.
+        return Ok(EXECUTE);
+    }
     if is_stream(supervisor, tid, number) || is_stream(supervisor, tid, target) {
         return Err(Errno::EINVAL);
     }
@@ -198,8 +208,8 @@ fn holds_reader(tid: Pid, number: u32) -> bool {
         || proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(is_reader))
 }
 
-/// Fails a blocking `splice` if its source is a pipe. The node's kernel would keep the target locked while it waits,
-/// so that another process could not read what is already there. Natively, it does so only for other sources.
+/// Fails a `splice` that may wait for data, if `handle` is a pipe. Between two pipes, the kernel applies the target's
+/// `O_NONBLOCK` to the source too, and lets others read the target while it waits. With a proxy file it does neither.
 fn refuse_pipe(
     supervisor: &Arc<SupervisorState>,
     call: &InterceptedCall,

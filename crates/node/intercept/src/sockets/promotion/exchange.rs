@@ -177,9 +177,6 @@ impl Promotion {
     /// redirected to the replacements there.
     fn finish(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
-            if end.offset.is_some() {
-                self.watch_seeks(supervisor, end, &call);
-            }
             // The sender's deputy created this end, but only other guests hold it.
             if !self.holdings_of(end).any(|holding| holding.pid == call.pid) {
                 supervisor.close_object(call.pid, end.handle);
@@ -201,6 +198,7 @@ impl Promotion {
                 self.moved.handles.push((index, end.handle));
             }
         }
+        files::watch_seeks(supervisor, self.seeking_threads(&call));
         drop(self.turn);
         let (then, moved) = (self.then, self.moved);
         if self.ends.iter().all(|end| end.offset.is_none()) {
@@ -250,11 +248,15 @@ impl Promotion {
                 ));
             }
         }
+        let seeking = self.seeking_threads(call);
         let Self { turn, then, .. } = self;
         // Release the prepared message; the restarted call builds it again.
         drop(then);
         supervisor.quiesce(Vec::new(), (None, false), move |supervisor, _| {
-            supervisor.inject_calls(calls.into_iter().collect(), move |_, _| drop(turn));
+            supervisor.inject_calls(calls.into_iter().collect(), move |supervisor, _| {
+                files::watch_seeks(supervisor, seeking);
+                drop(turn);
+            });
         });
     }
 }

@@ -10,7 +10,7 @@ use afield_linux::{Errno, Pid};
 use afield_trace::{Order, Task, Watch};
 
 use super::survey::{DescriptorRef, Object};
-use super::{End, OnPromoted, Promoted, Promotion, Refusal, ask, enter};
+use super::{OnPromoted, Promoted, Promotion, Refusal, ask, enter};
 use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 use crate::sockets::send::REOPEN_FLAGS;
@@ -190,20 +190,25 @@ impl Promotion {
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Starts intercepting `lseek` in every guest that shares the open file `end`. Home has taken over this
-    /// file from the node's kernel, so seeks must now change the offset at home.
-    pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
+    /// Returns one thread of each guest that holds a file whose offset home has taken over.
+    pub(super) fn seeking_threads(&self, call: &Call) -> BTreeSet<Pid> {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,
             false => holding.leader,
         };
-        let threads: BTreeSet<Pid> = self.holdings_of(end).map(thread).collect();
-        for tid in threads {
-            supervisor.tracer.send(Order::Watch {
-                tid,
-                watch: Watch::Seeks,
-                then: Task(Box::new(|| ())),
-            });
-        }
+        let files = self.ends.iter().filter(|end| end.offset.is_some());
+        files.flat_map(|end| self.holdings_of(end)).map(thread).collect()
+    }
+}
+
+/// Starts intercepting `lseek` in the guests of `threads`. This must be a promotion's last step, because a thread that
+/// awaits a filter takes no other injected calls.
+pub(super) fn watch_seeks(supervisor: &SupervisorState, threads: BTreeSet<Pid>) {
+    for tid in threads {
+        supervisor.tracer.send(Order::Watch {
+            tid,
+            watch: Watch::Seeks,
+            then: Task(Box::new(|| ())),
+        });
     }
 }
