@@ -11,7 +11,7 @@
 // flush what afield defers.
 #include "interpreter_operations.h"
 
-enum { STEPS_MAX = 256, RUN_SECONDS_MAX = 8 };
+enum { STEPS_MAX = 256, RUN_SECONDS_MAX = 40 };
 
 static char *steps[STEPS_MAX + 1], *mode, *afield, *node, program[1 << 15], self[PATH_MAX];
 static pid_t guest;

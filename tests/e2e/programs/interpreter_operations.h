@@ -120,15 +120,16 @@ static sigjmp_buf mapping_exit;
 
 static void leave_mapping(int signal) { siglongjmp(mapping_exit, 1); }
 
-// Returns the first byte of a new mapping, which it changes if it may, or 256 for `SIGBUS`.
+// Returns the first byte of a new mapping, which it changes if it may, or fails with `EFAULT` for `SIGBUS`.
 static long use_mapping(volatile unsigned char *bytes) {
-    volatile long first = 256;
+    volatile long first = -1;
     if (!sigsetjmp(mapping_exit, true)) {
         first = bytes[0];
         if (arguments[2] & PROT_WRITE)
             bytes[0] = first + 1;
     }
     munmap((void *)bytes, arguments[1]);
+    errno = EFAULT;
     return first;
 }
 
