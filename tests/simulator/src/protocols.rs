@@ -1,4 +1,4 @@
-//! What programs rely on: a counter under each kind of lock, and tasks that are claimed exactly once.
+//! The protocols that programs rely on: a counter under each kind of lock, and tasks that are claimed exactly once.
 //!
 //! A process that reads a counter's value under its lock, or claims a task, gets a *token*. No two may get the same one.
 
@@ -13,7 +13,7 @@ const KINDS: u8 = 6;
 /// The conventions that all processes of a run follow.
 pub struct Protocol {
     kind: u8,
-    /// It exists from the start, or whoever comes first makes it.
+    /// It exists from the start, or the first process makes it.
     directory: &'static str,
 }
 

@@ -69,7 +69,7 @@ impl Call {
 pub struct Plan {
     /// The scripts of each node's guests in turn, of the process at home, and of a shared file system's other client.
     pub scripts: Vec<Vec<Call>>,
-    /// What the process at home does after its script, just before home receives a change that a node has acknowledged.
+    /// The calls that the process at home makes after its script, just before home receives a change that a node has acknowledged.
     pub intrusion: Option<Call>,
     /// How home's client behaves, if the tree is on a shared file system.
     pub shared: Option<Client>,
