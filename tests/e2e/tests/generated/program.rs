@@ -24,7 +24,7 @@ struct Held {
     actor: &'static str,
     slot: char,
     kind: String,
-    /// What identifies the contents, if it is a regular file.
+    /// The name or kind, if it is a regular file.
     file: Option<String>,
 }
 
