@@ -132,8 +132,8 @@ fn a_creator_locks_first_and_unlocks_without_a_reply() {
     assert!(matches!(behind(first.handle, libc::F_UNLCK).0, Outcome::NoReply));
     try_at_home().unwrap();
     rustix::fs::flock(&at_home, FlockOperation::Unlock).unwrap();
-    // The node may grant a lock only under a lease. An invalid release is ignored.
-    assert_eq!(behind(first.handle, libc::F_WRLCK).1, Err(Errno::ETIMEDOUT));
+    // The node may not grant a lock. That and an invalid release are ignored.
+    assert!(matches!(behind(first.handle, libc::F_WRLCK).0, Outcome::NoReply));
     assert!(matches!(behind(u64::MAX, libc::F_UNLCK).0, Outcome::NoReply));
     try_at_home().unwrap();
 }
