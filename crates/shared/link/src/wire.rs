@@ -620,7 +620,12 @@ mod tests {
         for (variant, op) in Variant::ALL {
             assert_eq!(decode(op, variant as u32), Some(variant));
             assert_eq!(decode(op, Variant::Plain as u32), Some(Variant::Plain));
-            assert_eq!(decode(HandleOp::Read, variant as u32), None);
+            let other = if op == HandleOp::Read {
+                HandleOp::Write
+            } else {
+                HandleOp::Read
+            };
+            assert_eq!(decode(other, variant as u32), None);
         }
         assert_eq!(decode(HandleOp::Write, u32::MAX), None);
     }

@@ -12,7 +12,7 @@ use rustix::fs::AtFlags;
 use super::event::{Event, Key};
 use super::{Mark, NAME_EVENTS, Session, State, with_descriptor};
 
-/// What another process has changed.
+/// A change by another process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ForeignChange {
     /// The entries of the directory with this inode ID.

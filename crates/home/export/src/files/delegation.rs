@@ -109,7 +109,7 @@ impl Delegations {
 
     /// Recalls what other nodes hold of the inodes that a request may change, if it `may_wait`. Returns what they still hold.
     pub(super) fn recall_for(&self, opcode: Opcode, request: &Request<'_>, may_wait: bool) -> Vec<Arc<Mark>> {
-        // The holder goes on until the recall reaches it, so a name may lead to another file after the wait.
+        // The holder continues until the recall reaches it, so a name may lead to another file after the wait.
         loop {
             let held = self.conflicts(opcode, request);
             if held.is_empty() || !may_wait || !held.iter().all(|(_, grant)| grant.await_return()) {

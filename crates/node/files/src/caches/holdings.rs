@@ -34,7 +34,7 @@ const NAME_BYTES_MAX: usize = 143;
 
 pub const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 
-/// Who may defer changes to an inode.
+/// The job or build step that may defer changes to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holder {
     /// The job with this first process. The inode is in a tree that the user has named.
