@@ -47,6 +47,11 @@ fn files_with_one_number_are_told_apart() {
     check(Mode::EMBEDDED, &["rclone", "perl"], "reused_numbers");
 }
 
+#[test]
+fn protecting_a_program_closes_none_of_its_files() {
+    check(Mode::EMBEDDED, &["rclone", "perl", "pgrep"], "no_early_close");
+}
+
 /// Only root can mount an image.
 #[test]
 fn a_rewrite_within_a_whole_second_is_seen() {

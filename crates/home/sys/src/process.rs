@@ -572,6 +572,15 @@ pub fn close_all_but(keep: &[RawFd]) {
     close_range(first, u32::MAX);
 }
 
+/// Gives the calling thread an empty descriptor table of its own. It must not use any earlier descriptor afterwards.
+pub fn leave_descriptor_table() -> std::io::Result<()> {
+    // SAFETY: only this thread's copies are closed, which the caller no longer uses.
+    match unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
 fn close_range(first: u32, last: u32) {
     // SAFETY: the caller guarantees that these descriptors are no longer used.
     unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };

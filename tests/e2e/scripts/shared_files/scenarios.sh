@@ -84,6 +84,21 @@ stale_listing() {
     same 'cat shared/results/{1,2}'
 }
 
+# rclone finishes a file at the first close of any copy of its descriptor.
+no_early_close() {
+    rclone mount --config /dev/null --cache-dir $W/rclone server shared &
+    await mountpoint -q shared
+    is_protected() { pgrep -P "$(afield agent status | awk '$1 == "agent" { print $2 }')" -f '^afield: a guest executes'; }
+
+    mkfifo gate
+    job perl -e 'open F, ">shared/file"; syswrite F, "a"; <STDIN>; syswrite F, "b" or die $!; close F or die $!' <> gate &
+    await test -e shared/file
+    await is_protected
+    echo > gate
+    wait $!
+    test "$(cat shared/file)" = ab
+}
+
 reused_numbers() {
     rclone mount --config /dev/null --cache-dir $W/rclone server shared &
     await mountpoint -q shared

@@ -7,22 +7,65 @@
 //! short ones cost nothing.
 
 use std::collections::HashMap;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, Weak};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 
-use afield_home_sys::process;
 use afield_home_sys::thread::lock;
+use afield_home_sys::{process, signals};
 use afield_linux::Pid;
+use rustix::fs::{Mode, OFlags};
+use tracing::warn;
+
+/// A program's path, and the recipient of its placeholder's pid.
+type Order = (String, SyncSender<Option<Pid>>);
+
+/// The thread that starts placeholders. A child of any other would inherit the guests' open files and close them, and a file
+/// system such as rclone finishes a file at any `close`.
+static STARTER: LazyLock<SyncSender<Order>> = LazyLock::new(|| {
+    let (sender, orders) = sync_channel(0);
+    let thread = std::thread::Builder::new().name("placeholders".to_owned());
+    if let Err(error) = thread.spawn(move || start_placeholders(orders)) {
+        warn!("guests' executables are not write-protected: {error}");
+    }
+    sender
+});
+
+fn start_placeholders(orders: Receiver<Order>) {
+    // A signal handler might use a descriptor.
+    signals::set_blocked(!0);
+    if let Err(error) = process::leave_descriptor_table() {
+        warn!("placeholders inherit the agent's open files: {error}");
+    }
+
+    for (path, reply) in orders {
+        let program = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        let pid = program
+            .ok()
+            .and_then(|program| process::execute_stopped(program.as_raw_fd()));
+        if reply.send(pid).is_err() {
+            pid.into_iter().for_each(process::end);
+        }
+    }
+}
 
 /// The write-protected executables of running guests, by device and inode. For each file, home keeps a
 /// stopped process that has executed it, so that writes fail with `ETXTBSY`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ProtectedPrograms(Mutex<HashMap<(u64, u64), Weak<WriteGuard>>>);
 
 /// A stopped process that has executed a file, so that writes to the file fail with `ETXTBSY`.
 #[derive(Debug)]
 pub struct WriteGuard {
     pid: Pid,
+}
+
+impl Default for ProtectedPrograms {
+    fn default() -> Self {
+        // The thread closes its own copies too, so it starts before any guest has opened a file.
+        LazyLock::force(&STARTER);
+        Self(Mutex::default())
+    }
 }
 
 impl ProtectedPrograms {
@@ -34,7 +77,16 @@ impl ProtectedPrograms {
         if let Some(executed) = all.get(&(status.st_dev, status.st_ino)).and_then(Weak::upgrade) {
             return Some(executed);
         }
-        let pid = process::execute_stopped(program.as_fd().as_raw_fd())?;
+
+        let path = format!(
+            "/proc/self/task/{}/fd/{}",
+            process::thread_id(),
+            program.as_raw_fd()
+        );
+        let (reply, started) = sync_channel(1);
+        STARTER.send((path, reply)).ok()?;
+        let pid = started.recv().ok()??;
+
         let executed = Arc::new(WriteGuard { pid });
         all.retain(|_, other| other.strong_count() > 0);
         all.insert((status.st_dev, status.st_ino), Arc::downgrade(&executed));
