@@ -1,5 +1,6 @@
 //! Attaches to an untraced process and stops it.
 
+use std::ops::Range;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 use std::{fs, io};
@@ -8,7 +9,7 @@ use afield_abi::state::process as rows;
 use afield_linux::Pid;
 use afield_linux::inject::{Injection, RescueArea};
 use afield_linux::proc::empty_if_gone;
-use afield_linux::ptrace::{self, Resume};
+use afield_linux::ptrace::{self, Resume, log_failure};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use crate::error::{Error, Refusal, Step};
@@ -23,6 +24,13 @@ const VDSO_RUN_TIME: Duration = Duration::from_micros(20);
 
 /// How long an attach may take before the threads that are already stopped are checked for having been killed.
 const REAP_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often a failed attach to the leader is repeated. It fails while another thread's `execve` replaces the leader.
+const LEADER_ATTEMPTS_MAX: u32 = 16;
+
+/// The ptrace options until a thread has stopped. Its new children must not be traced. Its `execve` must be reported, because on
+/// recent kernels that call discards a pending interrupt when it ends the other threads.
+const ATTACH_OPTIONS: i32 = libc::PTRACE_O_TRACEEXEC;
 
 /// The ptrace options required to checkpoint a process and inject system calls into it.
 pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
@@ -142,8 +150,7 @@ impl StoppedProcess {
         is_wanted: impl Fn(Pid) -> bool,
         mut stopped: impl FnMut(Pid) -> io::Result<()>,
     ) -> Result<(), Error> {
-        let is_recoverable = self.injection == Injection::Recoverable;
-        let vdso = match is_recoverable {
+        let vdso = match self.injection == Injection::Recoverable {
             // Attaching explains why a process is gone or hidden.
             true => empty_if_gone(maps::vdso_of(pid)).step("the vDSO's address")?,
             false => None,
@@ -152,6 +159,7 @@ impl StoppedProcess {
 
         // A traced zombie stays in the list.
         let mut exited = Vec::new();
+        let mut attempts = 0..LEADER_ATTEMPTS_MAX;
         // Repeat, because threads that still run may create more.
         loop {
             let mut none = true;
@@ -162,66 +170,102 @@ impl StoppedProcess {
                 {
                     continue;
                 }
+
                 none = false;
-                // Seize without options, or children created before the stop would be traced too.
-                match ptrace::seize(tid, 0) {
+                match ptrace::seize(tid, ATTACH_OPTIONS) {
                     Ok(()) => {}
                     // A thread that has just exited gives `EPERM`; `ESRCH` comes only after it is reaped.
                     Err(_) if tid != pid && is_vanishing(tid) => {
                         exited.push(tid);
                         continue;
                     }
+                    Err(_) if tid == pid && attempts.next().is_some() => break,
                     Err(_) => return Err(diagnose_attach_failure(pid).into()),
                 }
-                let inner = procfs::status(tid)?.inner_id;
-                self.threads.push(ThreadId { outer: tid, inner });
-                ptrace::interrupt(tid).step("interrupting a thread")?;
-                self.await_stop(tid, &vdso)?;
-                if is_recoverable {
-                    hide_stop(tid);
-                }
-                if tid != pid {
+
+                if self.stop_thread(pid, tid, &vdso)? && tid != pid {
                     stopped(tid).step("watching a thread")?;
                 }
             }
-            if none {
+
+            // A thread that was still running may have replaced the stopped ones with `execve`.
+            let count = self.threads.len();
+            self.threads.retain(|thread| is_traced(thread.outer));
+            if none && count == self.threads.len() {
+                self.threads.sort_by_key(|thread| thread.outer != pid);
                 return Ok(());
             }
         }
     }
 
-    /// Waits for a thread to stop after `PTRACE_INTERRUPT`, preferably outside the address range `avoided`. A
-    /// thread that stops inside the range is run briefly and stopped again, a limited number of times.
-    fn await_stop(&mut self, tid: Pid, avoided: &std::ops::Range<u64>) -> Result<(), Error> {
-        let mut attempts = 0..VDSO_ATTEMPTS_MAX;
-        loop {
-            let status = ptrace::wait(tid).step("waiting for a thread")?;
-            if !libc::WIFSTOPPED(status) {
-                self.threads.retain(|thread| thread.outer != tid);
-                return Ok(());
-            }
-
-            if status >> 16 == ptrace::EVENT_STOP {
-                self.is_group_stopped |= libc::WSTOPSIG(status) != libc::SIGTRAP;
-                let is_inside = ptrace::registers(tid)
-                    .is_ok_and(|registers| avoided.contains(&registers.instruction_pointer()));
-                if is_inside && !self.is_group_stopped && attempts.next().is_some() {
-                    ptrace::resume(tid, Resume::Run, 0).step("continuing a thread")?;
-                    std::thread::sleep(VDSO_RUN_TIME);
-                    ptrace::interrupt(tid).step("interrupting a thread")?;
-                    continue;
+    /// Stops a thread that has been seized. Returns `false` if it has ended or has become the leader.
+    fn stop_thread(&mut self, pid: Pid, tid: Pid, vdso: &Range<u64>) -> Result<bool, Error> {
+        match self.await_stop(tid, vdso) {
+            Ok(true) => {}
+            Ok(false) => return Ok(false),
+            // Only `execve` makes an id vanish unreported: its caller takes that of the leader.
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::ECHILD | libc::ENOENT | libc::ESRCH)
+                ) =>
+            {
+                self.threads.retain(|thread| thread.outer != pid);
+                if tid != pid {
+                    self.stop_thread(pid, pid, vdso)?;
                 }
-                return ptrace::set_options(tid, OPTIONS).step("tracing a thread");
+                return Ok(false);
+            }
+            Err(error) => return Err(error).step("stopping a thread"),
+        }
+
+        if self.injection == Injection::Recoverable {
+            hide_stop(tid);
+        }
+        let inner = procfs::status(tid)
+            .inspect_err(|_| monitor::detach(tid))?
+            .inner_id;
+        self.threads.push(ThreadId { outer: tid, inner });
+        Ok(true)
+    }
+
+    /// Interrupts a thread, and returns whether it has stopped rather than exited. A thread that stops inside the address
+    /// range `avoided` is run briefly and stopped again, a limited number of times.
+    fn await_stop(&mut self, tid: Pid, avoided: &Range<u64>) -> io::Result<bool> {
+        // A request fails only for a thread that has been killed or replaced, which the next wait reports.
+        let interrupt = || log_failure(tid, "interrupting", ptrace::interrupt(tid));
+        let resume = |signal| log_failure(tid, "resuming", ptrace::resume(tid, Resume::Run, signal));
+        let mut attempts = 0..VDSO_ATTEMPTS_MAX;
+
+        interrupt();
+        loop {
+            let status = ptrace::wait(tid)?;
+            if !libc::WIFSTOPPED(status) {
+                return Ok(false);
             }
 
             // A signal or event came first and cancelled the interrupt. Pass it on and interrupt again.
-            let signal = if status >> 16 == 0 {
-                libc::WSTOPSIG(status)
-            } else {
-                0
-            };
-            ptrace::interrupt(tid).step("interrupting a thread")?;
-            ptrace::resume(tid, Resume::Run, signal).step("continuing a thread")?;
+            let (event, signal) = (status >> 16, libc::WSTOPSIG(status));
+            if event != ptrace::EVENT_STOP {
+                interrupt();
+                resume(if event == 0 { signal } else { 0 });
+                continue;
+            }
+
+            self.is_group_stopped |= signal != libc::SIGTRAP;
+            let is_inside = ptrace::registers(tid)
+                .is_ok_and(|registers| avoided.contains(&registers.instruction_pointer()));
+            if is_inside && !self.is_group_stopped && attempts.next().is_some() {
+                resume(0);
+                std::thread::sleep(VDSO_RUN_TIME);
+                interrupt();
+                continue;
+            }
+
+            match ptrace::set_options(tid, OPTIONS) {
+                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                result => return result.map(|()| true),
+            }
         }
     }
 
@@ -273,6 +317,11 @@ fn reap_killed(stopped: &Receiver<Pid>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
+}
+
+/// Returns whether a thread that has been stopped still is, or has been killed and awaits its tracer.
+fn is_traced(tid: Pid) -> bool {
+    ptrace::blocked(tid).is_ok() || procfs::status(tid).is_ok_and(|status| status.tracer != Pid::NONE)
 }
 
 /// Returns whether a thread is gone or about to disappear. Returns false for a zombie that another process

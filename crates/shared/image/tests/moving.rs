@@ -180,3 +180,38 @@ fn nobody_notices_a_permission_given_through_an_ancestor() {
     assert!(parent.wait().unwrap().success());
     assert_eq!(lines.next().unwrap().unwrap(), "0 0 0 stops 0");
 }
+
+#[test]
+fn a_process_is_stopped_whichever_thread_executes() {
+    for thread in ["main", "other"] {
+        let directory = Directory::create();
+        let running = Running::start(
+            &directory,
+            Command::new(directory.build("executing.c")).arg(thread),
+        );
+        let stop_repeatedly = || {
+            for round in 0..400 {
+                let held = StoppedProcess::stop(running.pid).unwrap();
+                let mut tids = Vec::from_iter(held.threads.iter().map(|thread| thread.outer));
+                assert_eq!(tids[0], running.pid);
+                assert!(
+                    tids.iter()
+                        .all(|&tid| afield_linux::ptrace::registers(tid).is_ok())
+                );
+
+                let mut all = afield_linux::proc::threads(running.pid).unwrap();
+                all.sort();
+                tids.sort();
+                assert_eq!(tids, all);
+
+                // This varies the point at which the next stop finds the program.
+                held.release();
+                std::thread::sleep(std::time::Duration::from_micros(round * 3));
+            }
+        };
+
+        // Like the agent, the tracer is not the parent.
+        std::thread::scope(|scope| _ = scope.spawn(stop_repeatedly));
+        running.await_line("ready");
+    }
+}
