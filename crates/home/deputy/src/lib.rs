@@ -56,6 +56,7 @@ mod main_loop;
 mod mirror;
 mod open_files;
 mod operations;
+mod pending_stop;
 mod promotion;
 mod readiness;
 pub mod rerun;

@@ -505,6 +505,15 @@ impl Deputy {
 
     /// Stops the deputy with the guest's stop signal. Once the deputy continues, it notifies the agent.
     fn stop(&self, signal: u32, is_relayed: bool) {
+        self.channel.lock().forward_signals();
+        let is_copied = is_relayed && signal == libc::SIGTSTP as u32 && !self.signals.was_continued();
+        if !(is_copied && self.signals.deliver_stop()) {
+            self.raise_stop(signal, is_relayed);
+        }
+        self.channel.send_message(0, &FromDeputy::Continued);
+    }
+
+    fn raise_stop(&self, signal: u32, is_relayed: bool) {
         // The stop discards a pending `SIGCONT`, and forwarding a signal may yield the CPU. So look again afterwards.
         for _ in 0..3 {
             self.channel.lock().forward_signals();
@@ -516,6 +525,5 @@ impl Deputy {
             let ignored = self.signals.dispositions().ignores(signal);
             process::stop(signal, ignored);
         }
-        self.channel.send_message(0, &FromDeputy::Continued);
     }
 }

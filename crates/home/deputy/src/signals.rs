@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use afield_abi::siginfo;
 use afield_home_sys::signals::{self, Disposition, INFO_BYTES, Set, only};
@@ -25,6 +25,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::move_to_high_fd;
+use crate::pending_stop::PendingStop;
 
 /// Maximum number of signals read from the `signalfd` at once.
 const BATCH: usize = 8;
@@ -41,6 +42,8 @@ pub struct Signals {
     /// unblocks these signals while it accesses a terminal; see [`Signals::with_job_control`].
     job_control: Mutex<[u32; 2]>,
     was_continued: AtomicBool,
+    /// Without its thread, the deputy raises the signal again, as it does the other stop signals.
+    pending_stop: OnceLock<io::Result<Arc<PendingStop>>>,
     /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
     guest_fds: Mutex<HashMap<RawFd, i32>>,
 }
@@ -70,6 +73,7 @@ impl Signals {
             descriptor: move_to_high_fd(signals::descriptor(signals::ALL)?),
             job_control: Mutex::new([0; 2]),
             was_continued: AtomicBool::new(false),
+            pending_stop: OnceLock::new(),
             guest_fds: Mutex::default(),
         })
     }
@@ -101,22 +105,37 @@ impl Signals {
     /// Dequeues the deputy's pending signals, and calls `each` with the siginfo of every one. This covers
     /// signals sent to the process and those sent to the calling thread.
     pub fn take<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
-        let mut each = |info: &[u8; INFO_BYTES]| {
+        let mut expects_stop = signals::is_pending(libc::SIGTSTP);
+        if expects_stop && let Ok(stop) = self.pending_stop.get_or_init(PendingStop::start) {
+            stop.copy();
+        }
+
+        self.dequeue(|info| {
             if let signal @ (libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU) = info[0].into() {
+                expects_stop = false;
                 self.was_continued
                     .store(signal == libc::SIGCONT, Ordering::SeqCst);
             }
             each(info)
-        };
+        })?;
 
+        // `SIGCONT` has discarded the original, and the copy has discarded that.
+        if expects_stop && signals::ignored() & only(libc::SIGTSTP) == 0 {
+            self.was_continued.store(true, Ordering::SeqCst);
+            each(&kernel_info(libc::SIGCONT))?;
+        }
+        Ok(())
+    }
+
+    /// Stops the deputy with the `SIGTSTP` that it has forwarded. Returns `false` if no copy of that is pending.
+    pub fn deliver_stop(&self) -> bool {
+        matches!(self.pending_stop.get(), Some(Ok(stop)) if stop.deliver())
+    }
+
+    fn dequeue<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
         let caught = signals::take_caught();
-        for signal in 1..=64 {
-            if caught & only(signal) != 0 {
-                let mut info = [0u8; INFO_BYTES];
-                info[..4].copy_from_slice(&signal.to_le_bytes());
-                info[8..12].copy_from_slice(&SI_KERNEL.to_le_bytes());
-                each(&info)?;
-            }
+        for signal in (1..=64).filter(|&signal| caught & only(signal) != 0) {
+            each(&kernel_info(signal))?;
         }
 
         let mut bytes = [0u8; BATCH * INFO_BYTES];
@@ -205,6 +224,14 @@ impl Signals {
         }
         signals::set_descriptor(self.descriptor.as_fd(), signals::ALL & !caught);
     }
+}
+
+/// Returns the siginfo of a signal whose sender is unknown.
+fn kernel_info(signal: i32) -> [u8; INFO_BYTES] {
+    let mut info = [0; INFO_BYTES];
+    info[..4].copy_from_slice(&signal.to_le_bytes());
+    info[8..12].copy_from_slice(&SI_KERNEL.to_le_bytes());
+    info
 }
 
 /// The guest's signal dispositions, as far as home's kernel needs them. For example, ignoring `SIGCHLD`

@@ -164,8 +164,13 @@ fn raise_core_limit() {
 
 /// Sends the calling thread a signal.
 pub fn send_self(signal: i32) {
+    send_to_thread(thread_id(), signal);
+}
+
+/// Sends a signal to a thread of this process.
+pub fn send_to_thread(tid: Pid, signal: i32) {
     // SAFETY: the call takes only integer arguments.
-    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), libc::gettid(), signal) };
+    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), tid.as_raw(), signal) };
 }
 
 /// Stops this process with `signal`, and returns when the process is continued. Afterwards the signal is

@@ -46,6 +46,14 @@ pub fn unblock(set: Set) -> Set {
     mask_call(libc::SIG_UNBLOCK, Some(set))
 }
 
+/// Returns whether a blocked signal is pending for the calling thread or its process.
+pub fn is_pending(signal: i32) -> bool {
+    let mut set: Set = 0;
+    // SAFETY: `set` has the kernel's size.
+    unsafe { libc::syscall(libc::SYS_rt_sigpending, &raw mut set, size_of::<Set>()) };
+    set & only(signal) != 0
+}
+
 /// The action taken when a signal is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disposition {

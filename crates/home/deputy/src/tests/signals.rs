@@ -118,6 +118,44 @@ fn sigcont_cancels_a_stop_that_is_on_its_way() {
     assert!(matches!(deputy.message(), (_, FromDeputy::Continued)));
 }
 
+#[test]
+fn sigcont_is_not_lost_while_the_stop_takes_effect() {
+    let mut deputy = FakeAgent::start(&[]);
+    assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
+    let stop = ToDeputy::Stop {
+        agent: Pid::current(),
+        signal: libc::SIGTSTP as u32,
+        is_relayed: true,
+    };
+
+    for round in 0..2000 {
+        process::kill(deputy.pid, libc::SIGTSTP).unwrap();
+        assert!(matches!(deputy.message(), (_, FromDeputy::Signal(_))));
+        deputy.send_message(&stop, None);
+        if round == 0 {
+            eventually("it stops", || {
+                libc::WSTOPSIG(stopped_status(deputy.pid)) == libc::SIGTSTP
+            });
+        }
+
+        // The delay sweeps over the deputy's handling of the order.
+        let begun = std::time::Instant::now();
+        while begun.elapsed().as_nanos() < round * 50 {}
+        process::kill(deputy.pid, libc::SIGCONT).unwrap();
+        let messages = [deputy.message().1, deputy.message().1];
+        assert!(
+            messages
+                .iter()
+                .any(|message| matches!(message, FromDeputy::Continued))
+        );
+        assert!(
+            messages
+                .iter()
+                .any(|message| matches!(message, FromDeputy::Signal(_)))
+        );
+    }
+}
+
 fn stopped_status(pid: Pid) -> i32 {
     rustix::process::waitpid(
         pid.to_rustix(),
