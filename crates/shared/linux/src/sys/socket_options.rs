@@ -8,9 +8,9 @@ use crate::Errno;
 pub const SO_PASSPIDFD: i32 = 76;
 const SO_PASSRIGHTS: i32 = 83;
 
-/// The readable and writable `SOL_SOCKET` options that affect UNIX sockets. Not every kernel supports all of
+/// The readable and writable `SOL_SOCKET` options that programs set on UNIX sockets. Not every kernel supports all of
 /// them.
-pub const OPTIONS: [i32; 11] = [
+pub const OPTIONS: [i32; 17] = [
     libc::SO_SNDBUF,
     libc::SO_RCVBUF,
     libc::SO_OOBINLINE,
@@ -22,6 +22,12 @@ pub const OPTIONS: [i32; 11] = [
     libc::SO_PEEK_OFF,
     SO_PASSPIDFD,
     SO_PASSRIGHTS,
+    libc::SO_TIMESTAMP,
+    libc::SO_KEEPALIVE,
+    libc::SO_REUSEADDR,
+    libc::SO_BROADCAST,
+    libc::SO_DONTROUTE,
+    libc::SO_LINGER,
 ];
 
 /// Maximum size of an option value: a `struct timeval`.
