@@ -11,7 +11,7 @@
 //! is set only at home.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::credentials::{self, UNLIMITED};
@@ -25,6 +25,9 @@ use crate::filters::Watch;
 use crate::tracees::{Operation, Tracees};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
+
+/// The write of a thread that gets no CPU for this long may fail with `EFBIG`.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Tracks the writes during which a guest's `RLIMIT_FSIZE` is lifted. These are the writes to descriptors
 /// held at home. The node's kernel sees such descriptors as regular files, so it would apply the limit even
@@ -137,7 +140,11 @@ fn lift(exempt: &mut Exempt, tid: Pid) -> bool {
 /// Waits until a thread's write has passed the kernel's `RLIMIT_FSIZE` check. The thread only needs a CPU: the check
 /// comes first, and the write then either blocks or reaches its syscall-exit stop.
 fn await_check((tid, before): (Pid, Option<u64>)) {
+    let deadline = Instant::now() + CHECK_TIME_MAX;
     while process::state(tid) == Some(b'R') && process::voluntary_switches(tid) <= before {
+        if Instant::now() >= deadline {
+            return tracing::warn!("thread {tid} gets no CPU; its write is subject to the file size limit");
+        }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
