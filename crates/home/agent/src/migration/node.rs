@@ -8,7 +8,7 @@ use afield_abi::state::process::EXITED_DIRECTORY;
 use afield_home_sys::proc::Status;
 use afield_image::Privileges;
 use afield_link::migration::{FRAME_BYTES_MAX, MovedGuest, Refusal};
-use afield_link::wire::{Inherited, plain_error, presentable};
+use afield_link::wire::{Inherited, plain_error};
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid};
 use afield_rpc::CallError;
@@ -153,17 +153,16 @@ impl Target for Node<'_> {
             .collect();
         let arrived = self.waiter(check).reply(session.node.begin_arrive(guest));
 
-        // The next attempt finds such a file under its new name, or gives it an alias.
-        if let Err(MoveError::RefusedByNode(why)) = &arrived {
-            for (path, inode) in files {
-                let shown = presentable(&String::from_utf8_lossy(&path));
-                if why.contains(&shown) && is_replaced(&session.files, &path, inode) {
-                    let why = format!("its file {shown} was renamed or removed during the move");
-                    return Err(Refusal::temporary(why).into());
-                }
-            }
+        // The next attempt finds a replaced file under its new name, or gives it an alias.
+        match arrived {
+            Err(MoveError::RefusedByNode(why)) => Err(Failure::Refused(Refusal {
+                may_be_temporary: files
+                    .iter()
+                    .any(|(path, inode)| is_replaced(&session.files, path, *inode)),
+                ..Refusal::new(why)
+            })),
+            arrived => Ok(arrived?),
         }
-        Ok(arrived?)
     }
 
     fn write(
