@@ -134,8 +134,8 @@ cases! {
 #[test]
 #[ignore = "long run"]
 fn ssh_both() {
-    check("ssh_both", &ssh("$AF", "$AF"), Mode::TCP);
-    check("ssh_both", &ssh("$AF", "$AF"), Mode::EMBEDDED);
+    check("ssh_both", &ssh("$AF", "$AF").comes_home(), Mode::TCP);
+    check("ssh_both", &ssh("$AF", "$AF").comes_home(), Mode::EMBEDDED);
 }
 
 fn python(script: &str) -> Case {

@@ -7,7 +7,7 @@
 //! sandbox's init holds it instead, because the server could deadlock closing it (see [`crate::installer`]).
 //!
 //! A placeholder works only for guests in the same sandbox, so home checks the socket's peer with
-//! `SO_PEERCRED`, unless the node [knows](super::sockets::datagrams) the receiver of a datagram.
+//! `SO_PEERCRED`, unless the node knows the receiver of a datagram (`sockets::datagrams`).
 //! Any other peer gets a file that is reopened or recreated at home (see
 //! [`promotion`](super::sockets::promotion)).
 

@@ -1,6 +1,6 @@
 //! Makes a Python interpreter that has just been executed load a `sitecustomize` module from a given directory.
 //!
-//! Only the interpreter gets the directory in its `PYTHONPATH`. The module restores the variable from [`SAVED`] before the
+//! Only the interpreter gets the directory in its `PYTHONPATH`. The module restores the variable from `SAVED` before the
 //! program runs, so an interpreter that would not load the module must be left alone.
 
 use std::io;

@@ -87,7 +87,7 @@ pub enum ToDeputy {
         lost: Duration,
     },
     /// Tells the command that is starting a job to start it as the child of an [afield
-    /// process](RunRequest::parent). Migrating the job home requires ptrace, and home's kernel lets a process
+    /// process](super::RunRequest::parent). Migrating the job home requires ptrace, and home's kernel lets a process
     /// trace only its descendants. No further messages follow.
     StartSupervised {
         /// The node that the agent selected for the job.

@@ -1,6 +1,6 @@
 //! Passes home's frames to the file client, and its invalidations to the kernel.
 //!
-//! An invalidation can block until a FUSE request is answered, so it runs on a [thread of its own](super::barrier).
+//! An invalidation can block until a FUSE request is answered, so it runs on a thread of its own (`barrier`).
 //! The thread that reads from home waits briefly for it. After that, the client queues frames or lets them overtake,
 //! and guests that receive a reply stay stopped.
 

@@ -6,7 +6,7 @@
 //! sandbox's init makes that call, because the FUSE server must hold no file open in the sandbox's root.
 //!
 //! Forwarded system calls and most FUSE requests wait for the flush. All that arrive during one flush share the
-//! next. FUSE requests wait on a separate thread for each [lane](super::lanes), because the readers must stay
+//! next. FUSE requests wait on a separate thread for each lane, because the readers must stay
 //! free to serve the writeback. Two kinds of FUSE request do not wait:
 //!
 //! - Requests that have no visible effect.

@@ -27,7 +27,7 @@
 //! * Touching a package prefetches its small files.
 //! * Walking a tree prefetches the listings of the next directories.
 //!
-//! One detector, [`scans`], decides for lookups, queries, opens and walks how much to send.
+//! One detector, `scans`, decides for lookups, queries, opens and walks how much to send.
 //!
 //! Home sends prefetched replies before it answers the triggering request, so the node has them when the
 //! guest continues.

@@ -30,7 +30,7 @@
 //! - Any other memfd becomes a file at home, which guests map in its place. [`afield_mount::fs::handles`]
 //!   explains how that memory stays coherent.
 //!
-//! The same steps, except the third, [substitute] a socket of the node for one at home.
+//! The same steps, except the third, substitute a socket of the node for one at home.
 //!
 //! # Differences from Linux
 //!

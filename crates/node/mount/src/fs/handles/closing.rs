@@ -115,7 +115,7 @@ impl Closing {
         error_reply(self.unique, closed.err().unwrap_or(Errno::SUCCESS))
     }
 
-    /// Leaves the search and the reply to the [`DescriptorScanner`].
+    /// Leaves the search and the reply to the `DescriptorScanner`.
     pub fn postpone(self, shared: &Arc<Shared>) {
         let asker = Arc::clone(shared);
         let task = move || asker.files.reply(&self.run(&asker));

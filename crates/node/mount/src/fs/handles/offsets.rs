@@ -5,7 +5,7 @@
 //!
 //! * `sendfile` and `copy_file_range` read before they write, so they may read more than they transfer. The target's
 //!   replies, or else the position, tell how far home's offset must go back ([`Transfers`]).
-//! * The `lseek` of a guest with its own seccomp filter may escape interception ([`follow_seek`]).
+//! * The `lseek` of a guest with its own seccomp filter may escape interception (`follow_seek`).
 
 use std::collections::HashMap;
 use std::sync::Mutex;

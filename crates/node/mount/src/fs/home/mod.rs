@@ -88,7 +88,7 @@ impl Home {
         }
     }
 
-    /// Locks the client for a change that sends nothing. Inputs go through [`step`].
+    /// Locks the client for a change that sends nothing. Inputs go through `step`.
     pub fn client(&self) -> impl DerefMut<Target = Client> {
         driving::Exclusive::lock(&self.client)
     }
