@@ -3,8 +3,8 @@
 //! A guest has its deputy's pid, and pid 1 is taken on every node. The command therefore continues in a child, while
 //! pid 1 passes signals on and reaps orphans.
 //!
-//! The job's death by signal N gives status 128 + N. A signal from outside to the whole process group can
-//! arrive twice.
+//! The job's death by signal N gives status 128 + N. The two are in different process groups, because pid 1 could
+//! not tell a signal for itself from one that the job has received too.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,13 +14,16 @@ use afield_home_sys::process;
 use afield_home_sys::signals::{self, Disposition, INFO_BYTES};
 use afield_linux::proc::ProcessTree;
 use afield_linux::{Pid, proc};
-use rustix::process::WaitOptions;
+use rustix::process::{WaitOptions, setpgid};
 
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
 /// Time that an agent gets to end its sessions.
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The field of `/proc/PID/stat` that has the terminal's foreground process group.
+const FOREGROUND_FIELD: usize = 8;
 
 /// Returns `None` in the process that should execute the command. Pid 1 returns that process's exit status.
 pub fn interpose() -> Result<Option<u8>, Failure> {
@@ -34,10 +37,17 @@ pub fn interpose() -> Result<Option<u8>, Failure> {
 fn fork_and_serve() -> io::Result<Option<u8>> {
     let (blocked, ignored) = (signals::set_blocked(signals::ALL), signals::ignored());
     signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0)?;
+    let is_group_leader = process::group(Pid::NONE) == Pid::INIT.to_rustix();
     if let Some(child) = sys::process::fork()? {
+        if !is_group_leader {
+            setpgid(None, None)?;
+        }
         return serve(child).map(Some);
     }
 
+    if is_group_leader {
+        lead_new_group()?;
+    }
     if ignored & signals::only(libc::SIGCHLD) != 0 {
         signals::set_disposition(libc::SIGCHLD, Disposition::Ignore, 0)?;
     }
@@ -45,9 +55,20 @@ fn fork_and_serve() -> io::Result<Option<u8>> {
     Ok(None)
 }
 
+/// Leaves the process group of pid 1, and takes over its terminal, if any.
+fn lead_new_group() -> io::Result<()> {
+    setpgid(None, None)?;
+
+    // `tcgetpgrp` cannot name a group outside the namespace.
+    if afield_home_sys::proc::stat_field(Pid::current(), FOREGROUND_FIELD).as_deref() == Some("1") {
+        rustix::termios::tcsetpgrp(std::fs::File::open("/dev/tty")?, rustix::process::getpid())?;
+    }
+    Ok(())
+}
+
 fn serve(child: Pid) -> io::Result<u8> {
-    // The other end of a pipe must notice when the job closes it.
-    process::close_all_but(&[libc::STDERR_FILENO]);
+    // The other end of a pipe must notice when the job closes it. But containers log through `/proc/1/fd`.
+    process::close_all_but(&[libc::STDOUT_FILENO, libc::STDERR_FILENO]);
     let pending = signals::descriptor(signals::ALL)?;
 
     loop {
@@ -82,15 +103,8 @@ fn stop_agents() {
     }
 }
 
-/// Returns the number of a signal, unless the job has received it too, as a member of the process group.
+/// Returns the number of a signal, unless it reports a child of pid 1.
 fn to_forward(info: &[u8; INFO_BYTES]) -> Option<i32> {
-    let [signal, code, sender] = [0, 2, 4].map(|index| i32::from_ne_bytes(info.as_chunks().0[index]));
-    let is_for_job = match (code, Pid::from_raw(sender)) {
-        // A terminal signals its foreground group, but reports a hangup only to the session leader.
-        (1.., _) => matches!(signal, libc::SIGHUP | libc::SIGCONT),
-        // The sender is outside the namespace.
-        (_, Pid::NONE) => true,
-        (_, sender) => process::group(sender) != process::group(Pid::NONE),
-    };
-    is_for_job.then_some(signal)
+    let [signal, code] = [0, 2].map(|index| i32::from_ne_bytes(info.as_chunks().0[index]));
+    (signal != libc::SIGCHLD || code <= 0).then_some(signal)
 }

@@ -10,3 +10,9 @@ until [ -e ready ]; do sleep 0.02; done
 kill "$(pgrep -P $!)"
 wait $!
 echo "status $?"
+
+# An entry script logs through the first process, and ends the container with it.
+for leader in '' setsid; do
+    unshare --pid --mount-proc --kill-child $leader $AF bash -c 'echo log > /proc/1/fd/1
+        trap "echo stopping; exit 3" TERM; kill 1; while :; do sleep 0.02; done' | cat
+done
