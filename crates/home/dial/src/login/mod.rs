@@ -78,8 +78,10 @@ const REPORT_BYTES_MAX: u64 = 1 << 20;
 /// Number of bytes of the afield executable to upload to a node between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The variables that make `srun` label or redirect the streams that carry the link.
-const SRUN_STREAM_VARIABLES: [&str; 7] = [
+/// The variables that make `srun` label or redirect the streams that carry the link, or start the shell without a `PATH`.
+const SRUN_VARIABLES: [&str; 9] = [
+    "SLURM_EXPORT_ENV",
+    "SRUN_EXPORT_ENV",
     "SLURM_LABELIO",
     "SLURM_STDINMODE",
     "SLURM_STDOUTMODE",
@@ -266,7 +268,7 @@ impl Login {
         command.env("AFIELD_INSTANCE", shell.instance.to_string());
         // Without this variable or `--unbuffered`, srun holds back partial lines and the link stalls.
         command.env("SLURM_UNBUFFEREDIO", "1");
-        for name in SRUN_STREAM_VARIABLES {
+        for name in SRUN_VARIABLES {
             command.env_remove(name);
         }
 
