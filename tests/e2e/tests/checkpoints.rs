@@ -65,6 +65,7 @@ scenarios! {
     go_is_restored: "restored go home node home";
     native_descriptors_are_restored: "restored state home home node";
     guest_descriptors_are_restored: "restored state node node2 home";
+    a_guests_nice_value_is_restored: "priority";
     a_directory_walk_is_restored: "directory_walk";
     a_followed_file_is_recognized: "followed_file";
     a_pipeline_is_restored: "restored pipeline node home node";

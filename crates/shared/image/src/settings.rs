@@ -194,6 +194,29 @@ pub(crate) fn restore(
     Ok(())
 }
 
+/// A guest's nice value is its deputy's, but a checkpoint outlasts the deputy.
+impl Image {
+    pub fn save_nice(&mut self, deputy: Pid) -> io::Result<()> {
+        let nice = rustix::process::getpriority_process(deputy.to_rustix())?;
+        if let Some(leader) = self.threads.first_mut() {
+            leader.settings.insert(Setting::Nice, nice.into());
+        }
+        Ok(())
+    }
+
+    /// Leaves the value as it is if the user may not lower it.
+    pub fn restore_nice(&self, deputy: Pid) {
+        if let Some(&nice) = self
+            .threads
+            .first()
+            .and_then(|leader| leader.settings.get(&Setting::Nice))
+        {
+            let result = rustix::process::setpriority_process(deputy.to_rustix(), nice as i32);
+            log_failure(deputy, "nice value", result.map_err(Into::into));
+        }
+    }
+}
+
 /// The nice value, scheduling policy and `oom_score_adj` that a node imposes on its guests. They are undone
 /// when a guest leaves the node.
 #[derive(Debug)]

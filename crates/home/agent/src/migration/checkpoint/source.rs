@@ -181,6 +181,7 @@ impl Source for Stored<'_> {
             runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
         };
         self.described.insert(pid, (Arc::clone(&deputy), handoff));
+        image.restore_nice(deputy.pid);
         Ok((deputy, Snapshot { guest, image }))
     }
 

@@ -44,6 +44,7 @@ impl Guests<'_> {
     ) -> Result<(Snapshot, Resolver<'_>), Refusal> {
         let (deputy, mut snapshot) = self.describe(pid, order)?;
         super::refuse_semaphores(&snapshot.image)?;
+        snapshot.image.save_nice(pid)?;
         let (guest, session) = (&mut snapshot.guest, self.source);
         for (resource, limit) in (0..).zip(&mut guest.spawn.limits) {
             if HOME_LIMITS.contains(&resource) {
