@@ -219,7 +219,7 @@ fn no_message_is_lost_with_its_readers_node() {
         $AFIELD run --stay --on node2 -- $use receive 100 0 stay > read 2> /dev/null & reader=$!
         until grep -q 'all 100' read; do sleep 0.05; done
         wait $sender
-        kill -KILL $(ps -o pid= --ppid $NODE); wait $reader; echo "reader: $?"
+        $AS_NODE kill -KILL $(ps -o pid= --ppid $NODE); wait $reader; echo "reader: $?"
         $NODE1 $use rest 200 100"#,
     );
     assert_eq!(printed, "reader: 125\nrest 200\n");

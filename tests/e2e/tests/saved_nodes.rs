@@ -241,7 +241,7 @@ freez|freeze
 END
 # Ctrl-A goes to the start of the line.
 { sed 's/\(.*\)|.*/afield \1\t\x01echo >>completed /' cases; echo exit; } >keys
-script -qec "$interactive" /dev/null <keys >screen
+TMPDIR=$PWD script -qec "$interactive" /dev/null <keys >screen
 sed 's/.*|/afield /' cases | diff - completed
 finish_job
 "#;

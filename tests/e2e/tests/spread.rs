@@ -354,7 +354,8 @@ fn a_long_program_comes_home_from_a_slow_node() {
     let (Some(home), Some(node)) = (Limit::cpu("home", 90), Limit::cpu("node", 25)) else {
         afield_runner::skip("control groups cannot be created");
     };
-    let mut arena = Arena::new(Mode::TCP);
+    // The job enters its control group itself, which needs root.
+    let mut arena = Arena::new(Mode::TCP_ROOT);
     arena.start_node();
     let pid = arena.node_pid().expect("a node");
     fs::write(node.processes(), pid.to_string()).expect("a control group");
