@@ -65,10 +65,22 @@ static void waiting_receiver(void) {
     wait_for("receiver", child);
 }
 
-// Copies standard input as a current `cat` does.
+// Copies standard input, directly or through a large pipe, without a fallback.
+static void splice_all(int is_direct) {
+    int ends[2] = {-1, 1};
+    if (!is_direct) {
+        MUST(pipe(ends));
+        MUST(fcntl(ends[0], F_SETPIPE_SZ, 1 << 20));
+    }
+    for (long left; (left = MUST(splice(0, NULL, ends[1], NULL, 1 << 20, 0)));)
+        while (!is_direct && left)
+            left -= MUST(splice(ends[0], NULL, 1, NULL, left, 0));
+}
+
+// Copies standard input as the `cat` of BusyBox and of current coreutils do.
 static void copy(void) {
     char byte;
-    while (splice(0, NULL, 1, NULL, 4096, 0) > 0) {
+    while (sendfile(1, 0, NULL, 4096) > 0 || splice(0, NULL, 1, NULL, 4096, 0) > 0) {
     }
     while (read(0, &byte, 1) > 0)
         MUST(write(1, &byte, 1));
@@ -116,6 +128,8 @@ int main(int count, char **words) {
         copy_to_limit();
     else if (!strcmp(words[1], "map"))
         map_reopened();
+    else if (!strcmp(words[1], "direct") || !strcmp(words[1], "buffered"))
+        splice_all(words[1][0] == 'd');
     else
         copy();
 }

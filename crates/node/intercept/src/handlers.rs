@@ -197,7 +197,7 @@ fn by_handler(
         Handler::MessageQueue => queues::notify_of_message(calls, descriptors, call)?,
         Handler::Offset => control::seek(calls, descriptors, call)?,
         Handler::QueueAccess => queue_access::access_queue(supervisor.queues.as_ref(), call)?,
-        Handler::Pipe => home_objects::use_pipe_buffers(calls, descriptors, call)?,
+        Handler::Pipe => transfers::use_pipe_buffers(calls, descriptors, call),
         Handler::Program => home_objects::execute_descriptor(calls, descriptors, call)?,
         Handler::Readiness => home_objects::watch_readiness(descriptors, &sockets.network, call),
         Handler::Segment

@@ -15,9 +15,8 @@ use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
 
 use super::control::{self, SIOCGIFCONF};
-use super::forward::homecoming_header;
 use crate::forward::Forwarder;
-use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::forwarded::{Reply, ReplyAction};
 use crate::inquiries::Inquiry;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later};
 use crate::sockets::network::Network;
@@ -79,41 +78,6 @@ pub(crate) fn watch_readiness(
         descriptors.mount.files.handles.want_edges(handle);
     }
     EXECUTE
-}
-
-/// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute. If the pipe is at
-/// home, asks to migrate the guest there.
-pub(crate) fn use_pipe_buffers(
-    calls: &Calls,
-    descriptors: &Descriptors,
-    call: &InterceptedCall,
-) -> Result<Verdict, Errno> {
-    // With nothing to transfer they succeed on any file.
-    if call.arguments[2] == 0 {
-        return Ok(EXECUTE);
-    }
-    let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
-    let Some(handle) = numbers
-        .iter()
-        .find_map(|&number| descriptors.home_handle(call.tid, number as u32))
-    else {
-        return Ok(EXECUTE);
-    };
-    let header = homecoming_header(call);
-    let decide = move |calls: &Arc<Calls>, mut call: Call, reply: Reply| {
-        // Unless it is a pipe, the node's kernel gives the right error.
-        call.then = ReplyAction::Execute;
-        if reply.result < 0 {
-            return calls.complete(call, &Reply { result: 0, ..reply });
-        }
-        // This fails only when the session ends.
-        let _ = calls.request_homecoming(call, &header);
-    };
-    let (query, then) = (
-        (0, libc::F_GETPIPE_SZ as u64, 0),
-        (ReplyAction::Continue(Box::new(decide)), vec![]),
-    );
-    calls.operate(call, HandleOp::Control, handle, query, then)
 }
 
 /// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, nor

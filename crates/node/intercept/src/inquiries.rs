@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{CallHeader, HandleOp};
 use afield_linux::Errno;
 use afield_mount::fs::handles::send_operation;
 
@@ -50,6 +50,13 @@ impl Inquiry {
         }
     }
 
+    pub fn is_pipe(self, handle: u64, then: impl FnOnce(Self, bool) + Send + 'static) {
+        let query = (0, libc::F_GETPIPE_SZ as u64);
+        self.ask((HandleOp::Control, handle), query, |inquiry, reply| {
+            then(inquiry, reply.result >= 0)
+        });
+    }
+
     /// Updates what the node knows about a regular file, and passes its size on.
     pub fn stat(self, handle: u64, then: impl FnOnce(Self, i64) + Send + 'static) {
         self.ask(
@@ -74,6 +81,13 @@ impl Inquiry {
         if let Err(error) = self.calls.installer.set_direct(self.call.pid, number, true) {
             tracing::debug!("the size of descriptor {number} of {}: {error}", self.call.pid);
         }
+    }
+
+    /// Asks home to take the process back for the call. Otherwise home chooses the error.
+    pub fn request_homecoming(mut self, header: &CallHeader) {
+        self.call.then = ReplyAction::Execute;
+        // This fails only when the session ends.
+        let _ = self.calls.request_homecoming(self.call, header);
     }
 
     pub fn answer(self, result: i64) {

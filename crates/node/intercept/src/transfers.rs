@@ -2,6 +2,8 @@
 //!
 //! It would read the source through its page cache, at its own position and up to the size that it last saw. With
 //! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_mount::fs::handles::offsets`]).
+//!
+//! That kernel does not take a proxy file for a pipe, so home decides about `tee`, `vmsplice` and a `splice` that depends on one.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::memory;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{CallHeader, HandleOp};
 use afield_linux::{Errno, Pid, proc};
 use afield_mount::fs::handles::offsets::Transfer;
 use afield_mount::session::Shared;
@@ -17,7 +19,7 @@ use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use crate::forwarded::Reply;
+use crate::forward::homecoming_header;
 use crate::inquiries::Inquiry;
 use crate::installer::Installer;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
@@ -30,9 +32,32 @@ pub(crate) fn splice(
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
     let [first, second, third, _, _, flags] = call.arguments.map(|argument| argument as u32);
+    if call.number == nr::SPLICE
+        && call.arguments[4] != 0
+        && !is_pipe(call.tid, first)
+        && !is_pipe(call.tid, third)
+    {
+        let handles = [first, third]
+            .into_iter()
+            .filter_map(|number| Some(descriptors.open_file(call.tid, number)?.0));
+        let streams =
+            Vec::from_iter(handles.filter(|&handle| !calls.mount.files.handles.is_seekable(handle)));
+        if !streams.is_empty() {
+            refer_pipes(
+                Inquiry::new(calls, call),
+                homecoming_header(call),
+                streams,
+                Err(Errno::EINVAL),
+            );
+            return Ok(Verdict::Later);
+        }
+    }
+
     let number = if call.number == nr::SPLICE { first } else { second };
     let waits =
         |number| look_up(call.tid, number).is_some_and(|file| file.flags & libc::O_NONBLOCK as u64 == 0);
+    // Between two pipes, the kernel applies the target's `O_NONBLOCK` to the source too, and lets others read the target
+    // while it waits. With a proxy file it does neither.
     let may_wait = call.number == nr::SPLICE && flags & libc::SPLICE_F_NONBLOCK == 0 && waits(number);
 
     let Some((handle, source)) = descriptors.open_file(call.tid, number) else {
@@ -42,7 +67,7 @@ pub(crate) fn splice(
         let target = (may_wait && !waits(third)).then(|| descriptors.open_file(call.tid, third));
         return target
             .flatten()
-            .map_or(Ok(EXECUTE), |(handle, _)| refuse_pipe(calls, call, handle));
+            .map_or(Ok(EXECUTE), |(handle, _)| Ok(refer_pipe(calls, call, handle)));
     };
 
     let is_seekable = calls.mount.files.handles.is_seekable(handle);
@@ -57,10 +82,35 @@ pub(crate) fn splice(
         bypass_page_cache(&calls.installer, call.pid, number, false)?;
     }
 
+    // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
+    if !is_seekable && call.number == nr::SENDFILE && call.arguments[3] != 0 {
+        Inquiry::new(calls, call).is_pipe(handle, |inquiry, is_pipe| {
+            inquiry.execute_unless(if is_pipe { Err(Errno::EINVAL) } else { Ok(()) });
+        });
+        return Ok(Verdict::Later);
+    }
+
     match !is_seekable && may_wait && !(waits(third) && holds_reader(call.tid, third)) {
-        true => refuse_pipe(calls, call, handle),
+        true => Ok(refer_pipe(calls, call, handle)),
         false => Ok(EXECUTE),
     }
+}
+
+/// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
+pub(crate) fn use_pipe_buffers(
+    calls: &Arc<Calls>,
+    descriptors: &Descriptors,
+    call: &InterceptedCall,
+) -> Verdict {
+    let numbers = &call.arguments[..if call.number == nr::TEE { 2 } else { 1 }];
+    let handle = numbers
+        .iter()
+        .find_map(|&number| descriptors.home_handle(call.tid, number as u32));
+
+    // With nothing to transfer they succeed on any file.
+    handle
+        .filter(|_| call.arguments[2] != 0)
+        .map_or(EXECUTE, |handle| refer_pipe(calls, call, handle))
 }
 
 /// Handles `copy_file_range`, which is valid only for regular files.
@@ -266,20 +316,30 @@ fn holds_reader(tid: Pid, number: u32) -> bool {
         || proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(is_reader))
 }
 
-/// Fails a `splice` that may wait for data, if `handle` is a pipe. Between two pipes, the kernel applies the target's
-/// `O_NONBLOCK` to the source too, and lets others read the target while it waits. With a proxy file it does neither.
-fn refuse_pipe(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64) -> Result<Verdict, Errno> {
-    let decide = |inquiry: Inquiry, reply: Reply| {
-        inquiry.execute_unless(if reply.result < 0 {
-            Ok(())
-        } else {
-            Err(Errno::EINVAL)
-        });
-    };
-    Inquiry::new(calls, call).ask(
-        (HandleOp::Control, handle),
-        (0, libc::F_GETPIPE_SZ as u64),
-        decide,
+/// Returns whether a descriptor refers to a pipe of the node's kernel.
+fn is_pipe(tid: Pid, number: u32) -> bool {
+    proc::link(&format!("{tid}/fd/{number}")).is_ok_and(|name| name.starts_with(b"pipe:"))
+}
+
+/// Lets the node's kernel execute a call, unless `handle` is a pipe.
+fn refer_pipe(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64) -> Verdict {
+    refer_pipes(
+        Inquiry::new(calls, call),
+        homecoming_header(call),
+        vec![handle],
+        Ok(()),
     );
-    Ok(Verdict::Later)
+    Verdict::Later
+}
+
+/// Lets home fail the call or take the process back, if one of `handles` is a pipe. The outcome is `otherwise` if none is.
+fn refer_pipes(inquiry: Inquiry, header: CallHeader, mut handles: Vec<u64>, otherwise: Result<(), Errno>) {
+    let Some(handle) = handles.pop() else {
+        return inquiry.execute_unless(otherwise);
+    };
+
+    inquiry.is_pipe(handle, move |inquiry, is_pipe| match is_pipe {
+        true => inquiry.request_homecoming(&header),
+        false => refer_pipes(inquiry, header, handles, otherwise),
+    });
 }

@@ -4,6 +4,7 @@
 //! as pending before its [`Event`] is emitted, so that a cancellation in the next frame finds it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_abi::filter::IPC_CALLS;
 use afield_abi::rendezvous::Mapped;
@@ -97,7 +98,7 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
         _ if (header.number.get(), arguments[0] as i32) == (nr::PRCTL, libc::PR_SET_DUMPABLE) => {
             Some(Errno::SUCCESS)
         }
-        _ if header.number.get() == nr::TEE => Some(Errno::EINVAL),
+        _ if matches!(header.number.get(), nr::SPLICE | nr::TEE) => Some(Errno::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(Errno::EBADF),
         _ if matches!(header.number.get(), nr::EXECVE | nr::EXECVEAT) => Some(Errno::EACCES),
         _ if LOCKING.contains(&header.number.get()) => Some(Errno::EPERM),
@@ -110,7 +111,7 @@ fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     let flags = header.arguments[0].get();
     match header.number.get() {
-        nr::PTRACE | nr::PRCTL | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
+        nr::PTRACE | nr::PRCTL | nr::SPLICE | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
         nr::UNSHARE | nr::CLONE | nr::CLONE3 if flags & libc::CLONE_NEWUSER as u64 != 0 => true,
         nr::CLONE3 if flags & CLONE_INTO_CGROUP != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
@@ -128,6 +129,11 @@ pub(crate) fn call_home(
     errno: Errno,
 ) -> Result<(), SessionError> {
     let number = header.number.get();
+    // Programs fall back to `read` and `write` if their first `splice` fails, but not once one has succeeded.
+    if number == nr::SPLICE && !deputy.job_record.has_moved.load(Ordering::SeqCst) {
+        return session.replies.fail_call(id, errno);
+    }
+
     // At home, performance counters for another guest would only measure its deputy.
     let counts_guest = number == nr::PERF_EVENT_OPEN
         && session

@@ -80,8 +80,8 @@ const PROCESS_FILES: [&str; 18] = [
 const PIPE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum total size of the unread pipe data that migrates with a process. It is sent in the same frame as
-/// the process image.
-const CONTENTS_BYTES_MAX: usize = 256 << 10;
+/// the process image. A current `cat` fills one pipe of the largest size.
+const CONTENTS_BYTES_MAX: usize = PIPE_BYTES_MAX + (256 << 10);
 
 /// The descriptors of a process that is migrating to a node, split into those that stay at home and those
 /// that the node recreates.
