@@ -118,7 +118,7 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
         );
         arena.start(&script(&arena, &text))
     };
-    std::fs::write(arena.work().join("counter"), "0\n").expect("the directory is ours");
+    prints(&arena, "echo 0 > counter");
     rustix::process::kill_process(
         rustix::process::Pid::from_raw(killed.pid()).expect("it runs"),
         rustix::process::Signal::KILL,
