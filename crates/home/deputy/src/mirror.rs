@@ -10,7 +10,7 @@
 //!
 //! # Differences from Linux
 //!
-//! Descriptors 4096 and higher, and node-local pipes and `epoll` instances, are missing. Files have no access
+//! Descriptors 4096 and higher, node-local pipes and `epoll` instances, and private files are missing. Files have no access
 //! mode letter. Duplicate descriptors and `/dev/null` are not counted as uses. A socket watched with
 //! `EPOLLET` may appear under another number if it had unread input, and may report `EPOLLOUT` once more when
 //! it gets its number. A renumbered descriptor is listed twice while an earlier call still blocks on it. A

@@ -127,12 +127,18 @@ fn resolve_passed(open_files: &OpenFiles, object: &PassedDescriptor) -> Result<A
             }
             Ok(Arc::new(opened))
         }
-        PassedDescriptor::InFlight(promise) => {
-            let name = message::placeholder_name(*promise);
-            rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)
-                .map(Arc::new)
-                .map_err(Errno::from)
-        }
+        PassedDescriptor::InFlight(promise) => placeholder(*promise).map(Arc::new),
+    }
+}
+
+/// Creates the file that travels in place of a descriptor of the node. It is open for neither reading nor writing, so that an
+/// unforeseen receiver gets errors.
+fn placeholder(promise: u64) -> Result<OwnedFd, Errno> {
+    let memory = rustix::fs::memfd_create(message::placeholder_name(promise), MemfdFlags::CLOEXEC)?;
+    match crate::is_confined() {
+        // It may not open files.
+        true => Ok(memory),
+        false => afield_home_sys::object::open_again(memory.as_fd(), libc::O_ACCMODE as u32),
     }
 }
 
@@ -584,5 +590,19 @@ fn describe(handle: u64, file: &OwnedFd) -> Object {
         } else {
             0
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_is_recognized_and_unusable() {
+        let file = placeholder(7).unwrap();
+        let object = describe(1, &file);
+        assert_eq!((object.is_placeholder, object.handle), (true, 7));
+        assert_eq!(rustix::io::read(&file, &mut [0]), Err(rustix::io::Errno::BADF));
+        assert_eq!(rustix::io::write(&file, b"x"), Err(rustix::io::Errno::BADF));
     }
 }

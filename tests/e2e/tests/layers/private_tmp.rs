@@ -89,6 +89,16 @@ fn the_node_frees_deleted_files() {
 }
 
 #[test]
+fn the_deputy_shows_no_file_whose_data_is_on_the_node() {
+    let script = r#"
+        mkfifo go
+        afield run --on $NODE --private-tmp sh -c 'exec 3> /tmp/private 4> public; echo data >&3; : < go' &
+        until [[ $(ls -l /proc/$!/fd 2>&1) = */public* ]]; do sleep 0.05; done
+        find /proc/$!/fd -lname '*/private'; : > go; wait $!"#;
+    check(Place::Tcp, script, "");
+}
+
+#[test]
 fn the_next_job_removes_the_files_of_a_killed_agent() {
     let script = r#"
         mkfifo ready; name=left-$$

@@ -214,7 +214,7 @@ pub(crate) fn handle_message(
         FromDeputy::Applied => session.guests.unlocks.done(id),
         FromDeputy::Unlocked => session.guests.locks.finish_unlock(id)?,
         FromDeputy::RequestPathFd { node } => {
-            let way = session.files.tree.cached_path_descriptor(node);
+            let way = session.files.tree.mirrored_descriptor(node);
             session
                 .channels
                 .send_message(deputy, 0, &ToDeputy::PathFd(way.is_some()), way)?;

@@ -150,6 +150,12 @@ impl Tree {
         rustix::io::fcntl_dupfd_cloexec(&*descriptor, 0).ok()
     }
 
+    /// Returns the descriptor that a deputy shows in `/proc`. A file whose data may be on the node would read as zeros.
+    pub fn mirrored_descriptor(&self, inode: u64) -> Option<OwnedFd> {
+        self.inodes.get(inode).ok().filter(|inode| !inode.is_private())?;
+        self.cached_path_descriptor(inode)
+    }
+
     /// Returns the FUSE inode ID of `file`, if the node's kernel has looked it up.
     pub fn inode_id_of(&self, file: impl AsFd) -> Option<u64> {
         let status = match self.stored_in(&file) {
