@@ -114,18 +114,21 @@ fn move_one(
             let _ = write!(io::stderr(), "\r\x1b[K{text}");
         }
     };
+    let mut is_lost = false;
     let moved = client::move_to(runtime, pid, (place, name), force, |progress| {
+        is_lost |= matches!(progress, Progress::Lost);
         show(&match progress {
             Progress::Precopy(count) => format!("{pid}: pre-copying {} of memory", bytes(count)),
             Progress::Stopping => format!("{pid}: stopping its threads"),
             Progress::Making => format!("{pid}: restoring it on {name}"),
             Progress::Copying(count) => format!("{pid}: {} of memory", bytes(count)),
             Progress::Waiting(why) => format!("{pid}: waiting: {why}"),
+            Progress::Lost => String::new(),
         });
     });
     show("");
     let moved = moved.map_err(|error| {
-        Failure::internal(match has_ended(pid) {
+        Failure::internal(match is_lost || has_ended(pid) {
             true => format!("process {pid} has ended: {error}"),
             false => format!("process {pid} stays where it is: {error}"),
         })

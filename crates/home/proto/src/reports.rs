@@ -289,4 +289,6 @@ pub enum Progress {
     Copying(u64),
     /// The process cannot migrate yet, for the given reason, and keeps running.
     Waiting(String),
+    /// The move is about to fail, and a process is no longer at its source.
+    Lost,
 }

@@ -94,7 +94,7 @@ impl Movers {
             let text =
                 match client::move_to(&agents::of_pid(&runtime, pid), pid, (place, &name), false, |_| ()) {
                     Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
-                    Err(error) => format!("process {pid} stays where it is: {error}"),
+                    Err(error) => format!("cannot move process {pid}: {error}"),
                 };
             // The user may have quit already.
             let _ = samples.send(Err(text));

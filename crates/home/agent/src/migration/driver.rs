@@ -241,7 +241,14 @@ impl Driver<'_, '_> {
     /// Waits until the processes of a successful [`run`](Self::run) are running. They may already need their next move, so
     /// the caller should first end its claim.
     pub(super) fn await_starts(self) -> Result<(), Refusal> {
-        self.starts.into_iter().try_for_each(Start::wait)
+        let started = self.starts.into_iter().try_for_each(Start::wait);
+        started.inspect_err(|_| report_loss(self.watcher))
+    }
+}
+
+fn report_loss(watcher: &mut Watcher<'_>) {
+    if let Err(error) = watcher(Progress::Lost) {
+        debug!("the loss of a process is not reported: {error}");
     }
 }
 
@@ -374,6 +381,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
                 self.losses
                     .push(format!("process {pid} is lost: {}", self.refusal));
                 self.refusal = self.losses.join("; ").into();
+                report_loss(self.watch.watcher.get_mut());
                 if let Err(error) = process::kill(pid, libc::SIGKILL) {
                     debug!("killing process {pid}: {error}");
                 }
