@@ -31,18 +31,42 @@ const KEPT_VARIABLES: [&str; 11] = [
     "SLURM_TMPDIR",
 ];
 
+/// A step whose request the controller cannot meet would wait for ever.
+const PROBE_TIMEOUT: &str = "--immediate=5";
+
 /// Connects the standard streams to a shell in a new step. Returns only on failure.
 pub fn shell(step: &Step) -> Failure {
-    let gpus = match describe(&step.job) {
-        Ok(description) => gpu_option(&description, step),
-        Err(why) => {
-            afield_proto::print_notice(format!(
-                "scontrol: {why}; the step repeats its job's request for GPUs"
-            ));
-            None
-        }
-    };
+    let gpus = choose_gpus(step).unwrap_or_else(|why| {
+        afield_proto::print_notice(format!("{why}; the step repeats its job's request for GPUs"));
+        None
+    });
 
+    let error = srun(step, gpus.as_deref()).arg("sh").exec();
+    Failure::internal(format!(
+        "cannot run `srun`: {}; add it to PATH",
+        error_text(&error)
+    ))
+}
+
+/// Returns the option that gets the job's GPUs on the step's machine, if one is needed.
+fn choose_gpus(step: &Step) -> Result<Option<String>, Failure> {
+    let description = describe(&step.job).map_err(|why| Failure::internal(format!("scontrol: {why}")))?;
+    let mut options = gpu_options(&description, step).unwrap_or_default();
+    if options.len() < 2 {
+        return Ok(options.pop());
+    }
+
+    let starts = |option: &String| {
+        let mut probe = srun(step, Some(option));
+        let result = probe.args([PROBE_TIMEOUT, "true"]).stdin(Stdio::null()).output();
+        result.is_ok_and(|result| result.status.success())
+    };
+    let working = options.into_iter().find(starts).map(Some);
+    working.ok_or_else(|| Failure::internal("Slurm does not give a step all of the machine's GPUs"))
+}
+
+/// Returns the step's command, without the program to run.
+fn srun(step: &Step, gpus: Option<&str>) -> Command {
     let [program, options @ ..] = slurm::SRUN;
     let mut srun = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -59,12 +83,8 @@ pub fn shell(step: &Step) -> Failure {
         .args(step.group.map(|group| format!("--het-group={group}")))
         .arg(format!("--jobid={}", leader.as_ref().unwrap_or(&step.job)))
         .arg(format!("--nodelist={}", step.machine))
-        .arg(format!("--cpus-per-task={}", step.cpus))
-        .arg("sh");
-    Failure::internal(format!(
-        "cannot run `srun`: {}; add it to PATH",
-        error_text(&srun.exec())
-    ))
+        .arg(format!("--cpus-per-task={}", step.cpus));
+    srun
 }
 
 fn is_option(variable: &str) -> bool {
@@ -86,10 +106,10 @@ fn describe(job: &str) -> Result<String, Failure> {
     }
 }
 
-/// Returns the option that asks for the job's GPUs on the step's machine, unless the job's own request does that.
-fn gpu_option(description: &str, step: &Step) -> Option<String> {
-    let (mut is_own, mut has_gpus, mut share) = (true, false, None);
-    let mut requests = Vec::new();
+/// Returns the ways to ask for the job's GPUs on the step's machine, unless the job's own request does that.
+fn gpu_options(description: &str, step: &Step) -> Option<Vec<String>> {
+    let (mut is_own, mut share) = (true, None);
+    let (mut requests, mut shares) = (Vec::new(), Vec::new());
     for line in description.lines() {
         let mut fields = line.split_whitespace().filter_map(|field| field.split_once('='));
         match fields.next() {
@@ -101,7 +121,7 @@ fn gpu_option(description: &str, step: &Step) -> Option<String> {
             Some(("Nodes", machines)) if is_own => {
                 let resources = fields.find(|(name, _)| *name == "GRES");
                 let count = resources.map_or(0, |(_, resources)| gpu_count(resources));
-                has_gpus |= count > 0;
+                shares.extend((count > 0).then_some(count));
                 if slurm::host_names(machines)?.contains(&step.machine) {
                     share = Some(count);
                 }
@@ -112,10 +132,14 @@ fn gpu_option(description: &str, step: &Step) -> Option<String> {
 
     // Naming GPUs would drop the other generic resources of `--gres`, and clusters without `cons_tres` lack `--gpus`.
     let is_exact = requests == ["TresPerNode"];
-    share.filter(|_| has_gpus && !is_exact).map(|count| match count {
-        0 => "--gres=none".to_owned(),
-        count => format!("--gpus={count}"),
-    })
+    share
+        .filter(|_| !shares.is_empty() && !is_exact)
+        .map(|count| match count {
+            0 => vec!["--gres=none".to_owned()],
+            _ if shares.iter().all(|&other| other == count) => vec![format!("--gpus={count}")],
+            // Which of these works for unequal shares depends on Slurm's release.
+            _ => vec![format!("--gpus={count}"), format!("--gres=gpu:{count}")],
+        })
 }
 
 /// Counts the GPUs in a list such as `gpu:a100:2(IDX:0,3),gpu(CNT:1),nvme:1(IDX:0)`.

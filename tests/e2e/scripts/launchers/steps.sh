@@ -2,6 +2,7 @@ cat >bin/srun <<END
 #!/bin/sh
 echo "\$*" >$PWD/arguments
 env | grep -E '^(SLURM|SRUN)_' | cut -d = -f 1 | grep -v ^SLURM_JOB_ID | sort | xargs >$PWD/variables
+case "\$*" in *--gres=gpu:3*" true") exit; esac
 [ -e $PWD/granted ] && exec $there sh
 END
 cat >bin/scontrol <<'END'
@@ -30,6 +31,12 @@ requests a2 '--gpus=3 --het-group=0 --jobid=20 --nodelist=a2 --cpus-per-task=2'
 requests a3 '--gres=none --het-group=0 --jobid=20 --nodelist=a3 --cpus-per-task=1'
 requests b '--het-group=1 --jobid=20 --nodelist=b --cpus-per-task=4'
 test "$(<variables)" = 'SLURM_CONF SLURM_HET_SIZE'
+
+# With unequal shares, a trial step finds the option that works.
+sed -i 's/GRES=$/GRES=gpu:1(IDX:0)/' bin/scontrol
+afield agent stop
+requests a2 '--gres=gpu:3 --het-group=0 --jobid=20 --nodelist=a2 --cpus-per-task=2'
+requests a3 '--het-group=0 --jobid=20 --nodelist=a3 --cpus-per-task=1'
 
 # The job itself keeps them all.
 : >granted
