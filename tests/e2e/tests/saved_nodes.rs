@@ -435,10 +435,25 @@ fn a_slow_node_gets_the_whole_timeout() {
         r#"
 invite; afield node add big - <line
 session=$(cat /proc/$node/task/$node/children); kill -STOP $session
-await says 'no answer within 1 s' afield nodes --timeout 1
+# While the node's load is still cached, the command goes on to ask for its cache.
+await says 'no answer within 1 s' timeout 5 afield nodes --timeout 1
 afield nodes --timeout 100 --json >listed & asking=$!
 sleep 11; kill -CONT $session; wait $asking
 grep '"reachable": true' listed
+"#,
+    );
+}
+
+#[test]
+fn a_session_by_url_does_not_outlast_a_check_or_a_purge() {
+    check(
+        r#"
+afield node add box ssh://box --options priority=normal,cpus=1
+afield doctor ssh://box >report || :
+grep 'test job' report
+test "$(afield nodes --json | grep -c '"node":')" = 1
+afield nodes --timeout 100 ssh://box
+says '^purged node box$' afield node remove --purge box
 "#,
     );
 }

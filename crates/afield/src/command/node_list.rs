@@ -90,7 +90,8 @@ fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     // The test job reads the configuration, so the node is saved first and removed again if it fails.
     let Entry { first, is_invited } = save(choice, &settings)?.ok_or_else(|| {
         Failure::internal(format!(
-            "node `{name}` already exists: choose another name, or change it with `afield node set {name}`"
+            "node `{name}` already exists: choose another name, or change it with `afield node set {name}`; \
+             a new invitation needs `afield node remove {name}` first"
         ))
     })?;
 

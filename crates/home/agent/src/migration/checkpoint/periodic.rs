@@ -209,7 +209,10 @@ impl Scheduled {
                         .and_then(|(deputy, _)| deputy.job_record.recovery.journal())
                     {
                         // The job no longer needs the record from which it could start afresh.
-                        journal.rule_out(afield_rerun::Severity::Final, "it has a checkpoint");
+                        journal.rule_out(
+                            afield_rerun::Severity::Final,
+                            "it has a checkpoint, for `afield restore`",
+                        );
                     }
                     // Standard input stays the same pipe when the job resumes.
                     let is_new = may_warn;
