@@ -83,7 +83,7 @@ pub(crate) fn splice(
     }
 
     // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
-    if !is_seekable && call.number == nr::SENDFILE && call.arguments[3] != 0 {
+    if !is_seekable && call.number == nr::SENDFILE && matches!(call.arguments, [_, _, 0, (1..), ..]) {
         Inquiry::new(calls, call).is_pipe(handle, |inquiry, is_pipe| {
             inquiry.execute_unless(if is_pipe { Err(Errno::EINVAL) } else { Ok(()) });
         });
