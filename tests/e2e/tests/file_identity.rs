@@ -25,7 +25,7 @@ cases! {
         .stdin(REOPENED)
         .tools(&["python3"])
         .comes_home();
-    reopened_file_moves_on: Case::home("cat > source; TARGETS='embedded node home' python3 source $AF")
+    reopened_file_moves_on [remote]: Case::home("cat > source; TARGETS='embedded node home' python3 source $AF")
         .stdin(REOPENED)
         .tools(&["python3"])
         .comes_home();

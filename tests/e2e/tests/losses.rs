@@ -19,7 +19,7 @@ cases! {
         script!("losses/a_lost_write_is_no_success.sh"),
     ).no_guest();
     killed_from_home: Case::home("$BIN/killed $AF").with_program("killed");
-    killed_while_spread: Case::home("$BIN/killed ${AF:+$BIN/afield run --spread}").with_program("killed").no_guest();
+    killed_while_spread [remote]: Case::home("$BIN/killed ${AF:+$BIN/afield run --spread}").with_program("killed").no_guest();
     killed_by_a_guest: Case::program("killed");
     out_of_descriptors: with_python(
         include_str!("../programs/descriptor_limit.py"),

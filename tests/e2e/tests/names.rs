@@ -11,7 +11,7 @@ fn with_source(command: &str, text: &str) -> Case {
 
 cases! {
     bytes_in_proc: with_source("python3 source $AF", include_str!("../programs/byte_names.py")).tools(&["python3"]).comes_home();
-    bytes_in_commands: with_source("bash source", include_str!("../programs/byte_names.sh"));
+    bytes_in_commands [remote]: with_source("bash source", include_str!("../programs/byte_names.sh"));
     named_like_compilers: with_source("python3 source $AF", include_str!("../programs/compiler_names.py")).tools(&["python3"]);
     assembler_of_32_bits: with_source("bash source", include_str!("../programs/assembler_32.sh")).tools(&["gcc"]).comes_home();
     /// The event log ends with the agent of the private mount namespace.
