@@ -434,7 +434,8 @@ fn a_slow_node_gets_the_whole_timeout() {
     check(
         r#"
 invite; afield node add big - <line
-session=$(cat /proc/$node/task/$node/children); kill -STOP $session
+# The node would answer again if its daemon kept running.
+session="$node $(cat /proc/$node/task/$node/children)"; kill -STOP $session
 # While the node's load is still cached, the command goes on to ask for its cache.
 await says 'no answer within 1 s' timeout 5 afield nodes --timeout 1
 afield nodes --timeout 100 --json >listed & asking=$!
