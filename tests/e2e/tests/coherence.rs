@@ -83,7 +83,7 @@ cases! {
     /// the node caches the result, and `chattr` raises no change notification. Only root can run the `chattr`
     /// part.
     no_longer_written: Case::home(script!("coherence/no_longer_written.sh"));
-    own_rights: Case::guest(script!("coherence/own_rights.sh"))
+    own_rights [unprivileged]: Case::guest(script!("coherence/own_rights.sh"))
         .setup(GUEST)
         .mask(without_directory_sizes)
         .stderr("Permission denied");

@@ -40,7 +40,8 @@ const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.pat
 /// Runs `script` at home with the Python `programs` installed. The script calls `wander` to migrate process
 /// `$p`, usually an instance of `tool`, at random moments.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
-    let mode = Mode::TCP;
+    // The long run also moves it home, where only root can keep the ids of Go's threads.
+    let mode = rounds(Mode::TCP, if tool == "go" { Mode::TCP_ROOT } else { Mode::TCP });
     let seed = Random::seeded(name).number();
     let count = rounds(short, long);
     let mut setup = format!("cat > wander.py <<'END'\n{WANDER}\nEND\n");

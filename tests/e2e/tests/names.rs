@@ -13,7 +13,7 @@ cases! {
     bytes_in_proc: with_source("python3 source $AF", include_str!("../programs/byte_names.py")).tools(&["python3"]).comes_home();
     bytes_in_commands [remote]: with_source("bash source", include_str!("../programs/byte_names.sh"));
     named_like_compilers: with_source("python3 source $AF", include_str!("../programs/compiler_names.py")).tools(&["python3"]);
-    assembler_of_32_bits: with_source("bash source", include_str!("../programs/assembler_32.sh")).tools(&["gcc"]).comes_home();
+    assembler_of_32_bits [remote]: with_source("bash source", include_str!("../programs/assembler_32.sh")).tools(&["gcc"]).comes_home();
     /// The event log ends with the agent of the private mount namespace.
     links_on_overlayfs:
         with_source("[ $(id -u) = 0 ] || r=-Ur; unshare $r -m bash source", include_str!("../programs/overlay_links.sh"))
