@@ -3,7 +3,7 @@
 //! A guest has its deputy's pid, and pid 1 is taken on every node. The command therefore continues in a child, while
 //! pid 1 passes signals on and reaps orphans.
 //!
-//! The job's death by signal N gives status 128 + N. The two are in different process groups, because pid 1 could
+//! The job's death by signal N gives status 128 + N. The job has another process group than pid 1, which otherwise could
 //! not tell a signal for itself from one that the job has received too.
 
 use std::io;

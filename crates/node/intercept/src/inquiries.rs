@@ -50,7 +50,7 @@ impl Inquiry {
         }
     }
 
-    pub fn is_pipe(self, handle: u64, then: impl FnOnce(Self, bool) + Send + 'static) {
+    pub fn check_pipe(self, handle: u64, then: impl FnOnce(Self, bool) + Send + 'static) {
         let query = (0, libc::F_GETPIPE_SZ as u64);
         self.ask((HandleOp::Control, handle), query, |inquiry, reply| {
             then(inquiry, reply.result >= 0)

@@ -84,7 +84,7 @@ pub(crate) fn splice(
 
     // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
     if !is_seekable && call.number == nr::SENDFILE && matches!(call.arguments, [_, _, 0, (1..), ..]) {
-        Inquiry::new(calls, call).is_pipe(handle, |inquiry, is_pipe| {
+        Inquiry::new(calls, call).check_pipe(handle, |inquiry, is_pipe| {
             inquiry.execute_unless(if is_pipe { Err(Errno::EINVAL) } else { Ok(()) });
         });
         return Ok(Verdict::Later);
@@ -338,7 +338,7 @@ fn refer_pipes(inquiry: Inquiry, header: CallHeader, mut handles: Vec<u64>, othe
         return inquiry.execute_unless(otherwise);
     };
 
-    inquiry.is_pipe(handle, move |inquiry, is_pipe| match is_pipe {
+    inquiry.check_pipe(handle, move |inquiry, is_pipe| match is_pipe {
         true => inquiry.request_homecoming(&header),
         false => refer_pipes(inquiry, header, handles, otherwise),
     });
