@@ -1,7 +1,7 @@
 //! Runs the shipped file client against the shipped file service, in an order that a seed chooses.
 //!
-//! A run has two nodes with three guests each, and a real process at home. Each follows a random `script` on one small
-//! tree in a temporary directory. The guests call a model of the `kernel`'s caches and locks. The `world` delays
+//! A run has two nodes with three guests each, and a real process at home. Each follows a random script on one small
+//! tree in a temporary directory. The guests call a model of the kernel's caches and locks. The simulator delays
 //! every request, frame, task and invalidation at random. It also kills guests and cuts links, and each run switches a
 //! random set of shortcuts off. Some jobs hold the tree, or have build steps. The `oracle` then
 //! checks what the guests have seen. In two runs of ten, all processes follow one of the `protocols` instead.

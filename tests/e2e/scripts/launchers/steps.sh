@@ -18,8 +18,8 @@ END
 chmod +x bin/*
 requests() { refuses 'gave no shell' afield run --on $1 true; grep -e "--export=ALL $2 sh$" arguments; }
 
-# A saved launcher takes the user's defaults, except for its streams.
-SLURM_ACCOUNT=lab SLURM_LABELIO=1 SRUN_OUTPUT=log refuses 'not added' afield node add queue --slurm
+# A saved launcher takes the user's defaults, except for its streams and its shell's environment.
+SLURM_EXPORT_ENV=NONE SRUN_EXPORT_ENV=NONE SLURM_ACCOUNT=lab SLURM_LABELIO=1 SRUN_OUTPUT=log refuses 'not added' afield node add queue --slurm
 test "$(<variables)" = 'SLURM_ACCOUNT SLURM_UNBUFFEREDIO'
 afield agent stop
 

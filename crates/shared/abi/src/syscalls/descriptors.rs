@@ -87,7 +87,9 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SPLICE, Event(Notify))
         .handler(Handler::Splice)
         .interrupted(Restart)
-        .note("data from a home object bypasses the node's cache"),
+        .note(
+            "uncached for home's objects; with a pipe of home, may fail with EINVAL or move the process home",
+        ),
     call(nr::TEE, Event(Notify))
         .handler(Handler::Pipe)
         .note(PIPES)
