@@ -140,6 +140,10 @@ cases! {
     database: database("delete");
     /// Home and guests write to one SQLite database in WAL mode, whose index is a shared file mapping.
     database_with_shared_memory: database("wal");
+    a_reader_sees_whole_commits: Case::home("cat > reader.py; python3 reader.py && rm base*")
+        .stdin(script!("coherence/wal_reader.py"))
+        .tools(&["python3"])
+        .seconds(120);
     /// A guest makes progress while a process at home keeps opening the guest's mapped files. Each open may
     /// precede a write, so the node drops the file's cached pages. That could starve the guest, which needs
     /// pages of several files in memory at once.

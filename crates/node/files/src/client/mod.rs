@@ -7,6 +7,7 @@
 //! | [`delegation`] | what the node answers about held files, and their return |
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outage`] | what changes while home is away |
+//! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
 //! | [`outbox`] | the requests to home |
 //! | [`queries`], [`status`] | what the rest of the node asks |
 
@@ -28,6 +29,7 @@ mod record;
 mod replies;
 mod stages;
 mod status;
+mod wal_headers;
 mod writes;
 mod xattrs;
 
@@ -106,6 +108,7 @@ pub struct Client {
     has_rejection: bool,
     pub locks: Locks,
     pub snapshots: PageSnapshots,
+    wal_headers: wal_headers::WalHeaders,
     /// Home's read-only handles, whose `FLUSH` need not be sent.
     readers: HashSet<u64>,
     /// The inode and handle of each open file that had a writer at home when it was opened.
@@ -141,6 +144,7 @@ impl Client {
             has_rejection: false,
             locks: Locks::default(),
             snapshots: PageSnapshots::default(),
+            wal_headers: wal_headers::WalHeaders::default(),
             readers: HashSet::default(),
             written_elsewhere: BTreeSet::new(),
             mount_entries: HashMap::default(),

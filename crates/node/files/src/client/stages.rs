@@ -229,6 +229,7 @@ impl Client {
             Opcode::SetLock | Opcode::SetLockWait => self.note_lock(exchange),
             Opcode::Release => {
                 let ReleaseRequest { handle, .. } = request.record().ok()?;
+                self.send_headers(|_, of| of == inode);
                 self.unlock_unflushed(request.header, handle);
                 self.readers.remove(&handle);
                 self.written_elsewhere.remove(&(inode, handle));

@@ -68,14 +68,20 @@ impl Client {
             return None;
         }
 
-        let ranges = self.snapshots.modified_ranges(inode, record.offset, data);
+        let mut ranges = self.snapshots.modified_ranges(inode, record.offset, data);
         if ranges.iter().any(|range| range.len() == data.len())
             || !self.write_behind.knows(record.handle, inode)
         {
             return None;
         }
         self.keep_data(&exchange.request);
-        if !ranges.is_empty() {
+
+        let wal_header = super::wal_headers::take_header(record.offset, data, &mut ranges);
+        for (ranges, is_withheld) in [(ranges, false), (wal_header, true)] {
+            if ranges.is_empty() {
+                continue;
+            }
+
             let size = write_ranges::size(&ranges) as u32;
             let header = RequestHeader {
                 length: WRITE_HEAD_BYTES as u32 + size,
@@ -91,12 +97,10 @@ impl Client {
             let mut part = [header.as_bytes(), record.as_bytes()].concat();
             write_ranges::append(&mut part, data, &ranges);
 
-            let completion = self.write_behind.write(&mut Request::parse(&mut part)?, self.now);
-            debug_assert!(
-                matches!(completion, Ok(Some(WriteCompletion::Answer(_)))),
-                "writeback never waits"
-            );
-            self.outbox.push_back(part);
+            match is_withheld {
+                true => self.withhold_header(inode, part),
+                false => self.send_ranges(part),
+            }
         }
 
         let reply = WriteReply {
@@ -104,6 +108,17 @@ impl Client {
             padding: 0,
         };
         exchange.answer(reply.as_bytes())
+    }
+
+    /// Sends a request that [`Self::write_modified_ranges`] has made.
+    pub(super) fn send_ranges(&mut self, mut part: Vec<u8>) {
+        let completion =
+            Request::parse(&mut part).map(|mut request| self.write_behind.write(&mut request, self.now));
+        debug_assert!(
+            matches!(completion, Some(Ok(Some(WriteCompletion::Answer(_))))),
+            "writeback never waits"
+        );
+        self.outbox.push_back(part);
     }
 
     /// Makes the kernel copy a file by reading and writing, if home has sent its data with the `open`.

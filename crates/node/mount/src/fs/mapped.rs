@@ -26,6 +26,7 @@ use afield_fuse::rounds::Rounds;
 use afield_linux::Pid;
 use tracing::{debug, warn};
 
+use super::home::{Sending, step};
 use super::lanes::LANES;
 use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, complete, lock, serve_one};
 use crate::fs::delivery::Delivery;
@@ -190,6 +191,9 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
         Opcode::Write | Opcode::SetAttributes | Opcode::Allocate => !is_mappable(),
         // Unwritten pages would count as holes, which `cp` and `tar` skip.
         Opcode::Seek => is_mappable(),
+        Opcode::Read | Opcode::Sync | Opcode::Flush => {
+            shared.files.home.cached().withholds_header(header.inode)
+        }
         _ => false,
     }
 }
@@ -242,7 +246,18 @@ pub(super) fn released(shared: &Shared, inode: u64) {
 /// Sends all dirty mapped pages home before process `pid` does something that other processes can observe.
 /// Must not be called on the FUSE server thread.
 pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
-    shared.files.mapped.flushes.join(|| write_out(shared));
+    shared.files.mapped.flushes.join(|| {
+        write_out(shared);
+
+        // That pass may have missed pages that another thread has modified meanwhile.
+        let newest = shared.files.home.cached().newest_header();
+        if let Some(newest) = newest {
+            write_out(shared);
+            step(shared, Sending::Now, |client| {
+                client.send_headers(|number, _| number <= newest)
+            });
+        }
+    });
     shared.files.handles.mapped.await_others(pid);
 }
 
