@@ -446,6 +446,20 @@ grep '"reachable": true' listed
 }
 
 #[test]
+fn a_session_by_url_does_not_outlast_a_check_or_a_purge() {
+    check(
+        r#"
+afield node add box ssh://box --options priority=normal,cpus=1
+afield doctor ssh://box >report || :
+grep 'test job' report
+test "$(afield nodes --json | grep -c '"node":')" = 1
+afield nodes --timeout 100 ssh://box
+says '^purged node box$' afield node remove --purge box
+"#,
+    );
+}
+
+#[test]
 fn jobs_in_other_mount_namespaces_are_covered() {
     // Only root gets a mount namespace without a user namespace.
     check_in(

@@ -79,6 +79,11 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
             "fix what is missing above; otherwise see `afield log`, and `afield doctor` for this machine";
         report.add("test job", (!job.status.success()).then_some(why), remedy);
     }
+
+    // Its session would be listed as a further node.
+    if matches!(place, Place::Ssh(url, _) if url == name) {
+        super::node_list::disconnect(&settings, &nodes)?;
+    }
     Ok(report)
 }
 

@@ -15,7 +15,6 @@ use afield_devices::Volumes;
 use afield_dial::login::Task;
 use afield_link::control::CacheUsage;
 use afield_link::secure::{Fingerprint, Identity};
-use afield_proto::agents::{self, Management};
 use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
@@ -134,14 +133,12 @@ impl Reason {
 /// Removes what this home has stored on `nodes`.
 pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(), Failure> {
     let runtime = settings.runtime();
-    let in_use = agents::collect(&runtime, |agent| client::manage(agent, Management::List))?;
-    if let Some((_, name)) = nodes
-        .iter()
-        .find(|(place, name)| agents::is_among(&in_use, place, name))
-    {
-        return Err(Failure::internal(format!(
-            "jobs are running on node {name} (see `afield ps`): end or move them first"
-        )));
+    for node @ (_, name) in nodes {
+        if node_list::disconnect(settings, std::slice::from_ref(node))? {
+            return Err(Failure::internal(format!(
+                "jobs are running on node {name} (see `afield ps`): end or move them first"
+            )));
+        }
     }
 
     let home = Identity::load_or_make(&settings.key())?.fingerprint();

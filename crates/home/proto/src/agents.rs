@@ -27,9 +27,13 @@ pub enum Management {
     Disconnect(Vec<(Place, String)>),
 }
 
-/// Returns whether a session belongs to one of `nodes`. One from before `afield node set` has only the name in common.
+/// Returns whether a session belongs to one of `nodes`. One from before `afield node set` has only the name in common, and
+/// one that was opened by its URL only the route.
 pub fn is_among(nodes: &[(Place, String)], place: &Place, name: &str) -> bool {
-    nodes.iter().any(|node| node.0 == *place || node.1 == name)
+    let is_by_url = matches!(place, Place::Ssh(url, _) if url == name);
+    nodes
+        .iter()
+        .any(|node| node.0 == *place || node.1 == name || is_by_url && node.0.has_route_of(place))
 }
 
 /// Returns the runtime directory of each of the user's running afield daemons.

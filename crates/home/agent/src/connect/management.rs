@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::{lock, spawn};
 use afield_proto::agents::{Management, is_among};
@@ -12,6 +13,9 @@ use rustix::fs::{FlockOperation, flock};
 use super::{Connections, MainRequest};
 use crate::options::{ConfigError, Loader, Options};
 use crate::session::SessionError;
+
+/// How long a disconnection waits for the end of guests whose deputies have exited.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The most recent valid configuration of the agent.
 pub(crate) struct Configuration {
@@ -72,7 +76,9 @@ impl Connections {
             Management::Reload => self.reload()?,
             Management::RetryLogin(places) => places.iter().for_each(|place| self.rejections.forget(place)),
             Management::Disconnect(nodes) => {
-                self.disconnect_idle(|place, name| is_among(&nodes, place, name))
+                let is_selected = |place: &Place, name: &str| is_among(&nodes, place, name);
+                self.await_exits(is_selected);
+                self.disconnect_idle(is_selected);
             }
         }
 
@@ -86,6 +92,22 @@ impl Connections {
             .collect();
         in_use.sort_by(|one, other| one.1.cmp(&other.1));
         Ok(in_use)
+    }
+
+    /// Waits until the selected sessions have removed their exited deputies. A parent can learn of an exit before they do.
+    fn await_exits(&self, is_selected: impl Fn(&Place, &str) -> bool) {
+        let sessions = self.sessions.connected();
+        let deadline = Instant::now() + EXIT_TIME_MAX;
+        for (_, session) in sessions
+            .iter()
+            .filter(|(place, session)| is_selected(place, &session.name))
+        {
+            for deputy in session.deputies.all().iter().filter(|deputy| deputy.is_leaving()) {
+                while session.deputies.contains(deputy) && Instant::now() < deadline {
+                    std::thread::sleep(Duration::from_millis(5));
+                }
+            }
+        }
     }
 
     /// Closes idle connections to the nodes matched by `is_selected`. A connection is idle if it has no
