@@ -144,6 +144,12 @@ class Round:
         while self.changes("--discard", *paths) != 0:
             assert "depend on these" in self.output
             paths += [line.strip() for line in self.output.splitlines() if line.startswith("  /")]
+        # A write to a file with hard links outlasts the name under which it was listed, and so does its conflict.
+        others = [change["path"] for change in self.listing() if change["conflict"]]
+        assert all(path not in paths and os.stat(path).st_nlink > 1 for path in others), others
+        if others:
+            return self.discard(others)
+
         assert self.changes("--keep") == 0
         self.check_nothing_lost()
 

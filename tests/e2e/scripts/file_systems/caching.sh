@@ -22,10 +22,10 @@ same() {
 
 if [ -n "$AF" ]; then
     trips() { "${AF%% *}" explain "$pid" | sed -n 's/^The job has waited for home \([0-9]*\) time.*/\1/p'; }
-    stats='for i in {1..20} {1..20} {1..20}; do [ -s tree/build/$i ]; [ -e tree/no$i ]; done'
-    ask "$stats"
+    # Each byte of a command can take a round trip too.
+    ask 's() { for i in {1..20} {1..20} {1..20}; do [ -s tree/build/$i ]; [ -e tree/no$i ]; done; }; s'
     before=$(trips)
-    ask "$stats"
+    ask s
     count=$(($(trips) - before))
     [ "$before" -gt 0 ] && [ $count -lt 30 ] || { echo "120 warm lookups took $count round trips"; exit 1; }
 fi
