@@ -16,7 +16,7 @@ if rest:
     places = ['home', rest[rest.index('--on') + 1], 'node2', 'node3']
     here = places[1]
     for _ in range(int(count)):
-        here = chance.choice([place for place in places if place != here])
+        here = chance.choice([place for place in places if place not in (here, os.environ.get('AVOIDED'))])
         time.sleep(chance.random() * float(os.environ.get('PAUSE', '0.05')))
         moved = subprocess.run([afield, 'move', pid, here, *flags], capture_output=True, text=True)
         if moved.returncode:
@@ -40,8 +40,8 @@ const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.pat
 /// Runs `script` at home with the Python `programs` installed. The script calls `wander` to migrate process
 /// `$p`, usually an instance of `tool`, at random moments.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
-    // The long run also moves it home, where only root can keep the ids of Go's threads.
-    let mode = rounds(Mode::TCP, if tool == "go" { Mode::TCP_ROOT } else { Mode::TCP });
+    // Go's threads must keep their ids, which only a node can promise.
+    let avoided = if tool == "go" { "home" } else { "" };
     let seed = Random::seeded(name).number();
     let count = rounds(short, long);
     let mut setup = format!("cat > wander.py <<'END'\n{WANDER}\nEND\n");
@@ -49,7 +49,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
         setup += &format!("cat > {file} <<'END'\n{BEGIN}{text}\nEND\n");
     }
     let script = format!(
-        "export AF SEED={seed} PORT=7777; wander() {{ python3 wander.py $p {count} $1; }}; {TO_NODE}; {script}"
+        "export AF SEED={seed} AVOIDED={avoided} PORT=7777; wander() {{ python3 wander.py $p {count} $1; }}; {TO_NODE}; {script}"
     );
     let case = Case::home_bash(&script)
         .setup(&setup)
@@ -57,7 +57,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
         .with_executable(env!("CARGO_BIN_EXE_tokio-server"))
         .seconds(rounds(120, 1800));
     let prepare = |arena: &mut afield_e2e::Arena| arena.start_more_nodes(2);
-    check_with(name, &case.comes_home(), mode, prepare, |_| Vec::new());
+    check_with(name, &case.comes_home(), Mode::TCP, prepare, |_| Vec::new());
 }
 
 /// Eight Redis clients at home that verify every reply.

@@ -205,6 +205,12 @@ impl Migration<'_> {
         }
         match afield_image::has_patchable_tids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
             true => Ok(false),
+            false if chooses => Err(
+                "its threads must keep their ids, and one is in use at home or exceeds `kernel.pid_max`; \
+                 move it to `embedded` instead"
+                    .to_owned()
+                    .into(),
+            ),
             false => Err(afield_image::Refusal::ThreadIds.to_string().into()),
         }
     }
