@@ -67,10 +67,12 @@ fn posix(options: &str) -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\
                     [settings]\nnaptime = 0.02\nallow_remount = false\n";
+    // All but `link::link_count_max`, whose 65,000 links take minutes. The program has no option to exclude a test.
+    let filters = "{{a..j},{l..r}}:: utimensat:: k::{{a..k},{m..z}}";
     Case::home_bash(&format!(
-        "${{AF/ run / run --stay {options} }} {program} -c settings.toml -p . > all 2>&1; \
+        "${{AF/ run / run --stay {options} }} {program} -c settings.toml -p . {filters} > all 2>&1; \
          grep -E ' +(ok|FAILED|skipped)$' all | \
-         grep -Ev '::(block|char) |^rmdir::ebusy |^link::link_count_max ' | LC_ALL=C sort; \
+         grep -Ev '::(block|char) |^rmdir::ebusy ' | LC_ALL=C sort; \
      grep -A 3 panicked all; rm -rf all"
     ))
     .setup(&format!(

@@ -1,8 +1,11 @@
 seq 20000 > input
 mkfifo ready go
-$BIN/moved_files < go > ready & pid=$!
+# Another account's process of the same name would count as a fork that may share the files.
+ln -s $BIN/moved_files moved$$
+./moved$$ < go > ready & pid=$!
 exec 3> go 4< ready
 read line <&4
+rm moved$$
 [[ $AF != *' run'* ]] || $BIN/afield move $pid node > /dev/null || exit
 echo >&3
 cat <&4
