@@ -20,6 +20,9 @@ cases! {
     moved_files_are_cached [remote]: Case::home_bash(script!("open_files/moved.sh")).with_program("moved_files").tools(&["python3"]);
     a_full_private_pipe_moves [remote]: moved_splice("buffered");
     splice_still_works_after_a_move [remote]: moved_splice("direct").comes_home();
+    /// The pipe goes home with its reader, after the program has found that `splice` works on it.
+    splice_still_works_after_its_reader_moves [remote]:
+        Case::home_bash(script!("open_files/reader_moves.sh")).with_program("open_files").comes_home();
     /// The lock must either outlast the command or be refused.
     lock_on_inherited_directory:
         Case::home("mkdir d; exec 9< d; if $AF flock 9 2> why; then ! flock -n d true; else grep -q 'No locks' why; fi && rm why");

@@ -63,6 +63,8 @@ pub struct Process {
     pub earlier_usage: afield_abi::usage::Usage,
     /// The process's `/proc/PID` statistics when it moved to this node. `None` if its program started here.
     pub earlier_statistics: Option<afield_abi::usage::Statistics>,
+    /// Whether its current program may have used a pipe in the same kernel before one of the two moved.
+    pub is_parted_from_pipes: bool,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
     /// Hash of the guest's command line as last reported to home. It is used to detect when the guest
@@ -458,6 +460,7 @@ impl Registry {
                 timers: false,
                 earlier_usage: Default::default(),
                 earlier_statistics: None,
+                is_parted_from_pipes: false,
                 shares_descriptors: false,
                 duplicates: Duplicates::default(),
                 sigchld: SigchldDisposition::default(),

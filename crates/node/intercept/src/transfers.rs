@@ -3,7 +3,8 @@
 //! It would read the source through its page cache, at its own position and up to the size that it last saw. With
 //! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_mount::fs::handles::offsets`]).
 //!
-//! That kernel does not take a proxy file for a pipe, so home decides about `tee`, `vmsplice` and a `splice` that depends on one.
+//! That kernel does not take a proxy file for a pipe, so `tee` and `vmsplice` on one move the process home. A `splice` that
+//! depends on one fails instead, if the program [`falls_back`].
 
 use std::fs::File;
 use std::sync::Arc;
@@ -43,6 +44,9 @@ pub(crate) fn splice(
         let streams =
             Vec::from_iter(handles.filter(|&handle| !calls.mount.files.handles.is_seekable(handle)));
         if !streams.is_empty() {
+            if falls_back(calls, call) {
+                return Err(Errno::EINVAL);
+            }
             refer_pipes(
                 Inquiry::new(calls, call),
                 homecoming_header(call),
@@ -84,10 +88,7 @@ pub(crate) fn splice(
 
     // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
     if !is_seekable && call.number == nr::SENDFILE && matches!(call.arguments, [_, _, 0, (1..), ..]) {
-        Inquiry::new(calls, call).check_pipe(handle, |inquiry, is_pipe| {
-            inquiry.execute_unless(if is_pipe { Err(Errno::EINVAL) } else { Ok(()) });
-        });
-        return Ok(Verdict::Later);
+        return Ok(refuse_pipe(calls, call, handle));
     }
 
     match !is_seekable && may_wait && !(waits(third) && holds_reader(call.tid, third)) {
@@ -321,8 +322,31 @@ fn is_pipe(tid: Pid, number: u32) -> bool {
     proc::link(&format!("{tid}/fd/{number}")).is_ok_and(|name| name.starts_with(b"pipe:"))
 }
 
-/// Lets the node's kernel execute a call, unless `handle` is a pipe.
+/// Returns whether the caller can be expected to use `read` and `write` if `call` fails. Programs do that only after their first `splice`.
+///
+/// Those calls are buffered, whereas a `splice` at home would take a round trip for each pipeful.
+fn falls_back(calls: &Calls, call: &InterceptedCall) -> bool {
+    let register = calls.mount.guests.lock();
+    call.number == nr::SPLICE
+        && register
+            .process(call.pid)
+            .is_none_or(|process| !process.is_parted_from_pipes)
+}
+
+/// Lets the node's kernel execute a call, or fails it with `EINVAL` if `handle` is a pipe.
+fn refuse_pipe(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64) -> Verdict {
+    Inquiry::new(calls, call).check_pipe(handle, |inquiry, is_pipe| {
+        inquiry.execute_unless(if is_pipe { Err(Errno::EINVAL) } else { Ok(()) });
+    });
+    Verdict::Later
+}
+
+/// Lets the node's kernel execute a call, unless `handle` is a pipe. The caller then falls back or moves home.
 fn refer_pipe(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64) -> Verdict {
+    if falls_back(calls, call) {
+        return refuse_pipe(calls, call, handle);
+    }
+
     refer_pipes(
         Inquiry::new(calls, call),
         homecoming_header(call),

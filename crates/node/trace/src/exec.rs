@@ -56,6 +56,7 @@ pub(crate) fn begin_program(mount: &Shared, pid: Pid) {
         process.executed = true;
         process.sigchld.executed();
         process.earlier_statistics = None;
+        process.is_parted_from_pipes = false;
         // The new program has not seen the numbers of a former node.
         process.devices.iter_mut().for_each(Vec::clear);
     }

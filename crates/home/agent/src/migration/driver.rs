@@ -5,7 +5,6 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use afield_abi::state::process as rows;
@@ -493,7 +492,6 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
         for (index, &pid) in self.order.iter().enumerate() {
             let name_it = |refusal: Refusal| blame(self.pid, pid, refusal);
             let (deputy, mut snapshot) = self.source.describe(pid, &self.order).map_err(name_it)?;
-            deputy.job_record.has_moved.store(true, Ordering::SeqCst);
             self.check(&snapshot).map_err(name_it)?;
             snapshot.guest.sharers = self.order[..index].to_vec();
             snapshots.push((deputy, snapshot));

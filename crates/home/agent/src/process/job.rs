@@ -51,8 +51,6 @@ pub struct Job {
     pub(crate) holdings: OnceLock<Holdings>,
     /// Whether it has stopped holding them, because one of its processes has moved home.
     pub(crate) has_returned_trees: AtomicBool,
-    /// Whether a move or restore may have put its pipes on another machine than their users.
-    pub(crate) has_moved: AtomicBool,
 }
 
 /// Accumulated statistics of a job's exited processes.
@@ -88,7 +86,6 @@ impl Job {
             lost_with: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),
-            has_moved: AtomicBool::new(false),
         })
     }
 

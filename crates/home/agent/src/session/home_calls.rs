@@ -4,7 +4,6 @@
 //! as pending before its [`Event`] is emitted, so that a cancellation in the next frame finds it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use afield_abi::filter::IPC_CALLS;
 use afield_abi::rendezvous::Mapped;
@@ -129,11 +128,6 @@ pub(crate) fn call_home(
     errno: Errno,
 ) -> Result<(), SessionError> {
     let number = header.number.get();
-    // Programs fall back to `read` and `write` if their first `splice` fails, but not once one has succeeded.
-    if number == nr::SPLICE && !deputy.job_record.has_moved.load(Ordering::SeqCst) {
-        return session.replies.fail_call(id, errno);
-    }
-
     // At home, performance counters for another guest would only measure its deputy.
     let counts_guest = number == nr::PERF_EVENT_OPEN
         && session

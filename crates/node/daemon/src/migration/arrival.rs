@@ -274,6 +274,7 @@ pub(super) fn note(calls: &Calls, pid: Pid, image: &Image, (of_children, death_s
         };
         process.death_signal = death_signal;
         process.timers = true;
+        process.is_parted_from_pipes = true;
         process.duplicates.add_any();
     }
 }

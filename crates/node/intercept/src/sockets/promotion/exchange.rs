@@ -127,7 +127,7 @@ impl Promotion {
                 offset: end.offset,
                 answers: false,
             };
-            self.note_duplicates(&calls.mount, end);
+            self.note_holders(&calls.mount, end);
             let files = &calls.mount.files;
             files.handles.set_flags(end.handle, end.flags, !0);
             files.home.keep_locks_of(ways.keys().copied().collect());
@@ -153,13 +153,16 @@ impl Promotion {
         self.finish(calls, call);
     }
 
-    fn note_duplicates(&self, mount: &Shared, end: &End) {
+    fn note_holders(&self, mount: &Shared, end: &End) {
         let mut register = mount.guests.lock();
         let mut seen = BTreeSet::new();
         for holding in self.holdings_of(end) {
-            if !seen.insert(holding.pid)
-                && let Some(process) = register.process_mut(holding.pid)
-            {
+            let Some(process) = register.process_mut(holding.pid) else {
+                continue;
+            };
+
+            process.is_parted_from_pipes = true;
+            if !seen.insert(holding.pid) {
                 process.duplicates.add(end.handle);
             }
         }
