@@ -13,7 +13,7 @@ HOSTS = os.environ["BENCH_HOSTS"].split()
 SETTINGS = " ".join(f"{name}='{value}'" for name, value in os.environ.items() if name.startswith("BENCH_"))
 PYTHON = f"cd {os.getcwd()} && {SETTINGS} {sys.executable}"
 SSH = f"ssh -F ssh_config -o ControlPath=control.{os.getpid()}.%h"
-PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:tmpdir"]
 # An input of `convert` has about 1 MiB.
 LINES = min(10_000, STEPS)
 
