@@ -657,7 +657,8 @@ fn other_mounts_change_names() {
     home.watch(3, ".");
     home.run_external("mount -t tmpfs x one");
     assert_eq!(home.invalidations(), [name("one")]);
-    home.run_external("mount -o remount,ro one");
+    // The current options name an ordinary user's id, which has no meaning in this namespace.
+    home.run_external("mount --options-mode ignore -o remount,ro one");
     assert_eq!(home.invalidations(), [OwnedChange::Everything]);
     home.run_external("umount one");
 }
