@@ -914,7 +914,7 @@ PROBE(SHARED_DIRECTORY) {
     wait_for("child", child);
 }
 
-PROBE(LIMITS) {
+static void keep_limits(void) {
     int resources[] = {RLIMIT_NOFILE, RLIMIT_CPU, RLIMIT_MSGQUEUE, RLIMIT_FSIZE};
     struct rlimit limit = {500, 600};
     for (int i = 0; i < 4; i++)
@@ -924,6 +924,14 @@ PROBE(LIMITS) {
         MUST(getrlimit(resources[i], &limit));
         printf("%ld %ld\n", limit.rlim_cur, limit.rlim_max);
     }
+}
+
+PROBE(LIMITS) { keep_limits(); }
+
+ROOT_PROBE(LIMITS__other_user) {
+    MUST(chmod(".", 0755));
+    MUST(setuid(20));
+    keep_limits();
 }
 
 PROBE(PERSONALITY) {

@@ -436,7 +436,14 @@ pub fn limit(resource: u32) -> (u64, u64) {
 /// Returns a process's soft and hard limits for `resource`, or unlimited if they cannot be read.
 pub fn limit_of(pid: Pid, resource: u32) -> (u64, u64) {
     let none = (libc::RLIM_INFINITY, libc::RLIM_INFINITY);
-    read_limit(pid, resource).unwrap_or(none)
+    // Root in a container lacks `CAP_SYS_RESOURCE`, which `prlimit` needs for a process with other ids.
+    let listed = || {
+        afield_linux::proc::limits_of(pid)
+            .ok()?
+            .get(resource as usize)
+            .copied()
+    };
+    read_limit(pid, resource).ok().or_else(listed).unwrap_or(none)
 }
 
 /// Returns a process's soft and hard limits for `resource`, or an errno.
