@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use afield_link::promotion::{
     self, CONTENTS_BYTES_MAX, Kind, NAME_BYTES_MAX, ObjectSpec, Pair, SHUT_READING, SHUT_WRITING, Timer,
@@ -15,7 +15,7 @@ use afield_link::promotion::{
 use afield_link::wire::{self, WireError};
 use afield_linux::socket_options;
 use rustix::event::EventfdFlags;
-use rustix::fs::{MemfdFlags, OFlags};
+use rustix::fs::{MemfdFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType};
 use rustix::pipe::{PipeFlags, SpliceFlags};
@@ -122,7 +122,9 @@ pub struct PipeContents {
 /// Maximum packet size of an `O_DIRECT` pipe.
 const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
 
-/// Copies a pipe's buffered data through its read end, without consuming it.
+/// Copies a pipe's buffered data without consuming it.
+///
+/// If `end` is the write end, the pipe briefly gains a reader, so its writers must be stopped.
 ///
 /// # Errors
 /// `ENOBUFS` if the pipe holds too much, `EILSEQ` if it holds both stream data and `O_DIRECT` packets.
@@ -136,6 +138,16 @@ pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Err
     if waiting == 0 {
         return Ok(PipeContents { capacity, pieces });
     }
+    if rustix::fs::fcntl_getfl(end)? & OFlags::ACCMODE == OFlags::WRONLY {
+        let path = format!("/proc/thread-self/fd/{}", end.as_raw_fd());
+        let reader = rustix::fs::open(
+            path,
+            OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        return peek_pipe(reader.as_fd(), packets);
+    }
+
     let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
     rustix::pipe::fcntl_setpipe_size(&to, capacity)?;
     let copied = rustix::pipe::tee(end, &to, waiting, SpliceFlags::NONBLOCK)?;

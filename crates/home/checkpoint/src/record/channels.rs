@@ -121,7 +121,7 @@ fn fifo(state: &State, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
 
 /// Returns whether a process outside the checkpoint, other than afield, has a FIFO open. Its data then outlives
 /// the saved processes, and restoring it would duplicate it.
-fn is_open_elsewhere(state: &State, link: &[u8]) -> bool {
+pub(super) fn is_open_elsewhere(state: &State, link: &[u8]) -> bool {
     let afield = proc::link("self/exe").unwrap_or_default();
     tree::all_pids().into_iter().any(|pid| {
         state.process(pid).is_none()

@@ -17,6 +17,7 @@ use rustix::net::{self, RecvFlags, sockopt};
 use rustix::termios::{self, LocalModes};
 
 use super::Recorder;
+use super::channels::is_open_elsewhere;
 use super::files::proc_path;
 use crate::ReadWatch;
 use crate::error::{Context, Error};
@@ -114,7 +115,7 @@ impl OpenFile {
 
     /// Captures this pipe and its unread data. Returns `None` unless each end is closed or among `all`, the
     /// open files of the checkpointed processes.
-    fn pipe(&self, all: &[Self]) -> Option<Object> {
+    fn pipe(&self, state: &State, all: &[Self]) -> Option<Object> {
         let end = |has_access: fn(u32) -> bool| {
             all.iter()
                 .find(|other| other.identity == self.identity && has_access(other.flags))
@@ -128,7 +129,9 @@ impl OpenFile {
         }
 
         let has_packets = writer.is_some_and(|end| end.flags & libc::O_DIRECT as u32 != 0);
-        let unread = reader.map(|end| recreate::peek_pipe(end.file.as_fd(), has_packets));
+        // A write by another process must not succeed while the pipe is reopened.
+        let source = reader.or_else(|| writer.filter(|_| !is_open_elsewhere(state, &self.link)));
+        let unread = source.map(|end| recreate::peek_pipe(end.file.as_fd(), has_packets));
         Some(Object {
             ends: [reader, writer].map(|end| Some(end?.flags)),
             contents: Contents::Pipe {
@@ -382,7 +385,7 @@ impl Recorder {
                 });
             }
             FileType::Fifo => open
-                .pipe(all)
+                .pipe(&self.state, all)
                 .inspect(|_| saved.extend([(open.identity, object)])),
             FileType::Socket => match Socket::of(&open.file, open.holder.0) {
                 Some(socket) => return Ok(Kind::Socket(socket)),

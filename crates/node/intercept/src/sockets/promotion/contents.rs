@@ -12,7 +12,7 @@ use rustix::fs::{OFlags, SealFlags};
 
 use super::Refusal;
 
-/// Copies the contents of a pipe through its read end.
+/// Copies the contents of a pipe through either end.
 pub(super) fn of_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Refusal> {
     peek_pipe(end, packets).map_err(|errno| match errno {
         rustix::io::Errno::NOBUFS => Refusal::TooLarge,

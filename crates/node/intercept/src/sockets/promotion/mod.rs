@@ -613,18 +613,10 @@ impl Promotion {
         match self.objects[thing] {
             Object::Pipe(_) => {
                 let packets = flags[1] & libc::O_DIRECT as u32 != 0;
-                let (seen, any) = match (self.copy(thing, 0), self.copy(thing, 1)) {
-                    (Some(end), _) => (contents::of_pipe(end?.as_fd(), packets)?, None),
-                    // Without a read end, the contents can never be read.
-                    (None, Some(end)) => (contents::PipeContents::default(), Some(end?)),
-                    (None, None) => return Err(Refusal::Failed(Errno::EBADF)),
-                };
-                let capacity = match any {
-                    Some(end) => rustix::pipe::fcntl_getpipe_size(&end)
-                        .map_err(|errno| Refusal::Failed(Errno::from(errno)))?,
-                    None => seen.capacity,
-                };
-                making.value = (capacity as u64).into();
+                let end = self.copy(thing, 0).or_else(|| self.copy(thing, 1));
+                let end = end.ok_or(Refusal::Failed(Errno::EBADF))??;
+                let seen = contents::of_pipe(end.as_fd(), packets)?;
+                making.value = (seen.capacity as u64).into();
                 for piece in &seen.pieces {
                     promotion::encode_piece(&mut pieces, piece);
                 }

@@ -106,16 +106,8 @@ impl UnsharedObjects<'_> {
         let (what, value) = match kind {
             Kind::Pipe => {
                 let packets = flags[1] & libc::O_DIRECT as u32 != 0;
-                let seen = match &files {
-                    [Some(reads), _] => contents::of_pipe(reads.as_fd(), packets)?,
-                    // Without a read end, the contents can never be read.
-                    [None, Some(writes)] => contents::PipeContents {
-                        capacity: rustix::pipe::fcntl_getpipe_size(writes)
-                            .map_err(|errno| Refusal::Failed(Errno::from(errno)))?,
-                        ..contents::PipeContents::default()
-                    },
-                    [None, None] => return Err(Refusal::Failed(Errno::EBADF)),
-                };
+                let end = files.iter().flatten().next();
+                let seen = contents::of_pipe(end.ok_or(Refusal::Failed(Errno::EBADF))?.as_fd(), packets)?;
                 for piece in &seen.pieces {
                     promotion::encode_piece(&mut rest, piece);
                 }
