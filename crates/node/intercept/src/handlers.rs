@@ -211,6 +211,7 @@ fn by_handler(
             Verdict::Later
         }
         Handler::Splice => transfers::splice(calls, descriptors, call)?,
+        Handler::Submit => crate::async_reads::submit(calls, descriptors, call),
 
         Handler::Accept => return home_objects::accept(descriptors, call),
         Handler::Address => return sockets::use_address(descriptors, sockets, forwarder, call),

@@ -74,6 +74,7 @@
 //! A promotion locks several seccomp listeners at once; only one promotion runs at a time.
 
 mod affinity;
+mod async_reads;
 mod attaching;
 mod calls;
 mod control;

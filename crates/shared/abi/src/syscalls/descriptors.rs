@@ -225,7 +225,9 @@ pub(super) const ROWS: &[Row] = &[
         .note(TIMERS),
     call(nr::IO_SETUP, Node),
     call(nr::IO_DESTROY, Node),
-    call(nr::IO_SUBMIT, File),
+    call(nr::IO_SUBMIT, Event(Notify))
+        .handler(Handler::Submit)
+        .note("a read of a file that is open at home first asks for its size"),
     call(nr::IO_CANCEL, Node),
     call(nr::IO_GETEVENTS, Node).interrupted(Fails),
     call(nr::IO_PGETEVENTS, Node).interrupted(NoHandler),

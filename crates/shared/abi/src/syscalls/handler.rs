@@ -105,6 +105,8 @@ pub enum Handler {
     Segment,
     /// Handles `splice` and `sendfile`.
     Splice,
+    /// Handles `io_submit`.
+    Submit,
     /// Handles `tee` and `vmsplice`.
     Pipe,
     /// Handles `execve` and `fexecve`, whose program may be open only at home.
