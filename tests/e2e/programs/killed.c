@@ -19,9 +19,10 @@ static int lock(const char *name) {
 static const char *LOCKS[] = {"flock", ".", "ofd", "posix"};
 
 static void victim(const char *kind) {
-    for (int i = 0; i < (strcmp(kind, "record locks") ? 3 : 4); i++)
+    for (int i = 0; i < (strstr(kind, "record locks") ? 4 : 3); i++)
         MUST(lock(LOCKS[i]));
-    int log = MUST(open("log", O_WRONLY | O_CREAT | O_TRUNC, 0644));
+    // A node does not send mapped stores ahead of a write to a file that could be mapped too.
+    int log = MUST(open("log", (strstr(kind, "no waits") ? O_RDWR : O_WRONLY) | O_CREAT | O_TRUNC, 0644));
     int mapped = MUST(open("mapped", O_RDWR | O_CREAT | O_TRUNC, 0644));
 
     char byte;
@@ -37,7 +38,9 @@ static void victim(const char *kind) {
     for (;;) {
         for (int i = 0; i < 20; i++)
             write(log, "line\n", 5);
-        ++*count % 2 ? mkdir("made", 0755) : rmdir("made");
+        // Without a call that waits for home, writes and stores are on their way when the signal comes.
+        if (++*count < 3 || strcmp(kind, "record locks, no waits"))
+            *count % 2 ? mkdir("made", 0755) : rmdir("made");
         if (*count == 3)
             MUST(write(1, "!", 1));
     }
@@ -74,10 +77,18 @@ static void check(char **command, const char *kind) {
     }
     MUST(read(from[0], &byte, 1));
     MUST(kill(pid, SIGKILL));
-    MUST(waitpid(pid, 0, 0));
 
     long before[3], after[3];
-    snapshot(before);
+    if (strstr(kind, "no waits")) {
+        int fd = MUST(open("posix", O_RDWR));
+        MUST(fcntl(fd, F_SETLKW, &(struct flock){.l_type = F_WRLCK}));
+        snapshot(before);
+        close(fd);
+        MUST(waitpid(pid, 0, 0));
+    } else {
+        MUST(waitpid(pid, 0, 0));
+        snapshot(before);
+    }
     printf("%s: pipe %s", kind, write(to[1], &byte, 1) == 1 ? "open" : "closed");
     for (int i = 0; i < 4; i++)
         printf(", %s %s", LOCKS[i], close(lock(LOCKS[i])) ? "held" : "free");
@@ -86,6 +97,7 @@ static void check(char **command, const char *kind) {
     while (read(from[0], &byte, 1) > 0) {}
     usleep(100000);
     snapshot(after);
+    printf(", counted lines %s", after[0] >= after[2] * 100 ? "present" : "missing");
     printf(", files %s\n", memcmp(before, after, sizeof after) ? "changed" : "unchanged");
 }
 
@@ -99,6 +111,8 @@ int main(int count, char **arguments) {
     arguments[count - 1] = self;
     check(arguments, "alone");
     check(arguments, "record locks");
+    for (int i = 0; i < 5; i++)
+        check(arguments, "record locks, no waits");
     check(arguments, "surviving child");
 
     rmdir("made");

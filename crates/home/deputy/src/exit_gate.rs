@@ -1,5 +1,5 @@
-//! Offers the agent a thread with which it can delay the report of this process's death. The agent's module of the
-//! same name explains why.
+//! Offers the agent threads with which it can delay the effects of this process's death. The agent's modules `exit_gate` and
+//! `lock_keeper` explain why.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -57,4 +57,26 @@ pub(crate) fn offer_exit_gate(channel: &Channel, agent: Pid) -> io::Result<()> {
         channel.send_message_with_fd(0, &FromDeputy::ExitGate { tid }, Some(&OwnedFd::from(writer)));
         Ok(reader)
     })
+}
+
+pub(crate) fn offer_lock_keeper(channel: &Channel, agent: Pid) -> io::Result<()> {
+    if process::limit(libc::RLIMIT_NPROC).0 < PROCESSES_MIN {
+        return Ok(());
+    }
+
+    let (report, started) = std::sync::mpsc::channel();
+    std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(move || {
+            if report.send(process::thread_id()).is_ok() {
+                loop {
+                    std::thread::park();
+                }
+            }
+        })?;
+
+    let tid = started.recv().map_err(io::Error::other)?;
+    signals::allow_tracer(agent);
+    channel.send_message(0, &FromDeputy::LockKeeper { tid });
+    Ok(())
 }

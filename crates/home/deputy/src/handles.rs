@@ -167,6 +167,11 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
+    pub(crate) fn has_locks(&self) -> bool {
+        self.regular_files()
+            .any(|file| crate::locks::has_lock(file.as_raw_fd() as u32))
+    }
+
     /// Replaces the deputy's descriptor for the open file with id `handle`, and returns the old descriptor.
     /// `file` must be a duplicate of the old descriptor.
     pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {

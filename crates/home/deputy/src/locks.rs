@@ -9,9 +9,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 
 use afield_home_sys::interrupt::Flag;
-use afield_home_sys::object;
 use afield_home_sys::thread::lock;
+use afield_home_sys::{object, process};
 use afield_linux::Errno;
+use afield_linux::proc::FdInfo;
 use afield_proto::messages::{FromDeputy, LockRecord, LockRequest};
 
 use crate::channel::Channel;
@@ -127,6 +128,11 @@ impl RecordLocks {
             channel.send_message(id, &FromDeputy::Locked(Err(errno)));
         }
     }
+}
+
+/// Returns whether this process holds any kind of lock through descriptor `number`.
+pub(crate) fn has_lock(number: u32) -> bool {
+    FdInfo::of(process::thread_id(), number).is_ok_and(|info| info.locks().next().is_some())
 }
 
 fn answer_lock(channel: &Channel, id: u64, outcome: Result<i64, Errno>, record: &libc::flock) {

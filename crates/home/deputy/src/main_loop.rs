@@ -31,6 +31,7 @@ pub struct MainLoop {
     pub(crate) incoming: Incoming,
     /// The agent's pid. A child's channel does not show it, because its parent created the socket pair.
     pub(crate) agent: Option<Pid>,
+    has_lock_keeper: bool,
     title: Option<Title>,
     pub(crate) mirror: Mirror,
     /// The state of a migration to home, if one is in progress.
@@ -54,6 +55,7 @@ impl MainLoop {
         Self {
             incoming,
             agent: None,
+            has_lock_keeper: false,
             title: Title::of_this_process(),
             mirror: Mirror::default(),
             restore: Restore::default(),
@@ -65,6 +67,7 @@ impl MainLoop {
         Self {
             incoming: Incoming::default(),
             agent: self.agent,
+            has_lock_keeper: false,
             title: self.title.take(),
             // The node reports a child's descriptors from scratch, as for a new process.
             mirror: Mirror::default(),
@@ -78,6 +81,9 @@ impl MainLoop {
     /// process. Other deputies exit.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
         self.offer_exit_gate(&deputy);
+        if deputy.open_files.lock().has_locks() {
+            self.offer_lock_keeper(&deputy);
+        }
 
         loop {
             match self.step(&deputy) {
@@ -112,6 +118,15 @@ impl MainLoop {
             .map(|agent| exit_gate::offer_exit_gate(&deputy.channel, agent))
         {
             deputy.channel.log(format!("no exit gate: {error}"));
+        }
+    }
+
+    fn offer_lock_keeper(&mut self, deputy: &Deputy) {
+        if !std::mem::replace(&mut self.has_lock_keeper, true)
+            && let Some(agent) = self.agent
+            && let Err(error) = exit_gate::offer_lock_keeper(&deputy.channel, agent)
+        {
+            deputy.channel.log(format!("no lock keeper: {error}"));
         }
     }
 
@@ -174,7 +189,13 @@ impl MainLoop {
         self.mirror.shrink(deputy);
         match frame.kind {
             Kind::Call => deputy.begin_call(frame.id, &frame.payload)?,
-            Kind::Handle => deputy.begin_operation(frame.id, frame.payload)?,
+            Kind::Handle => {
+                let (header, _) = wire::split::<wire::HandleHeader>(&frame.payload, "operation")?;
+                if header.op.get() == wire::HandleOp::Lock as u32 {
+                    self.offer_lock_keeper(deputy);
+                }
+                deputy.begin_operation(frame.id, frame.payload)?
+            }
             Kind::Cancel => deputy.workers.cancel(frame.id),
             Kind::Control => return self.control(deputy, frame.id, wire::decode(&frame.payload)?),
             _ => deputy
@@ -260,6 +281,11 @@ impl MainLoop {
                 offset,
                 is_open,
             } => {
+                // Only a file with a lock arrives open.
+                if is_open {
+                    self.offer_lock_keeper(deputy);
+                }
+
                 let file = self.incoming.try_take_descriptor()?;
                 let file = match file {
                     Some(file) if is_open => restore::restore_flags(file.as_fd(), Some(flags))
@@ -302,6 +328,7 @@ impl MainLoop {
                     false => None,
                 };
                 effects::irreversible("it has used record locks");
+                self.offer_lock_keeper(deputy);
                 deputy.locks.apply(
                     &deputy.channel,
                     &deputy.open_files,

@@ -70,6 +70,12 @@ impl StoppedProcess {
         Self::attach(pid, injection)
     }
 
+    /// Like [`stop`](Self::stop), for the threads that are wanted.
+    pub fn stop_some(pid: Pid, is_wanted: impl Fn(Pid) -> bool) -> Result<Self, Error> {
+        crate::yama::permit(pid)?;
+        Self::attach_to(pid, Injection::Fast, is_wanted)
+    }
+
     /// Stops some threads of a process, unnoticed, while `wait` runs.
     ///
     /// # Errors

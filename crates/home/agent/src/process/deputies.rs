@@ -428,11 +428,16 @@ pub enum SendError {
     Flood,
 }
 
+pub(super) fn tracer_of(tid: Pid) -> Option<Pid> {
+    Status::of(tid)
+        .ok()?
+        .number("TracerPid")
+        .filter(|&tracer| tracer != Pid::NONE)
+}
+
 /// Returns the tracer of process `pid`, unless that is the agent.
 pub(crate) fn foreign_tracer(pid: Pid) -> Option<Pid> {
-    let tracer: Pid = Status::of(pid).ok()?.number("TracerPid")?;
-    (tracer != Pid::NONE && !std::path::Path::new(&format!("/proc/self/task/{tracer}")).exists())
-        .then_some(tracer)
+    tracer_of(pid).filter(|tracer| !std::path::Path::new(&format!("/proc/self/task/{tracer}")).exists())
 }
 
 /// Returns the mask of signals pending for a process or its main thread, or `None` if it is stopped or gone.

@@ -49,22 +49,29 @@ enum Command {
 
 /// A closed gate, which opens when dropped.
 #[derive(Debug)]
-pub struct ExitGate(Pid);
+pub struct ExitGate {
+    tid: Pid,
+    /// Set if the deputy is dead and its [locks are kept](super::lock_keeper). Dropping this releases them.
+    pub kept_locks: Option<Sender<()>>,
+}
 
 impl Drop for ExitGate {
     fn drop(&mut self) {
-        if TRACER.send(Command::Reap(self.0)).is_err() {
-            tracing::warn!(tid = %self.0, "the thread for exit gates is gone");
+        if TRACER.send(Command::Reap(self.tid)).is_err() {
+            tracing::warn!(tid = %self.tid, "the thread for exit gates is gone");
         }
     }
 }
 
 impl DeputyEntry {
+    /// Checks a thread id that the deputy has sent, since a jailed one is not trusted.
+    pub(super) fn has_other_thread(&self, tid: Pid) -> bool {
+        tid != self.pid && std::path::Path::new(&format!("/proc/{}/task/{tid}", self.pid)).exists()
+    }
+
     /// Makes a gate of the deputy's thread `tid`, which waits for `pipe` to be closed.
     pub(crate) fn close_exit_gate(self: &Arc<Self>, tid: Pid, pipe: OwnedFd) {
-        // A jailed deputy is not trusted.
-        let is_own =
-            tid != self.pid && std::path::Path::new(&format!("/proc/{}/task/{tid}", self.pid)).exists();
+        let is_own = self.has_other_thread(tid);
 
         let mut status = lock(&self.status);
         if is_own
@@ -74,7 +81,10 @@ impl DeputyEntry {
                 .send(Command::Attach(tid, Arc::downgrade(self), pipe))
                 .is_ok()
         {
-            status.exit_gate = Some(ExitGate(tid));
+            status.exit_gate = Some(ExitGate {
+                tid,
+                kept_locks: None,
+            });
         }
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod jailed;
 pub(crate) mod job;
 pub(crate) mod killed;
 pub(crate) mod lives;
+pub(crate) mod lock_keeper;
 pub(crate) mod placeholders;
 pub(crate) mod refusals;
 pub(crate) mod runner;

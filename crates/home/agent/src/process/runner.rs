@@ -16,6 +16,8 @@ use afield_image::StoppedProcess;
 use afield_linux::Pid;
 use afield_linux::ptrace::{self, Resume};
 
+use super::deputies::tracer_of;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Maximum time to wait for the threads to stop so that they can be detached one by one.
@@ -36,7 +38,9 @@ pub(crate) struct Runner {
 impl Runner {
     pub fn start(pid: Pid) -> io::Result<Self> {
         let ((keep, kept), (report, failure)) = (channel(), channel());
-        let trace = move || match StoppedProcess::stop(pid) {
+        // A lock keeper has its own tracer.
+        let is_wanted = move |tid| tid == pid || tracer_of(tid).is_none();
+        let trace = move || match StoppedProcess::stop_some(pid, is_wanted) {
             Ok(held) => {
                 drop(report);
                 run(pid, &held, &kept);

@@ -29,6 +29,8 @@ const NOTICES_MAX: usize = 16;
 pub struct EntryStatus {
     /// Keeps the deputy's death from being reported to its parent.
     pub exit_gate: Option<ExitGate>,
+    /// The deputy has offered a [thread that keeps its locks](super::lock_keeper).
+    pub has_lock_keeper: bool,
     /// The guest has sent `SIGSTOP`, so its waits may report a stop that no poll has found yet.
     pub has_sent_stop: bool,
     pub program: GuestProgram,
@@ -42,6 +44,15 @@ pub struct EntryStatus {
 }
 
 impl EntryStatus {
+    /// Returns whether the deputy may have record locks that no keeper is holding.
+    pub fn has_unkept_locks(&self) -> bool {
+        !self.locks.is_empty()
+            && self
+                .exit_gate
+                .as_ref()
+                .is_none_or(|gate| gate.kept_locks.is_none())
+    }
+
     /// Records a fork, and gives `child` what it inherits.
     pub fn fork(&mut self, child: &mut Self) {
         self.program.fork_count = self.program.fork_count.saturating_add(1);

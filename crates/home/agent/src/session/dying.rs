@@ -5,8 +5,8 @@
 //! held. If the node does not answer, home [fences](afield_rerun::fence) the guest instead.
 //!
 //! If other processes of the job remain on a silent node, its `flock` and OFD locks stay held until the node
-//! answers. The kernel releases a deputy's record locks at once, so the writes of such a guest that home has
-//! not begun are discarded.
+//! answers. Without a [keeper](crate::process::lock_keeper), the kernel releases a deputy's record locks at once, so the
+//! guest's writes and mapped stores that home has not begun are discarded.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use super::event_loop::SHUTDOWN_TIMEOUT;
 use super::reachability;
 use super::readers::Readers;
 use crate::process::deputies::{DeputyEntry, pending_signals};
+use crate::process::status::EntryStatus;
 
 /// Maximum time to wait for the node to report the exit of a killed guest.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,15 +83,25 @@ impl Dying {
     }
 
     /// Returns whether guest `pid` must change nothing more, because other processes may already rely on its death:
-    /// its deputy had no exit gate, or held record locks, which the kernel has released.
+    /// its deputy had no exit gate, or has lost its locks.
     pub(crate) fn is_visibly_dead(&self, pid: Pid) -> bool {
-        self.deputies
-            .get(pid)
-            .or_else(|| self.get(pid))
-            .is_some_and(|deputy| {
-                let status = lock(&deputy.status);
-                (status.exit_gate.is_none() || !status.locks.is_empty()) && deputy.is_dead()
-            })
+        self.is_dead_and(pid, |status| {
+            status.exit_gate.is_none() || status.has_unkept_locks()
+        })
+    }
+
+    /// Returns whether the kernel has released the record locks of guest `pid`, which may still be running.
+    pub(crate) fn has_lost_locks(&self, pid: Pid) -> bool {
+        self.is_dead_and(pid, EntryStatus::has_unkept_locks)
+    }
+
+    fn is_dead_and(&self, pid: Pid, test: impl FnOnce(&EntryStatus) -> bool) -> bool {
+        let deputy = self.deputies.get(pid).or_else(|| self.get(pid));
+        deputy.is_some_and(|deputy| {
+            // A keeper must not report the death between the two tests.
+            let status = lock(&deputy.status);
+            test(&status) && deputy.is_dead()
+        })
     }
 
     /// Handles the node's report that guest `pid` has exited.

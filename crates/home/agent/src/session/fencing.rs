@@ -103,6 +103,12 @@ impl Recovery {
         self.fence.mappers(inode)
     }
 
+    fn has_unlocked_mapper(&self, inode: u64) -> bool {
+        self.mappers(inode)
+            .into_iter()
+            .any(|pid| self.dying.has_lost_locks(pid))
+    }
+
     /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs decide whether a
     /// job can be restarted, and let it return to a checkpoint.
     pub fn record(&self, mut chain: Chain) -> Chain {
@@ -439,6 +445,10 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         let (pid, target) = (header.pid, Target::Inode(header.inode));
         let errno = match opcode {
             _ if fence::is_change(opcode, first as i32) && session.recovery.dying.is_visibly_dead(pid) => {
+                Some(Errno::EIO)
+            }
+            // Mapped stores belong to no process, and may refer to writes that have been discarded.
+            Opcode::Write if pid == Pid::NONE && session.recovery.has_unlocked_mapper(header.inode) => {
                 Some(Errno::EIO)
             }
             Opcode::Write | Opcode::Sync if !lost_writes::is_behind(opcode, request) => session

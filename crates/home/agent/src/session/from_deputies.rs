@@ -182,6 +182,11 @@ pub(crate) fn handle_message(
                 deputy.close_exit_gate(tid, pipe);
             }
         }
+        FromDeputy::LockKeeper { tid } => {
+            if let Err(error) = crate::process::lock_keeper::attach(deputy, tid) {
+                tracing::debug!(%pid, "no lock keeper: {error}");
+            }
+        }
         FromDeputy::StoresLost(text) => lost_writes::end_job(session, pid, &text),
         FromDeputy::EventsFlushed => {
             deputy.events_forwarded();

@@ -19,6 +19,7 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::Handles;
+use crate::locks::has_lock;
 
 /// The `statfs` type of anonymous pipes.
 const PIPEFS_MAGIC: i64 = 0x5049_5045;
@@ -250,10 +251,6 @@ impl Inventory {
             false => Vec::new(),
         }
     }
-}
-
-fn has_lock(number: u32) -> bool {
-    FdInfo::of(process::thread_id(), number).is_ok_and(|info| info.locks().next().is_some())
 }
 
 /// Returns whether the calling process's parent shares the open file behind descriptor `number`.

@@ -379,6 +379,11 @@ pub enum FromDeputy {
         /// The thread's id.
         tid: Pid,
     },
+    /// Offers an idle thread that the agent may trace, to keep the deputy's locks after `SIGKILL`.
+    LockKeeper {
+        /// The thread's id.
+        tid: Pid,
+    },
     /// Stores to a mapped file could not be written. Holds a message for the user.
     StoresLost(String),
     /// The deputy has continued after a stop.
