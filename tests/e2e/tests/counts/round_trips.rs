@@ -181,6 +181,9 @@ fn warm(mode: Mode) {
             let asks = more("miss") + more("revalidation") - again - looks;
             let changes = more("change");
             let children = children(&after) - children(&before);
+            // Home does not tell the embedded node that a new directory is empty, so each name is looked up.
+            let is_unpacking = mode.place == Place::Embedded && command.starts_with("tar ");
+            let asks_max = if is_unpacking { changes_max } else { asks_max };
             if asks > *asks_max || again > READS_MAX || changes > *changes_max || children > *children_max {
                 report.push(format!(
                     "{command}, run {turn}: {asks} misses and revalidations, {again} reads, {changes} changes, {children} forks and waits; before\n{:#}\nafter\n{:#}",
