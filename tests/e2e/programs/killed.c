@@ -2,6 +2,7 @@
 // The arguments are a prefix for the victim's command line.
 #include "check.h"
 
+#include <sched.h>
 #include <sys/file.h>
 #include <sys/mman.h>
 
@@ -76,6 +77,9 @@ static void check(char **command, const char *kind) {
         MUST(read(from[0], &byte, 1));
     }
     MUST(read(from[0], &byte, 1));
+    // The message has brought the counter home. Let the log get ahead of it.
+    for (struct stat log = {0}; strstr(kind, "no waits") && log.st_size < 1000; sched_yield())
+        MUST(stat("log", &log));
     MUST(kill(pid, SIGKILL));
 
     long before[3], after[3];
@@ -97,7 +101,9 @@ static void check(char **command, const char *kind) {
     while (read(from[0], &byte, 1) > 0) {}
     usleep(100000);
     snapshot(after);
-    printf(", counted lines %s", after[0] >= after[2] * 100 ? "present" : "missing");
+    // The counter advances after each 100 bytes of the log.
+    long uncounted = after[0] - after[2] * 100;
+    printf(", %s lost", uncounted < 0 ? "writes" : uncounted > 100 ? "stores" : "nothing");
     printf(", files %s\n", memcmp(before, after, sizeof after) ? "changed" : "unchanged");
 }
 
