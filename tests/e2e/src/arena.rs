@@ -744,9 +744,7 @@ impl Arena {
         report.extend(self.leftovers());
         // A test may not look at the status of a job that has stalled its node.
         let log = fs::read_to_string(self.runtime().join("agent.log")).unwrap_or_default();
-        let held_up = log
-            .lines()
-            .filter(|line| line.contains("has not started or exited at home"));
+        let held_up = log.lines().filter(|line| line.contains("has not exited at home"));
         report.extend(held_up.map(str::to_owned));
         report
     }

@@ -1,17 +1,14 @@
-//! Forking on a distant node, where home pre-forks deputies for future children. Programs must see no
-//! difference.
+//! Forking on a distant node. Programs must see no difference.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Case, Job, Mode, Outcome, check_with, modes, require, script};
-use serde_json::Value;
 
 modes! {
     shells in shells_far_away [long_remote];
     inheritance in state_inherited_by_children [remote];
     waits in waiting_for_children [remote];
     groups in signals_for_groups [remote];
-    counts in asynchronous_forks [remote];
 }
 
 /// Job timeout, generous enough for slow machines.
@@ -19,7 +16,7 @@ const BOUND: Duration = Duration::from_secs(120);
 
 /// Creates a test fixture whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Arena {
-    require(&["python3"]);
+    require(&["python3", "pgrep"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_delay(Duration::from_millis(10));
@@ -68,20 +65,16 @@ fn shells(mode: Mode) {
     compare(mode, &["bash", "-c", SHELL]);
 }
 
-/// A script that changes process attributes between forks. Each child must inherit the new values, even if
-/// its deputy was forked in advance.
+/// A script that changes process attributes between forks. Each child must inherit the new values.
 const INHERITANCE: &str = script!("forks/inheritance.py");
 
 fn inheritance(mode: Mode) {
     compare(mode, &["python3", "-c", INHERITANCE]);
 }
 
-/// A script that checks that pre-forked deputies are invisible to a program. Home forks them in advance for
-/// the program's future children. They must not affect `wait` or cause `SIGCHLD`.
+/// A script whose children have all been reaped has none left, by any way of asking.
 const WAITS: &str = r#"
-import os, signal, time
-told = []
-signal.signal(signal.SIGCHLD, lambda *_: told.append(1))
+import os, subprocess
 def child(status):
     if not (pid := os.fork()): os._exit(status)
     return pid
@@ -97,14 +90,8 @@ for kinds in os.WEXITED, os.WEXITED | os.WSTOPPED, os.WSTOPPED | os.WCONTINUED:
     except ChildProcessError: print("none")
     try: print(os.waitpid(0, 0))
     except ChildProcessError: print("none")
-# Longer than home keeps for a fork what no fork needs. Until then each has had its signal.
-def rest(seconds):
-    until = time.monotonic() + seconds
-    while time.monotonic() < until: time.sleep(0.1)
-before = -1
-while before != len(told): before = len(told); rest(1)
-rest(3)
-print(before >= 10, len(told) - before, os.waitpid(child(5), 0)[1])
+for _ in range(3):
+    print(subprocess.run(["pgrep", "-cP", str(os.getpid())], stdout=subprocess.PIPE).stdout)
 "#;
 
 fn waits(mode: Mode) {
@@ -133,29 +120,6 @@ os.waitpid(pid, 0)
 
 fn groups(mode: Mode) {
     compare(mode, &["python3", "-uc", GROUPS]);
-}
-
-/// A script that forks about 80 times, partly from subshells.
-const COUNTED: &str = "for i in $(seq 26); do x=$(echo $(echo $i)); y=$(:); done; echo $x";
-
-fn counts(mode: Mode) {
-    let mut arena = far(mode);
-    let mut job = Job::new(BOUND);
-    job.arguments = arena.prefix();
-    job.arguments.insert(2, "--stay".into());
-    job.arguments.extend(["bash", "-c", COUNTED].map(Into::into));
-    let running = arena.start(&job);
-    let pid = running.pid().to_string();
-    let outcome = running.wait();
-    outcome.expect_exit(0);
-    assert_eq!(outcome.output(), "26\n");
-    let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-    explained.expect_exit(0);
-    let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
-    let operations = &explained["all"]["causes"]["home_call"]["operations"];
-    let forks = operations["fork"]["trips"].as_u64().expect("a count");
-    assert!(forks <= 40, "{forks} forks have been waited for");
-    arena.expect_clean();
 }
 
 /// Children stay in a process group that has no ID in the job's pid namespace.

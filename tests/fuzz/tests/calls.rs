@@ -233,22 +233,6 @@ impl Node for StubPeer {
         Ok(())
     }
 
-    fn spare(&self, _: Pid, _: Pid) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn spares_end(&self, _: Pid) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn recall_spares(&self, _: Pid) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn settled(&self, _: Pid, _: Pid) -> Result<(), ()> {
-        Ok(())
-    }
-
     fn hold(&self, _: Pid) -> Result<(), ()> {
         Ok(())
     }
@@ -407,12 +391,8 @@ impl Node for StubPeer {
 impl Home for StubPeer {
     type Fault = ();
 
-    fn fork(&self, _: Pid, _: u32, _: bool, _: bool, answer: Answer<Result<Pid, Errno>>) -> Result<(), ()> {
+    fn fork(&self, _: Pid, _: u32, _: bool, answer: Answer<Result<Pid, Errno>>) -> Result<(), ()> {
         answer.send(&Ok(Pid::new(1))).map_err(|_| ())
-    }
-
-    fn forked(&self, _: Pid, _: Pid) -> Result<(), ()> {
-        Ok(())
     }
 
     fn unfork(&self, _: Pid, _: Pid) -> Result<(), ()> {
@@ -560,7 +540,7 @@ fn control_calls() {
     node.priority(Pid::new(5), -3).unwrap();
     node.ready(Pid::new(5), 6, 7, 8).unwrap();
     node.release(Pid::new(5)).unwrap();
-    let forked = home.begin_fork(Pid::new(5), 17, false, true).unwrap();
+    let forked = home.begin_fork(Pid::new(5), 17, false).unwrap();
     home.exec(Pid::new(5), 0, b"name".to_vec(), b"a\0b\0".to_vec())
         .unwrap();
     home.exit(Pid::new(5), 256, Usage::default()).unwrap();

@@ -42,7 +42,7 @@ impl Job<'_> {
         if pid == Pid::NONE || (self.has_deputy)(pid) {
             return Ok(true);
         }
-        // A child that has exited, or is a spare deputy, is not registered.
+        // A child that has exited is not registered.
         number(pid, PARENT).map(self.has_deputy).ok_or(Errno::ESRCH)
     }
 

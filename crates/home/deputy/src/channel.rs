@@ -237,20 +237,13 @@ impl Sending<'_> {
         }
     }
 
-    /// Forwards signals that this process received as a spare, before it had a channel.
-    pub fn forward_early(&self, signals: &[[u8; INFO_BYTES]]) {
-        self.check_sent(
-            self.with_events_in_flight(|| signals.iter().try_for_each(|info| self.forward(info))),
-        );
-    }
-
-    /// Dequeues the pending signals. Forwards all but the `SIGCHLD` of spares and of the children in `hidden`.
+    /// Dequeues the pending signals. Forwards all but the `SIGCHLD` of the children in `hidden`.
     fn forward_signals_except(&self, hidden: &[Pid]) -> Result<(), ChannelError> {
         let is_hidden = |info: &_| parse_sigchld(info).is_some_and(|(pid, _)| hidden.contains(&pid));
         self.with_events_in_flight(|| {
             let mut swallowed = false;
             self.channel.signals.take(|info| {
-                if is_hidden(info) || self.channel.children.spares.consume_signal(info) {
+                if is_hidden(info) {
                     swallowed = true;
                     return Ok(());
                 }
@@ -302,12 +295,8 @@ impl Sending<'_> {
             return Ok(());
         }
 
-        // Spares that exit together produce only one signal.
         let stops = self.channel.signals.dispositions().wants_stop_signals();
-        let mut first = process::waitable_child(stops);
-        while first.is_some_and(|pid| self.channel.children.spares.reap(pid)) {
-            first = process::waitable_child(stops);
-        }
+        let first = process::waitable_child(stops);
 
         let others = first.into_iter().chain(self.channel.children.pids());
         let mut news = others.filter_map(|pid| process::child_siginfo(pid, stops));

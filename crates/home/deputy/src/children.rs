@@ -1,11 +1,9 @@
 //! The records of a deputy's child deputies, and of their guests' resource usage.
 
 use std::collections::{HashMap, HashSet};
-use std::os::fd::OwnedFd;
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::process;
 use afield_home_sys::signals::INFO_BYTES;
 use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
@@ -28,8 +26,6 @@ const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Children {
     table: Mutex<ChildTable>,
     changed: Condvar,
-    /// The children that have no guest yet.
-    pub spares: Spares,
 }
 
 #[derive(Debug, Default)]
@@ -222,45 +218,5 @@ pub(crate) fn parse_sigchld(info: &[u8; INFO_BYTES]) -> Option<(Pid, i32)> {
 pub(crate) fn put_usage(bytes: &mut [u8], usage: &Usage) {
     if let Some(place) = bytes.first_chunk_mut() {
         *place = usage.to_rusage();
-    }
-}
-
-/// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
-/// spare exit.
-#[derive(Debug, Default)]
-pub struct Spares(Mutex<HashMap<Pid, OwnedFd>>);
-
-impl Spares {
-    pub(crate) fn insert(&self, pid: Pid, socket: OwnedFd) {
-        lock(&self.0).insert(pid, socket);
-    }
-
-    pub(crate) fn remove(&self, pid: Pid) -> Option<OwnedFd> {
-        lock(&self.0).remove(&pid)
-    }
-
-    pub(crate) fn remove_if(&self, is_selected: impl Fn(Pid) -> bool) -> Vec<(Pid, OwnedFd)> {
-        lock(&self.0).extract_if(|pid, _| is_selected(*pid)).collect()
-    }
-
-    /// Returns whether a signal reports the exit of an unused pre-forked deputy, which must be hidden from
-    /// the guest. If so, reaps that deputy.
-    pub(crate) fn consume_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
-        parse_sigchld(info).is_some_and(|(pid, _)| self.reap(pid))
-    }
-
-    /// Reaps the exited child `pid` if it is an unused pre-forked deputy, and returns whether it was.
-    pub(crate) fn reap(&self, pid: Pid) -> bool {
-        let is_one = self.remove(pid).is_some();
-        if is_one {
-            process::kill_and_reap(pid);
-        }
-        is_one
-    }
-
-    /// Returns whether any deputies have been pre-forked for the guest's future children and are still
-    /// unused.
-    pub(crate) fn exist(&self) -> bool {
-        !lock(&self.0).is_empty()
     }
 }

@@ -10,7 +10,7 @@ use afield_proto::messages::FromDeputy;
 use crate::channel::Channel;
 use crate::children::Children;
 use crate::main_loop::{MainLoop, Next};
-use crate::{Deputy, Handles, move_to_high_fd, spares};
+use crate::{Deputy, Handles, move_to_high_fd};
 
 impl Deputy {
     /// Forks this deputy for a new child of the guest. Reports the result to the agent.
@@ -33,17 +33,9 @@ impl Deputy {
         let alone = raw.then(|| self.workers.quiesce());
         let sending = self.channel.lock();
 
-        let fork = || match raw {
+        let forked = match raw {
             true => process::fork_raw(exit_signal, sibling),
             false => process::fork(),
-        };
-        let forked = match fork() {
-            // Spare deputies may have exhausted the process limit.
-            Err(Errno::EAGAIN) if self.children.spares.exist() => {
-                spares::end_silently(&sending, &self.children, |_| true);
-                fork()
-            }
-            forked => forked,
         };
 
         // Forward signals that arrived before or during the fork ahead of the reply. The child deputy did not

@@ -13,7 +13,7 @@
 //! | `Workers` | threads and their tasks | |
 //! | `OpenFiles` | handles and their readiness | |
 //! | `Signals` | the `signalfd` and dispositions | |
-//! | `Children` | child deputies, spares and resource usage | |
+//! | `Children` | child deputies and resource usage | |
 //! | `Channel` | the socket to the agent, and the order of what is sent | `OpenFiles`, `Signals`, `Children` |
 //! | `User` | standard error and the terminal's modes | `OpenFiles`, `Signals`, `Children` |
 //! | `RecordLocks` | the descriptors that hold record locks | `Channel`, `OpenFiles`, `Workers` |
@@ -27,7 +27,7 @@
 //! | `confinement` | enforcing the job's access rules |
 //! | `loss`, [`rerun`] | surviving the loss of the node or the agent, and running the program again |
 //! | `mirror` | making the guest's open files visible at home |
-//! | `forks`, `spares` | child deputies, including pre-forked ones |
+//! | `forks` | child deputies |
 //! | [`restore`] | turning into the program when the guest migrates home |
 //!
 //! # Lock order
@@ -35,8 +35,8 @@
 //! - Quiesce the workers before locking the channel. A fork that bypasses the C library does both, so that no
 //!   worker runs during the fork.
 //! - Lock the table of files with record locks before the channel.
-//! - Lock the channel before any one of these: the handle table, the watched descriptors, the dispositions, the
-//!   pre-forked deputies or the children.
+//! - Lock the channel before any one of these: the handle table, the watched descriptors, the dispositions
+//!   or the children.
 //!
 //! Do not send to the agent while the handle table or the watched descriptors are locked. A send first
 //! forwards pending signals and readiness events, which needs those locks.
@@ -67,7 +67,6 @@ pub mod run;
 mod semaphores;
 mod signals;
 mod sockets;
-mod spares;
 pub mod terminal;
 #[cfg(test)]
 mod tests;

@@ -23,7 +23,7 @@ use crate::mirror::Mirror;
 use crate::operations::open;
 use crate::rerun::{self, effects};
 use crate::restore::{self, Restore};
-use crate::{Deputy, Loss, confinement, exit_gate, forks, semaphores, spares, terminal, waits};
+use crate::{Deputy, Loss, confinement, exit_gate, forks, semaphores, terminal, waits};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
@@ -210,16 +210,6 @@ impl MainLoop {
             ToDeputy::Fork { exit_signal, sibling } => {
                 return Ok(deputy.fork(self, id, exit_signal, sibling));
             }
-            ToDeputy::Prepare => return Ok(deputy.prepare(self, id)),
-            ToDeputy::Activate { pid } => spares::activate(
-                &deputy.channel,
-                &deputy.open_files,
-                &deputy.signals,
-                &deputy.children,
-                pid,
-            ),
-            ToDeputy::EndSpare { pid } => spares::end_spare(&deputy.channel, &deputy.children, pid),
-            ToDeputy::EndSpares => spares::end_spares(&deputy.channel, &deputy.children),
             ToDeputy::SiblingForked { pid } => deputy.children.register(pid),
             ToDeputy::Unfork { pid } => forks::unfork(&deputy.channel, &deputy.children, pid),
             ToDeputy::Exec {
@@ -259,7 +249,6 @@ impl MainLoop {
                 }
             }
             ToDeputy::Exit { status } => {
-                spares::end_spares(&deputy.channel, &deputy.children);
                 deputy.user.fail_if_diverged(status);
                 deputy.die(status)
             }
@@ -443,8 +432,7 @@ impl MainLoop {
                 std::mem::take(&mut self.restore).end_trial();
                 return Ok(Next::Lost(lost));
             }
-            ToDeputy::Begin
-            | ToDeputy::Copying { .. }
+            ToDeputy::Copying { .. }
             | ToDeputy::Accepted { .. }
             | ToDeputy::Refused(_)
             | ToDeputy::NeedsPrompt(_)
@@ -465,13 +453,6 @@ impl MainLoop {
     pub fn set_title(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
         self.set_cmdline(deputy, arguments);
         set_comm(name);
-    }
-
-    /// Sets the visible command line without locking. The process must be single-threaded.
-    pub(crate) fn set_cmdline_unlocked(&mut self, arguments: &[u8]) {
-        if let Some(title) = &mut self.title {
-            title.show(arguments);
-        }
     }
 
     fn set_cmdline(&mut self, deputy: &Deputy, arguments: &[u8]) {

@@ -22,7 +22,6 @@ use afield_home_sys::signals::{self, Disposition, INFO_BYTES, Set, only};
 use afield_home_sys::thread::lock;
 use afield_linux::Errno;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use serde::{Deserialize, Serialize};
 
 use crate::move_to_high_fd;
 use crate::pending_stop::PendingStop;
@@ -236,7 +235,7 @@ fn kernel_info(signal: i32) -> [u8; INFO_BYTES] {
 
 /// The guest's signal dispositions, as far as home's kernel needs them. For example, ignoring `SIGCHLD`
 /// changes how the kernel reaps the deputy's children.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Dispositions {
     /// The signals that the guest ignores.
     ignored: Set,
@@ -292,19 +291,6 @@ impl Dispositions {
     /// Returns whether the guest receives `SIGCHLD` when a child stops or continues.
     pub fn wants_stop_signals(&self) -> bool {
         self.sigchld_flags & libc::SA_NOCLDSTOP == 0
-    }
-
-    /// Applies the guest's signal dispositions to the calling process, a pre-forked deputy that was forked
-    /// too early to inherit them.
-    pub fn install(mut self) {
-        for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
-            let kept = if signal == libc::SIGCHLD {
-                self.sigchld_flags
-            } else {
-                0
-            };
-            let _ = self.set_ignored(signal, self.ignores(signal), kept);
-        }
     }
 
     /// Applies `execve` semantics: handled signals revert to their default, and ignored ones stay ignored.

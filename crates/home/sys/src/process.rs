@@ -198,64 +198,6 @@ pub fn join_group(pid: Pid, group: Pid) {
     unsafe { libc::setpgid(pid.as_raw(), group.as_raw()) };
 }
 
-/// Copies this process's current process group, resource limits and scheduling settings to a child that was
-/// forked earlier.
-pub fn sync_child_attributes(pid: Pid) {
-    /// Buffer size for `struct sched_attr`, larger than any current kernel needs.
-    const SCHEDULING_BYTES: usize = 128;
-    /// Number of `RLIMIT_*` resources in current kernels.
-    const LIMITS: u32 = 16;
-    /// `IOPRIO_WHO_PROCESS`, which makes `ioprio_get` and `ioprio_set` select their target by pid.
-    const PROCESS: i32 = 1;
-    // SAFETY: the call takes no arguments.
-    join_group(pid, Pid::new(unsafe { libc::getpgrp() } as u32));
-    for resource in 0..LIMITS {
-        if let (Ok(own), Ok(childs)) = (read_limit(Pid::NONE, resource), read_limit(pid, resource))
-            && own != childs
-        {
-            let limit = libc::rlimit {
-                rlim_cur: own.0,
-                rlim_max: own.1,
-            };
-            // SAFETY: `limit` is a valid `rlimit`, and the call only reads it.
-            unsafe { libc::prlimit(pid.as_raw(), resource, &raw const limit, ptr::null_mut()) };
-        }
-    }
-    // SAFETY: the arguments are integers and buffers of the stated size.
-    unsafe {
-        let scheduling = |pid: Pid| {
-            let mut attributes = [0u8; SCHEDULING_BYTES];
-            let place = attributes.as_mut_ptr();
-            libc::syscall(libc::SYS_sched_getattr, pid.as_raw(), place, SCHEDULING_BYTES, 0);
-            attributes
-        };
-        let own = scheduling(Pid::NONE);
-        if own != scheduling(pid) {
-            libc::syscall(libc::SYS_sched_setattr, pid.as_raw(), own.as_ptr(), 0);
-        }
-        let of_disk = |pid: Pid| libc::syscall(libc::SYS_ioprio_get, PROCESS, pid.as_raw());
-        let own = of_disk(Pid::NONE);
-        if own != of_disk(pid) {
-            libc::syscall(libc::SYS_ioprio_set, PROCESS, pid.as_raw(), own);
-        }
-    }
-    let affinity = |pid| rustix::thread::sched_getaffinity(pid).ok();
-    let child = pid.to_rustix();
-    if let Some(own) = affinity(None)
-        && affinity(child).is_some_and(|childs| childs != own)
-    {
-        let _ = rustix::thread::sched_setaffinity(child, &own);
-    }
-}
-
-/// The calling thread's effective, permitted and inheritable capabilities.
-pub fn capabilities() -> [u64; 3] {
-    let sets = rustix::thread::capabilities(None);
-    sets.map_or([0; 3], |sets| {
-        [sets.effective, sets.permitted, sets.inheritable].map(|set| set.bits())
-    })
-}
-
 /// Kills and reaps a child, regardless of its exit signal.
 pub fn kill_and_reap(pid: Pid) {
     // SAFETY: the calls take only integers and a null status pointer.

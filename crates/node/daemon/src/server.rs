@@ -165,26 +165,6 @@ impl Node for Server {
         Ok(())
     }
 
-    fn spare(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        self.supervisor.tracer.add_spare(parent, pid);
-        Ok(())
-    }
-
-    fn spares_end(&self, parent: Pid) -> Result<(), SessionError> {
-        self.supervisor.tracer.forget_spares(parent);
-        Ok(())
-    }
-
-    fn recall_spares(&self, parent: Pid) -> Result<(), SessionError> {
-        self.supervisor.tracer.give_back_spares(parent);
-        Ok(())
-    }
-
-    fn settled(&self, parent: Pid, child: Pid) -> Result<(), SessionError> {
-        self.supervisor.tracer.send(Order::Settled { parent, child });
-        Ok(())
-    }
-
     fn leased(&self, pid: Pid) -> Result<(), SessionError> {
         self.lease_holders.add(&self.supervisor.mount.guests, pid);
         Ok(())

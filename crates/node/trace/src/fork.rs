@@ -104,8 +104,6 @@ pub(crate) struct Forks {
     early: HashMap<Pid, WaitEvent>,
     /// Children that must be killed if they appear, because their parent thread died during the fork.
     doomed: HashSet<Pid>,
-    /// The start times of guests whose spare deputies have yet to join the right process group.
-    settling: HashMap<Pid, Instant>,
 }
 
 impl Forks {
@@ -121,25 +119,18 @@ impl Forks {
             fixups: HashMap::new(),
             early: HashMap::new(),
             doomed: HashSet::new(),
-            settling: HashMap::new(),
         }
     }
 
     /// Handles the seccomp stop of a call that creates a thread or process. Returns false, with the thread still
     /// stopped, if only home can execute the call.
     #[must_use]
-    pub fn begin(
-        &mut self,
-        tracees: &mut Tracees,
-        signals: &Signals,
-        (tid, parent): (Pid, Pid),
-        registers: Registers,
-    ) -> bool {
+    pub fn begin(&mut self, tracees: &mut Tracees, (tid, parent): (Pid, Pid), registers: Registers) -> bool {
         match clone_arguments::read(tid, &registers) {
             Err(error) => fail(tracees, tid, &registers, error),
             Ok(arguments) if clone_arguments::is_thread(&arguments) => tracees.resume(tid, Resume::Run(0)),
             Ok(arguments) if clone_arguments::needs_home(&arguments) => return false,
-            Ok(arguments) => self.begin_process(tracees, signals, (tid, parent), registers, arguments),
+            Ok(arguments) => self.begin_process(tracees, (tid, parent), registers, arguments),
         }
         true
     }
@@ -147,7 +138,6 @@ impl Forks {
     fn begin_process(
         &mut self,
         tracees: &mut Tracees,
-        signals: &Signals,
         (tid, parent): (Pid, Pid),
         registers: Registers,
         arguments: CloneArguments,
@@ -175,40 +165,26 @@ impl Forks {
             thread.operation = Some(Operation::Fork { vfork_child: None });
         }
 
-        if let Some(child) = self.request_deputy(tid, parent, &arguments) {
-            self.proceed(tracees, signals, tid, Ok(child));
-        }
+        self.request_deputy(tid, parent, &arguments);
     }
 
-    /// Returns the pid of a spare deputy, or asks home to fork one and returns `None`.
-    fn request_deputy(&mut self, tid: Pid, parent: Pid, arguments: &CloneArguments) -> Option<Pid> {
+    /// Asks home to fork the deputy of `parent`.
+    fn request_deputy(&mut self, tid: Pid, parent: Pid, arguments: &CloneArguments) {
         let exit_signal = arguments.exit_signal as u32;
         let is_sibling = has_flag(arguments, libc::CLONE_PARENT);
-        let is_alone = self.mount.guests.threads_of(parent).len() == 1;
         let home = &self.mount.home;
-
-        if is_alone
-            && exit_signal == libc::SIGCHLD as u32
-            && !is_sibling
-            && let Some(child) = self.handle.spares.take(parent)
-        {
-            self.settling.insert(child, Instant::now());
-            log_send_error(home.forked(parent, child));
-            return Some(child);
-        }
 
         self.last_request += 1;
         let (id, thread) = (self.last_request, Some(tid));
         self.requests.insert(id, PendingFork { parent, thread });
 
         let handle = Arc::clone(&self.handle);
-        let sent = home.fork_then(parent, exit_signal, is_sibling, is_alone, move |result| {
+        let sent = home.fork_then(parent, exit_signal, is_sibling, move |result| {
             // No reply means that the session is ending.
             let result = result.unwrap_or(Err(Errno::EAGAIN));
             handle.send(Order::Forked { id, result });
         });
         log_send_error(sent);
-        None
     }
 
     /// Handles home's reply to a fork request.
@@ -368,15 +344,8 @@ impl Forks {
 
     /// Asks home to discard the deputy that it forked for `child`, because the matching fork on the node will
     /// not happen.
-    pub fn discard_deputy(&mut self, parent: Pid, child: Pid) {
-        self.settling.remove(&child);
+    fn discard_deputy(&self, parent: Pid, child: Pid) {
         log_send_error(self.mount.home.unfork(parent, child));
-    }
-
-    /// Stops waiting for the spare deputy of `child` to join its parent's process group. Returns the time since
-    /// which the child may have missed that group's signals.
-    pub fn settle(&mut self, child: Pid) -> Option<Instant> {
-        self.settling.remove(&child)
     }
 
     /// Saves an event of a thread whose creation has not been reported yet.

@@ -14,7 +14,6 @@ use afield_mount::session::Shared;
 use super::Tracer;
 use super::orders::{Order, Orders, Task};
 use super::siginfo::SignalInfos;
-use super::spares::Spares;
 use super::starts::StartWaiter;
 use crate::injected::PendingInjections;
 
@@ -30,9 +29,6 @@ pub struct Handle {
     /// The original siginfos of signals from home that are pending for guests. They are stored here because
     /// the node's kernel does not allow forging a signal's sender.
     pub(super) siginfos: SignalInfos,
-    /// The deputies that home has forked in advance for guests' future children, so that a guest's `fork`
-    /// need not wait for home.
-    pub(super) spares: Spares,
     /// The guest threads that are expected to block in an injected system call, if any. The node injects
     /// these calls with ptrace, because seccomp can install a descriptor only during an intercepted call.
     pub(super) injections: Mutex<Option<PendingInjections>>,
@@ -50,7 +46,6 @@ impl Handle {
             mount,
             orders,
             siginfos: SignalInfos::default(),
-            spares: Spares::default(),
             injections: Mutex::default(),
             starting: Mutex::default(),
             holds_queued: AtomicUsize::new(0),

@@ -75,7 +75,6 @@ mod session;
 mod siginfo;
 mod signalfd;
 mod signals;
-mod spares;
 mod starts;
 mod stat_result;
 mod stopped_calls;

@@ -51,12 +51,6 @@ pub enum Order {
     /// Home has answered the node's request `id` to fork a deputy. `result` is the new deputy's pid or an
     /// errno.
     Forked { id: u64, result: Result<Pid, Errno> },
-    /// Home has finished setting up the deputy of the new guest `child`. The deputy was forked in advance,
-    /// and is now in the process group of `parent`.
-    Settled { parent: Pid, child: Pid },
-    /// Ask home to discard the unused deputies `pids`. Home forked them in advance to speed up the forks of
-    /// guest `parent`.
-    GiveBackSpares { parent: Pid, pids: Vec<Pid> },
     /// The deputy has executed a thread's access to a semaphore, or cannot do so.
     Interpreted {
         tid: Pid,
@@ -182,7 +176,6 @@ impl Order {
                 | Self::Executing { .. }
                 | Self::Reported { .. }
                 | Self::Forked { .. }
-                | Self::Settled { .. }
                 | Self::Signalled { .. }
                 | Self::CheckSignals { .. }
                 | Self::AnswerStopping { .. }

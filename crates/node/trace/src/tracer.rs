@@ -196,24 +196,9 @@ impl Tracer {
                     self.cpu_requests.start_program(tracees, tid, pid, &arguments);
                 }
             }
-            Order::Kill { pid } => {
-                self.forks.settle(pid);
-                tracees.kill(pid);
-            }
+            Order::Kill { pid } => tracees.kill(pid),
 
             Order::Forked { id, result } => self.forks.answered(tracees, &self.signals, id, result),
-            Order::Settled { parent, child } => {
-                if let Some(since) = self.forks.settle(child) {
-                    for info in self.signals.for_child(parent, since) {
-                        self.signals.deliver(child, &info);
-                    }
-                }
-            }
-            Order::GiveBackSpares { parent, pids } => {
-                for pid in pids {
-                    self.forks.discard_deputy(parent, pid);
-                }
-            }
             Order::WatchParent { pid, answer } => {
                 self.parents.watch(tracees, pid);
                 answer.send();
@@ -438,7 +423,7 @@ impl Tracer {
                 self.file_limits.write_call(&self.mount, tid, pid, call)
             }
             _ => {
-                if self.forks.begin(tracees, &self.signals, (tid, pid), registers) {
+                if self.forks.begin(tracees, (tid, pid), registers) {
                     return Ok(());
                 }
                 // The filter itself sends such a `clone` to the listener, so this is a `clone3`.

@@ -44,29 +44,6 @@ pub trait Node {
     /// Kills a guest immediately because its deputy is gone. Home does not need the guest's exit status.
     #[maybe]
     fn kill(&self, pid: Pid);
-    /// Offers the node a spare deputy, forked in advance for the next child of `parent`.
-    ///
-    /// When `parent` forks, the node may give the child the spare's `pid` without waiting for home. The node
-    /// then calls [`Home::forked`]. `parent` may be a guest or another spare deputy.
-    #[maybe]
-    fn spare(&self, parent: Pid, pid: Pid);
-    /// Tells the node that the spare deputies of guest `parent` are gone. Home had forked them in advance for
-    /// the guest's future children.
-    ///
-    /// To avoid a race with `fork`, home sends this only while the guest is stopped or waiting for home.
-    #[maybe]
-    fn spares_end(&self, parent: Pid);
-    /// Asks the node to give up the spare deputies of guest `parent`. Home forked them in advance for the
-    /// guest's future children. The node calls [`Home::unfork`] for each one that it has not used.
-    #[maybe]
-    fn recall_spares(&self, parent: Pid);
-    /// Tells the node that home has processed a fork reported with [`Home::forked`].
-    ///
-    /// The child started before home knew of it, and may have missed signals sent to its process group. Home
-    /// forwards the parent's signals before making this call, so the node can now copy the missed ones to the
-    /// child.
-    #[maybe]
-    fn settled(&self, parent: Pid, pid: Pid);
     /// Pauses a guest because its deputy has been stopped.
     #[maybe]
     fn hold(&self, pid: Pid);
@@ -257,17 +234,12 @@ pub trait Home {
     /// an errno.
     ///
     /// `exit_signal` is sent to the parent when the child exits (usually `SIGCHLD`, 0 for none). `sibling`
-    /// selects `CLONE_PARENT`. `alone` means that the guest is single-threaded, so home may [fork deputies in
-    /// advance](Node::spare) for its later children.
+    /// selects `CLONE_PARENT`.
     #[at_most_once]
     #[later]
-    fn fork(&self, pid: Pid, exit_signal: u32, sibling: bool, alone: bool) -> Result<Pid, Errno>;
-    /// Tells home that guest `parent` has forked child `pid`. The node did not wait for home, because it took
-    /// the pid from a [deputy forked in advance](Node::spare).
-    #[maybe]
-    fn forked(&self, parent: Pid, pid: Pid);
-    /// Tells home to discard the unused deputy `pid`, without notifying its parent. Home forked that deputy,
-    /// on request or in advance, for a child of guest `parent`.
+    fn fork(&self, pid: Pid, exit_signal: u32, sibling: bool) -> Result<Pid, Errno>;
+    /// Tells home to discard the unused deputy `pid`, without notifying its parent. Home forked that deputy
+    /// for a child of guest `parent`.
     #[maybe]
     fn unfork(&self, parent: Pid, pid: Pid);
     /// Reports that the guest executed a new program. `name` is the command name, at most 15 bytes;

@@ -49,7 +49,7 @@ pub struct DeputyEntry {
     /// parent.
     pub forked_by: Option<Pid>,
     /// Start or fork time, in milliseconds since the Unix epoch.
-    started_ms: AtomicU64,
+    started_ms: u64,
     /// Whether to report unsupported system calls to the user.
     pub verbose: bool,
     channel: OwnedFd,
@@ -97,7 +97,7 @@ impl DeputyEntry {
             job_record: job,
             parent,
             forked_by: None,
-            started_ms: AtomicU64::new(now_ms()),
+            started_ms: now_ms(),
             channel,
             outgoing: Mutex::default(),
             commands_sent: AtomicU64::new(0),
@@ -115,8 +115,7 @@ impl DeputyEntry {
         }
     }
 
-    /// Creates the record for deputy `pid`, newly forked by the deputy `maker`. The new deputy serves a
-    /// guest's child, or is pre-forked for a future one.
+    /// Creates the record for deputy `pid`, newly forked by the deputy `maker`.
     pub fn of_child(maker: &Self, pid: Pid, parent: Option<Pid>, channel: OwnedFd) -> Self {
         let job = Arc::clone(&maker.job_record);
         Self {
@@ -161,12 +160,7 @@ impl DeputyEntry {
 
     /// Returns the start or fork time, in milliseconds since the Unix epoch.
     pub fn started_ms(&self) -> u64 {
-        self.started_ms.load(Ordering::Relaxed)
-    }
-
-    /// Resets the start time when a pre-forked deputy is assigned a guest.
-    pub fn begin(&self) {
-        self.started_ms.store(now_ms(), Ordering::Relaxed);
+        self.started_ms
     }
 
     /// Returns the id of the session whose event loop reads this deputy's messages, or 0. It changes only while

@@ -1,8 +1,7 @@
-//! Delays a node's requests while deputies are still exiting or starting.
+//! Delays a node's requests while deputies are still exiting.
 //!
 //! A guest can see its child exit before the child's deputy has exited at home. Without the delay, the
-//! guest's next system call could find that deputy still alive, or not yet reaped. Requests also wait while a
-//! new child's pre-forked deputy is being set up.
+//! guest's next system call could find that deputy still alive, or not yet reaped.
 //!
 //! That stops the whole session. The children of a build step that could run again are known only to that step, so
 //! their exits delay only the requests that can reveal a process: calls and lookups.
@@ -18,27 +17,27 @@ use afield_home_sys::{proc, process};
 use afield_life::home::DEBT_TIME_MAX;
 use afield_linux::{Pid, pidfd};
 
-/// Polling interval while home waits for a deputy to start or exit. Home gives up if it finds the deputy
+/// Polling interval while home waits for a deputy to exit. Home gives up if it finds the deputy
 /// stopped.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A deputy whose child has not caught up with its guest in time.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a child of process {0} has not started or exited at home for {seconds} s", seconds = DEBT_TIME_MAX.as_secs())]
+#[error("a child of process {0} has not exited at home for {seconds} s", seconds = DEBT_TIME_MAX.as_secs())]
 pub struct Overdue(pub Pid);
 
-/// Tracks deputies that lag behind their guests. A guest can start or exit on its node before its deputy does
+/// Tracks deputies that lag behind their guests. A guest can exit on its node before its deputy does
 /// so at home. Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// True if home might have to wait for a deputy to start, exit or be reaped before serving the node's
+    /// True if home might have to wait for a deputy to exit or be reaped before serving the node's
     /// next request. While this is false, home need not lock `pending` to check.
     any: AtomicBool,
     /// Whether any of those changes concerns more than a build step.
     is_public: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
-    /// Held while `settle` waits for deputies to start, exit or be reaped. Otherwise a concurrent call would
+    /// Held while `settle` waits for deputies to exit or be reaped. Otherwise a concurrent call would
     /// find nothing pending and return too early. Lock this before `pending`.
     waiter: Mutex<()>,
 }
@@ -49,16 +48,13 @@ struct PendingChanges {
     ending: HashMap<Pid, (Pid, OwnedFd)>,
     /// The children that deputies have been asked to reap: maps each child's pid to its parent's.
     awaited: HashMap<Pid, Pid>,
-    /// The pre-forked deputies that are being set up for new guests. Maps each deputy's pid to its parent's.
-    /// An entry is removed once the deputy has received the state that a child inherits on `fork`.
-    settling: HashMap<Pid, Pid>,
     /// Whether the connection to the node has failed, after which deputies' confirmations may go unread.
     is_closed: bool,
 }
 
 impl PendingChanges {
     fn is_unsettled(&self) -> bool {
-        !self.is_closed && (!self.awaited.is_empty() || !self.settling.is_empty())
+        !self.is_closed && !self.awaited.is_empty()
     }
 }
 
@@ -92,32 +88,16 @@ impl Exiting {
         }
     }
 
-    /// Records that the pre-forked deputy `pid` is about to be assigned to a child of `parent`.
-    pub fn expect_activation(&self, parent: Pid, pid: Pid) {
-        lock(&self.pending).settling.insert(pid, parent);
-        self.any.store(true, Ordering::Release);
-        self.publish();
-    }
-
     /// Makes requests of all kinds wait for the changes that are expected so far.
     pub fn publish(&self) {
         self.is_public.store(true, Ordering::Release);
     }
 
-    /// Records that the pre-forked deputy `pid` is ready to serve its new guest. The deputy has received all
-    /// the state that a child inherits on `fork`.
-    pub fn activated(&self, pid: Pid) {
-        if lock(&self.pending).settling.remove(&pid).is_some() {
-            self.changed.notify_all();
-        }
-    }
-
-    /// Records that deputy `pid` has exited. Wakes any thread that is waiting for that deputy to reap or set
-    /// up a child, since this will never happen.
+    /// Records that deputy `pid` has exited. Wakes any thread that is waiting for that deputy to reap
+    /// a child, since this will never happen.
     pub fn parent_is_gone(&self, pid: Pid) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);
-        known.settling.retain(|_, parent| *parent != pid);
         drop(known);
         self.changed.notify_all();
     }
@@ -179,22 +159,13 @@ impl Exiting {
                     proc::may_run(*parent) && !overdue.contains(&Overdue(*parent))
                 };
                 known.awaited.retain(is_awaited);
-                known.settling.retain(is_awaited);
             }
         }
 
         if known.is_unsettled() {
-            overdue.extend(
-                known
-                    .awaited
-                    .values()
-                    .chain(known.settling.values())
-                    .copied()
-                    .map(Overdue),
-            );
+            overdue.extend(known.awaited.values().copied().map(Overdue));
         }
         known.awaited.clear();
-        known.settling.clear();
         overdue
     }
 }

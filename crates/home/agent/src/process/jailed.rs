@@ -64,7 +64,7 @@ pub(crate) fn jail_of(deputy: &DeputyEntry) -> Option<&Jail> {
 /// Validates the child pid that a sandboxed deputy reports after a fork. If that process is outside the
 /// deputy's sandbox, replaces the pid in `message` with the error `EAGAIN`.
 pub(crate) fn check_child(deputy: &DeputyEntry, mut message: FromDeputy) -> FromDeputy {
-    if let FromDeputy::Forked(result) | FromDeputy::Spare(result) = &mut message
+    if let FromDeputy::Forked(result) = &mut message
         && jail_of(deputy).is_some_and(|jail| result.is_ok_and(|child| !jail.contains(child)))
     {
         *result = Err(Errno::EAGAIN);

@@ -36,7 +36,6 @@ pub struct EntryStatus {
     pub program: GuestProgram,
     pub directory: WorkingDirectory,
     pub locks: LockFiles,
-    pub spares: SparePolicy,
     pub usage: Accounting,
     pub mobility: Mobility,
     pub sent: Sent,
@@ -65,7 +64,6 @@ impl EntryStatus {
         child.directory = self.directory.clone();
         child.mobility.stays = self.mobility.stays;
         child.mobility.refusal.clone_from(&self.mobility.refusal);
-        child.spares.inherit(&self.spares);
     }
 }
 
@@ -140,39 +138,6 @@ impl LockFiles {
 
     pub fn take_suspended(&mut self) -> HashSet<(u64, u32)> {
         std::mem::take(&mut self.suspended)
-    }
-}
-
-/// Tracks whether, and how many, deputies to pre-fork for one process's future children.
-#[derive(Debug, Default)]
-pub struct SparePolicy {
-    /// The generation of the deputies forked in advance for a guest's future children. Home increments it
-    /// when it terminates those deputies, and does not use any that were requested in an earlier generation.
-    pub round: u64,
-    /// Number of outstanding requests to fork a deputy in advance for the guest's future children.
-    pub asked: u32,
-    /// Number of deputies to keep forked in advance for this guest's future children; 0 before the guest's
-    /// first fork.
-    pub window: u32,
-    /// The time of the guest's last `fork` for which no pre-forked deputy was available. Such a fork costs a
-    /// round trip to home.
-    pub asked_last: Option<Instant>,
-    /// Whether all of this guest's future children are expected to fork, so that home prepares deputies for
-    /// the grandchildren too. If false, only the guest's next child is expected to fork.
-    ///
-    /// The flag is set when a child's first `fork` finds no deputy ready.
-    pub deep: bool,
-    /// Whether home must not fork deputies in advance for this process's future children.
-    pub never: bool,
-}
-
-impl SparePolicy {
-    /// Makes a new process inherit its parent's policy for forking deputies in advance. The policy consists
-    /// of `never` (fork none in advance) and `deep` (fork more for grandchildren). Flags that are already set
-    /// stay set.
-    pub fn inherit(&mut self, parents: &Self) {
-        self.never |= parents.never;
-        self.deep |= parents.deep;
     }
 }
 

@@ -70,7 +70,6 @@ pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), Ses
     }
 
     deputy.count_home_call(operation, frame.payload.len());
-    session.guests.spares.terminate_for_call(&deputy, header)?;
     let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
     if changes_rights(number) && !is_harmless(number, first) {
         /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on

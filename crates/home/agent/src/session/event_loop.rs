@@ -129,7 +129,6 @@ impl EventLoop {
             session
                 .life_cycle()
                 .watch(is_due(&mut self.swept, SWEEP_PERIOD))?;
-            session.guests.spares.recall_idle()?;
             session
                 .buffering
                 .prepare_outputs(session.number, &session.deputies)?;
@@ -202,7 +201,7 @@ fn poll_once(session: &Arc<Session>, period: Duration) -> Result<(), SessionErro
             continue;
         };
         // The deputy may have been removed since the wait returned.
-        let Some(deputy) = session.deputy(pid).or_else(|| session.guests.spares.find(pid)) else {
+        let Some(deputy) = session.deputy(pid) else {
             continue;
         };
 

@@ -18,9 +18,6 @@ use crate::process::deputies::DeputyEntry;
 use crate::process::lives::{Effect, LifeEvent};
 
 pub(crate) fn unfork(session: &Session, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-    if session.guests.spares.take_back(parent, pid)? {
-        return Ok(());
-    }
     let Some(child) = session.deputy(pid) else {
         return Ok(());
     };
@@ -139,7 +136,6 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
 
     // The deputy gets its status even if the link has failed.
     session.end_on_error(home_calls::name_refusals(&session.notices, &deputy, status));
-    session.end_on_error(session.guests.spares.forget_owner(pid));
     // Release the guest's streams before its exit becomes visible.
     session.streams.left(pid);
     session.files.open_files.close_shared_files(|| {
@@ -280,7 +276,6 @@ pub fn handle_deputy_death(session: &Session, entry: &Arc<DeputyEntry>) -> Resul
     }
 
     session.guests.exiting.parent_is_gone(entry.pid);
-    session.guests.spares.forget_owner(entry.pid)?;
     // The deputy has dumped core like its guest, for the sake of its wait status.
     if matches!(entry.phase(), Phase::Exited(status) if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status))
     {

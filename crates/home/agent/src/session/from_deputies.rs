@@ -38,9 +38,6 @@ pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
         Err(error) => return drop_deputy(session, deputy, &error),
     };
     if received == Received::End {
-        if session.guests.spares.handle_death(deputy)? {
-            return Ok(());
-        }
         return remove_dead(session, deputy);
     }
 
@@ -170,11 +167,6 @@ pub(crate) fn handle_message(
             pass_to_guest(session, deputy, message)?
         }
         FromDeputy::Forked(result) => return forked(session, deputy, id, result, descriptor),
-        FromDeputy::Spare(result) => session.guests.spares.created(deputy, id, result, descriptor)?,
-        FromDeputy::Activated { pid: child } => {
-            session.guests.exiting.activated(child);
-            session.node.settled(pid, child)?;
-        }
         FromDeputy::EventCounter => deputy.set_announced(descriptor),
         FromDeputy::EpollCreated => deputy.set_watching(descriptor),
         FromDeputy::ExitGate { tid } => {
@@ -290,7 +282,6 @@ fn forked(
     let Some(Outstanding::Fork {
         deputy,
         sibling,
-        wants_spares,
         answer,
     }) = session.pending.remove(id)
     else {
@@ -304,7 +295,6 @@ fn forked(
         return Ok(());
     }
 
-    let mut made = None;
     let result = match (result, descriptor) {
         (Ok(pid), Some(channel)) => {
             let of = if sibling { parent.parent } else { Some(parent.pid) };
@@ -313,7 +303,6 @@ fn forked(
             if let (true, Some(of)) = (sibling, of.and_then(|of| session.deputy(of))) {
                 session.channels.tell(&of, &ToDeputy::SiblingForked { pid })?;
             }
-            made = Some(child);
             Ok(pid)
         }
         (Ok(pid), None) => {
@@ -325,10 +314,5 @@ fn forked(
         (Err(errno), _) => Err(errno),
     };
 
-    // Request spares before the guest resumes, since its next call may be a wait for children.
-    if let (Some(child), true) = (made, wants_spares) {
-        session.guests.spares.request(parent)?;
-        session.guests.spares.request(&child)?;
-    }
     Ok(answer.send(&result)?)
 }

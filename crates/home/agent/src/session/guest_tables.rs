@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::lost_writes::LostWrites;
 use super::record_locks::FileLocks;
 use super::shared::SharedObjects;
-use super::spares::Spares;
 use crate::files::unlocks::Unlocks;
 use crate::files::write_protection::ProtectedPrograms;
 use crate::process::exiting::Exiting;
@@ -25,8 +24,6 @@ pub(crate) struct GuestTables {
     pub(crate) programs: ProtectedPrograms,
     /// Deputies that are still running although their guests have exited.
     pub(crate) exiting: Arc<Exiting>,
-    /// Deputies pre-forked for future guests.
-    pub(crate) spares: Spares,
     /// Record locks that guests have released and their deputies have yet to release.
     pub(crate) unlocks: Arc<Unlocks>,
     pub(crate) killed: KilledDeputies,

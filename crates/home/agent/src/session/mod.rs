@@ -23,7 +23,6 @@
 //! | `Ending` | ends the session and its waits | `DeputyTable`, `Poller`, the link |
 //! | `EventLog` | reports starts, moves and exits | the link |
 //! | `Prefetch` | sends answers in advance | `Transfers`, the link |
-//! | `Spares` | forks deputies in advance | `Channels`, the link |
 //! | `SharedObjects` | holds descriptors that guests pass | `Channels`, `Replies`, `Notices` |
 //! | `Admission` | applies access rules | `SharedObjects`, the file service |
 //! | `FileLocks` | takes and releases locks | `Channels`, `Replies`, `Ending`, the file service |
@@ -79,7 +78,6 @@ pub(crate) mod requests;
 pub(crate) mod sent_pages;
 mod server;
 pub(crate) mod shared;
-pub(crate) mod spares;
 pub(crate) mod spool;
 pub(crate) mod start;
 mod starvation;
@@ -138,7 +136,6 @@ use self::readers::Readers;
 use self::record_locks::FileLocks;
 use self::replies::Replies;
 use self::shared::SharedObjects;
-use self::spares::Spares;
 use self::streams::{Buffering, LinkPiggyback};
 use self::table::{Peers, Sessions};
 use self::transfers::Transfers;
@@ -385,7 +382,6 @@ impl Session {
         let admission = Admission::new(number, guard, &files, &deputies, &channels, &replies, &shared);
 
         let guests = GuestTables {
-            spares: Spares::new(number, &node, &writer, &deputies, &channels, &poller),
             locks: FileLocks::new(&pending, &replies, &channels, &unlocks, &files, &ending),
             lost_writes: LostWrites::new(&deputies, &pending, &recovery, &notices, &journal, &ending),
             shared,

@@ -150,7 +150,6 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
 
     if answered {
         deputy.count_home_call(operation, frame.payload.len());
-        session.guests.spares.terminate_for_operation(&deputy, header)?;
     }
     if op == Some(HandleOp::Open) {
         // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file

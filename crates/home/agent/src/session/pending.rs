@@ -35,9 +35,6 @@ pub enum Outstanding {
         deputy: Arc<DeputyEntry>,
         /// The new process becomes a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
-        /// Whether the node also wants deputies forked in advance for this guest's future children. With such
-        /// deputies, later forks need no round trip to home.
-        wants_spares: bool,
         /// Sends the node the result of its fork request: the child's pid or an errno.
         answer: Answer<Result<Pid, Errno>>,
     },

@@ -19,8 +19,7 @@ use afield_streams::table::{Exit, Holder};
 use super::events::Event;
 use super::requests::join_arguments;
 use super::{
-    Outstanding, Session, SessionError, descriptors, exits, home_calls, lost_writes, spares, spool,
-    starvation,
+    Outstanding, Session, SessionError, descriptors, exits, home_calls, lost_writes, spool, starvation,
 };
 
 /// Serves one node's calls to the `Home` RPC interface.
@@ -37,7 +36,6 @@ impl Home for Server<'_> {
         pid: Pid,
         exit_signal: u32,
         sibling: bool,
-        alone: bool,
         answer: Answer<Result<Pid, Errno>>,
     ) -> Result<(), SessionError> {
         let Some(deputy) = self.session.deputy(pid) else {
@@ -53,21 +51,15 @@ impl Home for Server<'_> {
         }
 
         deputy.count_home_call(Operation::Fork, 0);
-        let wants_spares = alone && !sibling && self.session.guests.spares.record_miss(&deputy);
         let what = Outstanding::Fork {
             deputy: Arc::clone(&deputy),
             sibling,
-            wants_spares,
             answer,
         };
         let id = self.session.pending.insert_unnumbered(what)?;
         self.session.streams.forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
         self.session.channels.queue_message(&deputy, id, &message)
-    }
-
-    fn forked(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        spares::activate(self.session, parent, pid)
     }
 
     fn unfork(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {

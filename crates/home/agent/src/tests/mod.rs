@@ -126,10 +126,6 @@ impl Asked for RecordedCalls {
     recorded! {
         disable_shortcuts(shortcuts: afield_link::shortcuts::Shortcuts);
         mounts(points: Vec<MountPoint>);
-        spare(parent: Pid, pid: Pid);
-        spares_end(parent: Pid);
-        recall_spares(parent: Pid);
-        settled(parent: Pid, pid: Pid);
         hold(pid: Pid);
         keep_cpu(pid: Pid);
         dies(pid: Pid);
@@ -338,7 +334,7 @@ impl Node {
     }
 
     fn fork(&self, pid: Pid) -> Fork {
-        self.home.begin_fork(pid, 17, false, true).unwrap()
+        self.home.begin_fork(pid, 17, false).unwrap()
     }
 
     /// Forks the guest of `parent`, and returns the child's deputy.
@@ -634,62 +630,6 @@ fn parent_is_asked_to_wait() {
     parent.send_message(0, &FromDeputy::Reaped { pid: child.pid });
     node.call(1, parent.pid);
     assert_eq!(parent.frame().unwrap().kind, Kind::Call);
-}
-
-/// Makes the mock deputy `owner` pre-fork a deputy with this pid.
-fn prepare(node: &mut Node, owner: &mut MockDeputy, pid: Pid) -> MockDeputy {
-    let (round, message) = owner.next_message();
-    assert!(matches!(message, ToDeputy::Prepare), "{message:?}");
-    let (childs, agents) = UnixStream::pair().unwrap();
-    childs.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    let message = FromDeputy::Spare(Ok(pid));
-    channel::send_control(owner.channel.as_fd(), round, &message, Some(agents.as_fd())).unwrap();
-    node.expect_call(&format!("spare {} {pid}", owner.pid));
-    MockDeputy::new(pid, childs)
-}
-
-#[test]
-fn a_spare_is_used_or_given_back() {
-    let mut node = Node::new();
-    let mut parent = node.start_job(Pid::new(4_000_080));
-    let pid = parent.pid;
-    let entry = node.session.deputy(pid).unwrap();
-    node.session.guests.spares.prepare(&entry).unwrap();
-    let mut first = prepare(&mut node, &mut parent, Pid::new(4_000_081));
-    let second = prepare(&mut node, &mut parent, Pid::new(4_000_082));
-    assert_eq!(node.session.processes().len(), 1);
-    // The first spare gets a spare of its own.
-    let below = prepare(&mut node, &mut first, Pid::new(4_000_083));
-
-    node.home.forked(pid, first.pid).unwrap();
-    assert!(matches!(first.next_message().1, ToDeputy::Begin));
-    assert!(matches!(
-        parent.next_message().1,
-        ToDeputy::Activate { pid } if pid.get() == 4_000_081
-    ));
-    parent.send_message(0, &FromDeputy::Activated { pid: first.pid });
-    node.expect_call("settled 4000080 4000081");
-    assert_eq!(node.session.processes().len(), 2);
-
-    node.home.unfork(pid, second.pid).unwrap();
-    assert!(matches!(
-        parent.next_message().1,
-        ToDeputy::EndSpare { pid } if pid.get() == 4_000_082
-    ));
-    // A child forked with a nonexistent spare is killed.
-    for (parent, gone) in [(pid, second.pid), (pid, Pid::new(4_000_089))] {
-        node.home.forked(parent, gone).unwrap();
-        assert!(matches!(node.control(), RecordedCall::Kill(killed) if killed == gone));
-    }
-
-    // Spares are terminated before their parent waits for children.
-    let child = node.session.deputy(first.pid).unwrap();
-    node.session.guests.spares.terminate(&child).unwrap();
-    assert!(matches!(first.next_message().1, ToDeputy::EndSpares));
-    node.expect_call("spares_end 4000081");
-    drop(below);
-    node.home.forked(pid, first.pid).unwrap();
-    node.expect_refusal(parent, "4000081 is not a spare deputy of 4000080");
 }
 
 #[test]

@@ -27,7 +27,7 @@ use afield_rerun::streams::{Role, file_id};
 use afield_rerun::{Journal, Severity, outputs};
 use rustix::fs::FileType;
 
-use crate::{Loss, move_to_high_fd, spares};
+use crate::{Loss, move_to_high_fd};
 pub use agent_starter::keep_agent_running;
 use initial::InitialState;
 
@@ -138,7 +138,6 @@ impl Loss {
             .map(|root| root.name.clone())
             .unwrap_or_default();
 
-        spares::end_spares(&deputy.channel, &deputy.children);
         journal.check_transfers();
         if journal.obstacle().is_none() {
             for child in deputy.children.pids() {

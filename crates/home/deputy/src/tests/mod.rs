@@ -7,7 +7,6 @@ mod objects;
 mod processes;
 mod promotion;
 mod signals;
-mod spares;
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -318,30 +317,6 @@ impl FakeAgent {
             }
             other => panic!("instead of a fork: {other:?}"),
         }
-    }
-
-    /// Asks the deputy to pre-fork a deputy for a future child of its guest.
-    fn prepare(&mut self) -> Self {
-        let asked = self.send_message(&ToDeputy::Prepare, None);
-        match self.message() {
-            (id, FromDeputy::Spare(Ok(pid))) if id == asked => {
-                let channel = UnixStream::from(self.incoming.take_descriptor().unwrap());
-                channel.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-                Self::new(pid, channel.into(), false)
-            }
-            other => panic!("instead of a spare: {other:?}"),
-        }
-    }
-
-    /// Simulates a fork by the guest. The pre-forked deputy `spare` becomes the child's deputy.
-    fn activate(&mut self, spare: &mut Self) {
-        spare.send_message(&ToDeputy::Begin, None);
-        self.send_message(&ToDeputy::Activate { pid: spare.pid }, None);
-        let message = self.message().1;
-        assert!(
-            matches!(message, FromDeputy::Activated { pid } if pid == spare.pid),
-            "{message:?}"
-        );
     }
 
     /// Returns the deputy's open descriptors with their link targets in `/proc`.

@@ -104,26 +104,6 @@ pub enum ToDeputy {
         /// Make the child a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
     },
-    /// Tells the deputy to fork a spare deputy in advance, for the guest's next child. Answered by
-    /// [`FromDeputy::Spare`] (same `id`).
-    Prepare,
-    /// Tells a pre-forked deputy to start serving a newly forked guest. The parent's deputy sends it the
-    /// inherited state, such as open files, separately.
-    Begin,
-    /// The guest has forked, and the given pre-forked deputy is to serve the child. Answered by
-    /// [`FromDeputy::Activated`].
-    Activate {
-        /// The pid of the pre-forked deputy.
-        pid: Pid,
-    },
-    /// Tells the deputy to terminate a spare deputy that it forked in advance for a future child of the
-    /// guest. The guest must not notice the exit.
-    EndSpare {
-        /// The pid of the pre-forked deputy.
-        pid: Pid,
-    },
-    /// Terminate all unused pre-forked deputies without the guest noticing.
-    EndSpares,
     /// Tells the deputy that it has a new child, because one of its children called `clone` with
     /// `CLONE_PARENT`.
     SiblingForked {
@@ -351,15 +331,6 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Fork`] (same `id`). On success a socket is attached, which connects the agent to
     /// the child deputy.
     Forked(Result<Pid, Errno>),
-    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success a socket is attached, which connects the agent
-    /// to the pre-forked deputy.
-    Spare(Result<Pid, Errno>),
-    /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy now serves the guest's new child. Before
-    /// replying, the parent's deputy forwards all signals that it has received so far.
-    Activated {
-        /// The pid of the guest's new child, which is also that of the child's deputy.
-        pid: Pid,
-    },
     /// The deputy's first message, with a semaphore `eventfd` attached.
     ///
     /// The deputy increments the `eventfd` before it dequeues signals or poll events for its guest. The agent
@@ -469,7 +440,6 @@ impl FromDeputy {
         matches!(
             self,
             Self::Forked(Ok(_))
-                | Self::Spare(Ok(_))
                 | Self::Shared(Ok(()))
                 | Self::ReadAhead(_)
                 | Self::EventCounter

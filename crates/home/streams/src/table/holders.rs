@@ -114,19 +114,6 @@ impl Streams {
         }
     }
 
-    /// Records that the newly forked `child` has inherited guest `pid`'s open files at home. These include
-    /// sockets, pipes and terminals.
-    pub fn forked_at_once(&self, pid: Pid, child: Pid) {
-        if self.is_empty() {
-            return;
-        }
-        for entry in lock(&self.table).entries.values_mut() {
-            if entry.holders.contains(&Holder::Guest(pid)) {
-                entry.holders.insert(Holder::Guest(child));
-            }
-        }
-    }
-
     /// Records that the newly forked `child` has inherited its parent's open files at home. Home kept these
     /// files open while the node's fork request `id` was pending. If the fork failed, `child` is `None` and
     /// those references are dropped.

@@ -120,11 +120,6 @@ pub fn name(tid: Pid) -> io::Result<Vec<u8>> {
     Ok(name)
 }
 
-/// Reads the calling process's umask from `/proc`, without changing the mask.
-pub fn umask() -> Option<u32> {
-    Status::of("self").ok()?.umask()
-}
-
 /// Returns a field of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 3: parsing starts
 /// after the command name, which may contain any character.
 pub fn stat_field(pid: Pid, number: usize) -> Option<String> {

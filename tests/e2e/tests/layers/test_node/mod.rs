@@ -428,7 +428,7 @@ fn call_every_procedure(s: &mut Scene) {
         assert!(allows_procedure(name), "may a restricted node call `{name}`?");
         match name {
             "fork" => home
-                .begin_fork(afield_linux::Pid::new(pid), 9, true, true)
+                .begin_fork(afield_linux::Pid::new(pid), 9, true)
                 .map(|call| pending.push(Box::new(call))),
             "vacate" => home.begin_vacate().map(|call| pending.push(Box::new(call))),
             "evict" => home
@@ -438,7 +438,6 @@ fn call_every_procedure(s: &mut Scene) {
             "is_linked" => home
                 .begin_is_linked(1, b"/..".to_vec())
                 .map(|call| pending.push(Box::new(call))),
-            "forked" => home.forked(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "unfork" => home.unfork(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "reap" => home.reap(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "exec" => home.exec(afield_linux::Pid::new(pid), 0, Vec::new(), Vec::new()),

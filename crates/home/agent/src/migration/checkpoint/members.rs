@@ -107,9 +107,9 @@ impl<'a> Members<'a> {
         }))
     }
 
-    /// Returns whether `pid` is a deputy that was forked in advance and has no guest yet. The program does
+    /// Returns whether `pid` is the deputy of a fork that is incomplete or cancelled. The program does
     /// not know of this child.
-    pub fn is_spare(&self, pid: Pid) -> bool {
+    pub fn is_hidden(&self, pid: Pid) -> bool {
         match self.migrator.sessions.find_guest(pid) {
             Some((deputy, _)) => deputy.phase().is_hidden(),
             None => {
@@ -124,7 +124,7 @@ impl<'a> Members<'a> {
     /// also includes their descendants and the job's orphans.
     pub fn find(&self, known: &[Pid]) -> Result<Vec<Pid>, Refusal> {
         let is_wanted = |pid: Pid| {
-            self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_spare(pid)
+            self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_hidden(pid)
         };
         let mut pids = [known, &[self.request.pid]].concat();
         let deputies = self.sessions.iter().flat_map(|session| session.all_deputies());

@@ -272,7 +272,7 @@ impl<'a> Series<'a> {
             recorded.map_err(|refusal| members.blame(pid, refusal))?;
         }
 
-        recorder.capture(&mut output.writer, self.client, |pid| members.is_spare(pid))?;
+        recorder.capture(&mut output.writer, self.client, |pid| members.is_hidden(pid))?;
         if let Some(scheduled) = self.scheduled {
             scheduled.begin_log(recorder.attach_log(), &handles, group.is_some())?;
         }

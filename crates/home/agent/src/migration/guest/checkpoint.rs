@@ -52,7 +52,7 @@ impl Guests<'_> {
             }
         }
 
-        // No file has handle 0. The reply shows that the deputy has ended its spares.
+        // No file has handle 0. The reply shows that the deputy has handled all earlier messages.
         let mut files = HashMap::from([(0, session.guests.shared.fetch(&deputy, 0))]);
         for object in guest
             .spawn

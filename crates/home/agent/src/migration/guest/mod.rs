@@ -250,7 +250,6 @@ impl Source for Guests<'_> {
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
         let mut guest = self.departed.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let member @ Migration { source, deputy } = self.member(pid)?;
-        source.guests.spares.terminate(deputy).map_err(MoveError::from)?;
         source.guests.placeholders.check(pid)?;
         if !guest.sharers.is_empty() {
             flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);

@@ -174,7 +174,8 @@ fn output_waits_for_pending_deputy_operations() {
 fn write_behind_continues_after_another_holder_leaves() {
     let streams = Streams::new().unwrap();
     streams.inherited(PID, HANDLE);
-    streams.forked_at_once(PID, OTHER_PID);
+    streams.forking(PID, 1);
+    streams.forked(1, Some(OTHER_PID));
     assert_eq!(streams.leaves(OTHER_PID), [HANDLE]);
     assert_eq!(ask(&streams, HandleOp::Write, 1), Disposition::Begin);
 }
