@@ -27,13 +27,12 @@ cases! {
     );
 }
 
-/// Where only ancestors may trace a process, the pid of a job on a distant node is that of its supervisor. The same holds
-/// if it later starts at home.
+/// With `--summary`, the pid of a job is that of its supervisor.
 #[test]
 fn killed_through_its_supervisor() {
-    let case = Case::home("AFIELD_PTRACE_SCOPE=1 $BIN/killed ${AF:+$BIN/afield run --on node}")
-        .with_program("killed")
-        .comes_home();
+    let case =
+        Case::home("$AF true; AFIELD_PTRACE_SCOPE=1 $BIN/killed ${AF:+$BIN/afield run --summary --on node}")
+            .with_program("killed");
     let delay = |arena: &mut Arena| arena.start_delay(Duration::from_millis(10));
     check_with("killed", &case, Mode::TCP, delay, |_| Vec::new());
 }

@@ -71,7 +71,6 @@ mod programs;
 mod projects;
 mod reports;
 mod rerun;
-mod returning;
 mod saved_nodes;
 mod scale;
 mod servers;

@@ -1,4 +1,4 @@
-//! A process that mostly waits on a distant node goes to its files, and returns when it computes.
+//! Work that mostly waits on a distant node stays there and says why, unless its job is spread.
 
 use std::time::Duration;
 
@@ -6,10 +6,15 @@ use afield_e2e::{Arena, Job, Mode, require, script};
 
 /// Runs a function of the script at home.
 fn check(function: &str) {
-    require(&["perl", "script"]);
+    require(&["perl", "script", "cc", "python3", "unshare"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     arena.start_delay(Duration::from_millis(25));
+    std::fs::write(
+        arena.work().join("configure"),
+        include_str!("../programs/configure.sh"),
+    )
+    .unwrap();
 
     let script = format!(
         "PATH={}:$PATH\n{}\n{function}",
@@ -22,22 +27,20 @@ fn check(function: &str) {
     arena.expect_clean();
 }
 
-#[test]
-fn a_process_follows_its_phases() {
-    check("phases");
+macro_rules! scenarios {
+    ($($name:ident)*) => {$(
+        #[test]
+        fn $name() {
+            check(stringify!($name));
+        }
+    )*};
 }
 
-#[test]
-fn a_process_takes_its_layers_along() {
-    check("phases --hide hidden");
-}
-
-#[test]
-fn an_archive_is_unpacked_exactly() {
-    check("unpacking");
-}
-
-#[test]
-fn a_process_that_is_too_large_stays_and_names_own() {
-    check("too_large");
+scenarios! {
+    a_job_stays_on_its_node
+    a_forced_move_is_announced_once
+    a_summarized_job_gets_signals
+    a_spread_process_follows_its_phases
+    a_spread_script_comes_home
+    a_spread_archive_is_unpacked_exactly
 }

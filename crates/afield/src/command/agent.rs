@@ -67,9 +67,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         state: settings.state.clone(),
         grants: grants(options),
         nodes,
-        profiles: settings.profiles(),
         store: settings.store(),
-        pins: settings.pins(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,
         computes_at_home: settings.scheduling.compute_at_home.value,
     }

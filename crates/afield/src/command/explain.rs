@@ -141,7 +141,8 @@ fn object(explained: &Explained) -> serde_json::Value {
         "job": explained.job,
         "command": explained.command,
         "node": explained.node,
-        "instead_of": explained.instead_of.as_ref().map(|(node, _)| node),
+        // A job always starts on its node, but scripts may read this field.
+        "instead_of": null,
         "pinned": explained.pinned,
         "ended": explained.ended,
         "seconds": explained.job_ms as f64 / 1e3,
@@ -184,13 +185,6 @@ fn text(explained: &Explained) -> String {
     if let Some(why) = &explained.pinned {
         let _ = writeln!(text, "stays on its node: {}", printable(why));
     }
-    if let Some((node, lost)) = &explained.instead_of {
-        let _ = writeln!(
-            text,
-            "started here instead of on {node}, where a similar job had waited for home for {}",
-            span(*lost)
-        );
-    }
     let (count, last) = &explained.moves;
     if !last.is_empty() {
         let times = match count {
@@ -203,7 +197,7 @@ fn text(explained: &Explained) -> String {
         let why = match (&moved.for_call, moved.loss) {
             (Some(call), _) => format!(" because {call} is possible only there,"),
             (None, Some(loss)) => format!(
-                " because its job had waited for home {} in {},",
+                " because it had waited for home {} in {},",
                 counted(loss.trips, "time", "times"),
                 span(loss.time)
             ),
@@ -332,7 +326,6 @@ mod tests {
             job: Pid::new(10),
             command: "cc1\nx.c".to_owned(),
             node: "far".to_owned(),
-            instead_of: None,
             job_ms: 1500,
             ended: false,
             processes: 3,

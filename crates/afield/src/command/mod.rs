@@ -59,7 +59,7 @@ use std::path::PathBuf;
 use afield_deputy::run::stand_in;
 use afield_dial::login::askpass;
 use afield_proto::freeze::Freeze;
-use afield_supervisor::{order, returned};
+use afield_supervisor::order;
 use clap::FromArgMatches;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -92,11 +92,6 @@ pub fn main() -> u8 {
         // Executed in place of a program of a spread job. This can happen very often, so skip all other
         // parsing.
         let Err(why) = order::main(words.collect());
-        afield_proto::print_notice(why);
-        return EXIT_INTERNAL;
-    }
-    if first == returned::SUBCOMMAND {
-        let Err(why) = returned::main(words.collect());
         afield_proto::print_notice(why);
         return EXIT_INTERNAL;
     }

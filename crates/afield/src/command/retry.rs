@@ -52,9 +52,6 @@ pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Fai
 pub fn run_again(lost: &Job, candidates: &[(Place, String)], settings: &Settings, mut why: String) {
     let mut job = Job {
         instances: 1,
-        may_start_at_home: false,
-        may_have_parent: false,
-        parent: None,
         ..lost.clone()
     };
     let name = name_of(&job);

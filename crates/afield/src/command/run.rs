@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -10,13 +9,12 @@ use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
 use afield_proto::messages::Holdings;
 use afield_proto::place::Place;
-use afield_sched::Program;
-use afield_supervisor::{HomeStart, Jobs, Reporting, Spread, SpreadError};
+use afield_supervisor::{Jobs, Reporting, Spread, SpreadError};
 
 use super::view;
 use crate::cli::reporting::ReportOptions;
 use crate::config::{Options, Settings, Source, Target};
-use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
+use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
 
 /// Checks combinations of options, and chooses the node for `--on any`.
@@ -92,21 +90,16 @@ pub fn run(
     if settings.on.source == Source::Default && matches!(target, Target::Home | Target::Node(Place::Embedded))
     {
         refuse_home(&settings)?;
-        note_local(
-            reports,
-            &settings,
-            "use a saved node with `--on any`, `--on NAME` or `--spread`",
-        );
+        note_local(reports, &settings);
     }
 
-    let may_begin_here = queue.is_none() && !stay && matches!(target, Target::Node(_));
     let (place, instances) = match target {
         Target::Home if reports.summary => {
             let supervised = Spread {
                 reporting,
                 ..supervised(Vec::new(), &settings, options)
             };
-            let Err(error) = afield_supervisor::supervise(supervised, |_| execute(&command));
+            let Err(error) = afield_supervisor::supervise(supervised, || execute(&command));
             return Err(Failure::internal(error));
         }
         Target::Home => return Err(natively(&command)),
@@ -114,7 +107,7 @@ pub fn run(
         Target::Any(place, count) => (place, count),
     };
     view::share_temporary(&settings, std::iter::once(&place))?;
-    let mut job = Job {
+    let job = Job {
         view,
         program: None,
         command,
@@ -128,9 +121,6 @@ pub fn run(
         allows_lost_workers: options.allows_lost_workers,
         holdings: Some(holdings(&settings)?),
         wants_advice: !reports.quiet && io::stderr().is_terminal(),
-        may_start_at_home: may_begin_here,
-        may_have_parent: !stay,
-        parent: None,
         rerun: (options.retry > 0 || options.has_checkpoints).then_some(Policy {
             automatic: options.has_checkpoints,
             retries: options.retry,
@@ -140,7 +130,7 @@ pub fn run(
         agent_arguments: Some(agent_arguments),
     };
     if !reports.summary {
-        return start(job, queue, reports, &settings, options);
+        return start(job, queue, &settings, options);
     }
 
     // The job's first process may come home, so only a parent sees its end.
@@ -150,11 +140,8 @@ pub fn run(
         verbose: false,
         ..supervised(nodes, &settings, options)
     };
-    let Err(error) = afield_supervisor::supervise(supervised, |parent| {
-        let may_come_home = !stay && job.view.is_plain() && settings.grant(&job.place).is_none();
-        job.parent = may_come_home.then_some(parent);
-        (job.may_start_at_home, job.may_have_parent) = (false, false);
-        start(job, queue, reports, &settings, options).unwrap_or_else(|failure| {
+    let Err(error) = afield_supervisor::supervise(supervised, || {
+        start(job, queue, &settings, options).unwrap_or_else(|failure| {
             afield_proto::print_notice(&failure);
             failure.code
         })
@@ -173,12 +160,14 @@ pub(super) fn refuse_home(settings: &Settings) -> Result<(), Failure> {
 }
 
 /// Tells a user who has saved nodes that the job uses none of them.
-fn note_local(reports: &ReportOptions, settings: &Settings, remark: &str) {
+fn note_local(reports: &ReportOptions, settings: &Settings) {
     if !reports.quiet
         && io::stderr().is_terminal()
         && settings.spread_nodes().is_ok_and(|nodes| !nodes.is_empty())
     {
-        afield_proto::print_notice(format!("computing on this machine; {remark}"));
+        afield_proto::print_notice(
+            "computing on this machine; use a saved node with `--on any`, `--on NAME` or `--spread`",
+        );
     }
 }
 
@@ -213,17 +202,10 @@ fn holdings(settings: &Settings) -> Result<Holdings, Failure> {
     Ok(Holdings { directories, store })
 }
 
-/// Starts `job` on its node, or wherever the agent or a failure sends it instead.
-fn start(
-    mut job: Job,
-    queue: Option<i32>,
-    reports: &ReportOptions,
-    settings: &Settings,
-    options: &Options,
-) -> Result<u8, Failure> {
+/// Starts `job` on its node, or wherever a failure sends it instead.
+fn start(mut job: Job, queue: Option<i32>, settings: &Settings, options: &Options) -> Result<u8, Failure> {
     let candidates = super::retry::prepare(&job, options)?;
     loop {
-        // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_deputy::run::run(&job) {
             AlternativeStart::Again(lost) if !job.view.devices.is_empty() => {
                 let request = options.view.devices.request();
@@ -241,47 +223,6 @@ fn start(
                     (job.place, job.place_name, job.view.devices) = (place, name, devices);
                     super::resources::add(&mut job.view, &job.place_name, settings, options)?;
                 }
-            }
-            AlternativeStart::AtHome(lost) => {
-                note_local(
-                    reports,
-                    settings,
-                    "the last run mostly waited for home, and `--stay` uses the node anyway",
-                );
-                let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();
-                let begun_here = HomeStart {
-                    program: Program::new(words.first().copied().unwrap_or_default(), &words),
-                    lost,
-                };
-                let nodes = vec![(job.place.clone(), job.place_name.clone())];
-                let supervised = Spread {
-                    home_start: Some(begun_here),
-                    retries: options.retry,
-                    agent_arguments: agent_arguments(options),
-                    ..supervised(nodes, settings, options)
-                };
-                let _ = afield_supervisor::run(supervised, || execute(&job.command));
-                job.may_start_at_home = false;
-            }
-            AlternativeStart::Supervised { place, place_name } => {
-                (job.place, job.place_name, job.instances) = (place, place_name, 1);
-                (job.may_start_at_home, job.may_have_parent) = (false, false);
-                let nodes = vec![(job.place.clone(), job.place_name.clone())];
-                let supervised = Spread {
-                    verbose: false,
-                    ..supervised(nodes, settings, options)
-                };
-                let _ = afield_supervisor::supervise(supervised, |parent| {
-                    let job = Job {
-                        parent: Some(parent),
-                        ..job.clone()
-                    };
-                    let AlternativeStart::Again(lost) = afield_deputy::run::run(&job) else {
-                        return EXIT_INTERNAL;
-                    };
-                    super::retry::run_again(&job, &candidates, settings, lost.why);
-                    execute(&job.command)
-                });
             }
         }
     }
@@ -365,7 +306,6 @@ fn python_module(settings: &Settings) -> Option<PathBuf> {
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Options) -> Spread {
     Spread {
         nodes,
-        home_start: None,
         avoids_home: false,
         jobs: Jobs::Off,
         python_module: None,

@@ -77,7 +77,6 @@ use thiserror::Error;
 use crate::connect::{Connections, MainRequest};
 use crate::listener::Listener;
 use crate::migration::Migrator;
-use crate::placement::returning;
 use crate::session::{SessionError, event_loop};
 pub use afield_image::local_cpu;
 pub use migration::cpu::PORTABLE;
@@ -218,8 +217,7 @@ fn start_layers(
     let connections = Arc::new(connections.map_err(failed("eventfd"))?);
     connections.activity.touch();
 
-    let (departed, departures) = mpsc::sync_channel(HANDOVERS_MAX);
-    let migrator = Migrator::new(&connections, departed);
+    let migrator = Migrator::new(&connections);
     migrator.start_monitor().map_err(failed("thread"))?;
 
     let state = connections.options.state.clone();
@@ -229,9 +227,6 @@ fn start_layers(
         dispatch::serve(&shared.0, &shared.1, event_loops)
     })
     .map_err(failed("thread"))?;
-    let shared = Arc::clone(&migrator);
-    let monitor = move |(session, job)| returning::follow(&shared, &session, job);
-    spawn("departures", move || departures.iter().for_each(monitor)).map_err(failed("thread"))?;
 
     let queue =
         JobQueue::start(Arc::clone(&migrator) as _, Arc::clone(&freezer)).map_err(failed("the job queue"))?;

@@ -10,7 +10,6 @@ use afield_confine::grant::Grant;
 use afield_export::files::prefetch::PrefetchBudget;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
-use afield_sched::Pins;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
 
 /// Configuration of the agent.
@@ -44,12 +43,8 @@ pub struct Options {
     /// A callback that looks up an untrusted node's permissions in the configuration. A node is untrusted if
     /// it has `restrict = true`.
     pub grants: Grants,
-    /// Path of the file that records programs' resource usage.
-    pub profiles: PathBuf,
     /// Directory for the files that lost programs have not finished.
     pub store: PathBuf,
-    /// Programs that the user has pinned to home or to nodes.
-    pub pins: Pins,
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
     /// when it runs short of memory. Zero selects a default.
     pub reserve_bytes: u64,

@@ -438,8 +438,6 @@ impl MainLoop {
             | ToDeputy::NeedsPrompt(_)
             | ToDeputy::DeviceBusy(_)
             | ToDeputy::ExecDirectly
-            | ToDeputy::StartAtHome { .. }
-            | ToDeputy::StartSupervised { .. }
             | ToDeputy::Spawned(_) => {
                 deputy
                     .channel

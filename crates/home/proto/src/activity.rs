@@ -27,8 +27,6 @@ pub enum GuestEvent {
         pause: Duration,
         /// The machine's index, if it is one of the job's nodes.
         node: Option<usize>,
-        /// Whether it came home because it mostly waited for round trips.
-        was_waiting: bool,
     },
     /// The guest has exited.
     Exited {

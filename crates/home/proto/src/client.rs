@@ -408,6 +408,7 @@ pub fn move_to(
     let unlimited = conversation.socket.set_read_timeout(None);
     unlimited.map_err(|source| conversation.io(source))?;
     let request = Request::Move {
+        loss: None,
         pid,
         force,
         place,

@@ -151,9 +151,6 @@ pub struct Explained {
     pub node: String,
     /// A message that explains why the process cannot migrate. Set if its job uses devices on the node.
     pub pinned: Option<String>,
-    /// Set if the job was started at home instead of on the requested node. That happens when a similar job
-    /// on that node spent too long waiting for home. Holds the node's name and that waiting time.
-    pub instead_of: Option<(String, Duration)>,
     /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
     /// True if the job to which these statistics belong has ended.
@@ -270,8 +267,7 @@ pub struct Moved {
     pub processes: usize,
     /// The system call that forced the process to migrate home, if any.
     pub for_call: Option<String>,
-    /// How many round trips to home the job waited for, and over what period. Set only if that waiting is why
-    /// the job migrated home.
+    /// The waits for which a spread job has brought the process home, if any.
     pub loss: Option<Loss>,
 }
 

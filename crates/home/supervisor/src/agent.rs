@@ -67,7 +67,12 @@ impl Connection {
 
     /// Asks the agent to migrate process `pid` to `node`, or to home if `node` is `None`. Closing the
     /// returned connection cancels the migration.
-    pub fn move_to(spread: &Spread, pid: Pid, node: Option<usize>) -> Result<Self, String> {
+    pub fn move_to(
+        spread: &Spread,
+        pid: Pid,
+        node: Option<usize>,
+        loss: Option<afield_sched::Loss>,
+    ) -> Result<Self, String> {
         let (place, place_name) = match node {
             None => (None, "home".to_owned()),
             Some(node) => {
@@ -78,6 +83,7 @@ impl Connection {
         let request = Request::Move {
             pid,
             force: false,
+            loss,
             place,
             place_name,
             environment: environment(),

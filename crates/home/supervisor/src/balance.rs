@@ -108,7 +108,10 @@ impl Supervisor {
 
         // A shell is briefly runnable whenever it starts a program, and then waits for it.
         let may_wait = |running: &Running| running.node.is_none() && running.role != Role::Worker;
-        if self.running.get(process).is_some_and(may_wait) && caller::runnable_thread(process).is_none() {
+        if self.running.get(process).is_some_and(may_wait)
+            && !self.is_embedded(process)
+            && caller::runnable_thread(process).is_none()
+        {
             return self.placing.postponed(ticket);
         }
         if self.is_starting_for_pool(process) {
@@ -145,7 +148,8 @@ impl Supervisor {
             self.report.remains(process, Reason::Moving);
         }
 
-        match Connection::move_to(&self.spread, process, node) {
+        let loss = self.placing.loss(ticket).filter(|_| node.is_none());
+        match Connection::move_to(&self.spread, process, node, loss) {
             Ok(agent) => match self.wait_for(agent.as_fd(), MOVE) {
                 Ok(()) => self.balance.moves.push(Move {
                     process,
@@ -195,18 +199,13 @@ impl Supervisor {
     /// Tells the planner that `process` has migrated. The user, a draining node and the program's own system
     /// calls all cause migrations that the planner did not propose.
     ///
-    /// `node` is `None` for home, and for a node that the job does not use. A program there counts as idle at home.
-    pub(crate) fn follow_move(
-        &mut self,
-        process: Pid,
-        node: Option<usize>,
-        pause: Duration,
-        was_waiting: bool,
-    ) {
+    /// `node` is `None` for home, and for a node that the job does not use. A program there counts as idle at home,
+    /// unless that is the embedded node.
+    pub(crate) fn follow_move(&mut self, process: Pid, node: Option<usize>, pause: Duration) {
         // The result of an earlier proposal arrives on another connection, and must not override this migration.
         self.handle_move_messages();
         self.adopt_moved(process);
-        if node.is_none() && !was_waiting {
+        if node.is_none() {
             self.adopt_returned(process);
         }
 
@@ -217,11 +216,7 @@ impl Supervisor {
             return;
         };
         arrive(running, process, node);
-        match was_waiting {
-            // Such a program may return to its node as soon as it computes.
-            true => self.placing.stayed(running.ticket),
-            false => self.placing.moved(running.ticket, node, pause),
-        }
+        self.placing.moved(running.ticket, node, pause);
     }
 
     /// Handles the agent's reports about the migrations in progress.
@@ -246,9 +241,6 @@ impl Supervisor {
         pause: Duration,
     ) {
         self.placing.relocated(ticket, Some(pause));
-        if node.is_some() {
-            self.review_home_start(process, Duration::MAX);
-        }
         if let Some(running) = self
             .running
             .get_mut(process)

@@ -28,14 +28,12 @@ mod event_loop;
 mod filter;
 mod jobs;
 mod lending;
-pub mod local_starts;
 pub mod order;
 mod placing;
 mod programs;
 mod redirect;
 mod report;
 mod rerun;
-pub mod returned;
 mod semaphores;
 mod servers;
 mod signals;
@@ -53,40 +51,31 @@ use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 use afield_confine::jail::Jail;
-use afield_deputy::run::Parent;
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals as masks;
 use afield_linux::Pid;
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::client;
-use afield_proto::messages::ParentSupervisor;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
-use afield_sched::{Pins, Program, ProgramSummary};
+use afield_sched::{Pins, ProgramSummary};
 use rustix::fs::{Mode, OFlags};
 use thiserror::Error;
 
 pub use caller::parent;
-use event_loop::{Supervised, Supervisor};
-pub use filter::job_filter;
+use event_loop::Supervisor;
 pub use jobs::python::install_python_module;
 pub use jobs::{Jobs, ParseJobsError};
 pub use report::{Reporting, Verbosity};
-use returned::ReturnChannel;
 
 /// The configuration of a job whose programs are distributed over nodes.
 #[derive(Debug, Clone)]
 pub struct Spread {
     /// The nodes available to the job, each with its user-visible name.
     pub nodes: Vec<(Place, String)>,
-    /// Set if the job starts at home although the user named a node for it. afield does this if an earlier
-    /// run on that node spent too long waiting for home.
-    pub home_start: Option<HomeStart>,
     /// Whether programs that compute wait for a node instead of running at home.
     pub avoids_home: bool,
     /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has
@@ -117,19 +106,6 @@ pub struct Spread {
     /// The command-line arguments for starting the agent if it is not running. An empty list means
     /// that the daemon is not started.
     pub agent_arguments: Vec<OsString>,
-}
-
-/// Describes a job that afield started at home instead of on the requested node. An earlier run on that node
-/// spent too long waiting for replies from home.
-#[derive(Debug, Clone)]
-pub struct HomeStart {
-    /// The first program of the job. afield recognizes later runs of the same job by this program.
-    pub program: Program,
-    /// The time that the job's earlier run on a node spent waiting for replies from home.
-    ///
-    /// afield started the job at home to avoid that overhead. If the job turns out to use at least this much
-    /// CPU time, the overhead is considered acceptable, and the next run starts on the node again.
-    pub lost: Duration,
 }
 
 /// Why a job was not started.
@@ -215,47 +191,36 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     };
     drop(ours);
     outlive(&spread, child);
-    serve(
-        spread,
-        (child, Supervised::Child(child, listener)),
-        pass,
-        Some(agent),
-    )
+    serve(spread, (child, Some(listener)), pass, Some(agent))
 }
 
-/// Starts a job on a node, as a child of the calling process. `spread` must list only that node.
-///
-/// If the job later migrates home, the caller uses ptrace to send the job's new programs to the node. Some
-/// systems allow ptrace only from an ancestor.
+/// Starts a job that is not spread as a child of the calling process, which prints its summary.
 ///
 /// `execute` runs in the forked child, and must either become the job's first deputy or return an exit code.
 ///
 /// The caller exits with the job's status, and the job is killed if the caller dies. The preconditions of
 /// [`run`] apply.
-pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
+pub fn supervise(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, SpreadError> {
     process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
     let pid = Pid::current();
-    let parent = Parent {
-        supervisor: ParentSupervisor { pid, pass },
-        channel: Arc::new(theirs.into()),
-    };
     let first = || {
         process::end_with_parent(libc::SIGKILL);
         // Wait until the supervisor has closed its inherited descriptors, so that peers notice when the job
         // closes them.
-        let is_ready = rustix::io::read(&parent.channel, &mut [0]) == Ok(1);
+        let is_ready = rustix::io::read(theirs, &mut [0]) == Ok(0);
         match is_ready && Pid::current_parent() == pid {
-            true => execute(parent),
+            true => execute(),
             false => process::EXIT_OWN_FAILURE,
         }
     };
     let (child, ours, _) = InheritedSignals::fork(ours, first)?;
     outlive(&spread, child);
-    let job = Supervised::Guest(child, ReturnChannel::new(ours.into()));
-    serve(spread, (child, job), pass, None)
+    // The supervisor closes it along with the inherited descriptors.
+    std::mem::forget(ours);
+    serve(spread, (child, None), pass, None)
 }
 
 /// Arranges that a `wait` for this process returns only after `child` has ended.
@@ -272,14 +237,14 @@ fn outlive(spread: &Spread, child: Pid) {
 /// Assigns a job's programs to machines until the job ends, then exits with the job's status.
 fn serve(
     spread: Spread,
-    (child, job): (Pid, Supervised),
+    (child, listener): (Pid, Option<OwnedFd>),
     pass: u64,
     agent: Option<Result<agent::Connection, String>>,
 ) -> ! {
     // Under Yama, the agent reaches the job's processes through this one.
     masks::allow_any_tracer();
 
-    match Supervisor::new(spread, job, pass, agent).and_then(Supervisor::serve) {
+    match Supervisor::new(spread, (child, listener), pass, agent).and_then(Supervisor::serve) {
         Ok(status) => process::die(status),
         Err(error) => {
             process::kill_and_reap(child);
@@ -390,7 +355,7 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
 
 /// Returns a random token that marks an `execve` call as made by afield. The job's seccomp filter looks for
 /// the token in an unused argument, where no other program will put it by accident.
-pub fn random() -> Result<u64, SpreadError> {
+fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|errno| failed("random numbers")(errno.into()))?;

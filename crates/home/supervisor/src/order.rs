@@ -127,9 +127,6 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         allows_lost_workers: false,
         holdings: None,
         wants_advice: false,
-        may_start_at_home: false,
-        may_have_parent: false,
-        parent: None,
         rerun: Some(Policy {
             automatic: true,
             retries: order.retries,

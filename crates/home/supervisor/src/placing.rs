@@ -349,11 +349,6 @@ impl Placer {
         self.planner.prefer_nodes();
     }
 
-    /// Starts tracking a program that has migrated home from a node.
-    pub fn came_home(&mut self, program: Program) -> Ticket {
-        self.planner.came_home(program, self.began.elapsed())
-    }
-
     /// Records that a program assigned to a node runs at home instead.
     pub fn stayed(&mut self, ticket: Ticket) {
         self.planner.stayed(ticket);
@@ -449,6 +444,11 @@ impl Placer {
             .send_waiting(ticket, memory, self.began.elapsed())?
             .to
             .node_index()
+    }
+
+    /// Returns the waits of a process, if they are a reason to bring it home.
+    pub fn loss(&self, ticket: Ticket) -> Option<afield_sched::Loss> {
+        self.planner.loss(ticket, self.began.elapsed())
     }
 
     /// Tells the scheduler how a proposed migration ended. `cost` is how long the program was paused,

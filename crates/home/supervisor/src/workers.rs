@@ -25,6 +25,9 @@ const TRIPS_PER_TASK: u64 = 12;
 /// Number of round trips in one sample from which it matters whether a process shares a lock.
 const TRIPS_MIN: u64 = 12;
 
+/// Number of forks and changes to files from which a guest is tracked although it has hardly computed.
+const WAITS_MIN: u64 = 32;
+
 /// Number of ancestors among which the process that feeds a worker is sought. A fork server may be in between.
 const FEEDER_DISTANCE_MAX: usize = 3;
 
@@ -40,6 +43,8 @@ pub struct Counters {
     feeder_calls: Option<u64>,
     file_trips: u64,
     forks: u32,
+    /// The totals of the exited descendants when it last forked.
+    exited: Option<(u64, Duration)>,
     was_runnable: bool,
 }
 
@@ -89,10 +94,9 @@ impl Counters {
             } else {
                 waits
             },
-            file_trips: 0,
             blocks: waits > self.preemptions.saturating_sub(before.preemptions),
             shares_lock,
-            launching: 0,
+            ..Activity::default()
         })
     }
 }
@@ -212,8 +216,17 @@ impl Supervisor {
         }
     }
 
+    /// Returns whether a process uses home's CPUs as a guest of the embedded node, for which the agent sends samples.
+    pub(crate) fn is_embedded(&self, process: Pid) -> bool {
+        self.spread.jail.is_none() && self.report.command_on(process, None).is_some()
+    }
+
     /// Records a sample of a process, if it runs at home.
     pub(crate) fn sample_at_home(&mut self, process: Pid, used: Usage) {
+        if self.is_embedded(process) {
+            return;
+        }
+
         let Some(running) = self
             .running
             .get_mut(process)
@@ -250,21 +263,23 @@ impl Supervisor {
             }
             self.report.progress(process, used.cpu);
         }
-        self.review_home_start(process, used.cpu);
     }
 
-    /// Records a sample of a guest on the node with this index.
-    pub(crate) fn sample_on_node(&mut self, node: usize, guest: &RemoteProgress) {
+    /// Records a sample of a guest on the node with this index, or on the embedded node in place of home.
+    pub(crate) fn sample_on_node(&mut self, node: Option<usize>, guest: &RemoteProgress) {
         let process = guest.pid;
         // The process may have moved or ended since the node answered.
         let Some(command) = self.report.command_on(process, node) else {
             return;
         };
 
-        if self.running.get(process).is_none() && (guest.cpu >= WORKER_CPU_MIN || guest.children > 1) {
+        let may_wait = guest.file_trips + u64::from(guest.forks) >= WAITS_MIN;
+        if self.running.get(process).is_none()
+            && (guest.cpu >= WORKER_CPU_MIN || guest.children > 1 || may_wait)
+        {
             let words: Vec<&str> = command.split(' ').collect();
             let program = Program::new(words[0].as_bytes(), &words);
-            self.adopt(process, guest.job, Some(program), (Some(node), guest.cpu));
+            self.adopt(process, guest.job, Some(program), (node, guest.cpu));
         }
         self.promote(process, guest.cpu);
         self.report.progress(process, guest.cpu);
@@ -273,11 +288,20 @@ impl Supervisor {
         let Some(running) = self
             .running
             .get_mut(process)
-            .filter(|running| running.node == Some(node))
+            .filter(|running| running.node == node)
         else {
             return;
         };
+
+        // Children that are too short to be tracked count for the process that keeps starting them.
+        let earlier = running.counters.exited.unwrap_or(guest.exited);
+        let exited = if guest.forks == running.counters.forks {
+            earlier
+        } else {
+            guest.exited
+        };
         let counters = Counters {
+            exited: Some(exited),
             waits: guest.trips,
             file_trips: guest.file_trips,
             forks: guest.forks,
@@ -290,6 +314,8 @@ impl Supervisor {
             memory: guest.memory_bytes,
             trips,
             file_trips: guest.file_trips.saturating_sub(before.file_trips),
+            child_trips: exited.0.saturating_sub(earlier.0),
+            child_cpu: exited.1.saturating_sub(earlier.1),
             blocks: false,
             shares_lock: trips >= TRIPS_MIN && maps_semaphore(process),
             // One burst of children is balanced like any workers.

@@ -9,14 +9,11 @@
 //!   It places new programs ([`Planner::place`]), selects nodes to query for load
 //!   ([`Sampler`]), and proposes migrations of running programs ([`Planner::relocate`]).
 //! * [`Profiles`] is the serializable history of programs' resource usage.
-//! * [`ReturnPolicy`] decides when a latency-bound job migrates home.
-//! * [`HomeStarts`] lists jobs that start at home next time because they were latency-bound.
 //! * [`RunQueues`] holds programs that are waiting for capacity.
 //! * [`Program`] determines which past runs are comparable.
 
 use std::sync;
 
-mod homeward;
 mod load;
 mod locality;
 pub mod memory;
@@ -26,21 +23,18 @@ mod profiles;
 mod program;
 mod queues;
 mod sampling;
-mod starts;
 
-pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy, Visit};
 pub use load::Load;
 pub use locality::{FileHolders, FileUse};
 pub use planner::{
-    Activity, NodeId, Obstacle, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket,
-    WORKER_CPU_MIN,
+    Activity, Loss, NodeId, Obstacle, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket,
+    WORKER_CPU_MIN, mostly_waits,
 };
 pub use precopy::PrecopyRounds;
 pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};
 pub use program::{CpuMatch, Program};
 pub use queues::{QueueKind, RunQueues};
 pub use sampling::Sampler;
-pub use starts::HomeStarts;
 
 #[cfg(test)]
 mod tests {

@@ -21,9 +21,11 @@ use crate::{CpuMatch, FileHolders, Load, Program, locality};
 
 mod moves;
 mod trees;
+mod waiting;
 mod workers;
 
 pub use moves::{Obstacle, Relocation};
+pub use waiting::{Loss, mostly_waits};
 pub use workers::{Activity, WORKER_CPU_MIN};
 
 /// A node's id, assigned by [`Planner::node`].
@@ -250,6 +252,8 @@ struct TrackedProgram {
     has_workers: bool,
     activity: Activity,
     trips: workers::TripRate,
+    /// Its waits on its current machine.
+    loss: Loss,
     /// The earliest time at which the program may migrate.
     cooldown_until: Duration,
     family: trees::Family,
@@ -399,12 +403,6 @@ impl Planner {
         }
     }
 
-    /// Starts tracking a running program that has migrated home.
-    pub fn came_home(&mut self, program: Program, now: Duration) -> Ticket {
-        let estimate = self.profiles.estimate(&program);
-        self.track(program, &estimate, Site::Home, now)
-    }
-
     fn track(&mut self, program: Program, estimate: &Estimate, site: Site, now: Duration) -> Ticket {
         let ticket = self.ticket_next;
         self.ticket_next += 1;
@@ -442,6 +440,7 @@ impl Planner {
                 has_workers: false,
                 activity: Activity::default(),
                 trips: workers::TripRate::default(),
+                loss: Loss::default(),
                 cooldown_until: moves::first_cooldown_end(estimate.runs, now),
                 family: trees::Family::default(),
                 remote_descendants: RunUsage::default(),
@@ -510,9 +509,13 @@ impl Planner {
             };
             followed.demand = (share * 1000.0) as u32;
             followed.last_sample = (cpu, now);
-            followed
-                .trips
-                .record(&followed.activity, cpu.saturating_sub(cpu_before));
+            let used = cpu.saturating_sub(cpu_before);
+            followed.trips.record(&followed.activity, used);
+            if let (Site::Node(_), Some((load, _))) = (followed.site, &machine.report) {
+                followed
+                    .loss
+                    .record(&followed.activity, load.round_trip, used, time);
+            }
 
             let share = match followed.site {
                 _ if followed.moving_to.is_some() => 0,

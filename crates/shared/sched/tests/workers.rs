@@ -86,7 +86,7 @@ impl Pool {
                             .map_or(0, |task| (12.0 * used.div_duration_f64(task)) as u64),
                     blocks: self.duty < 1.0,
                     shares_lock: self.task.is_some(),
-                    launching: 0,
+                    ..Activity::default()
                 };
                 self.planner.record_activity(*ticket, activity);
                 self.planner.record_progress(*ticket, *cpu, true, self.now);

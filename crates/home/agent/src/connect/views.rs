@@ -163,9 +163,6 @@ impl Connections {
             }),
         };
 
-        if !request.view.is_plain() {
-            (request.may_start_at_home, request.may_have_parent) = (false, false);
-        }
         if !request.view.encrypt.is_empty() {
             forbid_core_dumps(pid, request);
         }

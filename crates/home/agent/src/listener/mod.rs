@@ -26,13 +26,8 @@ use afield_view::View;
 
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
-use crate::migration::return_supervisor::ReturnSupervisor;
-use crate::migration::{
-    Destination, Migrator, MonitoredJob, MoveError, Purpose, RetryPolicy, ReturnReason, Watcher,
-};
+use crate::migration::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::advice;
-use crate::placement::local_start::{begins_here, program_of};
-use crate::placement::returning::{follow, needs_parent};
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
@@ -175,17 +170,10 @@ impl Listener {
                     true => Some(incoming.take_descriptor()?),
                     false => None,
                 };
-                let spread_supervisor = match &request.parent {
-                    Some(parent) => {
-                        incoming.wait_frame(socket.as_fd())?;
-                        Some(ReturnSupervisor::of_parent(*parent, incoming.take_descriptor()?))
-                    }
-                    None => None,
-                };
                 socket.set_read_timeout(None)?;
                 self.start_job(
                     pid,
-                    (*request, directory, spread_supervisor),
+                    (*request, directory),
                     journal,
                     socket.into(),
                     incoming,
@@ -312,6 +300,7 @@ impl Listener {
             }
             Request::Move {
                 pid: named,
+                loss,
                 force,
                 place,
                 place_name,
@@ -342,8 +331,9 @@ impl Listener {
                             )
                         }),
                     None => {
+                        let why = loss.map_or(ReturnReason::Asked, ReturnReason::Waits);
                         self.migrator
-                            .migrate(pid, Destination::Home(ReturnReason::Asked, None), force, how)
+                            .migrate(pid, Destination::Home(why, None), force, how)
                     }
                 };
                 reply(&socket, Answer::Moved(as_text(moved)))
@@ -448,7 +438,7 @@ impl Listener {
     fn start_job(
         self: &Arc<Self>,
         pid: Pid,
-        (mut request, directory, spread_supervisor): (RunRequest, Option<OwnedFd>, Option<ReturnSupervisor>),
+        (mut request, directory): (RunRequest, Option<OwnedFd>),
         journal: Option<afield_rerun::Journal>,
         channel: OwnedFd,
         incoming: Incoming,
@@ -506,11 +496,6 @@ impl Listener {
             }
         }
 
-        if self.migrator.schedules.covers(pid) {
-            // A job under a supervisor could not resume as a whole.
-            (request.may_start_at_home, request.may_have_parent) = (false, false);
-        }
-
         // Connecting again could take many seconds. The supervisor has other machines.
         let is_silent = |session: &Arc<Session>| {
             session.name == request.place_name && !session.is_over() && !session.contact.is_connected()
@@ -519,9 +504,6 @@ impl Listener {
             && let Some(session) = self.sessions().into_iter().find(is_silent)
         {
             return refuse(session.gone("no contact"));
-        }
-        if let Some(lost) = begins_here(&self.migrator, pid, &request) {
-            return tell(ToDeputy::StartAtHome { lost });
         }
 
         let _busy = self.connections.activity.begin();
@@ -548,10 +530,6 @@ impl Listener {
                 },
             ) => tell(ToDeputy::DeviceBusy(error.to_string())),
             Err(error) => refuse(error.to_string()),
-            Ok(session) if needs_parent(&self.migrator, pid, &request, &session.writer) => {
-                let (place, place_name) = (request.place, request.place_name);
-                tell(ToDeputy::StartSupervised { place, place_name })
-            }
 
             Ok(session) => {
                 node_directories::hidden_files(&request.view)
@@ -569,15 +547,6 @@ impl Listener {
 
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
-                let sent = (!request.stay).then(|| MonitoredJob {
-                    job: Arc::clone(&job),
-                    place: place.clone(),
-                    name: request.place_name.clone(),
-                    program: job.supervisor.is_none().then(|| program_of(spawn)),
-                    environment: spawn.environment.clone(),
-                    returns: 0,
-                    return_supervisor: spread_supervisor,
-                });
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.
                 if self.migrator.schedules.covers(pid) {
@@ -585,15 +554,15 @@ impl Listener {
                 }
 
                 if request.wants_advice && !matches!(place, Place::Embedded) {
+                    job.announces_move.store(true, Ordering::Relaxed);
                     advice::watch(
                         &session,
                         &job,
                         self.migrator.connections.options.prefetch_policy.disabled,
                     );
                 }
-                match start::start_job(&session, job, request, directory, channel, incoming) {
-                    Ok(()) => drop(sent.map(|sent| follow(&self.migrator, &session, sent))),
-                    Err(error) => session.ending.end(&error),
+                if let Err(error) = start::start_job(&session, job, request, directory, channel, incoming) {
+                    session.ending.end(&error);
                 }
                 Ok(())
             }

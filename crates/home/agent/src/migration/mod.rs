@@ -33,13 +33,7 @@
 //!   `agent::migration::pressure`).
 //! * A guest moves home for a call that works only there, including `ptrace`
 //!   (`agent::migration::home_calls`), and to dump core (`trace::crash`).
-//! * A job that mostly waits for home moves there (`sched::homeward`, `agent::placement::returning`). It is
-//!   then treated as spread over that one node, by a supervisor that is not its parent
-//!   (`agent::migration::return_supervisor`, `supervisor::returned`). Where only ancestors may trace a
-//!   process, the job starts under an idle supervisor instead. Its next run starts at home (`sched::starts`,
-//!   `agent::placement::local_start`).
-//! * A single process that mostly waits moves to the embedded node, and back when it computes
-//!   (`agent::placement::visits`).
+//! * Only the planner of a spread job moves processes for speed (`sched::planner`).
 
 pub(crate) mod checkpoint;
 pub(crate) mod cpu;
@@ -58,14 +52,12 @@ pub(crate) mod pressure;
 mod refuges;
 pub(crate) mod removed;
 mod retry;
-pub(crate) mod return_supervisor;
 pub(crate) mod stopped;
 pub(crate) mod swap;
 pub(crate) mod vacate;
 mod waiting;
 
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use afield_confine::grant::Origin;
@@ -78,7 +70,7 @@ use afield_linux::proc::Status;
 use afield_proto::place::Place;
 use afield_proto::reports::{Moved, Progress};
 use afield_rpc::CallError;
-use afield_sched::{Loss, Program};
+use afield_sched::Loss;
 use afield_streams::readers::is_afield;
 use afield_supervisor::parent;
 use afield_text::counted;
@@ -93,9 +85,7 @@ use self::lost_workers::FirstProcesses;
 use self::native::Natives;
 use self::native::process::refuse_foreign;
 use self::node::Node;
-use self::return_supervisor::ReturnSupervisor;
 use crate::connect::Connections;
-use crate::process::job::Job;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
 use crate::session::Session;
@@ -127,29 +117,11 @@ pub(crate) enum ReturnReason<'a> {
     Call(&'a str),
     /// A process at home, or on its way there, may use memory that the guest maps.
     Sharing,
-    /// The guest migrates home because its job mostly waits for network round trips.
-    ///
-    /// The first field holds the number of round trips and the period measured. The second field is set if
-    /// the job needs a new helper process to send its future CPU-bound programs to the node.
-    Waits(Loss, Option<&'a ReturnSupervisor>, Renumbering),
+    /// The guest belongs to a spread job, and mostly waits for round trips.
+    Waits(Loss),
 }
 
-/// Whether a guest that sees a node's device numbers may move home for speed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Renumbering {
-    /// Unless it has recorded those of an open file.
-    Allowed,
-    Forbidden,
-}
-
-impl<'a> ReturnReason<'a> {
-    fn spread_supervisor(self, migrator: &'a Migrator) -> Option<(&'a Migrator, &'a ReturnSupervisor)> {
-        match self {
-            Self::Waits(_, spread_supervisor, _) => Some((migrator, spread_supervisor?)),
-            _ => None,
-        }
-    }
-
+impl ReturnReason<'_> {
     /// Formats the reason why a guest migrated home, as a suffix for the log message.
     fn text(self) -> String {
         match self {
@@ -157,9 +129,9 @@ impl<'a> ReturnReason<'a> {
             Self::Drained => ": the node is draining or short of memory".to_owned(),
             Self::Call(call) => format!(": {call} is possible only there"),
             Self::Sharing => ": its job shares memory there".to_owned(),
-            Self::Waits(Loss { trips, time }, ..) => {
+            Self::Waits(Loss { trips, time }) => {
                 format!(
-                    ": its job had waited for home {} in {:.1} s",
+                    ": it had waited for home {} in {:.1} s",
                     counted(trips, "time", "times"),
                     time.as_secs_f64()
                 )
@@ -184,26 +156,6 @@ pub(crate) enum Destination<'a, 'b> {
     Home(ReturnReason<'a>, Option<&'a mut BeforeResume<'b>>),
 }
 
-/// A job that home monitors to decide whether it would finish sooner at home. `place` and `name` identify the
-/// node to which the job was sent.
-pub(crate) struct MonitoredJob {
-    pub(crate) job: Arc<Job>,
-    pub(crate) place: Place,
-    pub(crate) name: String,
-    /// A key that identifies the job's command across runs. If round trips slow the job down, home saves the
-    /// key, and later runs with that key start at home. With `None`, nothing is saved.
-    pub(crate) program: Option<Program>,
-    pub(crate) environment: Vec<Vec<u8>>,
-    /// Number of times the job has already migrated home.
-    pub(crate) returns: u32,
-    /// The helper process that sends the job's CPU-bound programs back to the node after the job has migrated
-    /// home. `None` if no helper has been started yet.
-    pub(crate) return_supervisor: Option<ReturnSupervisor>,
-}
-
-/// Reports that a process of a spread job has moved from home to this session.
-pub(crate) type LeftHome = (Arc<Session>, MonitoredJob);
-
 /// Moves, freezes and checkpoints processes.
 pub(crate) struct Migrator {
     pub connections: Arc<Connections>,
@@ -214,11 +166,10 @@ pub(crate) struct Migrator {
     pub schedules: Schedules,
     faults: Faults,
     pub frozen: Arc<FrozenJobs>,
-    departures: SyncSender<LeftHome>,
 }
 
 impl Migrator {
-    pub(crate) fn new(connections: &Arc<Connections>, departures: SyncSender<LeftHome>) -> Arc<Self> {
+    pub(crate) fn new(connections: &Arc<Connections>) -> Arc<Self> {
         Arc::new(Self {
             connections: Arc::clone(connections),
             sessions: Arc::clone(&connections.sessions),
@@ -228,7 +179,6 @@ impl Migrator {
             schedules: Schedules::default(),
             faults: Faults::default(),
             frozen: Arc::default(),
-            departures,
         })
     }
 
@@ -378,7 +328,7 @@ impl Migrator {
                 if purpose == Purpose::Balancing && is_small(pid) {
                     driver.retry_policy.may_precopy = false;
                 }
-                let mut source = Natives::new(self, &session, (place, name, environment), purpose);
+                let mut source = Natives::new(self, &session, purpose);
                 driver.run(&mut source, &mut target)
             }
         }
@@ -439,9 +389,11 @@ impl Migrator {
             (result, _) => return result,
         };
 
-        // These moves only save time.
-        if matches!(why, ReturnReason::Waits(..)) || driver.retry_policy.is_for_balancing() {
-            return Err(refusal);
+        match why {
+            // The guest would get little done during a pre-copy.
+            ReturnReason::Waits(_) => driver.retry_policy.may_precopy = false,
+            _ if driver.retry_policy.is_for_balancing() => return Err(refusal),
+            _ => {}
         }
 
         // The embedded node has home's CPUs, and translates the numbers.

@@ -46,7 +46,7 @@ pub(crate) struct RetryPolicy {
     /// Whether the migration may pre-copy the process's memory while the process still runs.
     pub(super) may_precopy: bool,
     /// Whether processes that share memory with the process may migrate along with it.
-    pub(crate) may_take_sharers: bool,
+    pub(super) may_take_sharers: bool,
 }
 
 impl RetryPolicy {

@@ -291,7 +291,7 @@ impl Migrator {
 }
 
 /// Returns the path of the controlling terminal of a process at home.
-fn terminal_of(pid: Pid) -> Option<PathBuf> {
+pub(super) fn terminal_of(pid: Pid) -> Option<PathBuf> {
     terminal::path_of_terminal(proc::stat_field(pid, 7)?.parse().ok()?)
 }
 

@@ -11,7 +11,7 @@ use afield_export::files::allows_write_behind;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
-use afield_sched::JobCounters;
+use afield_sched::mostly_waits;
 use afield_text::{printable, shell_word};
 use tracing::debug;
 
@@ -22,7 +22,7 @@ use crate::session::{NodeCalls, Session};
 use crate::stats::waits::Waits;
 use crate::threads::small_thread;
 
-/// A job must mostly wait in two intervals in a row. One that can [move home](super::returning) has usually done so by then.
+/// A job must mostly wait in two intervals in a row.
 const INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Watches a job that is about to start, until its first process leaves the node.
@@ -70,14 +70,7 @@ impl Adviser {
             let time = std::mem::replace(&mut began, Instant::now()).elapsed();
             // Busy CPUs inflate every measurement but the lowest.
             let (_, round_trip) = session.writer.status()?.round_trip.unwrap_or_default();
-            let is_slow = |cpu| {
-                let counters = JobCounters {
-                    home_trips: waits.total(),
-                    miss_trips: 0,
-                    cpu,
-                };
-                counters.lost(time, round_trip).is_some()
-            };
+            let is_slow = |cpu| mostly_waits(waits.total(), round_trip, cpu, time);
 
             // The node is asked only about a job with enough round trips.
             let before = cpu;

@@ -15,7 +15,7 @@ use afield_link::wire::Welcome;
 use afield_linux::machine;
 use afield_proto::messages::{Capacity, RemoteProgress, ToSupervisor};
 use afield_proto::place::Place;
-use afield_proto::trips::Cause;
+use afield_proto::trips::{Cause, Count};
 use afield_sched::Sampler;
 
 use super::pool::{Pool, State};
@@ -132,6 +132,14 @@ pub(crate) fn run(
         if let Err(error) = small_thread("sampling").spawn_scoped(scope, watch) {
             tracing::warn!("read-only mappings are not checked for writers: {error}");
         }
+        if supervisor.jailed.is_none()
+            && nodes.iter().all(|(place, _)| *place != Place::Embedded)
+            && let Err(error) =
+                small_thread("sampling").spawn_scoped(scope, || sample_embedded(migrator, supervisor))
+        {
+            tracing::warn!("processes on the embedded node stay there: {error}");
+        }
+
         loop {
             let now = began.elapsed();
             let mut failures = Vec::new();
@@ -216,6 +224,17 @@ pub(crate) fn run(
     });
 }
 
+/// Samples the job's processes for which the embedded node has taken home's place, until the job ends.
+fn sample_embedded(migrator: &Migrator, supervisor: &Supervisor) {
+    while supervisor.wait(2 * Sampler::INTERVAL) {
+        for session in migrator.sessions.all() {
+            if session.embedded_pid.is_some() {
+                report_progress(supervisor, None, &session);
+            }
+        }
+    }
+}
+
 fn capacity(welcome: &Welcome, writer: &Writer) -> Capacity {
     let round_trip = writer.status().and_then(|status| status.round_trip);
     Capacity {
@@ -241,14 +260,14 @@ fn report(supervisor: &Supervisor, index: usize, session: &Session) {
                 ..capacity(&session.welcome, &session.writer)
             }),
         );
-        report_progress(supervisor, index, session);
+        report_progress(supervisor, Some(index), session);
     } else if !session.is_over() && !session.contact.is_connected() {
         supervisor.report_node(index, Err(format!("node {}: no contact", session.name)));
     }
 }
 
 /// Sends the supervisor a sample of each of its job's guests in `session`.
-fn report_progress(supervisor: &Supervisor, node: usize, session: &Session) {
+fn report_progress(supervisor: &Supervisor, node: Option<usize>, session: &Session) {
     session.log.report_traffic(supervisor);
     let its = session.deputies.guests_of(supervisor);
     if its.is_empty() {
@@ -266,16 +285,20 @@ fn report_progress(supervisor: &Supervisor, node: usize, session: &Session) {
         }
     }
 
+    let recurring =
+        |trips: [Count; 4]| trips[Cause::Change as usize].trips + trips[Cause::HomeCall as usize].trips;
     let guests = its.iter().filter_map(|deputy| {
         let used = uses.get(&deputy.pid)?;
         let trips = lock(&deputy.tally).by_cause();
+        let (exited_trips, exited_cpu) = deputy.job_record.exited_totals();
         Some(RemoteProgress {
             pid: deputy.pid,
             cpu: Duration::from_nanos(used.cpu_ns),
             job: deputy.job,
             memory_bytes: used.resident,
             is_runnable: used.is_runnable,
-            trips: trips[Cause::Change as usize].trips + trips[Cause::HomeCall as usize].trips,
+            trips: recurring(trips),
+            exited: (recurring(exited_trips), exited_cpu),
             file_trips: trips[Cause::Change as usize].trips,
             forks: lock(&deputy.status).program.fork_count,
             children: children.get(&Some(deputy.pid)).copied().unwrap_or(0),

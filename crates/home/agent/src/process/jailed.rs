@@ -50,8 +50,8 @@ impl JailedJob {
             None => return false,
         };
         run.view = self.jail.view.clone();
-        (run.instances, run.may_start_at_home, run.may_have_parent) = (1, false, false);
-        !run.directory && run.parent.is_none() && self.jail.contains(pid)
+        run.instances = 1;
+        !run.directory && self.jail.contains(pid)
     }
 }
 

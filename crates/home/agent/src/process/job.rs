@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
@@ -39,12 +38,12 @@ pub struct Job {
     pub(crate) paths: Mutex<Paths>,
     /// The recent waits, while the user may yet be notified of them.
     pub(crate) waits: Mutex<Option<Waits>>,
+    /// Whether the user is to be told when a process next has to come home.
+    pub(crate) announces_move: AtomicBool,
     /// Whether any process of the job, other than its first, has called `execve`.
     executes: AtomicBool,
     /// Whether each of its processes is known to get `SIGCHLD` when a child stops.
     reports_stops: AtomicBool,
-    /// The thread that monitors the job's activity on its node.
-    pub(crate) monitor: OnceLock<Thread>,
     /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
     pub(crate) lost_with: OnceLock<String>,
     /// Set if the job can hold the trees that the user names.
@@ -80,9 +79,9 @@ impl Job {
             waits: Mutex::default(),
             denials: ShownDenials::default(),
             refusals: Mutex::default(),
+            announces_move: AtomicBool::new(false),
             executes: AtomicBool::new(false),
             reports_stops: AtomicBool::new(false),
-            monitor: OnceLock::new(),
             lost_with: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),
@@ -95,12 +94,6 @@ impl Job {
 
     pub(crate) fn set_reports_stops(&self, reports: bool) {
         self.reports_stops.store(reports, Ordering::Relaxed);
-    }
-
-    /// Registers the calling thread as the one that monitors the job's activity on its node. It is unparked
-    /// when the job's first process exits.
-    pub(crate) fn set_monitor(&self) {
-        let _ = self.monitor.set(std::thread::current());
     }
 
     /// Records that a process of the job has executed a program on a node.

@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
 
 use afield_export::files::WorkingDirectoryPin;
 use afield_export::files::prefetch::Program;

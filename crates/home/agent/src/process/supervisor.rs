@@ -203,8 +203,7 @@ impl Supervisor {
 #[derive(Debug, Default)]
 pub(crate) struct Supervisors {
     by_pid: Mutex<HashMap<Pid, Arc<Supervisor>>>,
-    /// The supervisor of each process that has migrated home or is an orphan, by the process's pid and start time.
-    /// That supervisor need not be an ancestor.
+    /// The supervisor of each orphan, by the orphan's pid and start time.
     adopted: Mutex<HashMap<(Pid, u64), Pid>>,
 }
 
@@ -234,7 +233,7 @@ impl Supervisors {
     }
 
     /// Assigns process `pid` and its descendants to `supervisor`.
-    pub(crate) fn adopt(&self, pid: Pid, supervisor: Pid) {
+    fn adopt(&self, pid: Pid, supervisor: Pid) {
         let mut adopted = lock(&self.adopted);
         adopted.retain(|(pid, started), _| proc::start_time(*pid) == Some(*started));
         if let Some(started) = proc::start_time(pid) {

@@ -165,7 +165,6 @@ pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
         to: moved.to.clone(),
         pause: moved.pause,
         node: supervisor.and_then(|supervisor| lock(&supervisor.indexes).get(&moved.to).copied()),
-        was_waiting: moved.loss.is_some(),
     };
     notify(deputy, event);
 }

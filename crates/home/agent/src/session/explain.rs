@@ -41,10 +41,6 @@ impl EndedJobs {
             if entry.pid == job.pid {
                 left.command.clone_from(&status.program.command);
                 left.moves = moves;
-                // Wake the monitor now, since the next run of this job may start immediately.
-                if let Some(follower) = job.monitor.get() {
-                    follower.unpark();
-                }
             }
         }
 
@@ -101,7 +97,6 @@ pub(crate) fn in_session(session: &Session, pid: Pid) -> Option<Explained> {
         job: job.pid,
         command: entry.map_or_else(|| left.command.clone(), |entry| entry.command()),
         node: session.name.clone(),
-        instead_of: None,
         exited_cpu: left.cpu,
         pinned: session.device_obstacle(),
         job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),

@@ -11,7 +11,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use afield_dial::login::ssh::connect_on_terminal;
 use afield_home_sys::{interrupt, process, signals};
@@ -19,9 +18,7 @@ use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
 use afield_linux::{Errno, Pid};
 use afield_proto::channel::{self, ChannelError, Incoming, Received};
-use afield_proto::messages::{
-    Greeting, LossCause, Lost, ParentSupervisor, Request, RunRequest, SANDBOXES_MAX, ToDeputy,
-};
+use afield_proto::messages::{Greeting, LossCause, Lost, Request, RunRequest, SANDBOXES_MAX, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::start::{self, StartError};
@@ -70,15 +67,6 @@ pub struct Job {
     pub holdings: Option<afield_proto::messages::Holdings>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
-    /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
-    pub may_start_at_home: bool,
-    /// Allows `run` to return `AlternativeStart::Supervised`, which asks the caller to start the job as the
-    /// child of an afield process. afield needs `ptrace` to migrate the job home, and some systems let a
-    /// process trace only its descendants.
-    pub may_have_parent: bool,
-    /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
-    /// migrating home requires.
-    pub parent: Option<Parent>,
     /// The policy for restarting the job if its node or the agent fails. With `None`, the side effects that
     /// matter for a restart are not recorded.
     pub rerun: Option<Policy>,
@@ -92,25 +80,14 @@ pub struct Job {
 }
 
 /// Tells the caller of `run` how to start a job that did not start or finish as requested, for example by
-/// running it at home or queueing it again.
+/// queueing it again.
 #[derive(Debug, Clone)]
 pub enum AlternativeStart {
-    /// Run the command natively at home, because its last run on the node was slow. Holds the time which that
-    /// run spent waiting for round trips to home.
-    AtHome(Duration),
     /// Restart the job on any machine, because its node or the agent has failed. [`Job::rerun`] must allow
     /// this. Holds a description of the failure.
     Again(Lost),
     /// Put the job back in the queue. Its assigned device, such as a GPU, has been taken by another job.
     Requeue,
-    /// Start the job on the given node, with an afield process as its parent. Migrating home requires
-    /// `ptrace`, which some systems allow only to an ancestor.
-    Supervised {
-        /// The node to run on.
-        place: Place,
-        /// The node's user-visible name.
-        place_name: String,
-    },
 }
 
 /// Why a job was not started.
@@ -179,8 +156,7 @@ pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result
 /// command cannot be executed, and 127 if it is not found.
 ///
 /// Returns only to ask the caller to start the job in another way, leaving the process unchanged. For
-/// example, the job may run better at home ([`Job::may_start_at_home`]), need an afield process as its parent
-/// ([`Job::may_have_parent`]), or have to wait for a busy device.
+/// example, the job may have to wait for a busy device.
 pub fn run(job: &Job) -> AlternativeStart {
     process::tune_allocator();
     let Err(error) = start_job(job);
@@ -444,9 +420,6 @@ impl Attempt<'_> {
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
             wants_advice: self.job.wants_advice,
-            may_start_at_home: self.job.may_start_at_home,
-            may_have_parent: self.job.may_have_parent,
-            parent: self.job.parent.as_ref().map(|parent| parent.supervisor),
             directory: snapshot.directory_fd.is_some(),
             states: snapshot.inventory.initial_states(),
             spawn: snapshot.spawn(program, arguments),
@@ -460,10 +433,6 @@ impl Attempt<'_> {
         let way = snapshot.directory_fd.as_ref().map(AsFd::as_fd);
         channel::send_control(channel.as_fd(), 0, &request, way)
             .map_err(|error| before_acceptance(error.into()))?;
-        if let Some(parent) = &self.job.parent {
-            channel::send_control(channel.as_fd(), 0, &(), Some(parent.channel.as_fd()))
-                .map_err(|error| before_acceptance(error.into()))?;
-        }
 
         let mut copying = CopyProgress::default();
         let mut is_queued = false;
@@ -491,13 +460,6 @@ impl Attempt<'_> {
         let handle_first = match answer {
             ToDeputy::Accepted { handle_first } => handle_first,
             ToDeputy::ExecDirectly => return Err(self.execute_here(snapshot, request)),
-            ToDeputy::StartAtHome { lost } => return Err(RunError::Instead(AlternativeStart::AtHome(lost))),
-            ToDeputy::StartSupervised { place, place_name } => {
-                return Err(RunError::Instead(AlternativeStart::Supervised {
-                    place,
-                    place_name,
-                }));
-            }
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
             ToDeputy::DeviceBusy(why) => return Err(RunError::DeviceBusy(why)),
             ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
@@ -733,19 +695,6 @@ impl Title {
             arguments: joined,
         }
     }
-}
-
-/// A job's connection to the afield process that is its parent.
-///
-/// The parent lets the job migrate home. Migration requires `ptrace`, which some systems allow only to a
-/// process's ancestors.
-#[derive(Debug, Clone)]
-pub struct Parent {
-    pub supervisor: ParentSupervisor,
-    /// A socket to the afield process that is the job's parent. When a guest migrates home, the parent
-    /// receives the guest's pid and seccomp listener on this socket. The parent needs them to intercept later
-    /// `execve` calls.
-    pub channel: Arc<OwnedFd>,
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The messages between the agent and a deputy.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use afield_home_sys::stream::ConnectionSnapshot;
 use afield_link::control::DescriptorChange;
@@ -9,8 +8,6 @@ use afield_link::wire::{Descriptor, Inherited, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
 use afield_view::View;
 use serde::{Deserialize, Serialize};
-
-use crate::place::Place;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,21 +77,6 @@ pub enum ToDeputy {
     /// The process that asked to start the job is already a guest on the requested node, and should execute
     /// the program itself. No further messages follow.
     ExecDirectly,
-    /// Start the job at home. The program's last run on the node spent too long waiting for replies from
-    /// home. No further messages follow.
-    StartAtHome {
-        /// How long the program waited for replies from home the last time it ran on the node.
-        lost: Duration,
-    },
-    /// Tells the command that is starting a job to start it as the child of an [afield
-    /// process](super::RunRequest::parent). Migrating the job home requires ptrace, and home's kernel lets a process
-    /// trace only its descendants. No further messages follow.
-    StartSupervised {
-        /// The node that the agent selected for the job.
-        place: Place,
-        /// The selected node's user-visible name.
-        place_name: String,
-    },
     /// The result of starting the guest.
     Spawned(Result<(), SpawnError>),
     /// Fork the deputy. Answered by [`FromDeputy::Forked`] (same `id`).

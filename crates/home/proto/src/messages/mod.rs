@@ -12,11 +12,11 @@ mod supervisor;
 use serde::{Deserialize, Serialize};
 
 pub use self::deputy::{FromDeputy, LockRecord, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
-pub use self::requests::{Answer, Holdings, ParentSupervisor, Request, RunRequest, SANDBOXES_MAX};
+pub use self::requests::{Answer, Holdings, Request, RunRequest, SANDBOXES_MAX};
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 40;
+pub const PROTOCOL: u32 = 41;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

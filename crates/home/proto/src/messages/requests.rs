@@ -86,6 +86,8 @@ pub enum Request {
         pid: Pid,
         /// Migrate even if the target's CPU lacks features that the process may use.
         force: bool,
+        /// Set if a supervisor brings the process home because of these waits.
+        loss: Option<afield_sched::Loss>,
         /// The target node, or `None` for home.
         place: Option<Place>,
         /// The name of the machine to migrate to, as the user gave it.
@@ -162,18 +164,6 @@ pub struct RunRequest {
     pub holdings: Option<Holdings>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
-    /// Whether the agent may start the job at home instead of on the node. It does so if the previous run
-    /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
-    pub may_start_at_home: bool,
-    /// Whether `afield run` can start the job as the child of an afield process, if the agent asks for that.
-    /// afield may need to ptrace the job, and some systems allow only a process's ancestors to trace it.
-    pub may_have_parent: bool,
-    /// The job's parent, if that is an afield process. After the job migrates home, the parent sends new
-    /// CPU-bound programs to the node.
-    ///
-    /// If this field is set, the next frame must be empty and have a socket attached. The agent uses that
-    /// socket to tell the parent which processes migrate home.
-    pub parent: Option<ParentSupervisor>,
     /// True if a descriptor of the job's working directory is attached to this request. The agent needs the
     /// descriptor when the directory cannot be reached by path.
     pub directory: bool,
@@ -239,17 +229,4 @@ pub enum Answer {
     ShortcutHits(Vec<(String, Vec<u64>)>),
     /// The volumes that were listed or removed.
     Volumes(Result<Vec<afield_link::resources::Volume>, String>),
-}
-
-/// An afield process that runs as a job's parent. If the job migrates home, the parent uses ptrace to send
-/// the job's new CPU-bound programs back to the node. It must be the parent because some systems let only
-/// ancestors trace a process.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct ParentSupervisor {
-    /// The pid of the afield process that runs as the job's parent.
-    pub pid: Pid,
-    /// A random token that exempts an `execve` from interception. The job's seccomp filters normally pass
-    /// each `execve` to the process that assigns the job's programs to machines. The filters skip a call that
-    /// has this token as its fourth argument.
-    pub pass: u64,
 }

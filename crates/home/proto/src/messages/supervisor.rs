@@ -28,9 +28,9 @@ pub enum ToSupervisor {
         /// Whether the launcher is running. Otherwise it starts once programs wait for CPUs.
         is_pending: bool,
     },
-    /// A sample of each of the job's guests on the node with this index.
+    /// A sample of each of the job's guests on the node with this index. `None` is the embedded node, in place of home.
     Progress {
-        node: usize,
+        node: Option<usize>,
         guests: Vec<RemoteProgress>,
     },
     /// The final resource usage of a program that ran on a node. Sent just before the program exits.
@@ -130,4 +130,6 @@ pub struct RemoteProgress {
     pub forks: u32,
     /// Number of its children that now run on the same node.
     pub children: u32,
+    /// Such round trips, and the CPU time, of the descendants of `job` that have exited.
+    pub exited: (u64, Duration),
 }

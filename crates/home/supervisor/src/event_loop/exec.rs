@@ -174,7 +174,7 @@ impl Supervisor {
             .flatten();
 
         // A client on a node would start its server there.
-        let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
+        let stays = tool.is_some() || process == self.child;
         if program.is_compiler {
             self.await_nodes(Placer::connect_time_left);
         } else if !stays && self.placing.is_pinned_to_nodes(&program) {

@@ -24,6 +24,7 @@ use afield_linux::{Pid, ptrace, seccomp};
 use afield_proto::messages::RemoteUsage;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
+use crate::Spread;
 use crate::abandoned::Abandoned;
 use crate::accounting::Accounting;
 use crate::agent::Connection;
@@ -35,13 +36,11 @@ use crate::placing::Placer;
 use crate::programs::{Programs, Role, Running};
 use crate::redirect::Undo;
 use crate::report::{Reason, Reporter};
-use crate::returned::ReturnChannel;
 use crate::semaphores::Semaphores;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
 use crate::surplus::Pools;
 use crate::sys::{self, WaitEvent};
-use crate::{HomeStart, Spread, local_starts};
 
 /// Maximum number of epoll events handled at once.
 const EVENTS: usize = 64;
@@ -55,8 +54,6 @@ const SIGNALS: u64 = 1 << 32;
 const AGENT: u64 = 2 << 32;
 /// Epoll token for the connections on which the agent reports on the migrations in progress.
 pub(crate) const MOVE: u64 = 3 << 32;
-/// Epoll token for the socket on which the agent reports each process that has migrated home.
-const RETURNED: u64 = 4 << 32;
 /// Epoll token for the sockets that receive seccomp listeners left by earlier jobs. The current job may reuse
 /// a build server that an earlier job started, and intercepting that server's `execve` calls requires its
 /// listener.
@@ -64,22 +61,6 @@ const LOAN: u64 = 5 << 32;
 /// Epoll token for the exits of short-lived programs. These exits wake the event loop only if the user has
 /// asked for a timeline of the job.
 const SHORT_EXITS: u64 = 15 << 32;
-
-/// A job whose `execve` calls at home are intercepted in order to choose a machine for each program. The
-/// variant says where the job starts, and whether it is a child of the intercepting process.
-#[derive(Debug)]
-pub enum Supervised {
-    /// The job starts at home, as a child of the afield process that schedules it. A seccomp filter
-    /// intercepts `execve` in the child and all its descendants from the start. The fields are the child's
-    /// pid and the filter's listener.
-    Child(Pid, OwnedFd),
-    /// The job started on a node, and is not a child of the afield process that schedules it. The channel
-    /// reports each guest that migrates home, so that its `execve` calls can be intercepted from then on.
-    Returned(ReturnChannel),
-    /// The job starts on a node. Its first deputy is a child of the afield process that schedules the job's
-    /// programs. Holds the deputy's pid, and a channel that reports when the job's processes migrate home.
-    Guest(Pid, ReturnChannel),
-}
 
 /// The listener of a seccomp filter.
 #[derive(Debug)]
@@ -139,14 +120,8 @@ struct Node {
 #[derive(Debug)]
 pub struct Supervisor {
     pub(crate) spread: Spread,
-    /// The pid of the job's first process, if it is a child of the process that runs this `Supervisor`.
-    pub(crate) child: Option<Pid>,
-    /// True if the job's top-level command, such as `make`, must start at home. If that command ran on a
-    /// node, the programs that it starts could not be distributed over machines.
-    child_stays: bool,
-    /// The channel on which the agent reports that a process has migrated home. `None` if no more such
-    /// reports can arrive for this job.
-    pub(crate) returning: Option<ReturnChannel>,
+    /// The pid of the job's first process.
+    pub(crate) child: Pid,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
     /// Set if the job is jailed.
@@ -194,28 +169,21 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Creates a job's supervisor, which assigns the job's programs to machines. `agent` is the result of
-    /// connecting to the agent, or `None` to connect on demand. The caller must be single-threaded and have
+    /// connecting to the agent, and like `listener` is `None` unless the job is spread. The caller must be single-threaded and have
     /// all signals blocked.
     pub fn new(
         spread: Spread,
-        job: Supervised,
+        (child, listener): (Pid, Option<OwnedFd>),
         pass: u64,
         agent: Option<Result<Connection, String>>,
     ) -> io::Result<Self> {
         let signals = Signals::take()?;
-        // If the top-level command ran on a node, none of its programs could be distributed.
-        let child_stays = matches!(job, Supervised::Child(..));
-        let (child, listener, returning) = match job {
-            Supervised::Child(child, listener) => (Some(child), Some(listener), None),
-            Supervised::Returned(returning) => (None, None, Some(returning)),
-            Supervised::Guest(child, returning) => (Some(child), None, Some(returning)),
-        };
         let program = match &spread.jail {
             Some(jail) => jail.program(),
             None => format!("/proc/{}/exe", std::process::id()).into(),
         };
         // A jailed child has its own namespaces. It is still afield, because its `execve` awaits this process.
-        let jailed = child.filter(|_| spread.jail.is_some());
+        let jailed = spread.jail.is_some().then_some(child);
         let context = jailed.and_then(|child| ProcessContext::of(&child.to_string()).ok());
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let order = |node: &(afield_proto::place::Place, String)| {
@@ -235,8 +203,6 @@ impl Supervisor {
         let placing = Placer::new(names, spread.profiles.clone(), spread.pins.clone());
         let mut supervisor = Self {
             child,
-            child_stays,
-            returning,
             listeners: Vec::new(),
             broker: spread.jail.clone().map(Broker::new),
             loans: Vec::new(),
@@ -270,7 +236,7 @@ impl Supervisor {
             epoll,
         };
         // Before this job's own keeper exists.
-        if supervisor.shares_servers() {
+        if listener.is_some() && supervisor.shares_servers() {
             for loan in Loan::request_all(&supervisor.spread.runtime) {
                 supervisor.wait_for(&loan.connection, LOAN)?;
                 supervisor.loans.push(loan);
@@ -279,17 +245,10 @@ impl Supervisor {
         if let Some(listener) = listener {
             supervisor.listen_to(listener);
         }
-        if let Some(returning) = &supervisor.returning {
-            supervisor.wait_for(returning.as_fd(), RETURNED)?;
-        }
         if supervisor.spread.jail.is_some() {
             supervisor.placing.confine_guests();
         }
-        // In these cases the user asked for the node explicitly.
-        if supervisor.returning.is_some()
-            || supervisor.spread.home_start.is_some()
-            || supervisor.spread.avoids_home
-        {
+        if supervisor.spread.avoids_home {
             supervisor.placing.prefer_nodes();
         }
         supervisor.wait_for(supervisor.signals.as_fd(), SIGNALS)?;
@@ -300,14 +259,11 @@ impl Supervisor {
             supervisor.connected(agent);
         }
         supervisor.close_inherited();
-        if let (Some(_), Some(returning)) = (supervisor.child, &supervisor.returning) {
-            returning.release_child()?;
-        }
         Ok(supervisor)
     }
 
     /// Adds a seccomp listener, to intercept each `execve` under its filter.
-    pub(crate) fn listen_to(&mut self, file: OwnedFd) {
+    fn listen_to(&mut self, file: OwnedFd) {
         // Failure affects only processes that outlive the supervisor.
         let keeper = Standby::start(
             file.as_fd(),
@@ -326,7 +282,7 @@ impl Supervisor {
     /// such a server, for example Gradle's daemon, can then be sent to nodes. Only a `run --spread` job that
     /// is not sandboxed at home does this.
     fn shares_servers(&self) -> bool {
-        self.child_stays && self.spread.home_start.is_none() && self.spread.jail.is_none()
+        self.spread.jail.is_none()
     }
 
     fn take_loans(&mut self) {
@@ -357,7 +313,6 @@ impl Supervisor {
         let own = [
             Some(self.epoll.as_fd()),
             self.agent.as_ref().map(Connection::as_fd),
-            self.returning.as_ref().map(ReturnChannel::as_fd),
         ];
         let own = own
             .into_iter()
@@ -386,21 +341,11 @@ impl Supervisor {
 
     /// Runs the event loop that assigns a job's programs to machines. Returns the wait status of the job's
     /// first process, once that has exited.
-    ///
-    /// If the job is not a child of the caller, runs until no process needs supervision and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
-        let jail = self
-            .spread
-            .jail
-            .clone()
-            .zip(self.child)
-            .map(|(jail, child)| jail.watch(child));
+        let jail = self.spread.jail.clone().map(|jail| jail.watch(self.child));
         let status = loop {
             if let Some(status) = self.step()? {
                 break self.correct(status);
-            }
-            if self.child.is_none() && self.listeners.is_empty() && self.returning.is_none() {
-                break 0;
             }
         };
         // Redirections in progress execute afield through the supervisor's `/proc` entry, so wait for them.
@@ -502,7 +447,6 @@ impl Supervisor {
                 SIGNALS => ended = self.take_signals().or(ended),
                 AGENT => self.handle_agent_messages(),
                 MOVE => self.handle_move_messages(),
-                RETURNED => self.take_returned(),
                 LOAN => self.take_loans(),
                 SHORT_EXITS => self.finish_unsampled(),
                 pid => drop(self.finish(Pid::new(pid as u32))),
@@ -630,27 +574,6 @@ impl Supervisor {
         }
     }
 
-    /// Lets future runs of a job start on the node again if the job proves CPU-bound at home.
-    ///
-    /// This applies to a job that started at home because an earlier run lost too much time on round trips.
-    /// The job is CPU-bound once its CPU time, `cpu`, reaches the time lost. Does nothing unless `process` is
-    /// the job's first process.
-    pub(crate) fn review_home_start(&mut self, process: Pid, cpu: Duration) {
-        let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
-        if Some(process) == self.child
-            && let Some(begun) = self.spread.home_start.take_if(is_much)
-            && let Some((_, node)) = self.spread.nodes.first()
-        {
-            // On failure, the next run retries.
-            let forgotten = local_starts::change(&self.spread.profiles, |starts| {
-                starts.forget(&begun.program, node)
-            });
-            if let Err(error) = forgotten {
-                tracing::debug!("the job will start at home again: {error}");
-            }
-        }
-    }
-
     /// Handles pending signals. Returns the job's wait status if it has exited.
     fn take_signals(&mut self) -> Option<i32> {
         let mut ended = None;
@@ -662,9 +585,7 @@ impl Supervisor {
                     }
                 }
                 Signal::ForJob(signal) => {
-                    if let Some(child) = self.child {
-                        let _ = process::kill(child, signal);
-                    }
+                    let _ = process::kill(self.child, signal);
                 }
                 Signal::GroupDirected => {}
             }
@@ -692,7 +613,7 @@ impl Supervisor {
                 let _ = self.accounting.stopped(pid, status);
             } else if status >> 16 != 0 {
                 let _ = ptrace::detach(pid, 0);
-            } else if Some(pid) == self.child {
+            } else if pid == self.child {
                 self.stop(pid, libc::WSTOPSIG(status));
             }
             return None;
@@ -702,7 +623,7 @@ impl Supervisor {
         }
         self.traced.remove(&pid);
         self.accounting.forget(pid);
-        (Some(pid) == self.child).then_some(status)
+        (pid == self.child).then_some(status)
     }
 
     /// Stops the calling process after `child`, the job's first process, has stopped. The shell that started

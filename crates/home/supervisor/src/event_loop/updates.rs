@@ -19,13 +19,6 @@ const USED_MAX: usize = 16 << 10;
 const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Connects to the agent, unless a connection has already been attempted.
-    pub(crate) fn connect_first(&mut self) {
-        if self.agent.is_none() && self.agent_next.is_none() {
-            self.connected(Connection::open(&self.spread));
-        }
-    }
-
     /// Handles the result of an attempt to connect to the agent.
     pub(super) fn connected(&mut self, agent: Result<Connection, String>) {
         self.agent_next = None;
@@ -134,14 +127,8 @@ impl Supervisor {
                     }
                 }
                 Ok(Some(ToSupervisor::Guest(process, event, time))) => {
-                    if let GuestEvent::Moved {
-                        node,
-                        pause,
-                        was_waiting,
-                        ..
-                    } = event
-                    {
-                        self.follow_move(process, node, pause, was_waiting);
+                    if let GuestEvent::Moved { node, pause, .. } = event {
+                        self.follow_move(process, node, pause);
                     }
                     self.report
                         .guest(process, event, time.elapsed().unwrap_or_default());

@@ -166,13 +166,6 @@ impl Reporter {
             .begin(Run::new(pid, command, machine, reason, self.now()));
     }
 
-    /// Adds a process that has migrated home to the job's list of running programs. Does nothing if it is
-    /// already listed. Used for jobs started without `--spread`.
-    pub fn adopted(&mut self, pid: Pid, command: &str) {
-        let run = Run::new(pid, command.to_owned(), 0, Reason::Moved, self.now());
-        self.ledger.running.entry(pid).or_insert(run);
-    }
-
     /// Records a worker that was forked at home `age` ago. Does nothing for a known process.
     pub fn forked(&mut self, pid: Pid, age: Duration) {
         if self.ledger.running.contains_key(&pid) {
@@ -205,9 +198,14 @@ impl Reporter {
     }
 
     /// Returns the command line of a process, if it runs on the node with this index.
-    pub fn command_on(&self, pid: Pid, node: usize) -> Option<&str> {
+    /// `None` is the embedded node.
+    pub fn command_on(&self, pid: Pid, node: Option<usize>) -> Option<&str> {
         let run = self.ledger.running.get(&pid)?;
-        (run.machine == node + 1).then_some(&run.command)
+        let is_there = match node {
+            Some(node) => run.machine == node + 1,
+            None => self.ledger.machines[run.machine].name == "embedded",
+        };
+        is_there.then_some(&run.command)
     }
 
     /// Records that a guest has lost its node and cannot run again. Returns a notice for a node's first moved process,
@@ -393,13 +391,7 @@ impl Reporter {
     /// Reports the end of a job to the user. Removes the terminal's status line, prints a summary of where
     /// programs ran, and writes the timeline file if one was requested. If the summary is disabled but
     /// `verbose` is set, only the summary's first line is printed.
-    pub fn finish(
-        &mut self,
-        status: i32,
-        spread: &Spread,
-        child: Option<Pid>,
-        agent: Option<&mut Connection>,
-    ) {
+    pub fn finish(&mut self, status: i32, spread: &Spread, child: Pid, agent: Option<&mut Connection>) {
         self.line = None;
         self.ledger.end_all(self.now());
         self.ledger.add_unseen(caller::children_cpu());
@@ -416,10 +408,8 @@ impl Reporter {
             self.log.push(LogEntry::End(Pid::current(), text));
         }
         self.send_log(agent);
-        if let Some((summarize, job)) = self.options.summarize.zip(child) {
-            let later = has_run.then(|| format!("after it came home: {}", lines.join("; ")));
-            lines = summarize(spread, job, self.now());
-            lines.extend(later);
+        if let Some(summarize) = self.options.summarize {
+            lines = summarize(spread, child, self.now());
         }
         match self.options.verbosity {
             Verbosity::Summary | Verbosity::SummaryOnly => {}

@@ -7,8 +7,8 @@
 //! To prevent oscillation, a process migrates only to a free CPU, which is reserved at once, and a program never
 //! goes back to its previous machine. The minimum time between a process's migrations doubles after each one.
 //!
-//! Two kinds of process come home even if no CPU is free there: a launcher whose children do not fit on its node,
-//! and a worker whose round trips delay its whole pool.
+//! Three kinds of process come home even if no CPU is free there: a launcher whose children do not fit on its node,
+//! a worker whose round trips delay its whole pool, and a process that mostly [waits](super::waiting).
 
 use std::time::Duration;
 
@@ -287,7 +287,7 @@ impl Planner {
         self.is_pinned_to_nodes(&followed.program)
     }
 
-    /// Returns whether a process on a node holds up others.
+    /// Returns whether a process on a node holds up others, or mostly waits.
     fn must_return(&self, followed: &TrackedProgram, outlook: &Outlook<'_>) -> bool {
         let Site::Node(node) = followed.site else {
             return false;
@@ -298,6 +298,12 @@ impl Planner {
             || self.guests_are_confined
         {
             return false;
+        }
+
+        if self.has_waited_too_long(followed, outlook.now)
+            && self.free_memory(Site::Home, &self.home) >= followed.memory
+        {
+            return true;
         }
 
         let room = self.nodes[node.index()].idle_cpus(outlook.now, outlook.usual)
@@ -417,12 +423,6 @@ impl Planner {
             let Some((load, _)) = &machine.report else {
                 continue;
             };
-            let arriving = self
-                .moves
-                .current
-                .iter()
-                .filter(|(relocation, _)| relocation.to == site);
-            let reserved = machine.recent_memory + arriving.map(|(_, bytes)| bytes).sum::<u64>();
             // A worker left its first machine only because its siblings were there.
             let is_possible = followed.site != site
                 // A pool's CPUs have only just been freed by its predecessor.
@@ -430,7 +430,7 @@ impl Planner {
                 && (followed.came_from != Some(site) || followed.is_worker)
                 && (site != Site::Home || !avoids_home)
                 && machine.cpu >= self.profiles.required_cpu(&followed.program)
-                && load.memory_free.saturating_sub(reserved) >= followed.memory;
+                && self.free_memory(site, machine) >= followed.memory;
             if !is_possible {
                 continue;
             }
@@ -453,8 +453,21 @@ impl Planner {
         best
     }
 
+    /// Returns the memory that `machine`, which is at `site`, has left once the current moves have ended.
+    fn free_memory(&self, site: Site, machine: &Machine) -> u64 {
+        let arriving = self
+            .moves
+            .current
+            .iter()
+            .filter(|(relocation, _)| relocation.to == site);
+        let reserved = machine.recent_memory + arriving.map(|(_, bytes)| bytes).sum::<u64>();
+        machine
+            .report
+            .map_or(0, |(load, _)| load.memory_free.saturating_sub(reserved))
+    }
+
     /// Estimates how long it takes to move a process to `to`.
-    fn move_seconds(&self, followed: &TrackedProgram, to: Site, now: Duration) -> f64 {
+    pub(super) fn move_seconds(&self, followed: &TrackedProgram, to: Site, now: Duration) -> f64 {
         let assumed = match followed.is_familiar {
             true => FAMILIAR_MOVE_SECONDS,
             false => MOVE_SECONDS,
@@ -547,7 +560,11 @@ impl Planner {
         followed.last_sample = (carried, now);
         followed.cooldown_until = now + COOLDOWN * (1 << followed.moves.min(16));
         let before = std::mem::replace(&mut followed.site, to);
-        followed.came_from = Some(before);
+        // A process that has left because it waited may return when it computes.
+        followed.came_from = std::mem::take(&mut followed.loss)
+            .time
+            .is_zero()
+            .then_some(before);
         let (share, memory) = (std::mem::replace(&mut followed.share, 1000), followed.memory);
         self.machine(before).release(share, memory);
         let machine = self.machine(to);

@@ -290,3 +290,69 @@ fn a_program_that_does_not_fit_at_home_goes_to_a_busy_node() {
         assert_eq!(site == Site::Node(node), leaves);
     }
 }
+
+/// Returns the number of 100 ms samples after which a program comes home from a node, although home is busy.
+fn samples_until_home(round_trip_ms: u64, sample: impl Fn(u32) -> (Activity, u64)) -> Option<u32> {
+    let (mut planner, node) = planner(Pins::default());
+    let far = Load {
+        round_trip: Duration::from_millis(round_trip_ms),
+        ..load(4, 0.0)
+    };
+    let ticket = planner.place(program("compiler a"), Duration::ZERO).ticket;
+    assert_eq!(planner.send_anywhere(ticket), Some(node));
+
+    let mut cpu = Duration::ZERO;
+    (1..1000).find(|&index| {
+        let (now, (activity, cpu_ms)) = (Duration::from_millis(100) * index, sample(index));
+        cpu += Duration::from_millis(cpu_ms);
+        planner.record_load(Site::Home, load(2, 2.0), now);
+        planner.record_load(Site::Node(node), far, now);
+        planner.record_activity(ticket, activity);
+        planner.record_progress(ticket, cpu, false, now);
+        planner
+            .relocate(now)
+            .is_some_and(|relocation| relocation.to == Site::Home)
+            && planner.loss(ticket, now).is_some()
+    })
+}
+
+#[test]
+fn only_a_process_that_keeps_waiting_comes_home() {
+    let waits = |trips| Activity {
+        trips,
+        ..Activity::default()
+    };
+    let launches = |cpu_ms| Activity {
+        child_trips: 4,
+        child_cpu: Duration::from_millis(cpu_ms),
+        ..waits(1)
+    };
+    for activity in [waits(4), launches(5)] {
+        assert!(matches!(samples_until_home(20, |_| (activity, 5)), Some(10..100)));
+    }
+
+    assert_eq!(samples_until_home(1, |_| (waits(90), 5)), None, "near");
+    assert_eq!(samples_until_home(20, |_| (waits(2), 60)), None, "computing");
+    assert_eq!(
+        samples_until_home(20, |_| (launches(300), 5)),
+        None,
+        "its children compute"
+    );
+    assert_eq!(samples_until_home(20, |_| (waits(1), 0)), None, "sleeping");
+    assert_eq!(
+        samples_until_home(20, |index| (waits(if index % 30 < 5 { 5 } else { 0 }), 0)),
+        None,
+        "bursts"
+    );
+    assert_eq!(
+        samples_until_home(20, |_| (
+            Activity {
+                memory: 9 << 30,
+                ..waits(4)
+            },
+            5
+        )),
+        None,
+        "too large"
+    );
+}

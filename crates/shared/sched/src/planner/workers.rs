@@ -44,6 +44,9 @@ pub struct Activity {
     pub shares_lock: bool,
     /// The number of its children on its node, if it has started any since the previous sample.
     pub launching: u32,
+    /// If it has started any, the round trips and the CPU time of the children that have exited.
+    pub child_trips: u64,
+    pub child_cpu: Duration,
 }
 
 /// The ratio of a process's round trips to its CPU time. Each sample halves the weight of the earlier ones.

@@ -23,8 +23,7 @@ use super::sharing::SharedFiles;
 use crate::migration::driver::Snapshot;
 use crate::migration::guest::deputy::Migration;
 use crate::migration::guest::locks::record_locks;
-use crate::migration::return_supervisor::ReturnSupervisor;
-use crate::migration::{Migrator, MoveError, removed};
+use crate::migration::{MoveError, removed};
 use crate::process::lives::LifeEvent;
 use crate::session::from_deputies;
 
@@ -264,11 +263,7 @@ impl Migration<'_> {
 
     /// Replaces the deputy with the restored guest in the same process, and returns the guest's stopped
     /// threads. An error destroys the process, so the caller must do a dry run and seize the deputy first.
-    pub(super) fn restore(
-        &self,
-        mut guest: Guest,
-        spread_supervisor: Option<(&Migrator, &ReturnSupervisor)>,
-    ) -> Result<Vec<ThreadId>, MoveError> {
+    pub(super) fn restore(&self, mut guest: Guest) -> Result<Vec<ThreadId>, MoveError> {
         let pid = self.deputy.pid;
         self.deputy.open_exit_gate();
         self.source
@@ -300,10 +295,6 @@ impl Migration<'_> {
         };
         let present = guest.image.present.take().unwrap_or_default();
         let fill = |restore: &mut Restore| {
-            if let Some((migrator, spread_supervisor)) = spread_supervisor {
-                let command = self.deputy.command();
-                spread_supervisor.supervise(migrator, self.deputy.pid, &command, restore);
-            }
             let filler = restore.filler();
             let failed = MoveError::system("writing its memory");
             filler.fill_in_parallel(guest.precopy, &present).map_err(failed)?;

@@ -13,16 +13,21 @@ mod walks;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_coordination::events;
+use afield_deputy::terminal;
 use afield_home_sys::thread::lock;
 use afield_image::{PageBuffer, Stacks, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid, ptrace};
+use afield_proto::activity::program_name;
 use afield_proto::reports::{Explained, Moved, Progress};
+use afield_proto::trips::Cause;
+use afield_text::printable;
 use tracing::debug;
 
 use self::clocks::Pause;
@@ -33,8 +38,9 @@ use self::walks::find_recorded;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::guest::deputy::Migration;
 use super::node::Start;
+use super::vacate::terminal_of;
 use super::waiting::Check;
-use super::{HOME, Migrator, Renumbering, ReturnReason, Watcher, stopped};
+use super::{HOME, Migrator, ReturnReason, Watcher, stopped};
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, explain, fencing};
@@ -108,6 +114,25 @@ impl<'a, 'b> Home<'a, 'b> {
             group: Group::default(),
         }
     }
+
+    /// Tells the user of the job's first unrequested move. Drains and memory pressure have their own notices.
+    fn announce(&self) {
+        let guest = self.named;
+        if !matches!(self.why, ReturnReason::Asked | ReturnReason::Drained)
+            && !lock(&guest.status).mobility.crashes
+            && let Some(path) = terminal_of(guest.job)
+            && guest.job_record.announces_move.swap(false, Ordering::Relaxed)
+        {
+            let name = printable(program_name(&guest.command()));
+            let text = format!(
+                "{name} ({}) has moved home from {}{}",
+                guest.pid,
+                self.session.name,
+                self.why.text()
+            );
+            terminal::print_to(&path, &text);
+        }
+    }
 }
 
 impl Target for Home<'_, '_> {
@@ -140,14 +165,13 @@ impl Target for Home<'_, '_> {
 
         let is_renumbered =
             (snapshot.guest.spawn.devices.as_deref()).is_none_or(|numbers| !numbers.is_empty());
-        if is_renumbered && matches!(self.why, ReturnReason::Waits(.., Renumbering::Forbidden)) {
-            return Err("its device numbers would change".into());
-        }
+        // A program may hold a device number in a form that no search finds, as `tar` does for the links that it creates last.
         if is_renumbered
-            && matches!(self.why, ReturnReason::Waits(..))
-            && snapshot.guest.spawn.descriptors.iter().any(is_directory)
+            && matches!(self.why, ReturnReason::Waits(_))
+            && (!is_launcher(deputy) || snapshot.guest.spawn.descriptors.iter().any(is_directory))
         {
-            return Err("it has directories open whose identity might change".into());
+            self.files = RecordedFiles::Found;
+            return Err("its device numbers would change".into());
         }
 
         let (pid, explained) = (deputy.pid, explain::in_session(self.session, deputy.pid));
@@ -250,7 +274,7 @@ impl Target for Home<'_, '_> {
             .remove(&pid)
             .ok_or(MoveError::NOT_ARRIVED)?
             .keep();
-        let threads = member.restore(guest, self.why.spread_supervisor(self.migrator))?;
+        let threads = member.restore(guest)?;
         let at = if pid == self.named.pid {
             0
         } else {
@@ -262,6 +286,10 @@ impl Target for Home<'_, '_> {
 
     fn run(&mut self, pids: &[Pid]) -> Vec<Start> {
         std::mem::take(&mut self.group.shared).seal(pids);
+        if pids.contains(&self.named.pid) {
+            self.announce();
+        }
+
         // The agent must not exit for lack of guests during a pause.
         let _busy = self.migrator.connections.activity.begin();
         let hook = self
@@ -276,7 +304,7 @@ impl Target for Home<'_, '_> {
     fn record(&mut self, pid: Pid, moved: &mut Moved) {
         match self.why {
             ReturnReason::Call(call) if pid == self.named.pid => moved.for_call = Some(call.to_owned()),
-            ReturnReason::Waits(loss, ..) => moved.loss = Some(loss),
+            ReturnReason::Waits(loss) => moved.loss = Some(loss),
             _ => {}
         }
         let text = format!("home from {}{}", moved.from, self.why.text());
@@ -340,6 +368,17 @@ impl Group<'_> {
             afield_image::monitor::detach(thread.outer);
         }
     }
+}
+
+/// Returns whether a guest mainly starts other programs. Its job can place those only if it runs natively.
+fn is_launcher(guest: &DeputyEntry) -> bool {
+    /// Many programs start a single helper, for example to compress their output.
+    const FORKS_MIN: u64 = 2;
+    const CHANGES_PER_FORK_MAX: u64 = 8;
+
+    let forks = u64::from(lock(&guest.status).program.fork_count);
+    let changes = lock(&guest.tally).by_cause()[Cause::Change as usize].trips;
+    forks >= FORKS_MIN && changes <= CHANGES_PER_FORK_MAX * forks
 }
 
 /// Returns whether a descriptor has the `O_DIRECTORY` flag.

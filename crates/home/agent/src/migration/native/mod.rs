@@ -28,7 +28,6 @@ use afield_link::wire::DESCRIPTORS_MAX;
 use afield_linux::Pid;
 use afield_proto::channel::Incoming;
 use afield_proto::messages::{FromDeputy, ToDeputy};
-use afield_proto::place::Place;
 use afield_sharing::{Object, Survey, may_share};
 use afield_supervisor::parent;
 
@@ -38,7 +37,7 @@ use self::sharing::{SharedObjects, changing_path, depart, find_by_name, reachabl
 use super::driver::{Failure, Sink, Snapshot, Source};
 use super::group::check_address_space;
 use super::removed::Aliases;
-use super::{HOME, LeftHome, Migrator, MonitoredJob, Purpose, stopped};
+use super::{HOME, Migrator, Purpose, stopped};
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
@@ -49,9 +48,6 @@ use crate::session::{Session, from_deputies, new_handles};
 pub(super) struct Natives<'a> {
     migrator: &'a Migrator,
     target: &'a Arc<Session>,
-    /// The address and name of the migration's target node, and the environment variables for running ssh to
-    /// reach it.
-    route: (&'a Place, &'a str, &'a [Vec<u8>]),
     purpose: Purpose,
     /// The result of the latest search for processes that share memory with the migrating processes. It is
     /// used to fill in the `shared` field.
@@ -77,16 +73,10 @@ struct Member {
 }
 
 impl<'a> Natives<'a> {
-    pub(super) fn new(
-        migrator: &'a Migrator,
-        target: &'a Arc<Session>,
-        route: (&'a Place, &'a str, &'a [Vec<u8>]),
-        purpose: Purpose,
-    ) -> Self {
+    pub(super) fn new(migrator: &'a Migrator, target: &'a Arc<Session>, purpose: Purpose) -> Self {
         Self {
             migrator,
             target,
-            route,
             purpose,
             survey: Survey::default(),
             shared: None,
@@ -193,29 +183,6 @@ impl<'a> Natives<'a> {
             .and_then(job)
             .filter(|job| supervisor.is_none() && job.supervisor.is_none());
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
-    }
-
-    /// Stores a process's migration history in `deputy` after the process has moved from home to a node. If
-    /// afield distributes the job's processes over nodes (`--spread`), also emits [`LeftHome`].
-    fn follow(&self, deputy: &DeputyEntry) {
-        let ((count, last), (place, name, environment)) =
-            (self.migrator.returned.take(deputy.pid), self.route);
-        lock(&deputy.status).mobility.history = (count, last);
-        if deputy.job_record.supervisor.is_some() {
-            let job = MonitoredJob {
-                program: None,
-                return_supervisor: None,
-                job: Arc::clone(&deputy.job_record),
-                place: place.clone(),
-                name: name.to_owned(),
-                environment: environment.to_vec(),
-                returns: count / 2,
-            };
-            let departure: LeftHome = (Arc::clone(self.target), job);
-            if self.migrator.departures.send(departure).is_err() {
-                tracing::debug!(%deputy.pid, "its job is not monitored");
-            }
-        }
     }
 }
 
@@ -421,7 +388,8 @@ impl Source for Natives<'_> {
         if process.held.is_group_stopped || proc::is_stopped(pid) {
             stopped::start_deputy(target, deputy, &name);
         }
-        self.follow(deputy);
+        let history = self.migrator.returned.take(deputy.pid);
+        lock(&deputy.status).mobility.history = history;
         Ok(())
     }
 
@@ -429,7 +397,7 @@ impl Source for Natives<'_> {
         self.target
             .deputies
             .retain_arriving(|pid| !self.stopped.contains_key(&pid));
-        *self = Self::new(self.migrator, self.target, self.route, self.purpose);
+        *self = Self::new(self.migrator, self.target, self.purpose);
     }
 }
 
