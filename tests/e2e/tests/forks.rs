@@ -8,6 +8,7 @@ modes! {
     shells in shells_far_away [long_remote];
     inheritance in state_inherited_by_children [remote];
     waits in waiting_for_children [remote];
+    children in children_in_proc [remote];
     groups in signals_for_groups [remote];
 }
 
@@ -96,6 +97,10 @@ for _ in range(3):
 
 fn waits(mode: Mode) {
     compare(mode, &["python3", "-c", WAITS]);
+}
+
+fn children(mode: Mode) {
+    compare(mode, &["python3", "-c", script!("forks/children.py")]);
 }
 
 /// A script that signals its own process group right after each fork. The new child must get the signal, even

@@ -395,6 +395,10 @@ impl Home for StubPeer {
         answer.send(&Ok(Pid::new(1))).map_err(|_| ())
     }
 
+    fn children(&self, _: Pid) -> Result<Vec<Pid>, ()> {
+        Ok(Vec::new())
+    }
+
     fn unfork(&self, _: Pid, _: Pid) -> Result<(), ()> {
         Ok(())
     }

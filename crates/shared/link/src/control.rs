@@ -238,6 +238,9 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn fork(&self, pid: Pid, exit_signal: u32, sibling: bool) -> Result<Pid, Errno>;
+    /// Lists the children of guest `pid`, wherever they run, including zombies.
+    #[at_most_once]
+    fn children(&self, pid: Pid) -> Vec<Pid>;
     /// Tells home to discard the unused deputy `pid`, without notifying its parent. Home forked that deputy
     /// for a child of guest `parent`.
     #[maybe]

@@ -62,6 +62,25 @@ impl Home for Server<'_> {
         self.session.channels.queue_message(&deputy, id, &message)
     }
 
+    fn children(&self, pid: Pid) -> Result<Vec<Pid>, SessionError> {
+        let session = self.session;
+        if session.deputy(pid).is_none() {
+            return Ok(Vec::new());
+        }
+
+        // The guest may have reaped a child that its deputy still has.
+        session.channels.send_queued();
+        super::debts::await_children(session);
+
+        let mut children = afield_linux::proc::children(pid);
+        children.retain(|&child| {
+            session
+                .deputy(child)
+                .is_none_or(|child| !child.phase().is_hidden())
+        });
+        Ok(children)
+    }
+
     fn unfork(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
         exits::unfork(self.session, parent, pid)
     }

@@ -438,6 +438,9 @@ fn call_every_procedure(s: &mut Scene) {
             "is_linked" => home
                 .begin_is_linked(1, b"/..".to_vec())
                 .map(|call| pending.push(Box::new(call))),
+            "children" => home
+                .begin_children(afield_linux::Pid::new(pid))
+                .map(|call| pending.push(Box::new(call))),
             "unfork" => home.unfork(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "reap" => home.reap(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "exec" => home.exec(afield_linux::Pid::new(pid), 0, Vec::new(), Vec::new()),

@@ -1,10 +1,11 @@
 //! Serves a guest's `/proc/self/fdinfo/N` for a pidfd or a similar object at home.
 //!
 //! The node's procfs describes only the proxy file. When a guest opens such a path, the link that would lead there
-//! leads to a snapshot in the hidden directory instead, which adds the deputy's lines.
+//! leads to a snapshot in the hidden directory instead, which adds the deputy's lines. A [`ChildList`] is reached in the
+//! same way.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, ReadRequest};
 use afield_guests::descriptors::{DescriptorKind, HIDDEN_DIRECTORY, descriptor_kind};
@@ -17,6 +18,7 @@ use super::hidden::directory;
 use super::open::open_reply;
 use super::operations::Operation;
 use super::{OperationKind, PendingOperation};
+use crate::fs::proc::ChildList;
 use crate::fs::{HIDDEN, Outcome, Request, attributes_reply, data_reply, error_reply};
 use crate::session::Shared;
 
@@ -26,16 +28,46 @@ const PREFIX: &str = "fdinfo-";
 /// A snapshot's inode IDs are `HIDDEN | number << NUMBER_SHIFT`, plus one of the parts below. Numbers start at 1.
 const NUMBER_SHIFT: u32 = 8;
 const TOP: u64 = 0;
-const FDINFO: u64 = 1;
-const FILE: u64 = 2;
+const SUBDIRECTORY: u64 = 1;
+const THREAD: u64 = 2;
+const FILE: u64 = 3;
 
 /// Beyond this, the oldest snapshot is dropped.
 const SNAPSHOTS_MAX: usize = 256;
 pub(super) const DETAILS_BYTES_MAX: usize = 256 << 10;
 
-/// Each snapshot's process and text, by number.
+/// The snapshots, by number.
 #[derive(Debug, Default)]
-pub struct Snapshots(Mutex<BTreeMap<u64, (Pid, Vec<u8>)>>);
+pub struct Snapshots(Mutex<BTreeMap<u64, Snapshot>>);
+
+#[derive(Debug)]
+struct Snapshot {
+    /// The process that may open it.
+    opener: Pid,
+    text: Vec<u8>,
+    /// If set, each read from the start renews the text.
+    children: Option<ChildList>,
+}
+
+impl Snapshots {
+    /// Adds a snapshot, and returns the path of its directory.
+    fn add(&self, opener: Pid, text: Vec<u8>, children: Option<ChildList>) -> String {
+        let mut snapshots = lock(&self.0);
+        let number = snapshots.last_key_value().map_or(1, |(last, _)| last + 1);
+        snapshots.insert(
+            number,
+            Snapshot {
+                opener,
+                text,
+                children,
+            },
+        );
+        if snapshots.len() > SNAPSHOTS_MAX {
+            snapshots.pop_first();
+        }
+        format!("/{HIDDEN_DIRECTORY}/{PREFIX}{number}")
+    }
+}
 
 /// A FUSE `READLINK` that waits for the deputy's lines.
 #[derive(Debug)]
@@ -47,9 +79,11 @@ pub(super) struct PendingLink {
 }
 
 /// Answers the `READLINK` request `unique`, which a guest has caused by opening `path`. The answer is `target`, unless
-/// the path needs a snapshot. Inspects the guest.
-pub fn follow(shared: &Shared, unique: u64, (tid, pid): (Pid, Pid), path: &[u8], target: String) {
+/// the path needs a snapshot. The link leads into the directory of process `owner`. Inspects the guest.
+pub fn follow(shared: &Shared, unique: u64, (tid, pid): (Pid, Pid), owner: Pid, path: &[u8], target: String) {
     let files = &shared.files;
+    let target = ChildList::named(shared, tid, owner, path)
+        .map_or(target, |list| files.fdinfo.add(pid, Vec::new(), Some(list)));
     let Some((handle, text)) = candidate(shared, (tid, pid), path) else {
         return files.reply(&data_reply(unique, &[target.as_bytes()]));
     };
@@ -113,13 +147,10 @@ impl PendingLink {
             return self.target.clone();
         };
 
-        let mut snapshots = lock(&shared.files.fdinfo.0);
-        let number = snapshots.last_key_value().map_or(1, |(last, _)| last + 1);
-        snapshots.insert(number, (request.pid, [&self.text, details].concat()));
-        if snapshots.len() > SNAPSHOTS_MAX {
-            snapshots.pop_first();
-        }
-        format!("/{HIDDEN_DIRECTORY}/{PREFIX}{number}")
+        shared
+            .files
+            .fdinfo
+            .add(request.pid, [&self.text, details].concat(), None)
     }
 }
 
@@ -135,7 +166,7 @@ pub(super) fn number_of(request: &Request<'_>) -> Option<u64> {
     }
 }
 
-pub(super) fn serve(shared: &Shared, request: &Request<'_>, number: u64) -> Result<Outcome, Errno> {
+pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>, number: u64) -> Result<Outcome, Errno> {
     let (unique, inode) = (request.header.unique, request.header.inode);
     let (snapshots, first) = (&shared.files.fdinfo.0, HIDDEN | number << NUMBER_SHIFT);
     let attributes = |inode| match inode == first | FILE {
@@ -153,13 +184,15 @@ pub(super) fn serve(shared: &Shared, request: &Request<'_>, number: u64) -> Resu
                 .guests
                 .find_inner(request.header.pid)
                 .ok_or(Errno::ENOENT)?;
-            lock(snapshots)
+            let children = lock(snapshots)
                 .get(&number)
-                .filter(|(owner, _)| *owner == caller)
-                .ok_or(Errno::ENOENT)?;
+                .filter(|snapshot| snapshot.opener == caller)
+                .ok_or(Errno::ENOENT)?
+                .children;
             let inode = match (inode, request.name()?) {
                 (HIDDEN, _) => first | TOP,
-                (_, b"fdinfo") => first | FDINFO,
+                (_, b"fdinfo" | b"task") => first | SUBDIRECTORY,
+                (_, name) if children.is_some() && name != b"children" => first | THREAD,
                 _ => first | FILE,
             };
             let entry = EntryReply {
@@ -171,14 +204,34 @@ pub(super) fn serve(shared: &Shared, request: &Request<'_>, number: u64) -> Resu
         }
         Opcode::GetAttributes | Opcode::Statx => attributes_reply(request, attributes(inode)),
         Opcode::Open => open_reply(unique, 0, false),
-        Opcode::Read => {
-            let (read, snapshots): (ReadRequest, _) = (request.record()?, lock(snapshots));
-            let (_, text) = snapshots.get(&number).ok_or(Errno::ESTALE)?;
-            let rest = text.get(read.offset as usize..).unwrap_or_default();
-            data_reply(unique, &[&rest[..rest.len().min(read.size as usize)]])
-        }
+        Opcode::Read => return read(shared, unique, request.record()?, number),
         Opcode::Flush | Opcode::Release => error_reply(unique, Errno::SUCCESS),
         Opcode::Ioctl => return Err(Errno::ENOTTY),
         _ => return Err(Errno::EACCES),
     }))
+}
+
+fn read(shared: &Arc<Shared>, unique: u64, read: ReadRequest, number: u64) -> Result<Outcome, Errno> {
+    let reply = move |text: &[u8]| {
+        let rest = text.get(read.offset as usize..).unwrap_or_default();
+        data_reply(unique, &[&rest[..rest.len().min(read.size as usize)]])
+    };
+
+    let snapshots = lock(&shared.files.fdinfo.0);
+    let snapshot = snapshots.get(&number).ok_or(Errno::ESTALE)?;
+    let Some(children) = snapshot.children.filter(|_| read.offset == 0) else {
+        return Ok(Outcome::Reply(reply(&snapshot.text)));
+    };
+    drop(snapshots);
+
+    children.read(shared, move |shared, text| {
+        let answer = text
+            .as_deref()
+            .map_or_else(|errno| error_reply(unique, *errno), reply);
+        if let (Ok(text), Some(snapshot)) = (text, lock(&shared.files.fdinfo.0).get_mut(&number)) {
+            snapshot.text = text;
+        }
+        shared.files.reply(&answer);
+    });
+    Ok(Outcome::Later)
 }

@@ -42,7 +42,7 @@ pub(super) fn directory_entry(unique: u64, inode: u64) -> Vec<u8> {
 
 /// Serves FUSE requests on afield's hidden directory in the sandbox's root. Also serves its two
 /// subdirectories, where the sandbox's own procfs and the FUSE connections are mounted.
-pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, Errno> {
+pub(super) fn hidden(shared: &std::sync::Arc<Shared>, request: &Request<'_>) -> Result<Outcome, Errno> {
     if let Some(number) = fdinfo::number_of(request) {
         return fdinfo::serve(shared, request, number);
     }

@@ -10,6 +10,7 @@
 //!
 //! The sandbox's init mounts the node's CPU and memory files ([`NODE_FACTS`]) over home's.
 
+mod children;
 mod links;
 mod merge;
 mod names;
@@ -31,6 +32,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::{Driver, Outcome, PROC, Request, attributes_reply, data_reply, error_reply, lock};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::session::{Correction, Shared, TracerCommand};
+pub(super) use children::ChildList;
 pub use links::{MagicLink, file_link};
 pub use merge::Merged;
 pub use names::{UncertainName, unnamed_target};
@@ -585,12 +587,12 @@ fn read_link(shared: &Arc<Shared>, header: RequestHeader) -> Result<Outcome, Err
     let Some(call) = current_call(tid) else {
         return Ok(answer(unique, &followed));
     };
-    if name == "fdinfo"
+    if ["fdinfo", "task"].contains(&name)
         && let (nr::OPEN, [address, ..]) | (nr::OPENAT, [_, address, ..]) = (call.number, call.arguments)
     {
         shared.with_memory(Box::new(move |shared| {
             let path = memory::read_string(tid, address, libc::PATH_MAX as usize).unwrap_or_default();
-            super::handles::fdinfo::follow(shared, unique, (tid, own), &path, followed);
+            super::handles::fdinfo::follow(shared, unique, (tid, own), pid, &path, followed);
         }));
         return Ok(Outcome::Later);
     }

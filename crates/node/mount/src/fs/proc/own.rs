@@ -46,7 +46,14 @@ pub fn follow_self(shared: &Shared, request: &RequestHeader) {
     let reply = |target: String| data_reply(request.unique, &[target.as_bytes()]);
     match current_call(tid).and_then(|call| Some((path_of(&call)?, call))) {
         Some((path, call)) if ends_on_node(&path) && matches!(call.number, nr::OPEN | nr::OPENAT) => {
-            fdinfo::follow(shared, request.unique, (tid, pid), &path, hidden_path(target));
+            fdinfo::follow(
+                shared,
+                request.unique,
+                (tid, pid),
+                pid,
+                &path,
+                hidden_path(target),
+            );
         }
         Some((path, call)) if ends_on_node(&path) => {
             reply_with_link(shared, (tid, pid), &call, &path, reply(hidden_path(target)));

@@ -1,0 +1,72 @@
+//! Serves a guest's `/proc/PID/task/TID/children`.
+//!
+//! The node's file is empty, because every guest is a child of init. Home knows a process's children, and the node knows which
+//! thread has forked them.
+
+use std::sync::Arc;
+
+use afield_linux::{Errno, Pid};
+use tracing::debug;
+
+use crate::session::Shared;
+
+/// The `children` file of thread `tid` of guest `pid`. `tid` is the id outside the sandbox.
+#[derive(Debug, Clone, Copy)]
+pub struct ChildList {
+    tid: Pid,
+    pid: Pid,
+}
+
+impl ChildList {
+    /// Recognizes the file of one of `owner`'s threads by the `path` that thread `caller` is opening.
+    pub fn named(shared: &Shared, caller: Pid, owner: Pid, path: &[u8]) -> Option<Self> {
+        let mut names = path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty());
+        let (tid, pid) = match [names.next()?, names.next()?, names.next()?] {
+            [b"children", b"thread-self", _] => (caller, shared.guests.pid_of(caller)?),
+            [b"children", thread, b"task"] => shared
+                .guests
+                .find_inner(str::from_utf8(thread).ok()?.parse().ok()?)?,
+            _ => return None,
+        };
+        (pid == owner).then_some(Self { tid, pid })
+    }
+
+    /// Calls `then` with the file's current text, on the thread that reads from home.
+    pub fn read(
+        self,
+        shared: &Arc<Shared>,
+        then: impl FnOnce(&Shared, Result<Vec<u8>, Errno>) + Send + 'static,
+    ) {
+        let server = Arc::clone(shared);
+        let sent = shared.home.children_then(self.pid, move |reply| {
+            // No reply means that the session is ending.
+            let text = reply
+                .map(|children| self.text(&server, children))
+                .map_err(|_| Errno::EIO);
+            then(&server, text);
+        });
+        if let Err(error) = sent {
+            debug!("asking home for the children of {}: {error}", self.pid);
+        }
+    }
+
+    fn text(self, shared: &Shared, mut children: Vec<Pid>) -> Vec<u8> {
+        let registry = shared.guests.lock();
+        let Some(parent) = registry.process(self.pid) else {
+            return Vec::new();
+        };
+
+        // The main thread gets the children of threads that have exited, and those that do not run here.
+        children.retain(|&child| {
+            let thread = registry.process(child).and_then(|child| child.forking_thread);
+            thread
+                .filter(|tid| parent.threads.contains(tid))
+                .unwrap_or(parent.leader)
+                == self.tid
+        });
+        children
+            .iter()
+            .flat_map(|child| format!("{child} ").into_bytes())
+            .collect()
+    }
+}
