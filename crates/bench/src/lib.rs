@@ -614,8 +614,7 @@ fn workload_command(work: Name) -> Result<Vec<OsString>, Failure> {
     Ok(vec![own_program()?, "bench-work".into(), work.text().into()])
 }
 
-/// Builds the command line that runs `command` on the node `on`. It uses `--stay`, because most workloads
-/// spend their time in calls to home and would otherwise be migrated there automatically.
+/// Builds the command line that runs `command` on the node `on`.
 fn afield(on: &str, command: &[OsString]) -> Result<Vec<OsString>, Failure> {
     let mut words = vec![own_program()?];
     words.extend(["run", "--stay", "--on", on, "--"].map(OsString::from));

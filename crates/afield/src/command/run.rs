@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
-use afield_proto::messages::Holdings;
+use afield_proto::messages::{Holdings, Remedies};
 use afield_proto::place::Place;
 use afield_supervisor::{Jobs, Reporting, Spread, SpreadError};
 
@@ -108,6 +108,7 @@ pub fn run(
     };
     view::share_temporary(&settings, std::iter::once(&place))?;
     let job = Job {
+        remedies: remedies(&view, &place, stay, &settings, options),
         view,
         program: None,
         command,
@@ -147,6 +148,24 @@ pub fn run(
         })
     });
     Err(Failure::internal(error))
+}
+
+/// Returns the options that this job would accept in addition to its own.
+fn remedies(
+    view: &afield_view::View,
+    place: &Place,
+    stay: bool,
+    settings: &Settings,
+    options: &Options,
+) -> Remedies {
+    let runs_once = !options.has_checkpoints && options.retry == 0 && !options.fallback;
+    let owns = matches!(settings.own.source, Source::Option(_));
+    Remedies {
+        contain: runs_once,
+        // Any other node needs its owner's grant, or may be another machine next time.
+        node_volume: runs_once && matches!(place, Place::Ssh(..)) && !view.has_layers(),
+        spread: view.is_plain() && !stay && !owns && !options.has_checkpoints,
+    }
 }
 
 /// Fails if the configuration forbids a job for which the user has not chosen this machine.

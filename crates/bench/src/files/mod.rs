@@ -184,7 +184,6 @@ impl<'a> Files<'a> {
 
     fn run(&self, words: &[OsString], side: Side, place: &Path, input: usize) -> Result<(), Failure> {
         let mut command = if side == Side::Afield {
-            // Without `--stay` the job could move home and measure local file access.
             let mut command = self.command(&["run", "--stay", "--on", self.on, "--"])?;
             command.args(words);
             command

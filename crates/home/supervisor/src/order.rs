@@ -127,6 +127,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         allows_lost_workers: false,
         holdings: None,
         wants_advice: false,
+        remedies: Default::default(),
         rerun: Some(Policy {
             automatic: true,
             retries: order.retries,

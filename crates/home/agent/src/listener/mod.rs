@@ -558,6 +558,7 @@ impl Listener {
                     advice::watch(
                         &session,
                         &job,
+                        &request,
                         self.migrator.connections.options.prefetch_policy.disabled,
                     );
                 }

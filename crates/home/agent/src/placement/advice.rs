@@ -1,7 +1,9 @@
-//! Tells the user, once, why a job that stays on its node mostly waits for home, and what would help.
+//! Tells the user, once, why a job mostly waits for home, and which command would help.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -11,6 +13,7 @@ use afield_export::files::allows_write_behind;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
+use afield_proto::messages::{Remedies, RunRequest};
 use afield_sched::mostly_waits;
 use afield_text::{printable, shell_word};
 use tracing::debug;
@@ -25,12 +28,19 @@ use crate::threads::small_thread;
 /// A job must mostly wait in two intervals in a row.
 const INTERVAL: Duration = Duration::from_millis(1500);
 
+/// Longer arguments of the program are left out of the suggested command.
+const ARGUMENT_BYTES_MAX: usize = 100;
+
 /// Watches a job that is about to start, until its first process leaves the node.
-pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, disabled: Shortcuts) {
+pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, request: &RunRequest, disabled: Shortcuts) {
+    // The deputy is about to show the program's command line instead.
+    let line = afield_linux::proc::bytes(&format!("{}/cmdline", job.pid)).unwrap_or_default();
     let adviser = Adviser {
         session: Arc::downgrade(session),
         job: Arc::downgrade(job),
         directory: std::fs::read_link(format!("/proc/{}/cwd", job.pid)).unwrap_or_default(),
+        command: split_command(&line, request.spawn.arguments.len()),
+        remedies: request.remedies,
         may_delegate: !disabled.contains(Shortcut::Delegation)
             && job.supervisor.is_none()
             && allows_owning(session.confinement.view()),
@@ -53,6 +63,9 @@ struct Adviser {
     job: Weak<Job>,
     /// The working directory of `afield run`, to which `--own` is relative.
     directory: PathBuf,
+    /// The command line, split where an option can be added.
+    command: Option<(String, String)>,
+    remedies: Remedies,
     may_delegate: bool,
 }
 
@@ -66,7 +79,7 @@ impl Adviser {
                 .deputy(job.pid)
                 .filter(|root| Arc::ptr_eq(&root.job_record, &job))?;
 
-            let waits = lock(&job.waits).replace(Waits::default())?;
+            let waits = lock(&job.waits).replace(Waits::default())?.self_paced();
             let time = std::mem::replace(&mut began, Instant::now()).elapsed();
             // Busy CPUs inflate every measurement but the lowest.
             let (_, round_trip) = session.writer.status()?.round_trip.unwrap_or_default();
@@ -106,18 +119,57 @@ impl Adviser {
                 .take_while(|above| is_new(job, above) && may_hold(above) && is_private(above));
             let tree = self.shown(made.last().unwrap_or(tree));
             return Some(format!(
-                "to create, rename or remove files in {tree}; if nothing else changes that directory, run it with `--own {tree}`"
+                "to create, rename or remove files in {tree}; if nothing else changes that directory, {}",
+                self.suggest(&format!("--own {tree}"))
             ));
         }
+
+        // A volume hides home's files, so it must not cover the project.
+        let volume = waits.busiest_tree().filter(|tree| {
+            self.remedies.node_volume
+                && is_private(tree)
+                && !self.directory.starts_with(tree)
+                && tree.metadata().is_ok_and(|status| is_users(&status))
+        });
+        let remedy = if self.remedies.contain && 2 * waits.internal() > waits.total() {
+            format!(
+                "if its processes and local ports need not be visible at home, {}",
+                self.suggest("--contain")
+            )
+        } else if let Some(tree) = volume
+            .filter(|_| 2 * waits.internal() <= waits.total())
+            .map(|tree| self.shown(tree))
+        {
+            format!(
+                "if {tree} can start empty and stay on the node, {}",
+                self.suggest(&format!("--node-volume {tree}"))
+            )
+        } else if self.remedies.spread {
+            format!(
+                "to send only the programs that compute, {}",
+                self.suggest("--spread")
+            )
+        } else {
+            format!(
+                "run it at home or on a nearer node, or see `afield explain {}`",
+                job.pid
+            )
+        };
 
         let (operation, directory) = waits.main_cause()?;
         let place = directory.map(|directory| format!(" in {}", self.shown(directory)));
         Some(format!(
-            "most often for {}{}; run it at home or on a nearer node, or see `afield explain {}`",
+            "most often for {}{}; {remedy}",
             operation.name(),
-            place.unwrap_or_default(),
-            job.pid
+            place.unwrap_or_default()
         ))
+    }
+
+    fn suggest(&self, option: &str) -> String {
+        match &self.command {
+            Some((before, after)) => format!("run `{before} {option} {after}`"),
+            None => format!("run it with `{option}`"),
+        }
     }
 
     fn shown(&self, path: &Path) -> String {
@@ -126,6 +178,33 @@ impl Adviser {
             relative.filter(|path| !matches!(path.as_os_str().as_encoded_bytes(), [] | [b'-', ..]));
         printable(&shell_word(relative.unwrap_or(path)))
     }
+}
+
+/// Quotes a command `line` from `/proc`, and splits it after `run`. Its last `count` words are the job's command.
+fn split_command(line: &[u8], count: usize) -> Option<(String, String)> {
+    let words = line.strip_suffix(&[0])?.split(|byte| *byte == 0);
+    let words: Vec<String> = words
+        .map(|word| match word {
+            [] => "''".to_owned(),
+            word => shell_word(OsStr::from_bytes(word).as_ref()),
+        })
+        .collect();
+    let (own, arguments) = words.split_at_checked(words.len().checked_sub(count)? + 1)?;
+    let (before, after) = own.split_at(own[..own.len() - 1].iter().position(|word| word == "run")? + 1);
+
+    let mut arguments = arguments.join(" ");
+    if arguments.len() > ARGUMENT_BYTES_MAX || arguments.contains(char::is_control) {
+        "...".clone_into(&mut arguments);
+    }
+    Some((
+        printable(&before.join(" ")),
+        printable(format!("{} {arguments}", after.join(" ")).trim_end()),
+    ))
+}
+
+/// Returns whether a directory belongs to the user, and is not for all users.
+fn is_users(status: &std::fs::Metadata) -> bool {
+    status.uid() == rustix::process::geteuid().as_raw() && status.mode() & libc::S_ISVTX == 0
 }
 
 /// Returns whether `--own` would give `job` a directory that it has not held so far, and that is not for all users.
@@ -138,8 +217,7 @@ fn could_hold(job: &Job, path: &Path) -> io::Result<bool> {
     // The dot fails for anything but a directory, such as a FIFO that has taken its place.
     let directory = File::open(path.join("."))?;
     let status = directory.metadata()?;
-    Ok(status.uid() == rustix::process::geteuid().as_raw()
-        && status.mode() & libc::S_ISVTX == 0
+    Ok(is_users(&status)
         && allows_write_behind(&directory)
         && std::fs::read_dir(path)?.nth(NAMES_MAX).is_none())
 }

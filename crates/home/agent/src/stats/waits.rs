@@ -10,34 +10,78 @@ use afield_proto::trips::{Cause, Operation};
 /// Maximum number of combinations of operation and directory. Further ones are counted without the directory.
 const ROWS_MAX: usize = 512;
 
-/// Round trips by operation, and by the directory of the file.
 #[derive(Debug, Default)]
-pub(crate) struct Waits(HashMap<(Operation, Option<PathBuf>), u64>);
+pub(crate) struct Waits {
+    /// Round trips by operation, and by the directory of the file.
+    rows: HashMap<(Operation, Option<PathBuf>), u64>,
+}
 
 impl Waits {
     pub(crate) fn add(&mut self, cause: Cause, operation: Operation, path: Option<&Path>) {
         // The next run finds the cache filled.
-        if cause == Cause::Miss || depends_on_others(operation) {
+        if cause == Cause::Miss {
             return;
         }
 
         let directory = path
             .and_then(Path::parent)
-            .filter(|path| path.is_absolute() && self.0.len() < ROWS_MAX);
+            .filter(|path| path.is_absolute() && self.rows.len() < ROWS_MAX);
         *self
-            .0
+            .rows
             .entry((operation, directory.map(Path::to_owned)))
             .or_default() += 1;
     }
 
+    /// Drops the round trips whose pace others may have set. A job that connects as often as it accepts is its own client, as
+    /// a test suite is, and so sets that pace itself.
+    pub(crate) fn self_paced(mut self) -> Self {
+        let calls = |number| {
+            self.rows
+                .get(&(Operation::Call(number), None))
+                .copied()
+                .unwrap_or(0)
+        };
+        let (accepts, connects) = (calls(nr::ACCEPT) + calls(nr::ACCEPT4), calls(nr::CONNECT));
+        // An event loop accepts until the call fails.
+        if !(1..=3 * connects).contains(&accepts) {
+            self.rows
+                .retain(|(operation, _), _| !depends_on_others(*operation));
+        }
+        self
+    }
+
+    /// Returns the number of round trips that a contained job would not make.
+    pub(crate) fn internal(&self) -> u64 {
+        let rows = self
+            .rows
+            .iter()
+            .filter(|((operation, directory), _)| match directory {
+                Some(directory) => ["/proc", "/sys/fs/cgroup", "/dev/shm", "/dev/pts"]
+                    .iter()
+                    .any(|tree| directory.starts_with(tree)),
+                None => !matches!(operation, Operation::File(_)),
+            });
+        rows.map(|(_, trips)| trips).sum()
+    }
+
+    /// Returns a tree whose files cause most of the round trips.
+    pub(crate) fn busiest_tree(&self) -> Option<&Path> {
+        let directories = self.by_directory(|_| true);
+        let tree = common_tree(&directories)?;
+        let within = directories
+            .iter()
+            .filter(|(directory, _)| directory.starts_with(tree));
+        (2 * within.map(|(_, trips)| trips).sum::<u64>() > self.total()).then_some(tree)
+    }
+
     pub(crate) fn total(&self) -> u64 {
-        self.0.values().sum()
+        self.rows.values().sum()
     }
 
     /// Returns the most frequent operation, and the directory in which most of its files are.
     pub(crate) fn main_cause(&self) -> Option<(Operation, Option<&Path>)> {
         let mut totals = BTreeMap::<Operation, u64>::new();
-        for ((operation, _), trips) in &self.0 {
+        for ((operation, _), trips) in &self.rows {
             *totals.entry(*operation).or_default() += trips;
         }
 
@@ -64,7 +108,7 @@ impl Waits {
 
     fn by_directory(&self, is_wanted: impl Fn(Operation) -> bool) -> BTreeMap<&Path, u64> {
         let mut totals = BTreeMap::new();
-        for ((operation, directory), trips) in &self.0 {
+        for ((operation, directory), trips) in &self.rows {
             if let Some(directory) = directory.as_deref().filter(|_| is_wanted(*operation)) {
                 *totals.entry(directory).or_default() += trips;
             }
@@ -155,7 +199,7 @@ mod tests {
         }
         waits.add(Cause::HomeCall, Operation::Object(HandleOp::Read as u32), None);
         waits.add(Cause::Miss, Operation::File(Opcode::Read as u32), None);
-        assert_eq!(waits.total(), 0);
+        assert_eq!(waits.self_paced().total(), 0);
     }
 
     #[test]
@@ -172,6 +216,10 @@ mod tests {
 
         add(&mut waits, Opcode::Sync, 40, |_| "/p/build/f".into());
         assert_eq!(waits.tree_to_hold(|_| true), None);
+        assert_eq!(
+            (waits.busiest_tree(), waits.internal()),
+            (Some("/p/build".as_ref()), 0)
+        );
         assert_eq!(
             waits.main_cause(),
             Some((Operation::File(Opcode::Sync as u32), Some("/p/build".as_ref())))

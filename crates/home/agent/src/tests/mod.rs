@@ -214,6 +214,7 @@ fn request(program: &str) -> RunRequest {
         allows_lost_workers: false,
         holdings: None,
         wants_advice: false,
+        remedies: Default::default(),
         directory: false,
         spawn,
         states: Vec::new(),

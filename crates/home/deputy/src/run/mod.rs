@@ -67,6 +67,7 @@ pub struct Job {
     pub holdings: Option<afield_proto::messages::Holdings>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
+    pub remedies: afield_proto::messages::Remedies,
     /// The policy for restarting the job if its node or the agent fails. With `None`, the side effects that
     /// matter for a restart are not recorded.
     pub rerun: Option<Policy>,
@@ -420,6 +421,7 @@ impl Attempt<'_> {
             allows_lost_workers: self.job.allows_lost_workers,
             holdings: self.job.holdings.clone(),
             wants_advice: self.job.wants_advice,
+            remedies: self.job.remedies,
             directory: snapshot.directory_fd.is_some(),
             states: snapshot.inventory.initial_states(),
             spawn: snapshot.spawn(program, arguments),

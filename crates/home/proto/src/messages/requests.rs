@@ -164,6 +164,7 @@ pub struct RunRequest {
     pub holdings: Option<Holdings>,
     /// Whether to say on the job's terminal if the job mostly waits for home.
     pub wants_advice: bool,
+    pub remedies: Remedies,
     /// True if a descriptor of the job's working directory is attached to this request. The agent needs the
     /// descriptor when the directory cannot be reached by path.
     pub directory: bool,
@@ -229,4 +230,12 @@ pub enum Answer {
     ShortcutHits(Vec<(String, Vec<u64>)>),
     /// The volumes that were listed or removed.
     Volumes(Result<Vec<afield_link::resources::Volume>, String>),
+}
+
+/// The options that could be added to a job's command line, and so may be suggested.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Remedies {
+    pub contain: bool,
+    pub node_volume: bool,
+    pub spread: bool,
 }
