@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use afield_export::files::DescriptorUsage;
 use afield_home_sys::call::Prepared;
 use afield_home_sys::process;
-use afield_home_sys::signals::INFO_BYTES;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::{CallReply, HandleReply};

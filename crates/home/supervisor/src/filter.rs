@@ -12,10 +12,6 @@ use crate::{Jobs, Spread, jobs, watchers};
 /// `execve`, `execveat`, `getrusage(RUSAGE_CHILDREN)`, `wait4` with a usage argument, and the `mmap` in
 /// `sem_open`. An `execve` with `pass` in its unused fourth argument is exempt, as are other architectures'
 /// calls.
-pub fn job_filter(pass: u64) -> Filter {
-    job_rules(pass).otherwise(Action::Allow)
-}
-
 fn job_rules(pass: u64) -> Filter {
     let mut filter = Filter::new(Action::Allow);
     let (lower, upper) = (Word::argument(3), Word::upper_argument(3));
@@ -45,7 +41,7 @@ fn job_rules(pass: u64) -> Filter {
     filter
 }
 
-/// Installs [`job_filter`] and returns its listener. Also sets `no_new_privs` if the caller is unprivileged.
+/// Installs [`job_rules`] and returns its listener. Also sets `no_new_privs` if the caller is unprivileged.
 pub fn install(pass: u64, spread: &Spread) -> io::Result<OwnedFd> {
     let mut filter = job_rules(pass);
     if spread.jobs != Jobs::Off {

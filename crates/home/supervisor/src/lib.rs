@@ -355,7 +355,7 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
 
 /// Returns a random token that marks an `execve` call as made by afield. The job's seccomp filter looks for
 /// the token in an unused argument, where no other program will put it by accident.
-fn random() -> Result<u64, SpreadError> {
+pub fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|errno| failed("random numbers")(errno.into()))?;

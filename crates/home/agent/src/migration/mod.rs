@@ -88,7 +88,6 @@ use self::node::Node;
 use crate::connect::Connections;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
-use crate::session::Session;
 use crate::session::table::Sessions;
 use crate::stats::returned::Returned;
 pub(super) use error::MoveError;

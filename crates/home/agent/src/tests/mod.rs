@@ -66,7 +66,7 @@ enum RecordedCall {
     Kill(Pid),
     /// An RPC from home to the mock node that has no variant of its own. The string holds the method name and
     /// arguments.
-    Other(String),
+    Other(#[expect(dead_code, reason = "a failing test prints it")] String),
 }
 
 impl RecordedCalls {
@@ -347,13 +347,6 @@ impl Node {
         channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
         assert_eq!(self.wait(fork), Ok(pid));
         MockDeputy::new(pid, ours)
-    }
-
-    fn expect_call(&mut self, expected: &str) {
-        match self.control() {
-            RecordedCall::Other(text) => assert_eq!(text, expected),
-            call => panic!("{call:?}"),
-        }
     }
 
     /// Reads frames until the reply to `pending` arrives.

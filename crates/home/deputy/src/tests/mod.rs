@@ -113,7 +113,7 @@ impl FakeAgent {
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut fake = Self::new(Pid::of(&child), ours.into(), true);
         for object in objects {
-            fake.send_message(&ToDeputy::Prepare, Some(object));
+            fake.send_message(&ToDeputy::ExecDirectly, Some(object));
         }
         fake
     }
