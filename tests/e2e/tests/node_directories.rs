@@ -48,6 +48,16 @@ fn a_lent_node_offers_only_what_is_granted() {
 }
 
 #[test]
+fn the_owners_sockets_are_out_of_reach() {
+    scenario(Mode::EMBEDDED, "owners_sockets");
+}
+
+#[test]
+fn a_busy_session_takes_no_jobs_beyond_a_narrowed_grant() {
+    scenario(Mode::EMBEDDED, "narrowed");
+}
+
+#[test]
 fn volumes_last_until_they_are_removed() {
     scenario(Mode::EMBEDDED, "volumes");
 }

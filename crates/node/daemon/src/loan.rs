@@ -1,11 +1,13 @@
 //! Releases and renews a session's devices and volumes between its jobs.
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_devices::{Lender, Loan};
 use afield_link::secure::Fingerprint;
+use afield_linux::lock;
 use tracing::debug;
 
 use crate::admission::{AuthorizedHomes, Limits};
@@ -20,6 +22,8 @@ pub struct LoanState {
     /// The file that has admitted the home, and the home's key. `None` on the embedded node.
     admission: Option<(PathBuf, Fingerprint)>,
     is_held: AtomicBool,
+    /// The last valid limits that a new guest has found in that file.
+    granted: Mutex<Option<Limits>>,
 }
 
 impl LoanState {
@@ -28,12 +32,28 @@ impl LoanState {
             lender,
             admission,
             is_held: AtomicBool::new(true),
+            granted: Mutex::default(),
         }
     }
 
     /// Returns whether guests may start.
     pub fn is_held(&self) -> bool {
         self.is_held.load(Ordering::SeqCst)
+    }
+
+    /// Returns the limits that a lent node's owner grants now. A damaged file changes nothing, and the daemon ends the
+    /// sessions of a removed key.
+    pub fn granted(&self) -> Option<Limits> {
+        let is_lent = self.lender.directories.is_some();
+        let (path, key) = self.admission.as_ref().filter(|_| is_lent)?;
+
+        let mut granted = lock(&self.granted);
+        match AuthorizedHomes::load(path).map(|homes| homes.admit(*key)) {
+            Ok(Ok(limits)) => *granted = Some(limits),
+            Ok(Err(why)) => debug!("keeping the last valid limits: {why}"),
+            Err(error) => debug!("keeping the last valid limits: {error}"),
+        }
+        granted.clone()
     }
 
     /// Releases the loan once the sandbox `is_empty`. Returns false if it stays in use.

@@ -329,6 +329,9 @@ fn serve_sandbox(
         .descriptors
         .directories
         .set(sandbox.loan.directories())?;
+    if !terms.has_account && hello.resources.directories.iter().any(|it| it.source.is_some()) {
+        supervisor.descriptors.directories.mark_lent();
+    }
     mount.files.begin_mounts(&hello.mounts);
     writer.start_maintenance()?;
     writer.start_holding()?;

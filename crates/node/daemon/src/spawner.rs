@@ -204,7 +204,7 @@ impl Spawner {
     /// Starts a guest and reports any failure to home. A successful start is reported instead by the thread
     /// that traces guests.
     fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: Option<OwnedFd>) {
-        let start = || self.start((spawn, seekable), channel.as_ref(), self.admit()?);
+        let start = || self.start((spawn, seekable), channel.as_ref(), self.admit(spawn)?);
         let result = match &self.ready {
             Ok(()) => start().or_else(|error| {
                 let is_pid_refused = error == SpawnError::at_clone(spawn.pid, Errno::EINVAL);
@@ -238,10 +238,9 @@ impl Spawner {
 
     /// Checks that the home may start a job on this node now. On success, counts the job's first guest
     /// against the home's limit on guests.
-    fn admit(&self) -> Result<QuotaPermit, SpawnError> {
-        if let Some(why) = self.limits.closed(crate::sys::wall::moment()) {
-            return Err(failure(&why, Errno::EPERM));
-        }
+    fn admit(&self, spawn: &Spawn) -> Result<QuotaPermit, SpawnError> {
+        self.check_grant()?;
+        self.check_descriptors(&spawn.descriptors)?;
         if !self.loan.is_held() {
             return Err(failure(
                 "the session has returned its devices and volumes",
@@ -256,6 +255,43 @@ impl Spawner {
         }
         let seat = self.quota.take();
         seat.map_err(|most| failure(admission::limit_message(most), Errno::EAGAIN))
+    }
+
+    fn check_grant(&self) -> Result<(), SpawnError> {
+        let granted = self.loan.granted();
+        let granted = granted.as_ref().unwrap_or(&self.limits);
+        if let Some(why) = granted.closed(crate::sys::wall::moment()) {
+            return Err(failure(&why, Errno::EPERM));
+        }
+
+        let uses_network = self.limits.has_network && self.supervisor.sockets.network.is_enabled();
+        let Some(option) = self
+            .limits
+            .excess(granted, !self.sandbox.loan.is_empty(), uses_network)
+        else {
+            return Ok(());
+        };
+        if self.supervisor.mount.guests.leaders().is_empty() {
+            // Home starts the job again in a new session.
+            self.supervisor.mount.writer.shutdown();
+        }
+        let why = format!(
+            "its owner has lowered this home's limits ({option}); new jobs can start once the running ones have ended or moved away"
+        );
+        Err(failure(why, Errno::EAGAIN))
+    }
+
+    fn check_descriptors(&self, descriptors: &[Descriptor]) -> Result<(), SpawnError> {
+        let are_lent = self.supervisor.descriptors.directories.are_lent();
+        let is_guest = |pid| self.supervisor.mount.guests.leader_of(pid).is_some();
+
+        match descriptors
+            .iter()
+            .find(|it| !admission::may_inherit(it, are_lent, is_guest))
+        {
+            Some(refused) => Err(failure(format!("descriptor {}", refused.number), Errno::EPERM)),
+            None => Ok(()),
+        }
     }
 
     /// Creates a guest process under ptrace, and waits until it has executed its program. In a pre-copy
@@ -345,7 +381,7 @@ impl Spawner {
     }
 
     fn fork(&self, spawn: &Spawn, template: Arc<Template>) -> Result<(), SpawnError> {
-        let guest = (spawn.pid, self.admit()?);
+        let guest = (spawn.pid, self.admit(spawn)?);
         let forked = self.supervisor.tracer.run(move |tracer| {
             tracer
                 .migrations
@@ -374,6 +410,8 @@ impl Spawner {
     }
 
     fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), SpawnError> {
+        self.check_descriptors(&descriptors)?;
+
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
         let asked = self.sandbox.send_descriptors(descriptors, &theirs);

@@ -133,18 +133,23 @@ pub fn is_directory(tid: Pid, number: u32) -> bool {
 
 /// Returns whether the process can open another descriptor within `RLIMIT_NOFILE`.
 pub fn has_free_descriptor(tid: Pid) -> bool {
+    has_free_descriptors(tid, 1)
+}
+
+/// Returns whether the process can open `count` more descriptors.
+pub fn has_free_descriptors(tid: Pid, count: u64) -> bool {
     let Some(limit) = open_file_limit(tid) else {
         return true;
     };
-    let Some(last) = limit.checked_sub(1) else {
+    let Some(spare) = limit.checked_sub(count) else {
         return false;
     };
     // Fast path: descriptors are allocated lowest first, so the highest number is usually free.
-    if fs::symlink_metadata(format!("/proc/{tid}/fd/{last}")).is_err() {
+    if (spare..limit).all(|number| fs::symlink_metadata(format!("/proc/{tid}/fd/{number}")).is_err()) {
         return true;
     }
     let open = proc::descriptors(tid).unwrap_or_default();
-    (open.partition_point(|&number| u64::from(number) < limit) as u64) < limit
+    (open.partition_point(|&number| u64::from(number) < limit) as u64) <= spare
 }
 
 /// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`); true if that is unknown.

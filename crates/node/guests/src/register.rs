@@ -105,9 +105,16 @@ pub struct Process {
     pub deferral: (Pid, afield_link::deferred::Scope),
     /// If its program is a compiler, an assembler or a linker, the first process of that build step.
     pub build_step: Option<Pid>,
-    /// True while the node is injecting system calls into the process with ptrace. Such calls execute in the
+    /// Set while the node is injecting system calls into the process with ptrace. Such calls execute in the
     /// node's kernel instead of being forwarded to home.
-    injected: bool,
+    injected: Option<Injected>,
+}
+
+/// The threads of a process that make injected calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Injected {
+    All,
+    Thread(Pid),
 }
 
 /// The parts of the `SIGCHLD` disposition that home's kernel consults when a child exits or stops.
@@ -281,15 +288,32 @@ impl Guests {
     /// Runs `work`, which injects system calls into guest `pid` with ptrace. Meanwhile the guest's calls
     /// execute on the node instead of being forwarded to home. The guest's other threads must be stopped.
     pub fn inject<T>(&self, pid: Pid, work: impl FnOnce() -> T) -> T {
-        self.lock().set_injected(pid, true);
+        self.inject_into(pid, Injected::All, work)
+    }
+
+    /// Like [`Self::inject`], while the threads other than `tid` keep running.
+    pub fn inject_thread<T>(&self, pid: Pid, tid: Pid, work: impl FnOnce() -> T) -> T {
+        self.inject_into(pid, Injected::Thread(tid), work)
+    }
+
+    fn inject_into<T>(&self, pid: Pid, threads: Injected, work: impl FnOnce() -> T) -> T {
+        self.lock().set_injected(pid, Some(threads));
         let result = work();
-        self.lock().set_injected(pid, false);
+        self.lock().set_injected(pid, None);
         result
     }
 
     /// Returns whether the node is injecting system calls into guest `pid` with ptrace.
     pub fn is_injected(&self, pid: Pid) -> bool {
-        self.lock().process(pid).is_some_and(|process| process.injected)
+        self.lock()
+            .process(pid)
+            .is_some_and(|process| process.injected.is_some())
+    }
+
+    /// Returns whether the calls of thread `tid` of guest `pid` are injected ones.
+    pub fn is_thread_injected(&self, pid: Pid, tid: Pid) -> bool {
+        let threads = self.lock().process(pid).and_then(|process| process.injected);
+        threads == Some(Injected::All) || threads == Some(Injected::Thread(tid))
     }
 
     /// Returns true if the node is injecting system calls into the process of thread `tid`. The thread is
@@ -297,7 +321,7 @@ impl Guests {
     pub fn is_new_thread_injected(&self, tid: Pid) -> bool {
         let leader = Status::of(tid).ok().and_then(|status| status.number("Tgid"));
         let pid = leader.and_then(|leader| self.pid_of(leader));
-        pid.is_some_and(|pid| self.is_injected(pid))
+        pid.is_some_and(|pid| self.is_thread_injected(pid, tid))
     }
 
     /// Records the inode number that identifies guest `pid` in pidfds. Called when a pidfd for the guest is
@@ -435,7 +459,7 @@ impl Registry {
         }
     }
 
-    fn set_injected(&mut self, pid: Pid, injected: bool) {
+    fn set_injected(&mut self, pid: Pid, injected: Option<Injected>) {
         if let Some(process) = self.process_mut(pid) {
             process.injected = injected;
         }
@@ -473,7 +497,7 @@ impl Registry {
                 departing: false,
                 deferral: (Pid::NONE, Default::default()),
                 build_step: None,
-                injected: false,
+                injected: None,
                 title,
                 devices: None,
                 python_module: None,

@@ -215,6 +215,7 @@ fn by_handler(
 
         Handler::Accept => return home_objects::accept(descriptors, call),
         Handler::Address => return sockets::use_address(descriptors, sockets, forwarder, call),
+        Handler::DatagramPair => sockets::datagram_pairs::create(calls, descriptors, call)?,
         Handler::Receive => {
             afield_mount::fs::home::note_receive(mount);
             sockets::receive(calls, descriptors, sockets, call)?

@@ -27,7 +27,7 @@ impl Session for SessionRef {
                 .mount
                 .guests
                 .pid_of(tid)
-                .is_some_and(|pid| supervisor.mount.guests.is_injected(pid))
+                .is_some_and(|pid| supervisor.mount.guests.is_thread_injected(pid, tid))
         };
         match order {
             FileOrder::ReplyAndStop { tid, reply } | FileOrder::ReplyInterrupted { tid, reply }

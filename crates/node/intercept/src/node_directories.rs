@@ -10,6 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::path_walk::inode_of;
@@ -20,9 +21,9 @@ use tracing::debug;
 
 use crate::locate::LINKS_MAX;
 
-/// Each directory's path in the sandbox, and a descriptor for it outside.
+/// Each directory's path in the sandbox, and a descriptor for it outside; and whether they [are lent](Self::are_lent).
 #[derive(Debug, Default)]
-pub struct NodeDirectories(OnceLock<Vec<(PathBuf, OwnedFd)>>);
+pub struct NodeDirectories(OnceLock<Vec<(PathBuf, OwnedFd)>>, AtomicBool);
 
 /// Where a path leads.
 #[derive(Debug)]
@@ -41,6 +42,16 @@ impl NodeDirectories {
         let copies = copies.collect::<io::Result<_>>()?;
         self.0.get_or_init(|| copies);
         Ok(())
+    }
+
+    /// Call before the first guest starts.
+    pub fn mark_lent(&self) {
+        self.1.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a directory may have sockets of an account that the home cannot use.
+    pub fn are_lent(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -21,7 +21,7 @@ use afield_abi::syscalls::{
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
-use afield_linux::arch::AUDIT_ARCH;
+use afield_linux::arch::{AUDIT_ARCH, Call};
 use afield_linux::{Errno, lock};
 use afield_meter::LockTime;
 use afield_mount::fs::mapped;
@@ -34,7 +34,6 @@ use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{InterceptedCall, Verdict, respond};
 use crate::receivers::Receivers;
-use crate::sockets::network;
 use crate::{Calls, SupervisorState, control, handlers, home_objects, paths, status};
 
 /// Maximum number of threads for one listener.
@@ -128,7 +127,7 @@ impl SyscallSupervisor {
         if mount.files.mapped.is_active()
             && notification.number as u32 != nr::MMAP
             && let Some(pid) = mount.guests.pid_of(notification.tid)
-            && !mount.guests.is_injected(pid)
+            && !mount.guests.is_thread_injected(pid, notification.tid)
         {
             // Calls that wait at the same time share a flush.
             if self.listener.has_call() {
@@ -145,19 +144,16 @@ impl SyscallSupervisor {
     ) {
         let tid = notification.tid;
         let answer = |answer| respond(&self.listener, notification, answer);
-        // Home can start an injection, and supplies the memory from which it executes.
         let injected = || {
-            let refusal = network::refusal(
-                &self.supervisor.sockets.network,
-                notification.number as u32,
-                &notification.arguments,
-            );
-            let is_native =
-                notification.arch == AUDIT_ARCH && syscalls::row(notification.number as u32).is_some();
-            match refusal.or((!is_native).then_some(Errno::ENOSYS)) {
-                Some(errno) => Answer::Result(errno.negated()),
-                None => Answer::Continue,
+            let call = Call::new(notification.number as u32, notification.arguments);
+            if afield_trace::may_inject(notification.arch, call) {
+                return Answer::Continue;
             }
+            debug!(
+                "thread {tid} may not make system call {} during an injection",
+                call.number
+            );
+            Answer::Result(Errno::EPERM.negated())
         };
         let Some(pid) = self.supervisor.mount.guests.pid_of(tid) else {
             if self.supervisor.mount.guests.is_new_thread_injected(tid) {
@@ -166,7 +162,7 @@ impl SyscallSupervisor {
             // The thread was killed in the meantime.
             return answer(Answer::Result(Errno::ESRCH.negated()));
         };
-        if self.supervisor.mount.guests.is_injected(pid) {
+        if self.supervisor.mount.guests.is_thread_injected(pid, tid) {
             // The tracer injected this call while migrating the guest.
             return answer(injected());
         }

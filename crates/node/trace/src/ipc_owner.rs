@@ -26,7 +26,7 @@ pub(crate) fn drop_capability(mount: &Shared, tid: Pid, pid: Pid) -> io::Result<
     memory::write(tid, address, sets.as_bytes())?;
 
     let call = Call::new(nr::CAPSET, [address, address + CAPABILITY_HEADER_BYTES]);
-    mount.guests.inject(pid, || {
+    mount.guests.inject_thread(pid, tid, || {
         Injector::scope(tid, |caller, injector| {
             injector.call_checked(caller, "capset", call)
         })

@@ -108,6 +108,7 @@ impl Tracer {
         // A guest may be killed while calls are injected into it.
         ptrace::leave_exits_to_poll();
         afield_linux::inject::defer_stops();
+        afield_linux::inject::screen_calls(crate::may_inject);
 
         loop {
             while let Some(event) = next_event() {

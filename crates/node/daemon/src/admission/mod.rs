@@ -24,6 +24,7 @@
 //! the assigned CPUs). Guests are counted in memory shared by all session processes (quota is reserved before
 //! home is asked to fork). Memory is polled, more often as usage nears the limit.
 
+mod arrivals;
 mod hours;
 pub mod invitations;
 mod memory;
@@ -35,6 +36,7 @@ use afield_link::secure::Fingerprint;
 use afield_link::secure::files::{self, FileError, OthersAccess};
 
 pub use afield_guests::quota::{Quota, QuotaPermit, QuotaTable, SESSIONS_MAX, limit_message};
+pub(crate) use arrivals::may_inherit;
 pub use hours::{Hours, Moment};
 pub use memory::{bytes_at_most, refusal as refuse_memory, resident_bytes, watch as watch_memory};
 pub(crate) use reload::Admissions;

@@ -191,3 +191,56 @@ fn an_old_mistake_does_not_prevent_revocation() {
     homes.repair(&parse(&format!("{KEY}x\n{KEY}")));
     assert!(homes.admit(key()).is_err());
 }
+
+#[test]
+fn only_a_narrower_grant_stops_new_jobs() {
+    let limits = |options: &str| parse(&format!("{options} {KEY}")).admit(key()).unwrap();
+
+    for (wide, narrow) in [
+        ("", "cpus=1"),
+        ("memory=2G", "memory=1G"),
+        ("guests=9", "guests=8"),
+        ("", "cache=1G"),
+        ("priority=normal", ""),
+        ("direct=/a", "direct=/a/b"),
+    ] {
+        assert!(
+            limits(wide).excess(&limits(narrow), false, false).is_some(),
+            "{wide}, {narrow}"
+        );
+        assert_eq!(limits(narrow).excess(&limits(wide), false, false), None);
+    }
+    for (wide, narrow) in [
+        ("dirs=/a", "dirs=/a:ro"),
+        ("volumes=yes", ""),
+        ("devices=all", "devices=gpus"),
+        ("network=yes", ""),
+    ] {
+        assert!(
+            limits(wide).excess(&limits(narrow), true, true).is_some(),
+            "{wide}"
+        );
+        assert_eq!(limits(wide).excess(&limits(narrow), false, false), None);
+    }
+}
+
+#[test]
+fn guests_inherit_nothing_of_the_nodes() {
+    use afield_link::wire::{Descriptor, Inherited};
+    use afield_linux::Pid;
+
+    let allows =
+        |object, are_lent| may_inherit(&Descriptor { number: 3, object }, are_lent, |pid| pid.get() == 7);
+    let borrowed = |pid| Inherited::Borrowed {
+        pid: Pid::new(pid),
+        number: 3,
+    };
+    let local = || Inherited::NodeLocal {
+        object: 1,
+        end: 0,
+        spec: Vec::new(),
+    };
+
+    assert!(allows(borrowed(7), false) && !allows(borrowed(1), false));
+    assert!(allows(local(), false) && !allows(local(), true));
+}

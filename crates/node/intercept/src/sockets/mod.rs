@@ -8,6 +8,7 @@
 //! The node's kernel executes those calls. If one passes a descriptor that is held at home, afield also makes
 //! it available to the receiver's deputy.
 
+pub(crate) mod datagram_pairs;
 mod datagrams;
 mod file_receivers;
 pub(crate) mod foreign;

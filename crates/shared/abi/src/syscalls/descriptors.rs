@@ -232,7 +232,16 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::IO_GETEVENTS, Node).interrupted(Fails),
     call(nr::IO_PGETEVENTS, Node).interrupted(NoHandler),
     call(nr::SOCKETPAIR, Never(Errno::EOPNOTSUPP))
-        .rules(&[rule(0, Equal(libc::AF_UNIX as u32), Node, "family is AF_UNIX")])
+        .handler(Handler::DatagramPair)
+        .rules(&[
+            rule(
+                1,
+                MaskSet(libc::SOCK_DGRAM as u32),
+                Event(Notify),
+                "type is SOCK_DGRAM or SOCK_RAW",
+            ),
+            rule(0, Equal(libc::AF_UNIX as u32), Node, "family is AF_UNIX"),
+        ])
         .note("pairs of local sockets are private; no other family has pairs"),
     call(nr::SOCKET, Home)
         .shaped([Value, Value, Value])

@@ -122,4 +122,6 @@ pub enum Handler {
     Send,
     /// Handles `getsockopt` and `setsockopt`.
     SocketOption,
+    /// Handles `socketpair` for datagram sockets.
+    DatagramPair,
 }

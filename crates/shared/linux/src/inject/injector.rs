@@ -298,7 +298,7 @@ impl Injector {
     /// initial stop.
     pub fn clone(&mut self, caller: &Caller, step: &str, call: Call) -> Result<Pid, Error> {
         self.child = None;
-        self.call_checked(caller, step, call)?;
+        super::screen::with_clone(caller.tid, call, || self.call_checked(caller, step, call))?;
         let child = self.child.take();
         let child = child
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))

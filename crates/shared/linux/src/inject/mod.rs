@@ -6,6 +6,7 @@
 mod detour;
 mod injector;
 mod rescue;
+mod screen;
 
 use std::io;
 
@@ -17,6 +18,7 @@ use crate::{Pid, memory, ptrace};
 pub use detour::Detour;
 pub use injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, defer_stops};
 pub use rescue::{Injection, RescueArea};
+pub use screen::screen_calls;
 
 /// Maximum number of vDSO bytes searched for a `syscall` instruction.
 const VDSO_BYTES_MAX: u64 = 64 << 10;
@@ -79,6 +81,10 @@ pub fn succeeded(result: i64) -> io::Result<u64> {
 /// Waits for a thread's next stop and returns its wait status. Fails if the thread exits instead.
 pub fn wait_for_stop(tid: Pid) -> Result<i32, Error> {
     let status = ptrace::wait(tid).step("waiting for a thread")?;
+    if status >> 16 == libc::PTRACE_EVENT_SECCOMP {
+        screen::check(tid).step("checking a call")?;
+    }
+
     match libc::WIFSTOPPED(status) {
         true => Ok(status),
         false => Err(Error::Ended { tid, status }),

@@ -4,7 +4,7 @@
 //! inspected. A call is therefore left to the kernel only if its registers show it to be harmless on any socket. The
 //! session makes each `connect` itself, with its own copies of the socket and the address.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
@@ -12,7 +12,7 @@ use afield_guests::descriptors::look_up;
 use afield_linux::{Errno, Pid, routes, socket_options};
 use afield_mount::session::Shared;
 
-use super::{Network, connect, is_ip, tell_user};
+use super::{Network, addresses, connect, is_ip, tell_user};
 use crate::Calls;
 use crate::forward::is_socket;
 use crate::intercepted::{InterceptedCall, Verdict};
@@ -84,10 +84,9 @@ fn is_harmless(option: (i32, i32)) -> bool {
 /// Refuses the addresses whose services trust the node's own processes.
 pub(super) fn check_destination(mount: &Shared, pid: Pid, destination: SocketAddr) -> Result<(), Errno> {
     let address = destination.ip().to_canonical();
-    let why = match address {
-        IpAddr::V4(address) if address.is_link_local() => "it is link-local".to_owned(),
-        IpAddr::V6(address) if address.is_unicast_link_local() => "it is link-local".to_owned(),
-        _ => match routes::is_local(address) {
+    let why = match addresses::refusal(address) {
+        Some(why) => why.to_owned(),
+        None => match routes::is_local(address) {
             Ok(false) => return Ok(()),
             Ok(true) => "it is the node's own".to_owned(),
             Err(error) => format!("the node cannot read its routes ({error})"),

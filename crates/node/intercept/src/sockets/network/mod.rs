@@ -6,6 +6,7 @@
 //!
 //! A socket stays at home once it is bound, listens, or is passed through a socket there.
 
+mod addresses;
 mod connect;
 mod guard;
 
@@ -73,7 +74,7 @@ impl Network {
         self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
