@@ -272,8 +272,10 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Some(temporary) = &self.temporary {
-            let _ = fs::remove_file(temporary);
+        if let Some(temporary) = &self.temporary
+            && let Err(error) = fs::remove_file(temporary)
+        {
+            tracing::debug!("cannot remove {}: {error}", temporary.display());
         }
     }
 }

@@ -48,7 +48,9 @@ impl JobServer {
             && file_id(pipe.as_fd()) == Some(self.id)
         {
             // If this fails, the build merely continues with less parallelism.
-            let _ = File::from(pipe).write(&vec![journal.get(Word::Token) as u8; held as usize]);
+            if let Err(error) = File::from(pipe).write(&vec![journal.get(Word::Token) as u8; held as usize]) {
+                tracing::warn!("cannot return {held} tokens to the job server: {error}");
+            }
         }
     }
 }

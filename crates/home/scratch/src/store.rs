@@ -339,7 +339,9 @@ impl Store {
             Ok((number, Item::of(&copy.fd)?))
         };
         complete().inspect_err(|_: &Errno| {
-            let _ = self.copies.remove(&name);
+            if let Err(error) = self.copies.remove(&name) {
+                tracing::warn!("cannot remove the incomplete copy {name:?}: {error}");
+            }
         })
     }
 

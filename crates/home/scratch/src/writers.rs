@@ -45,9 +45,9 @@ impl Writers {
             file.stat.stx_ino,
         );
         let pid = self.0.get_or_init(search).get(&key).copied();
-        let is_local = rustix::fs::fstatfs(&file.fd)
-            .is_ok_and(|stat| !NETWORK_FILE_SYSTEMS.contains(&(stat.f_type as u32)));
-        (pid.is_some() || refusal == Some(Errno::AGAIN) && is_local).then_some(Conflict::Open(pid))
+        let is_remote = rustix::fs::fstatfs(&file.fd)
+            .is_ok_and(|stat| NETWORK_FILE_SYSTEMS.contains(&(stat.f_type as u32)));
+        (pid.is_some() || refusal == Some(Errno::AGAIN) && !is_remote).then_some(Conflict::Open(pid))
     }
 }
 

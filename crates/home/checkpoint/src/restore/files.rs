@@ -81,8 +81,10 @@ impl<'a> Files<'a> {
 impl Drop for Files<'_> {
     fn drop(&mut self) {
         for (saved, path) in self.saved.iter().zip(&self.paths) {
-            if path != as_path(&saved.path) {
-                let _ = fs::remove_file(path);
+            if path != as_path(&saved.path)
+                && let Err(error) = fs::remove_file(path)
+            {
+                tracing::debug!("cannot remove {}: {error}", path.display());
             }
         }
     }

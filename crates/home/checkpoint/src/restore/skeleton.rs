@@ -272,7 +272,9 @@ impl<'a> Skeletons<'a> {
                 .iter()
                 .filter(|action| action.handler == libc::SIG_IGN as u64)
             {
-                let _ = signals::set_disposition(action.signal.into(), Disposition::Ignore, 0);
+                if let Err(error) = signals::set_disposition(action.signal.into(), Disposition::Ignore, 0) {
+                    tracing::warn!("cannot ignore signal {}: {error}", action.signal);
+                }
             }
             process::clear_cloexec(channel);
             let words = [

@@ -57,7 +57,9 @@ fn write_small(next: Next<'_>, entry: &Entry<'_>, bytes: &[u8]) -> Result<()> {
     // Undoes the umask. A file system without modes may refuse.
     let _ = next.set_attribute(&file, Attribute::Mode(mode));
     Ciphertext(open.as_fd()).write(bytes, 0).inspect_err(|_| {
-        let _ = next.remove(entry, AtFlags::empty());
+        if let Err(error) = next.remove(entry, AtFlags::empty()) {
+            tracing::warn!("cannot remove the incomplete file {:?}: {error}", entry.name);
+        }
     })
 }
 
@@ -70,7 +72,12 @@ pub(super) fn create(next: Next<'_>, stored: &Entry<'_>, mode: Mode) -> Result<(
         write_small(next, &Entry::new(&directory, IV_FILE), &iv)
     })
     .inspect_err(|_| {
-        let _ = next.remove(stored, AtFlags::REMOVEDIR);
+        if let Err(error) = next.remove(stored, AtFlags::REMOVEDIR) {
+            tracing::warn!(
+                "cannot remove the incomplete directory {:?}: {error}",
+                stored.name
+            );
+        }
     })
 }
 
@@ -154,8 +161,8 @@ impl Inode {
         let sidecar = Entry::new(&self.stored, sidecar);
         let remove_unused = || {
             let is_unused = matches!(next.stat_entry(&entry), Err(Errno::NOENT));
-            if is_unused {
-                let _ = next.as_service(|| next.remove(&sidecar, AtFlags::empty()));
+            if is_unused && let Err(error) = next.as_service(|| next.remove(&sidecar, AtFlags::empty())) {
+                tracing::debug!("cannot remove {:?}: {error}", sidecar.name);
             }
             is_unused
         };
