@@ -17,6 +17,7 @@ mod conformance;
 mod contents;
 mod coordination;
 mod death;
+mod denied;
 mod devices;
 mod drain;
 mod errors;

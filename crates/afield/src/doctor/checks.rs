@@ -61,7 +61,7 @@ pub fn all(settings: &Settings) -> Vec<Check> {
             Role::Home,
             "kernel features",
             || kernel(features::check_home()),
-            "upgrade the kernel",
+            "upgrade the kernel, or allow these calls",
         ),
         check(
             Role::Home,
@@ -124,6 +124,24 @@ pub fn all(settings: &Settings) -> Vec<Check> {
                  `afield run --on home` is enough",
             )
         },
+        Check {
+            need: Need::Optional,
+            ..check(
+                Role::Home,
+                "inspecting processes",
+                || kernel(features::check_capture()),
+                "see above; until then, processes and workers at home cannot be moved or checkpointed",
+            )
+        },
+        Check {
+            need: Need::Optional,
+            ..check(
+                Role::Home,
+                "spreading (seccomp listener)",
+                listener,
+                "`--spread` needs a listener of its own; in WSL, turn off `networkingMode=mirrored`",
+            )
+        },
         calls(
             USER_NAMESPACE,
             || namespaces::enter(0).map(|()| String::new()),
@@ -155,7 +173,7 @@ pub fn all(settings: &Settings) -> Vec<Check> {
             Role::Node,
             "kernel features",
             || kernel(features::check_node()),
-            "upgrade the kernel",
+            "upgrade the kernel, or allow these calls",
         ),
         calls("uts namespace", host_name, "use a kernel with CONFIG_UTS_NS"),
         calls(
@@ -421,6 +439,16 @@ fn chosen_pid() -> Verdict {
 fn install_filter(filter: &Filter) -> io::Result<RawFd> {
     rustix::thread::set_no_new_privs(true)?;
     Ok(seccomp::listen(filter)?.into_raw_fd())
+}
+
+fn listener() -> Verdict {
+    match install_filter(&Filter::for_calls(&[], Action::Notify)) {
+        Ok(_) => Ok(String::new()),
+        Err(error) if Errno::from(&error) == Errno::EBUSY => {
+            Err("an inherited filter has the only listener".to_owned())
+        }
+        Err(error) => Err(failed("seccomp")(error)),
+    }
 }
 
 fn notification(with_descriptor: bool) -> Verdict {

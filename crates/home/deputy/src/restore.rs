@@ -267,7 +267,9 @@ impl PreparedExec {
         let is_in_place = |file: &Arc<OwnedFd>| {
             let mut locked = prepared.locked.iter();
             locked.any(|(number, other)| {
-                *number == file.as_raw_fd() && process::same_open_file(other.as_raw_fd(), *number)
+                *number == file.as_raw_fd()
+                    && (other.as_raw_fd() == *number
+                        || matches!(process::same_open_file(other.as_raw_fd(), *number), Ok(true)))
             })
         };
         let is_in_the_way = |file: &Arc<OwnedFd>| numbers.contains(&file.as_raw_fd()) && !is_in_place(file);

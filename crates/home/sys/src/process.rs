@@ -496,11 +496,12 @@ pub fn is_open(descriptor: RawFd) -> bool {
     unsafe { libc::fcntl(descriptor, libc::F_GETFD) >= 0 }
 }
 
-/// Returns whether two descriptors share an open file description. Returns `false` if `kcmp` is unavailable.
-pub fn same_open_file(one: RawFd, other: RawFd) -> bool {
-    // The agent's first thread has another descriptor table.
-    let tid = thread_id();
-    afield_linux::kcmp::same_open_file((tid, one as u32), (tid, other as u32))
+/// Returns whether two descriptors share an open file description.
+pub fn same_open_file(
+    one: RawFd,
+    other: RawFd,
+) -> std::result::Result<bool, afield_linux::same_file::Unknown> {
+    afield_linux::same_file::compare(borrow(one), borrow(other))
 }
 
 /// Tunes `malloc` for a small footprint: one arena, and large blocks are released immediately.

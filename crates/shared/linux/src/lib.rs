@@ -19,4 +19,4 @@ mod sys;
 pub use errno::Errno;
 pub use pid::Pid;
 pub use sync::lock;
-pub use sys::{clone, features, kcmp, memory, owner, process, ptrace, socket_options};
+pub use sys::{clone, features, kcmp, memory, owner, process, ptrace, same_file, socket_options};

@@ -242,15 +242,24 @@ type SavedObjects = HashMap<(u64, u64), usize>;
 impl Recorder {
     /// Adds an open file description to the checkpoint, and returns its index. If the description was already
     /// added through another descriptor, returns the existing index.
-    pub(super) fn add_description(&mut self, open: OpenFile) -> usize {
-        let is_same = |other: &OpenFile| {
-            other.identity == open.identity
-                && process::same_open_file(other.file.as_raw_fd(), open.file.as_raw_fd())
+    pub(super) fn add_description(&mut self, open: OpenFile) -> Result<usize, Error> {
+        let (pid, number) = open.holder;
+        let refusal = |why| {
+            Error::Refused(format!(
+                "descriptor {number} of process {pid} ({}): {why}",
+                open.name()
+            ))
         };
-        self.open.iter().position(is_same).unwrap_or_else(|| {
-            self.open.push(open);
-            self.open.len() - 1
-        })
+        for (index, other) in self.open.iter().enumerate() {
+            if other.identity == open.identity
+                && process::same_open_file(other.file.as_raw_fd(), open.file.as_raw_fd()).map_err(refusal)?
+            {
+                return Ok(index);
+            }
+        }
+
+        self.open.push(open);
+        Ok(self.open.len() - 1)
     }
 
     pub(super) fn describe_open_files(&mut self, is_whole_tree: bool) -> Result<(), Error> {

@@ -95,7 +95,7 @@ impl Recorder {
                                 offset,
                             })
                         }
-                        Inherited::Handle { .. } => Target::Description(self.add_description(open)),
+                        Inherited::Handle { .. } => Target::Description(self.add_description(open)?),
                         // Only a descriptor at home can take the lock again.
                         _ if locks.len() > count => {
                             (open.flags, open.offset) = (flags, offset);

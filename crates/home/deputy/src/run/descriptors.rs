@@ -139,11 +139,14 @@ impl Inventory {
             && let Some(path) = path_of(file.as_raw_fd(), &status, sort)
         {
             let earlier = seen.entry((status.st_dev, status.st_ino)).or_default();
-            if let Some(&(other, _)) = earlier
-                .iter()
-                .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()))
-            {
-                return Ok(Inherited::Duplicate { number: other as u32 });
+            for &(first, other) in earlier.iter() {
+                match process::same_open_file(other, file.as_raw_fd()) {
+                    Ok(true) => return Ok(Inherited::Duplicate { number: first as u32 }),
+                    Err(why) if !open_flags.contains(OFlags::PATH) => {
+                        return Err(io::Error::other(format!("descriptor {number}: {why}")));
+                    }
+                    _ => {}
+                }
             }
             earlier.push((number as usize, file.as_raw_fd()));
             // Directories are not seekable on some file systems.
@@ -171,9 +174,10 @@ impl Inventory {
             false => rustix::fs::seek(file, SeekFrom::Current(0)).unwrap_or(0) as i64,
         };
         let same = seen.entry((status.st_dev, status.st_ino)).or_default();
+        // If that is unknown, the deputy keeps both descriptors, and they share whatever they did before.
         let known = same
             .iter()
-            .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()));
+            .find(|(_, other)| matches!(process::same_open_file(*other, file.as_raw_fd()), Ok(true)));
         let known = known.map(|(handle, _)| *handle);
         let handle = known.unwrap_or_else(|| {
             self.numbers.push(number);
@@ -253,13 +257,17 @@ impl Inventory {
     }
 }
 
-/// Returns whether the calling process's parent shares the open file behind descriptor `number`.
+/// Returns whether the calling process's parent may share the open file behind descriptor `number`.
 fn is_open_in_parent(number: u32) -> bool {
     let (own, parent) = (
         process::thread_id(),
         Pid::new(std::os::unix::process::parent_id()),
     );
-    let is_same = |theirs| kcmp::same_open_file((own, number), (parent, theirs));
+    let link = |tid: Pid, number: u32| proc::link(&format!("{tid}/fd/{number}")).ok();
+    let is_same = |theirs| {
+        kcmp::shares_open_file((own, number), (parent, theirs))
+            .unwrap_or_else(|| link(own, number) == link(parent, theirs))
+    };
     proc::descriptors(parent).is_ok_and(|all| all.into_iter().any(is_same))
 }
 

@@ -2,6 +2,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
+use std::sync::LazyLock;
 
 use afield_abi::fuse::FileIoctl;
 use rustix::fs::{Mode, OFlags};
@@ -174,6 +175,7 @@ pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
     const GET: u32 = 0x0080_0007 << 8;
     /// `FS_IOC_FSGETXATTR`, the `ioctl` used to read a file's project ID for the quota check.
     const GET_FLAGS: libc::c_ulong = 0x801c_581f;
+    static CAN_QUERY: LazyLock<bool> = LazyLock::new(afield_linux::features::can_query_quotas);
 
     let Ok(status) = rustix::fs::fstat(file) else {
         return true;
@@ -196,6 +198,10 @@ pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
                 if quota.block_hard_limit == 0
                     && quota.block_soft_limit == 0
                     && quota.inode_limits == [0; 2] => {}
+            Err(Errno::PERM | Errno::ACCESS | Errno::NOSYS) if !*CAN_QUERY => match may_have_quotas(file) {
+                true => return true,
+                false => break,
+            },
             // Quotas are unsupported or disabled here.
             Err(Errno::SRCH | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::OPNOTSUPP) => {}
             _ => return true,
@@ -206,6 +212,26 @@ pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
     // SAFETY: the command fills one `struct fsxattr`, which `flags` is.
     let got = check(unsafe { libc::ioctl(file.as_raw_fd(), GET_FLAGS, &raw mut flags) }.into());
     got.is_ok() && flags.project != 0
+}
+
+/// Returns false if the kernel's statistics show that no file system of this type uses quotas.
+fn may_have_quotas(file: BorrowedFd<'_>) -> bool {
+    let statistics = match rustix::fs::fstatfs(file).map(|figures| figures.f_type) {
+        // `quotactl` never applies to these.
+        Ok(libc::OVERLAYFS_SUPER_MAGIC | libc::BTRFS_SUPER_MAGIC) => return false,
+        Ok(libc::EXT4_SUPER_MAGIC | libc::F2FS_SUPER_MAGIC | libc::TMPFS_MAGIC) => "sys/fs/quota/lookups",
+        Ok(libc::XFS_SUPER_MAGIC) => "fs/xfs/xqm",
+        _ => return true,
+    };
+
+    match afield_linux::proc::read(statistics) {
+        Ok(counts) => counts.is_empty() || counts.split_whitespace().any(|count| count != "0"),
+        // A kernel without quotas lacks the file, but so does a `/proc` that shows only processes.
+        Err(error) => {
+            error.kind() != std::io::ErrorKind::NotFound
+                || afield_linux::proc::read("sys/fs/nr_open").is_err()
+        }
+    }
 }
 
 /// Sets the calling thread's file-system user id; an error if the kernel refused.

@@ -136,7 +136,7 @@ impl Restore {
             Err(inject::Error::Kernel { source, .. })
                 if matches!(
                     source.raw_os_error(),
-                    Some(libc::EPERM | libc::EEXIST | libc::EINVAL)
+                    Some(libc::EPERM | libc::ENOSYS | libc::EEXIST | libc::EINVAL)
                 ) =>
             {
                 self.make_renamed_thread(index, arguments)
@@ -149,14 +149,9 @@ impl Restore {
     fn make_renamed_thread(&mut self, index: usize, arguments: CloneArguments) -> Result<Caller, Error> {
         self.stored_ids(index)?;
 
-        let place = self.layout.data();
-        let arguments = CloneArguments {
-            set_tid: 0,
-            set_tid_size: 0,
-            ..arguments
-        };
-        self.write(place, arguments.as_bytes(), "creating a thread")?;
-        let call = Call::new(nr::CLONE3, [place, size_of::<CloneArguments>() as u64]);
+        // Containers deny `clone3`. Architectures differ in which of the last two arguments is the address.
+        let CloneArguments { flags, child_tid, .. } = arguments;
+        let call = Call::new(nr::CLONE, [flags, 0, 0, child_tid, child_tid]);
 
         let child = self.injector.clone(&self.caller, "creating a thread", call)?;
         self.rename_thread(index, procfs::status(child)?.inner_id)?;

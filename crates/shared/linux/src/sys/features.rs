@@ -1,16 +1,56 @@
-//! Probes for the newest kernel features that afield cannot do without. Distributions backport features, so
-//! version numbers say little.
+//! Probes for the kernel features that afield cannot do without. Distributions backport features, and containers
+//! deny calls, so version numbers say little.
 
 use std::path::Path;
 
-/// The features that a kernel lacks.
+use crate::Errno;
+
+/// A system call's name and number.
+type Named = (&'static str, libc::c_long);
+
+const EVERYWHERE: &[Named] = &[
+    ("pidfd_open", libc::SYS_pidfd_open),
+    ("openat2", libc::SYS_openat2),
+];
+
+/// The calls that inspect other processes.
+const INSPECTION: &[Named] = &[
+    ("kcmp", libc::SYS_kcmp),
+    ("pidfd_getfd", libc::SYS_pidfd_getfd),
+    ("ptrace", libc::SYS_ptrace),
+    ("process_vm_readv", libc::SYS_process_vm_readv),
+    ("process_vm_writev", libc::SYS_process_vm_writev),
+];
+
+const NODE: &[Named] = &[("close_range", libc::SYS_close_range)];
+
+/// The features that a process cannot use.
 #[derive(Debug, thiserror::Error)]
-#[error("the kernel lacks {}: use Linux 5.14 or later", .0.join(", "))]
-pub struct Missing(Vec<&'static str>);
+pub enum Missing {
+    #[error("the kernel lacks {}: use Linux 5.14 or later, without a seccomp filter that hides this", .0.join(", "))]
+    Absent(Vec<&'static str>),
+    #[error("a seccomp filter denies {}: {}", .0.join(", "), remedy(.0))]
+    Denied(Vec<&'static str>),
+}
+
+fn remedy(denied: &[&str]) -> &'static str {
+    match denied
+        .iter()
+        .all(|name| INSPECTION.iter().any(|(other, _)| other == name))
+    {
+        true => "in a container, use `--cap-add SYS_PTRACE`",
+        false => "in a container, use a newer profile or `--security-opt seccomp=unconfined`",
+    }
+}
 
 /// Checks the features that a home needs.
 pub fn check_home() -> Result<(), Missing> {
-    require(system_calls())
+    require(&[EVERYWHERE], &[])
+}
+
+/// Checks the features that are needed to capture a process at home.
+pub fn check_capture() -> Result<(), Missing> {
+    require(&[INSPECTION], &[])
 }
 
 /// Checks the features that a node needs.
@@ -20,34 +60,45 @@ pub fn check_node() -> Result<(), Missing> {
     let namespaces = Path::new("/proc/self/ns");
     let has_clocks = !namespaces.exists() || namespaces.join("time").exists();
 
-    require(system_calls().chain([
+    let others = [
         ("seccomp user notification", has_listeners),
         ("time namespaces (CONFIG_TIME_NS)", has_clocks),
-        ("close_range", has_call(libc::SYS_close_range)),
-    ]))
-}
-
-fn system_calls() -> impl Iterator<Item = (&'static str, bool)> {
-    let calls = [
-        ("pidfd_open", libc::SYS_pidfd_open),
-        ("pidfd_getfd", libc::SYS_pidfd_getfd),
-        ("openat2", libc::SYS_openat2),
     ];
-    calls.into_iter().map(|(name, number)| (name, has_call(number)))
+    require(&[EVERYWHERE, INSPECTION, NODE], &others)
 }
 
-fn has_call(number: libc::c_long) -> bool {
-    // SAFETY: each call that this module probes rejects these arguments without any effect.
-    let probe = super::check(unsafe { libc::syscall(number, -1isize, 0usize, 0usize, 0usize) });
-    !probe.is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS))
+/// Returns whether the kernel answers questions about quotas.
+pub fn can_query_quotas() -> bool {
+    refusal(libc::SYS_quotactl_fd).is_none()
 }
 
-fn require(features: impl Iterator<Item = (&'static str, bool)>) -> Result<(), Missing> {
-    let missing: Vec<_> = features
-        .filter_map(|(name, exists)| (!exists).then_some(name))
-        .collect();
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(Missing(missing)),
+/// Returns the error with which a call fails before the kernel looks at its arguments.
+fn refusal(number: libc::c_long) -> Option<Errno> {
+    // SAFETY: each call that this module probes has no effect with these arguments.
+    let probe =
+        super::check(unsafe { libc::syscall(number, -1isize, 0usize, 0usize, 0usize, 0usize, 0usize) });
+    let errno = Errno::from(&probe.err()?);
+    matches!(errno, Errno::ENOSYS | Errno::EPERM | Errno::EACCES).then_some(errno)
+}
+
+fn require(calls: &[&[Named]], others: &[(&'static str, bool)]) -> Result<(), Missing> {
+    let (mut absent, mut denied) = (Vec::new(), Vec::new());
+    for (name, number) in calls.concat() {
+        match refusal(number) {
+            Some(Errno::ENOSYS) => absent.push(name),
+            Some(_) => denied.push(name),
+            None => {}
+        }
+    }
+    absent.extend(
+        others
+            .iter()
+            .filter_map(|(name, exists)| (!exists).then_some(*name)),
+    );
+
+    match (absent.is_empty(), denied.is_empty()) {
+        (true, true) => Ok(()),
+        (_, false) => Err(Missing::Denied(denied)),
+        (false, true) => Err(Missing::Absent(absent)),
     }
 }

@@ -1,6 +1,8 @@
 //! Compares kernel objects of two processes with kcmp(2).
+//!
+//! The functions that return `bool` are for callers that have [checked](crate::features) that the call is allowed.
 
-use crate::Pid;
+use crate::{Errno, Pid};
 
 const KCMP_FILE: i32 = 0;
 const KCMP_VM: i32 = 1;
@@ -12,6 +14,14 @@ const KCMP_EPOLL_TFD: i32 = 7;
 /// longer exists.
 pub fn same_open_file(one: (Pid, u32), other: (Pid, u32)) -> bool {
     compare(KCMP_FILE, one, other) == 0
+}
+
+/// Like [`same_open_file`], but returns `None` if the kernel does not tell.
+pub fn shares_open_file(one: (Pid, u32), other: (Pid, u32)) -> Option<bool> {
+    match super::check(compare(KCMP_FILE, one, other)) {
+        Ok(order) => Some(order == 0),
+        Err(error) => matches!(Errno::from(&error), Errno::EBADF | Errno::ESRCH).then_some(false),
+    }
 }
 
 /// Returns whether two `(tid, descriptor)` pairs both exist and refer to different open file descriptions.

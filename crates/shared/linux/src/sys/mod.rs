@@ -7,6 +7,7 @@ pub mod memory;
 pub mod owner;
 pub mod process;
 pub mod ptrace;
+pub mod same_file;
 pub mod seccomp;
 pub mod socket_options;
 

@@ -11,7 +11,7 @@ use afield_image::{Image, Injection, Program, Restore, StoppedProcess, check_con
 use afield_link::migration::Refusal;
 use afield_linux::arch::{Call, PAGE_BYTES, nr};
 use afield_linux::inject::{self, Caller, Injector};
-use afield_linux::{Errno, Pid, memory, proc, ptrace};
+use afield_linux::{Errno, Pid, features, memory, proc, ptrace};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
 use super::open_files;
@@ -19,7 +19,8 @@ use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 
 /// Refuses to migrate a sandboxed process. The process must have the same namespaces and root directory as
-/// the agent. It must have no seccomp filter, except the one that afield installs for `--spread`.
+/// the agent. It must have no more seccomp filters than the agent, whose filters are the container's or the
+/// system's, except the one that afield installs for `--spread`.
 pub(crate) fn refuse_foreign(pid: Pid, is_spread: bool) -> Result<(), Refusal> {
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     let threads = proc::threads(pid).map_err(|_| format!("there is no process {pid}"))?;
@@ -38,7 +39,12 @@ pub(crate) fn refuse_foreign(pid: Pid, is_spread: bool) -> Result<(), Refusal> {
         // `afield run` is about to start its program, or the program has just exited.
         return Err(Refusal::temporary("it is afield itself"));
     }
-    check_confinement(pid, is_spread.into()).map_err(|refusal| refusal.to_string().into())
+
+    features::check_capture().map_err(|missing| missing.to_string())?;
+    let inherited: u32 = proc::Status::of(Pid::current())?
+        .number("Seccomp_filters")
+        .unwrap_or(0);
+    check_confinement(pid, inherited + u32::from(is_spread)).map_err(|refusal| refusal.to_string().into())
 }
 
 /// Returns the path of the afield binary that a migrating process executes to become a deputy.

@@ -1,0 +1,56 @@
+# Runs each step while the rules in AT_HOME and ON_NODE deny calls. Prints its name and `right`, `refused` with
+# afield's message, or `wrong`. Then prints the complaints of `afield doctor`.
+home=(deny "$AT_HOME")
+node=(env {HOME,XDG_CONFIG_HOME,XDG_CACHE_HOME}="$PWD/n" AFIELD_RUNTIME_DIR="$PWD/r")
+trap 'afield agent stop --force >&2; kill $(jobs -p); wait' EXIT
+exec < /dev/null
+
+# await PID COMMAND...: fails if the process ends before the command succeeds.
+await() { until "${@:2}"; do kill -0 "$1" 2> /dev/null || return; sleep 0.02; done; }
+ask() { "${home[@]}" afield "$@" >> said 2>&1; }
+begin() { "${home[@]}" "$@" two_logs > log 2>&1 & job=$!; await $job grep -qs 'line 21' log; }
+is_right() { grep -av '^afield: ' log | cat - data | cmp -s expected -; }
+finish() { touch go; wait $job; status=$?; }
+
+run() { begin afield run --on big; finish; }
+spread() { begin afield run --spread --on big env; finish; }
+leave() { begin && { ask move $job big || refused=1; }; finish; }
+come_home() { begin afield run --on big && { ask move $job home || refused=1; }; finish; }
+restore_guest() { restore afield run --on big; }
+restore() {
+    begin "$@" || { finish; return; }
+    ask checkpoint $job -o saved || { refused=1; finish; return; }
+    kill $job
+    wait $job
+    touch go
+    ask restore saved
+    status=$?
+}
+
+mkdir n
+touch go
+"${home[@]}" two_logs > log 2>&1 && cat log data > expected || exit
+"${node[@]}" afield trust admit "$(afield key --fingerprint)" home --options priority=normal >&2
+key=$("${node[@]}" afield key --fingerprint)
+"${node[@]}" deny "$ON_NODE" afield node --listen 127.0.0.1:0 > listening 2>&1 &
+await $! grep -qs '^listening on ' listening || { cat listening >&2; exit 1; }
+afield trust add big "$(sed -n 's/^listening on //p' listening)" "$key" >&2
+afield agent stop --force >&2
+
+for step in run spread leave come_home restore restore_guest; do
+    rm -f go log data saved
+    : > said
+    refused=
+    $step
+
+    # A refused command must leave the job unharmed, and a job that has begun must not fail.
+    if [[ $status = 0 ]] && is_right; then
+        verdict=${refused:+refused}
+    elif [[ $status = 125 && ! $refused && (-e saved || ! -e data) ]]; then
+        verdict=refused
+    else
+        verdict="wrong with status $status"
+    fi
+    echo "$step ${verdict:-right} $(grep -ahv '^line\|^piped' said log | tr '\n' ' ')"
+done
+echo "doctor $(deny "$AT_HOME$ON_NODE" afield doctor | grep -E '^  (missing|without)' | tr '\n' ' ')"
