@@ -114,6 +114,7 @@ fn move_one(
             let _ = write!(io::stderr(), "\r\x1b[K{text}");
         }
     };
+    let is_homeward = place.is_none();
     let mut is_lost = false;
     let moved = client::move_to(runtime, pid, (place, name), force, |progress| {
         is_lost |= matches!(progress, Progress::Lost);
@@ -136,6 +137,11 @@ fn move_one(
     let group = match moved.processes {
         0 | 1 => String::new(),
         count => format!(" in a group of {count} processes that share memory"),
+    };
+    // A process with layers, or one that has recorded device numbers, cannot become a native one.
+    let name = match is_homeward && moved.to != "home" {
+        true => "the embedded node at home",
+        false => name,
     };
     output(&format!(
         "moved {pid} from {} to {name}{group}: {} copied, paused for {}\n",
