@@ -39,6 +39,7 @@
 //! | guests with idle priority on a busy node | `daemon::{priority, starvation, dying}`, `agent::session::starvation` |
 //! | load reports | `daemon::load`, `linux::machine`, `agent::connect::load` |
 //! | cgroup limits, clocks and CPU affinity | `linux::cgroup`, `image::{clocks, affinity}`, `agent::migration::home::clocks` |
+//! | lock memory, and files that two machines map | `abi::mapped_files`, `export::files::lock_memory`, `agent::migration::mappings` |
 //! | shared memory and build servers under `--spread` | `intercept::rendezvous`, `agent::placement::{rendezvous, readers}`, `supervisor::lending` |
 //! | placement | `sched::{planner, profiles}`; `crates/shared/sched/tests/simulation.rs` compares the planner with an omniscient one |
 //! | compilers: whole drivers, cached inputs | `sched::planner::trees`, `sched::locality`, `supervisor::commands` |

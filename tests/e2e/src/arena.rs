@@ -453,6 +453,8 @@ impl Arena {
             .env("XDG_CONFIG_HOME", self.config())
             .env("AFIELD_RUNTIME_DIR", self.runtime())
             .env("AFIELD_LINK_GRACE_SECONDS", self.grace)
+            // Many tests map a file on two machines on purpose, and compare their messages with a native run.
+            .env("AFIELD_FILES_MAPPED_DATA", "*")
             .env("AFIELD_FILES_ASKED", self.base.join("asked"));
         for name in [
             "AFIELD_FILES_CACHE",

@@ -43,6 +43,7 @@ mod layers;
 mod limits;
 mod link_faults;
 mod live_names;
+mod lock_memory;
 mod losses;
 mod mail_sockets;
 mod move_rounds;

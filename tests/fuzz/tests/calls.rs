@@ -12,7 +12,7 @@ use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MovedGuest};
 use afield_link::resources::{Volume, VolumeRequest};
-use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
+use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
 use afield_rpc::client::Client;
@@ -297,6 +297,27 @@ impl Node for StubPeer {
         answer.send(&Sharers::default()).map_err(|_| ())
     }
 
+    fn mapped_files(&self, table: afield_abi::mapped_files::MappedFiles) -> Result<(), ()> {
+        table.classify(b"/a/b");
+        Ok(())
+    }
+
+    fn split_jobs(&self, _: bool) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn mappers(&self, _: MappedInode, answer: Answer<Result<Vec<Pid>, String>>) -> Result<(), ()> {
+        answer.send(&Ok(Vec::new())).map_err(|_| ())
+    }
+
+    fn freeze_users(&self, _: MappedInode, answer: Answer<Result<Vec<FileUser>, String>>) -> Result<(), ()> {
+        answer.send(&Ok(Vec::new())).map_err(|_| ())
+    }
+
+    fn lock_owners(&self, _: Pid, answer: Answer<Result<Vec<(u64, Pid)>, Refusal>>) -> Result<(), ()> {
+        answer.send(&Ok(Vec::new())).map_err(|_| ())
+    }
+
     fn read_mappings(&self, _: Vec<Pid>, answer: Answer<Vec<ReadMapping>>) -> Result<(), ()> {
         answer.send(&Vec::new()).map_err(|_| ())
     }
@@ -479,6 +500,10 @@ impl Home for StubPeer {
     }
 
     fn reap(&self, _: Pid, _: Pid) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn maps(&self, _: Pid, _: u64) -> Result<(), ()> {
         Ok(())
     }
 

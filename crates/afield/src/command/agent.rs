@@ -55,6 +55,10 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         grace: Duration::from_secs(settings.grace_seconds.value),
         caches: settings.cache.value,
         caches_shared: settings.cache_shared.value,
+        mapped_files: afield_abi::mapped_files::MappedFiles {
+            locks: settings.lock_memory.value.clone(),
+            data: settings.mapped_data.value.clone(),
+        },
         prefetch_policy: PrefetchBudget {
             answers_max: usize::try_from(settings.ahead_answers_max.value).unwrap_or(usize::MAX),
             disabled: settings.shortcuts_off.value,

@@ -79,6 +79,8 @@ pub struct Link {
 pub struct Files {
     pub cache: Entry<bool>,
     pub cache_shared: Entry<bool>,
+    pub lock_memory: Entry<Vec<String>>,
+    pub mapped_data: Entry<Vec<String>>,
     pub ahead_answers_max: Entry<u64>,
     #[serde(deserialize_with = "spelling::size")]
     pub ahead_bytes_max: Entry<u64>,

@@ -222,6 +222,10 @@ pub struct Settings {
     pub cache: Setting<bool>,
     /// Whether that includes the files on shared file systems.
     pub cache_shared: Setting<bool>,
+    /// Patterns for further files whose mappings hold locks.
+    pub lock_memory: Setting<Vec<String>>,
+    /// Patterns for further files that several machines may map for writing.
+    pub mapped_data: Setting<Vec<String>>,
     /// Maximum number of FUSE replies that home prefetches to a node per program.
     pub ahead_answers_max: Setting<u64>,
     /// Maximum bytes of FUSE replies that home prefetches to a node per program.
@@ -439,6 +443,24 @@ impl Settings {
                 ),
                 with_line(&source, file.files.cache_shared),
                 true,
+            ),
+            lock_memory: choose(
+                ("", None),
+                (
+                    "AFIELD_FILES_LOCK_MEMORY",
+                    names(environment, "AFIELD_FILES_LOCK_MEMORY")?,
+                ),
+                with_line(&source, file.files.lock_memory),
+                Vec::new(),
+            ),
+            mapped_data: choose(
+                ("", None),
+                (
+                    "AFIELD_FILES_MAPPED_DATA",
+                    names(environment, "AFIELD_FILES_MAPPED_DATA")?,
+                ),
+                with_line(&source, file.files.mapped_data),
+                Vec::new(),
             ),
             ahead_answers_max: choose(
                 ("", None),
@@ -766,6 +788,17 @@ impl fmt::Display for Settings {
         line(f, "cache", &self.cache.value.to_string(), &self.cache.source)?;
         let shared = &self.cache_shared;
         line(f, "cache_shared", &shared.value.to_string(), &shared.source)?;
+        for (key, patterns) in [
+            ("lock_memory", &self.lock_memory),
+            ("mapped_data", &self.mapped_data),
+        ] {
+            line(
+                f,
+                key,
+                &toml::Value::from(patterns.value.clone()).to_string(),
+                &patterns.source,
+            )?;
+        }
         let answers = &self.ahead_answers_max;
         line(
             f,

@@ -58,6 +58,7 @@ fn handle(migrator: &Arc<Migrator>, session: &Arc<Session>, event: Event) -> Res
         Event::StartsSharing(supervisor, call) => {
             rendezvous::share_at_home(migrator, session, &supervisor, call)?
         }
+        Event::Shares(sharing) => crate::migration::mappings::share(migrator, session, sharing)?,
         Event::NeedsCpu(pid, need) => cpu::needs_cpu(migrator, session, pid, need)?,
         Event::Crashes { pid, core } => home_calls::handle_crash(migrator, session, pid, core)?,
         Event::Interrupted(pid) => migrator.frozen.interrupt(pid),

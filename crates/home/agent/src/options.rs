@@ -32,6 +32,8 @@ pub struct Options {
     pub caches: bool,
     /// Whether that includes the files on shared file systems.
     pub caches_shared: bool,
+    /// The files that the user has declared to be lock memory or data.
+    pub mapped_files: afield_abi::mapped_files::MappedFiles,
     /// Limits on the FUSE replies that home prefetches to remote nodes.
     pub prefetch_policy: PrefetchBudget,
     /// Path of the file that records programs' file accesses, for prefetching.

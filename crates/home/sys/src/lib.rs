@@ -6,6 +6,7 @@
 pub mod call;
 pub mod daemon;
 pub mod interrupt;
+pub mod ipc;
 pub mod message;
 pub mod object;
 pub mod process;

@@ -27,6 +27,7 @@ pub mod cache;
 mod delivery;
 pub mod drain;
 mod dying;
+mod file_users;
 mod hub;
 pub mod journal;
 pub mod listener;

@@ -4,12 +4,13 @@
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
+use afield_abi::mapped_files::MappedFiles;
 use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::resources::{Volume, VolumeRequest};
-use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
+use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
 use afield_linux::{Pid, lock};
@@ -21,6 +22,7 @@ use tracing::debug;
 
 use crate::cache::HomeCache;
 use crate::dying::Dying;
+use crate::file_users;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
@@ -42,6 +44,7 @@ pub struct Server {
     /// Set if guests have idle priority.
     pub dying: Option<Dying>,
     pub lease_holders: Arc<LeaseHolders>,
+    pub thaws: file_users::Thaws,
     /// Not set for the embedded node.
     pub cache: Option<HomeCache>,
     /// Answers home's queries about the node's devices, such as GPUs.
@@ -231,6 +234,48 @@ impl Node for Server {
         Ok(())
     }
 
+    fn mapped_files(&self, table: MappedFiles) -> Result<(), SessionError> {
+        self.supervisor.descriptors.mappings.set_table(table);
+        Ok(())
+    }
+
+    fn split_jobs(&self, exist: bool) -> Result<(), SessionError> {
+        self.supervisor.descriptors.mappings.set_split(exist);
+        Ok(())
+    }
+
+    fn mappers(
+        &self,
+        file: MappedInode,
+        answer: Answer<Result<Vec<Pid>, String>>,
+    ) -> Result<(), SessionError> {
+        let mount = Arc::clone(&self.supervisor.mount);
+        self.reply_from_thread(answer, move || {
+            file_users::mappers(&mount, file).map_err(|error| error.to_string())
+        })
+    }
+
+    fn freeze_users(
+        &self,
+        file: MappedInode,
+        answer: Answer<Result<Vec<FileUser>, String>>,
+    ) -> Result<(), SessionError> {
+        let supervisor = Arc::clone(&self.supervisor);
+        let ticket = self.thaws.ticket();
+        self.reply_from_thread(answer, move || {
+            file_users::freeze(&supervisor, file, &ticket).map_err(|refusal| refusal.why)
+        })
+    }
+
+    fn lock_owners(
+        &self,
+        pid: Pid,
+        answer: Answer<Result<Vec<(u64, Pid)>, Refusal>>,
+    ) -> Result<(), SessionError> {
+        let supervisor = Arc::clone(&self.supervisor);
+        self.reply_from_thread(answer, move || file_users::lock_owners(&supervisor, pid))
+    }
+
     fn sharers(&self, pids: Vec<Pid>, answer: Answer<Sharers>) -> Result<(), SessionError> {
         self.supervisor.calls.with_memory(Box::new(move |calls| {
             if let Err(error) = answer.send(&migration::sharers(&calls.mount.guests, &pids)) {
@@ -276,6 +321,7 @@ impl Node for Server {
     }
 
     fn unpause(&self, id: u64) -> Result<(), SessionError> {
+        self.thaws.note(id);
         self.supervisor.tracer.send(Order::Unpause(Pause::Home(id)));
         Ok(())
     }

@@ -436,6 +436,7 @@ fn serve_sandbox(
         loads,
         dying,
         lease_holders,
+        thaws: Default::default(),
         cache,
         lender,
         mounts: Arc::default(),

@@ -22,6 +22,7 @@ pub struct Descriptors {
     pub installer: Arc<Installer>,
     /// The node's own directories in the sandbox.
     pub directories: NodeDirectories,
+    pub mappings: crate::lock_memory::MappingRules,
 }
 
 impl Descriptors {
@@ -30,6 +31,7 @@ impl Descriptors {
             mount: Arc::clone(mount),
             installer: Arc::default(),
             directories: NodeDirectories::default(),
+            mappings: Default::default(),
         }
     }
 

@@ -50,11 +50,21 @@ impl Calls {
         call: Call,
         header: &CallHeader,
     ) -> Result<(), crate::forwarded::Unsent> {
+        self.request_homecoming_with(call, header, &[])
+    }
+
+    /// Like [`Self::request_homecoming`], with `data` after the header.
+    pub(super) fn request_homecoming_with(
+        &self,
+        call: Call,
+        header: &CallHeader,
+        data: &[u8],
+    ) -> Result<(), crate::forwarded::Unsent> {
         self.begin(call, false, |id| {
             let sent = self
                 .mount
                 .writer
-                .write_frame(Kind::Call, id, &[header.as_bytes()]);
+                .write_frame(Kind::Call, id, &[header.as_bytes(), data]);
 
             // A move may have interrupted an earlier request of this call, and now waits for the thread to stop.
             self.cancel_if_wanted(id);

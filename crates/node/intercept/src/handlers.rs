@@ -6,7 +6,6 @@
 
 use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
-use afield_guests::sys::seccomp::Answer;
 use afield_link::control::Setting;
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
@@ -196,20 +195,11 @@ fn by_handler(
         Handler::Mapping => home_objects::map(calls, descriptors, call)?,
         Handler::MessageQueue => queues::notify_of_message(calls, descriptors, call)?,
         Handler::Offset => control::seek(calls, descriptors, call)?,
-        Handler::QueueAccess => queue_access::access_queue(supervisor.queues.as_ref(), call)?,
+        Handler::QueueAccess => queue_access::access_queue(calls, supervisor.queues.as_ref(), call)?,
         Handler::Pipe => transfers::use_pipe_buffers(calls, descriptors, call),
         Handler::Program => home_objects::execute_descriptor(calls, descriptors, call)?,
         Handler::Readiness => home_objects::watch_readiness(descriptors, &sockets.network, call),
-        Handler::Segment
-            if arguments[0] as i32 != libc::IPC_PRIVATE && arguments[2] as i32 & libc::IPC_CREAT == 0 =>
-        {
-            EXECUTE
-        }
-        Handler::Segment => {
-            let go_on = || call.answer(Answer::Continue);
-            supervisor.segments.number(go_on);
-            Verdict::Later
-        }
+        Handler::IpcKey => crate::lock_memory::get_by_key(calls, &supervisor.segments, call)?,
         Handler::Splice => transfers::splice(calls, descriptors, call)?,
         Handler::Submit => crate::async_reads::submit(calls, descriptors, call),
 

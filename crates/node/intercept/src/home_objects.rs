@@ -139,7 +139,11 @@ pub(crate) fn map(
     }
     let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
     let Some(handle) = descriptors.home_handle(tid, number as u32) else {
-        return Ok(EXECUTE);
+        let is_shared = is_writable && flags & libc::MAP_SHARED != 0;
+        return match is_shared.then(|| inode_of(&calls.mount, tid, &format!("fd/{}", number as u32))) {
+            Some(Some(inode)) => crate::lock_memory::map(calls, descriptors, call, inode),
+            _ => Ok(EXECUTE),
+        };
     };
 
     // The file may have grown.

@@ -91,6 +91,7 @@ pub mod installer;
 mod intercepted;
 mod limits;
 mod locate;
+pub mod lock_memory;
 mod locked_memory;
 mod mounted;
 pub mod node_directories;

@@ -14,9 +14,10 @@ use rustix::fs::AtFlags;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::credentials;
-use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::intercepted::{InterceptedCall, Verdict};
+use crate::{Calls, lock_memory};
 
-const NAME_BYTES_MAX: usize = 255;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 
 /// Returns a detached mount of the `mqueue` file system, which holds the POSIX message queues of the caller's
 /// IPC namespace. Needs `CAP_SYS_ADMIN` over that namespace.
@@ -31,10 +32,14 @@ pub fn open_directory() -> io::Result<OwnedFd> {
 }
 
 /// Handles `mq_open` and `mq_unlink`.
-pub(super) fn access_queue(queues: Option<&OwnedFd>, call: &InterceptedCall) -> Result<Verdict, Errno> {
+pub(super) fn access_queue(
+    calls: &Calls,
+    queues: Option<&OwnedFd>,
+    call: &InterceptedCall,
+) -> Result<Verdict, Errno> {
     match may_access_queue(queues, call) {
         Some(false) => Err(Errno::EACCES),
-        _ => Ok(EXECUTE),
+        _ => lock_memory::name_queue(calls, call),
     }
 }
 

@@ -21,6 +21,7 @@
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 
+use afield_abi::mapped_files::Use;
 use afield_abi::rendezvous::{self, Mapped};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
@@ -95,6 +96,9 @@ fn shared_object(descriptors: &Descriptors, call: &InterceptedCall) -> Option<Ma
             .is_some_and(|(_, inode)| descriptors.mount.files.home.cached().is_written_elsewhere(inode));
     match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
         Mapped::File if !is_writable => Some(Mapped::ChangingFile),
+        _ if descriptors.mappings.classify(path.as_os_str().as_bytes()) == Use::Locks => {
+            Some(Mapped::IpcObject)
+        }
         kind => Some(kind),
     }
 }

@@ -23,7 +23,7 @@ pub struct SupervisorState {
     pub descriptors: Arc<Descriptors>,
     pub sockets: Arc<Sockets>,
     /// Allocates ids for guests' System V shared memory segments.
-    pub(crate) segments: Segments,
+    pub(crate) segments: Arc<Segments>,
     /// The directory of the guests' POSIX message queues, if the kernel has such queues.
     pub(crate) queues: Option<OwnedFd>,
     /// Whether guests are restricted to a subset of the node's CPUs.
@@ -53,7 +53,7 @@ impl SupervisorState {
                 tracer,
                 descriptors,
                 sockets: Arc::default(),
-                segments,
+                segments: Arc::new(segments),
                 queues,
                 has_cpu_limit,
             }

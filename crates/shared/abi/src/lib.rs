@@ -5,6 +5,7 @@
 
 pub mod filter;
 pub mod fuse;
+pub mod mapped_files;
 pub mod native_flags;
 pub mod rendezvous;
 pub mod repositories;

@@ -11,7 +11,7 @@ pub const EXECUTE_AT_HOME: Errno = Errno::EREMOTE;
 /// home, together with this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
-    /// A POSIX semaphore or shared memory object.
+    /// A POSIX shared memory object, or [lock memory](crate::mapped_files) such as a semaphore.
     IpcObject,
     /// An ordinary file or a memfd, which other processes may or may not map.
     File,

@@ -81,13 +81,23 @@ pub fn find_ids<'a>(mut ids: Vec<Pid>, pieces: impl IntoIterator<Item = &'a Vec<
 /// The bits of a futex word that hold a thread id.
 pub(crate) const FUTEX_TID_MASK: u32 = 0x3fff_ffff;
 
+/// The bit in the kind of glibc's mutex that lets other processes use it.
+const PROCESS_SHARED: u64 = 0x80;
+
 /// Changes the owner of a glibc lock from thread ID `old` to `new`. A thread restored with a new ID could not
 /// otherwise unlock it. Does nothing unless `address` is the owner field of a lock that `old` holds.
 pub(crate) fn transfer_lock(pid: Pid, address: u64, old: Pid, new: Pid) -> std::io::Result<()> {
     for before in owner_fields(pid, address, old) {
         let mut word = [0; 4];
         memory::read(pid, address - before, &mut word)?;
-        let word = u32::from_ne_bytes(word) & !FUTEX_TID_MASK | new.get();
+        // Another process may begin to wait for a shared mutex meanwhile, and must not lose its wakeup.
+        let is_shared = || memory::read_word(pid, address + 8).map(|kind| kind & PROCESS_SHARED != 0);
+        let waiters = if *before != 0 && is_shared()? {
+            libc::FUTEX_WAITERS
+        } else {
+            0
+        };
+        let word = u32::from_ne_bytes(word) & !FUTEX_TID_MASK | new.get() | waiters;
         memory::write(pid, address - before, &word.to_ne_bytes())?;
     }
     Ok(())

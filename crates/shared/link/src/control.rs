@@ -4,6 +4,7 @@
 //! link delivers each frame exactly once, unless it is closed or permanently lost. RPCs therefore need no
 //! retries of their own.
 
+use afield_abi::mapped_files::MappedFiles;
 use afield_linux::arch::cpu::Features;
 use afield_linux::{Errno, Pid};
 use afield_rpc::endpoint::Connection;
@@ -16,7 +17,7 @@ use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::outage::WaitingCall;
 use crate::resources::{Volume, VolumeRequest};
-use crate::sharing::{ReadMapping, SharedDescriptors, Sharers};
+use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
 use crate::wire::{InitialState, MountPoint, Spawn, SpawnError, Usage};
@@ -98,6 +99,26 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn read_mappings(&self, pids: Vec<Pid>) -> Vec<ReadMapping>;
+    /// Replaces the user's additions to the table of mapped files.
+    #[maybe]
+    fn mapped_files(&self, table: MappedFiles);
+    /// Says whether any guest's job is on two machines. If so, mappings of unknown files wait for home.
+    #[maybe]
+    fn split_jobs(&self, exist: bool);
+    /// Returns the guests that map `file` for writing.
+    #[at_least_once(timeout = "5s")]
+    #[later]
+    fn mappers(&self, file: MappedInode) -> Result<Vec<Pid>, String>;
+    /// Pauses the users of `file` with the id [`LOCK_MEMORY_PAUSE`](crate::sharing::LOCK_MEMORY_PAUSE). The reply follows
+    /// all of their stores and writes.
+    #[at_most_once]
+    #[later]
+    fn freeze_users(&self, file: MappedInode) -> Result<Vec<FileUser>, String>;
+    /// Returns the address and value of each field in a mapped file that names a thread of stopped guest `pid` as the owner of a
+    /// mutex. Fails if correcting them would not let the threads get other ids.
+    #[at_most_once]
+    #[later]
+    fn lock_owners(&self, pid: Pid) -> Result<Vec<(u64, Pid)>, Refusal>;
     /// Returns a migrating guest's descriptors for shared memory and shared files.
     ///
     /// Guests that share memory move together. `group` lists them in the order in which the target machine
@@ -327,6 +348,9 @@ pub trait Home {
     /// those opens from prefetched FUSE replies. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
+    /// Reports that guest `pid` maps the file with the ID `inode` for writing, whose [use](afield_abi::mapped_files) is unknown.
+    #[maybe]
+    fn maps(&self, pid: Pid, inode: u64);
     /// Reports that guest `pid` has waited for a CPU for seconds, because it has idle priority and the node is busy.
     #[maybe]
     fn starves(&self, pid: Pid);

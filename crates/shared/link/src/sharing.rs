@@ -43,6 +43,34 @@ impl ReadMapping {
     }
 }
 
+/// The id of the [pause](crate::control::Node::pause) of guests whose lock memory another machine uses.
+pub const LOCK_MEMORY_PAUSE: u64 = u64::MAX;
+
+/// A file of home that guests map.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
+pub struct MappedInode {
+    pub id: u64,
+    /// The inode number as guests see it.
+    pub number: u64,
+}
+
+impl MappedInode {
+    /// Compares an inode number from the node's `/proc`, which shows the ID after a deferred creation.
+    pub fn has_number(self, shown: u64) -> bool {
+        shown == self.number || shown == self.id && shown & crate::deferred::ASSIGNED != 0
+    }
+}
+
+/// A frozen guest that maps a file of lock memory, or has it open.
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
+pub struct FileUser {
+    pub pid: Pid,
+    /// The offset and the thread of each robust mutex that it holds or awaits there.
+    pub mutexes: Vec<(u64, Pid)>,
+    /// Whether one of its locks would not survive a change of thread ids.
+    pub needs_thread_ids: bool,
+}
+
 /// An open file description of shared memory, which the target of a migration recreates as a memfd.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MemoryFile {

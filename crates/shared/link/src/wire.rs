@@ -422,6 +422,12 @@ pub enum CallContext {
     ForkedBy(Pid),
     /// The guest is about to share an object of this kind, through `mmap` or by passing a descriptor.
     Maps(Mapped),
+    /// The guest is about to map the lock memory with this inode ID.
+    MapsLocks(u64),
+    /// The guest is about to map the file with this inode ID for writing, and its job may be on two machines.
+    MapsUnknown(u64),
+    /// The node makes this call unless its IPC object exists at home. The name of a message queue follows the header.
+    NamesIpcObject,
     /// The node can make this `connect` itself. Home fails it with `EREMOTE`, unless the address is its own.
     NodeNetwork,
 }
@@ -445,6 +451,9 @@ impl WireContext {
             (4, 0) => CallContext::Maps(Mapped::IpcObject),
             (5, 0) => CallContext::Maps(Mapped::File),
             (6, 0) => CallContext::Maps(Mapped::ChangingFile),
+            (16, inode) => CallContext::MapsLocks(inode),
+            (17, inode) => CallContext::MapsUnknown(inode),
+            (18, 0) => CallContext::NamesIpcObject,
             (7, 0) => CallContext::NodeNetwork,
             _ => return Err(WireError::Malformed("call")),
         })
@@ -461,6 +470,9 @@ impl From<CallContext> for WireContext {
             CallContext::Maps(Mapped::IpcObject) => (4, 0),
             CallContext::Maps(Mapped::File) => (5, 0),
             CallContext::Maps(Mapped::ChangingFile) => (6, 0),
+            CallContext::MapsLocks(inode) => (16, inode),
+            CallContext::MapsUnknown(inode) => (17, inode),
+            CallContext::NamesIpcObject => (18, 0),
             CallContext::NodeNetwork => (7, 0),
         };
         Self {

@@ -52,6 +52,10 @@ impl Connections {
         })?;
         *mistake = None;
         let old = std::mem::replace(&mut *lock(&self.configuration.current), Arc::clone(&new));
+        for session in self.sessions.all() {
+            crate::session::mappings::set_table(&session, &new.mapped_files);
+        }
+
         let per_session = |of: &Options| {
             (
                 of.grace,

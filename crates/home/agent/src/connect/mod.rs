@@ -300,6 +300,7 @@ impl Connections {
         );
 
         session.spool.store.get_or_init(|| self.options.store.clone());
+        crate::session::mappings::set_table(&session, &self.configuration.current().mapped_files);
         readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;

@@ -45,6 +45,7 @@ mod guest;
 mod home;
 pub(crate) mod home_calls;
 mod lost_workers;
+pub(crate) mod mappings;
 pub(crate) mod memory;
 pub(crate) mod native;
 mod node;
@@ -163,6 +164,7 @@ pub(crate) struct Migrator {
     pub returned: Returned,
     pub firsts: FirstProcesses,
     pub schedules: Schedules,
+    mappings: mappings::Mappings,
     faults: Faults,
     pub frozen: Arc<FrozenJobs>,
 }
@@ -176,6 +178,7 @@ impl Migrator {
             returned: Returned::default(),
             firsts: FirstProcesses::default(),
             schedules: Schedules::default(),
+            mappings: Default::default(),
             faults: Faults::default(),
             frozen: Arc::default(),
         })

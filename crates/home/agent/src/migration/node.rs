@@ -16,6 +16,7 @@ use rustix::fs::{CWD, Mode, OFlags};
 
 use super::MoveError;
 use super::driver::{Failure, Sink, Snapshot, Target};
+use super::mappings::moves::Arrivals;
 use super::memory::MemoryWriter;
 use super::removed::{is_replaced, path_for};
 use super::waiting::{Answer, Check, Waiter, check_reachable};
@@ -28,6 +29,7 @@ pub(super) struct Node<'a> {
     /// resumed.
     copies: Vec<Pid>,
     store_bytes: Option<u64>,
+    mappings: Arrivals,
     /// The Python module of the processes' spread job.
     pub(super) python_module: Option<Vec<u8>>,
 }
@@ -38,6 +40,7 @@ impl<'a> Node<'a> {
             session,
             copies: Vec::new(),
             store_bytes: None,
+            mappings: Arrivals::default(),
             python_module: None,
         }
     }
@@ -105,6 +108,7 @@ impl Target for Node<'_> {
         if self.fill_in(&mut guest)?.is_some() {
             return Err(MoveError::NoWorkingDirectory);
         }
+        self.mappings.expect(self.session, &guest)?;
         self.copies.push(guest.spawn.pid);
         self.waiter(check).reply(self.session.node.begin_prepare(guest))
     }
@@ -115,6 +119,7 @@ impl Target for Node<'_> {
         Snapshot { mut guest, .. }: Snapshot,
         check: &Check<'_>,
     ) -> Result<(), Failure> {
+        self.mappings.expect(self.session, &guest)?;
         self.waiter(check).capacity(guest.image.len() + FRAME_BYTES_MAX)?;
 
         let (session, directory) = (self.session, self.fill_in(&mut guest)?);
@@ -184,6 +189,7 @@ impl Target for Node<'_> {
     }
 
     fn run(&mut self, pids: &[Pid]) -> Vec<Start> {
+        std::mem::take(&mut self.mappings).register(self.session);
         self.copies.retain(|pid| !pids.contains(pid));
         let start = |&pid: &Pid| {
             adopt_privileges(self.session, pid);

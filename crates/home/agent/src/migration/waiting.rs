@@ -40,7 +40,10 @@ impl Waiter<'_> {
     }
 
     /// Waits for the result of a call.
-    pub(super) fn reply(&self, begun: Result<Answer<()>, CallError>) -> Result<(), MoveError> {
+    pub(super) fn reply<T: serde::de::DeserializeOwned>(
+        &self,
+        begun: Result<Answer<T>, CallError>,
+    ) -> Result<T, MoveError> {
         let mut answer = begun.map_err(|error| MoveError::link(&self.session.name, error))?;
         loop {
             answer = match answer.wait_for(CHECK_INTERVAL) {

@@ -50,6 +50,10 @@ pub struct Job {
     pub(crate) holdings: OnceLock<Holdings>,
     /// Whether it has stopped holding them, because one of its processes has moved home.
     pub(crate) has_returned_trees: AtomicBool,
+    /// The processes that have moved away from its other guests.
+    pub(crate) departed: Mutex<Vec<Pid>>,
+    /// Whether the user knows that it maps a file together with another machine.
+    pub(crate) has_mapping_warning: AtomicBool,
 }
 
 /// Accumulated statistics of a job's exited processes.
@@ -85,7 +89,14 @@ impl Job {
             lost_with: OnceLock::new(),
             holdings: OnceLock::new(),
             has_returned_trees: AtomicBool::new(false),
+            departed: Mutex::default(),
+            has_mapping_warning: AtomicBool::new(false),
         })
+    }
+
+    /// Returns whether the job may be on two machines without being spread.
+    pub(crate) fn is_split(&self) -> bool {
+        !lock(&self.departed).is_empty()
     }
 
     pub(crate) fn reports_stops(&self) -> bool {

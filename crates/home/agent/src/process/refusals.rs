@@ -24,6 +24,19 @@ pub(crate) enum Obstacle {
     Unsupported,
 }
 
+impl Obstacle {
+    /// Says why the process cannot come home.
+    pub(crate) fn cause(&self) -> &str {
+        match self {
+            Self::Stay => "--stay forbids it",
+            Self::Layers => "its job has layers",
+            Self::RestrictedNode => "its node is restricted",
+            Self::Move(why) => why,
+            _ => "its job cannot move",
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Refusal {
     pub pid: Pid,

@@ -45,13 +45,16 @@ fn is_harmless(number: u32, option: u64) -> bool {
 }
 
 pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), SessionError> {
-    let (header, _) = wire::split::<CallHeader>(&frame.payload, "call")?;
+    let (header, data) = wire::split::<CallHeader>(&frame.payload, "call")?;
     let (number, context) = (header.number.get(), header.context.get()?);
     // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
     let Some(deputy) = session.deputy(header.pid.get()) else {
         session.node.kill(header.pid.get())?;
         return session.replies.fail_call(frame.id, Errno::EINTR);
     };
+    if let Some(result) = super::mappings::ask(session, &deputy, frame.id, (header, context, data)) {
+        return result;
+    }
     if home_calls::is_sharing(header) {
         return home_calls::share_at_home(session, &deputy, frame.id, header, context);
     }

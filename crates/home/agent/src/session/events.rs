@@ -27,6 +27,8 @@ pub(crate) enum Event {
     NeedsHome(HomeCall),
     /// A guest of a spread job waits in a call that would share memory or an IPC object.
     StartsSharing(Arc<Supervisor>, SharingCall),
+    /// A guest of any other job maps a file for writing, or names an IPC object of home.
+    Shares(super::mappings::Sharing),
     /// The guest with this pid is stopped because it needs another CPU.
     NeedsCpu(Pid, CpuNeed),
     /// A guest is stopped before a core dump of at most `core` bytes.

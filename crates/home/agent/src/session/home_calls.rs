@@ -162,7 +162,7 @@ pub(crate) fn call_home(
 }
 
 /// Returns what keeps a guest from coming home for any call.
-fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
+pub(crate) fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
     let view = session.confinement.view();
     if view.is_restricted() {
         Some(Obstacle::RestrictedNode)

@@ -61,6 +61,7 @@ pub(crate) mod home_calls;
 mod life_cycle;
 mod load_cache;
 pub(crate) mod lost_writes;
+pub(crate) mod mappings;
 mod memory;
 mod mounts;
 pub(crate) mod node_directories;
@@ -259,6 +260,7 @@ pub struct Session {
     pub node: NodeCalls,
     pub turns: SharedReader,
     pub(crate) mounts: Mounts,
+    pub(crate) mappings: mappings::MappingState,
     /// The file server that executes the node's FUSE requests on home's files.
     pub files: Arc<FileService>,
     /// Answers the node's file requests in advance.
@@ -423,6 +425,7 @@ impl Session {
             calls,
             turns: SharedReader::new(reader)?,
             mounts,
+            mappings: Default::default(),
             admission,
             files,
             confinement,

@@ -174,6 +174,10 @@ impl Home for Server<'_> {
         )
     }
 
+    fn maps(&self, pid: Pid, inode: u64) -> Result<(), SessionError> {
+        super::mappings::report(self.session, pid, inode)
+    }
+
     fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
         if nodes.len() > OPENED_REPORTED_MAX {
             return Err(SessionError::Violation(format!(

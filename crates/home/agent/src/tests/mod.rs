@@ -149,6 +149,11 @@ impl Asked for RecordedCalls {
         uses(Answer<Vec<GuestUsage>>);
         shared(Pid, Vec<Pid>, Answer<Result<SharedDescriptors, Refusal>>);
         read_mappings(Vec<Pid>, Answer<Vec<ReadMapping>>);
+        mapped_files(afield_abi::mapped_files::MappedFiles);
+        split_jobs(bool);
+        mappers(afield_link::sharing::MappedInode, Answer<Result<Vec<Pid>, String>>);
+        freeze_users(afield_link::sharing::MappedInode, Answer<Result<Vec<afield_link::sharing::FileUser>, String>>);
+        lock_owners(Pid, Answer<Result<Vec<(u64, Pid)>, Refusal>>);
         sharers(Vec<Pid>, Answer<Sharers>);
         precopy(Pid, Answer<Result<(MovedGuest, u64), Refusal>>);
         next_round(Pid, u64, u64, Answer<Result<Option<u64>, String>>);

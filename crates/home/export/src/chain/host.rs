@@ -15,6 +15,7 @@ use rustix::fs::{self, Access, AtFlags, CWD, Mode, OFlags, RenameFlags, Statx, X
 
 use super::{Attribute, Entry, File, Handle, Intent, Layer, Listed, NameMap, NewFile, Next, Object, Result};
 use crate::files::inodes::{Identity, open_path, stat_descriptor, stat_name};
+use crate::files::lock_memory::id_of;
 use crate::files::{proc_path, sys};
 
 /// The flags that home always adds when it opens or creates a file for a guest.
@@ -112,8 +113,19 @@ impl Layer for Host {
         fs::readlinkat(file, c"", Vec::new())
     }
 
-    fn open(&self, _: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
-        Ok(Box::new(reopen(file, flags)?))
+    fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
+        let Some(description) = next.description.filter(|it| id_of(file) == Ok(it.id)) else {
+            return Ok(Box::new(reopen(file, flags)?));
+        };
+
+        let mut access = Access::empty();
+        access.set(Access::READ_OK, !flags.contains(OFlags::WRONLY));
+        access.set(Access::WRITE_OK, Intent::of_open(flags) == Intent::Change);
+        self.access(next, file, access)?;
+        if flags.contains(OFlags::TRUNC) {
+            fs::ftruncate(description, 0)?;
+        }
+        Ok(Box::new(rustix::io::fcntl_dupfd_cloexec(description, 0)?))
     }
 
     fn open_directory(&self, _: Next<'_>, directory: &File, flags: OFlags) -> Result<OwnedFd> {

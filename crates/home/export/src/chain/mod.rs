@@ -23,6 +23,7 @@ use rustix::fs::{Dir, OFlags};
 use rustix::io::Errno;
 
 use crate::files::credentials::Credentials;
+use crate::files::lock_memory::Description;
 use crate::files::tree::Peers;
 pub use host::host_file;
 pub use layer::Layer;
@@ -104,6 +105,7 @@ impl Chain {
             layers: &self.layers,
             pid,
             credentials: Some(credentials),
+            description: None,
         }
     }
 
@@ -155,6 +157,14 @@ pub struct Next<'a> {
     layers: &'a [(Level, Arc<dyn Layer>)],
     pid: Pid,
     credentials: Option<&'a Credentials>,
+    description: Option<&'a Description>,
+}
+
+impl<'a> Next<'a> {
+    /// Makes an open of the file of `description` duplicate it, which does not break its lease.
+    pub(crate) fn sharing(self, description: Option<&'a Description>) -> Self {
+        Self { description, ..self }
+    }
 }
 
 impl Next<'_> {
@@ -163,6 +173,7 @@ impl Next<'_> {
         layers: &[],
         pid: Pid::NONE,
         credentials: None,
+        description: None,
     };
 
     /// Returns the pid of the guest that requested this file operation, as reported by the node. Returns 0 if

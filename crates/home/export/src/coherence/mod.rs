@@ -87,6 +87,7 @@ use remounts::Remounts;
 pub use session::{ChangeGuard, LogPosition, Session};
 pub(crate) use session::{has_no_writers, has_writer};
 use sources::{Interface, Sources};
+pub(crate) use sys::ignore_lease_signals;
 pub(crate) use unseen::ForeignChange;
 pub use watch::{Mark, Search, Writers};
 
@@ -650,7 +651,7 @@ fn may_have_writers(mark: &Mark) -> bool {
 
 fn open_for_probe(file: BorrowedFd<'_>) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    rustix::fs::open(&*proc_path(file), flags, Mode::empty())
+    crate::files::lock_memory::open_unleased(file, flags)
 }
 
 fn assume_writers(errno: Errno) -> Writers {

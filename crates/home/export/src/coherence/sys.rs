@@ -167,7 +167,7 @@ fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
 /// false.
 pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
     let kind = if writable { libc::F_WRLCK } else { libc::F_RDLCK };
-    match try_lease(file, kind) {
+    match crate::files::lock_memory::unless_leased(file, || try_lease(file, kind)).unwrap_or(Ok(())) {
         Ok(()) => Ok(true),
         Err(Errno::AGAIN | Errno::BUSY) => Ok(false),
         Err(errno) => Err(errno),

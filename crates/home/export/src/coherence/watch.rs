@@ -29,7 +29,7 @@ pub struct Mark {
     pub(super) case_insensitive: bool,
     /// Whether the agent may take a lease (`F_SETLEASE`) on the file to test whether the file is open for
     /// writing.
-    pub(super) can_lease: bool,
+    pub(crate) can_lease: bool,
     /// Rate-limit state for testing whether this file is open for writing. A fanotify open event can trigger
     /// such a test. Holds the number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,

@@ -75,7 +75,13 @@ pub(super) fn write(
 
     let mut size = record.size;
     if record.write_flags & write_flag::CACHE != 0 {
-        write_back(&file, &record, data)?;
+        // Frozen guests store nothing, but the node's kernel marks the mutexes of a killed one in outdated pages.
+        if file
+            .description()
+            .is_none_or(|it| it.tenure() != super::lock_memory::Tenure::Yielded)
+        {
+            write_back(&file, &record, data)?;
+        }
     } else if record.write_flags & write_flag::ANSWERED == 0 {
         check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
         // With write-behind, the caller cannot retry a short write.

@@ -23,6 +23,7 @@
 //! | `deferred`, `overlaps` | changes acknowledged before they are executed; other processes' changes at the same time |
 //! | `delegation`, `spares` | the files that a node holds; inodes for the files that it will create |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
+//! | [`lock_memory`] | leases that keep mutexes and semaphores in one page cache |
 //! | `cache_policy` | what nodes may cache |
 //! | `shared` | changes by other clients of a shared file system |
 //! | `contents`, `cache_file` | hashes and inline data for the content cache; what outlasts the agent |
@@ -50,6 +51,7 @@ mod directory;
 mod hash;
 pub mod init;
 pub(crate) mod inodes;
+pub mod lock_memory;
 pub mod locks;
 mod names;
 mod open;
@@ -522,6 +524,7 @@ impl FileService {
             Opcode::Flush => return self.open_files.flush(request),
             Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
                 cache.prepare_lock(header.inode);
+                lock_memory::prepare_lock(self, request.clone())?;
                 return locks::lock(self, request, opcode, reply);
             }
             Opcode::NotifyReply => self.take_back(request)?,

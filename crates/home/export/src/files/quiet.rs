@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use afield_linux::lock;
-use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat, openat2, readlinkat, stat};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat2, readlinkat, stat};
 use rustix::io::Errno;
 
 use super::{proc_path, sys};
@@ -32,7 +32,7 @@ static COPIES: Mutex<BTreeMap<PathBuf, Option<Arc<OwnedFd>>>> = Mutex::new(BTree
 
 /// Opens `file` again for reading. Returns `None` if reads might update its atime.
 pub(crate) fn reopen(file: BorrowedFd<'_>) -> Option<OwnedFd> {
-    match openat(CWD, &*proc_path(file), FLAGS | OFlags::NOATIME, Mode::empty()) {
+    match super::lock_memory::open_unleased(file, FLAGS | OFlags::NOATIME) {
         Err(Errno::PERM) => reopen_in_copy(file),
         result => result.ok(),
     }

@@ -20,7 +20,7 @@ fn last_errno() -> Errno {
     )
 }
 
-fn check(result: libc::c_long) -> Result<usize> {
+pub(super) fn check(result: libc::c_long) -> Result<usize> {
     usize::try_from(result).map_err(|_| last_errno())
 }
 

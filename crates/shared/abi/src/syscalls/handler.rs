@@ -101,8 +101,8 @@ pub enum Handler {
     Offset,
     /// Handles `epoll_ctl`.
     Readiness,
-    /// Handles `shmget`.
-    Segment,
+    /// Asks home whether a System V key exists there, and gives a new segment an id that home does not use.
+    IpcKey,
     /// Handles `splice` and `sendfile`.
     Splice,
     /// Handles `io_submit`.

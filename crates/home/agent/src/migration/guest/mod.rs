@@ -292,6 +292,7 @@ impl Source for Guests<'_> {
             if self.target.is_none() {
                 member.retire();
             }
+            super::mappings::moves::note_departure(self.source, self.target, &member.deputy);
 
             let mut status = lock(&member.deputy.status);
             status.mobility.swap.file = None;

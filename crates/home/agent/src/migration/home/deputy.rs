@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_deputy::restore::first_mapped;
 use afield_export::files::FileService;
+use afield_export::files::lock_memory::Transit;
 use afield_export::files::rights::Rights;
 use afield_home_sys::thread::lock;
 use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
@@ -23,6 +24,7 @@ use super::sharing::SharedFiles;
 use crate::migration::driver::Snapshot;
 use crate::migration::guest::deputy::Migration;
 use crate::migration::guest::locks::record_locks;
+use crate::migration::mappings::moves;
 use crate::migration::{MoveError, removed};
 use crate::process::lives::LifeEvent;
 use crate::session::from_deputies;
@@ -47,6 +49,7 @@ pub(super) struct Guest {
     kept: Vec<i32>,
     closed_on_execve: Vec<u32>,
     pieces: VecDeque<Vec<u8>>,
+    lock_memory: Vec<Transit>,
 }
 
 impl Guest {
@@ -169,6 +172,7 @@ impl Migration<'_> {
             files,
             closed_on_execve: guest.closed_on_execve,
             pieces,
+            lock_memory: Vec::new(),
         })
     }
 
@@ -176,6 +180,12 @@ impl Migration<'_> {
     /// deputy.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         let keeps_ids = self.check_ids(guest)?;
+        let mapped_owners = match keeps_ids {
+            true => Vec::new(),
+            false => moves::lock_owners(self.source, self.deputy.pid, &guest.image)?,
+        };
+        guest.lock_memory = moves::recall(self.source, &guest.image, &guest.restore_spec.locked)?;
+
         let trial = self.ask(ToDeputy::PrepareRestore(Box::new(guest.restore_spec.clone())))?;
         guest.image.credentials = Some(trial.credentials.clone());
         trial.run(&guest.image, &guest.parts())?;
@@ -183,6 +193,7 @@ impl Migration<'_> {
             guest.image.lock_owners = guest
                 .image
                 .find_lock_owners(guest.precopy.iter().chain(&guest.pieces));
+            guest.image.lock_owners.extend(mapped_owners);
         }
         Ok(())
     }
@@ -265,6 +276,7 @@ impl Migration<'_> {
     /// threads. An error destroys the process, so the caller must do a dry run and seize the deputy first.
     pub(super) fn restore(&self, mut guest: Guest) -> Result<Vec<ThreadId>, MoveError> {
         let pid = self.deputy.pid;
+        guest.lock_memory.iter().for_each(|transit| transit.0.escape());
         self.deputy.open_exit_gate();
         self.source
             .channels

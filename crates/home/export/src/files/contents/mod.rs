@@ -25,13 +25,14 @@ use afield_link::contents::{
     self, CHUNK_BYTES, ContentInfo, Contents, DATA_BYTES_MAX, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX,
     SEGMENT_BYTES, Segment, Version, hash,
 };
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use tracing::debug;
 
 use self::table::{Hashes, Stamp, table};
 pub use self::table::{load_hashes, save_hashes};
 use super::decode::Reply;
 use super::inodes::{Inode, stat_descriptor};
+use super::lock_memory::open_unleased;
 use super::open::OpenFile;
 use super::shared::TIMESTAMP_RESOLUTION;
 use super::{CachePolicy, Options, READING, Tree, proc_path};
@@ -129,7 +130,7 @@ fn path_of(file: BorrowedFd<'_>) -> Option<PathBuf> {
 /// node's cache before the guest has read anything, so the atime should not change yet.
 fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()).ok()
+    open_unleased(file, flags).ok()
 }
 
 /// Returns whether the file's ctime reliably reveals writes through a new mapping. This depends on the file
@@ -242,8 +243,7 @@ impl ContentHashes {
         }
 
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let Ok(file) = rustix::fs::openat(rustix::fs::CWD, &*proc_path(&*descriptor), flags, Mode::empty())
-        else {
+        let Ok(file) = open_unleased(descriptor.as_fd(), flags) else {
             return;
         };
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use afield_abi::fuse::release_flag;
 use rustix::fs::{FlockOperation, OFlags};
@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use super::{Handle, OpenDirectory, Pin, Result, sys};
 use crate::chain::Contents;
 use crate::files::hash::Mixing;
+use crate::files::lock_memory::Description;
 
 /// The open flags that are reapplied when a read-only file, closed while idle, is reopened.
 const REOPEN_FLAGS: OFlags = OFlags::NONBLOCK
@@ -36,6 +37,8 @@ pub struct OpenFile {
     /// True if `transfer_locked_file` has duplicated this file's descriptor for a deputy. The deputy then
     /// holds the file's locks, so closing this FUSE handle must not release them.
     pub transferred: AtomicBool,
+    /// Set for lock memory, whose handles share an open file description.
+    pub description: Mutex<Option<Arc<Description>>>,
     /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
     pub inode: Pin,
 }
@@ -58,6 +61,10 @@ impl OpenFile {
             Some(_) if !is_allowed => Err(Errno::BADF),
             contents => Ok(contents),
         }
+    }
+
+    pub fn description(&self) -> Option<Arc<Description>> {
+        afield_linux::lock(&self.description).clone()
     }
 
     pub fn writes(&self) -> bool {
@@ -101,6 +108,12 @@ impl Open {
 
     /// Releases the locks that belong to the open file description.
     pub(super) fn unlock(&self, release_flags: u32) -> Result<()> {
+        // The locks on a shared description are another handle's.
+        if matches!(self, Self::File(file) if !file.locks.load(Ordering::Relaxed) && file.description().is_some())
+        {
+            return Ok(());
+        }
+
         let flock = match release_flags & release_flag::FLOCK_UNLOCK {
             0 => Ok(()),
             _ => rustix::fs::flock(self.lockable()?, FlockOperation::Unlock),
@@ -195,14 +208,14 @@ impl Handles {
         self.table.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Returns the files that are open for writing to `inode`.
-    pub(super) fn writers(&self, inode: u64) -> Vec<Arc<OpenFile>> {
+    /// Returns the open files of `inode`.
+    pub(super) fn of_inode(&self, inode: u64) -> Vec<Arc<OpenFile>> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        let writers = table.values().filter_map(|slot| match slot {
-            Slot::Open(Open::File(file)) if file.writes && slot.inode() == inode => Some(Arc::clone(file)),
+        let files = table.values().filter_map(|slot| match slot {
+            Slot::Open(Open::File(file)) if slot.inode() == inode => Some(Arc::clone(file)),
             _ => None,
         });
-        writers.collect()
+        files.collect()
     }
 
     pub fn clear(&self) {

@@ -27,6 +27,7 @@ use super::decode::{Reply, Request};
 use super::devices::Class;
 use super::directory::OpenDirectory;
 use super::inodes::{Identity, Inode, Pin, stat_descriptor, sync_attributes};
+use super::lock_memory::{Description, LockMemory};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
 use handles::{Handles, Slot, SuspendedHandle};
@@ -63,6 +64,7 @@ pub struct OpenFiles {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,
+    pub lock_memory: LockMemory,
     /// Whether anything on a shared file system was opened since the last [`close_shared_files`](Self::close_shared_files).
     has_shared_files: AtomicBool,
     /// Whether files may be opened before a guest asks for them.
@@ -76,10 +78,15 @@ impl OpenFiles {
             cache: Arc::clone(cache),
             contents: ContentHashes::new(tree, cache, options.clone()),
             handles: Handles::new(),
+            lock_memory: LockMemory::default(),
             offers: Mutex::default(),
             has_shared_files: AtomicBool::new(false),
             speculates: options.speculates,
         }
+    }
+
+    pub(super) fn of_inode(&self, inode: u64) -> Vec<Arc<OpenFile>> {
+        self.handles.of_inode(inode)
     }
 
     pub(super) fn count(&self) -> usize {
@@ -192,6 +199,7 @@ impl OpenFiles {
             writes: false,
             locks: AtomicBool::new(false),
             transferred: AtomicBool::new(false),
+            description: Mutex::default(),
             inode: pin,
         });
         file.inode.0.set_reader(&file);
@@ -245,7 +253,14 @@ impl OpenFiles {
 
     /// Assigns a FUSE file handle to a file that home has just opened, and builds the reply to the node's
     /// open request.
-    fn opened(&self, pin: Pin, descriptor: Box<dyn Handle>, flags: OFlags, fresh: bool) -> Result<OpenReply> {
+    fn opened(
+        &self,
+        pin: Pin,
+        descriptor: Box<dyn Handle>,
+        flags: OFlags,
+        fresh: bool,
+        shared: Option<Arc<Description>>,
+    ) -> Result<OpenReply> {
         if flags.contains(OFlags::DIRECT) {
             // The node's kernel bypasses its cache and home's kernel has accepted `O_DIRECT`. Clear the flag
             // now, because the service's buffers are not suitably aligned.
@@ -276,7 +291,10 @@ impl OpenFiles {
                 .cacheability_of_open(&pin.0, descriptor.as_fd(), flags)
                 .is_cacheable();
         // The node keeps a cacheable file open after its guests have closed it.
-        let cached = is_cacheable && (writes || !self.tree.inodes.budget.is_near_limit(descriptor.as_fd()));
+        // That would prevent a lease.
+        let is_lock_memory = self.lock_memory.covers(&self.tree, &pin.0);
+        let cached = is_cacheable
+            && (writes || !is_lock_memory && !self.tree.inodes.budget.is_near_limit(descriptor.as_fd()));
         if cached {
             open_flags |= open_reply_flag::KEEP_CACHE;
         } else if !writes && pin.0.mark().is_some_and(|mark| mark.has_known_writer()) {
@@ -293,13 +311,21 @@ impl OpenFiles {
             writes,
             locks: AtomicBool::new(false),
             transferred: AtomicBool::new(false),
+            description: Mutex::default(),
             inode: pin,
         });
         if !writes {
             file.inode.0.set_reader(&file);
         }
+
+        let handle = self.handles.insert(Open::File(Arc::clone(&file)));
+        if is_lock_memory {
+            self.lock_memory
+                .share(&file, shared)
+                .inspect_err(|_| self.close_unsent(handle))?;
+        }
         Ok(OpenReply {
-            handle: self.handles.insert(Open::File(file)),
+            handle,
             open_flags,
             backing: 0,
         })
@@ -347,9 +373,10 @@ impl OpenFiles {
 
         let asked = flags;
         let flags = OFlags::from_bits_retain(flags) & OPEN_FLAGS;
-        let file = self
-            .cache
-            .open_past_probes(flags, || layers.open(&reached.file, flags))?;
+        let shared = self.lock_memory.shareable(inode.id, flags);
+        let file = self.cache.open_past_probes(flags, || {
+            layers.sharing(shared.as_deref()).open(&reached.file, flags)
+        })?;
         if Intent::of_open(flags) == Intent::Change {
             self.cache.notify_peers(inode.id, None);
         }
@@ -358,12 +385,16 @@ impl OpenFiles {
         }
 
         self.tree.inodes.restore(inode, &reached);
-        self.opened(pin, file, flags, false)
+        self.opened(pin, file, flags, false, shared)
     }
 
     pub(super) fn open(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: OpenRequest = request.record()?;
         let inode = self.tree.inodes.get(request.header.inode)?;
+        if request.header.unique == super::PREFETCH_ID && self.lock_memory.covers(&self.tree, &inode) {
+            return Err(Errno::AGAIN);
+        }
+
         let mut flags = record.flags;
         if record.open_flags & OPEN_ASYNC != 0 || is_deferred(&request.header) {
             // Must not block: later requests are queued behind this one.
@@ -459,7 +490,7 @@ impl OpenFiles {
         let inode = self.tree.enter(Identity::of(&stat), reached.as_fd(), place);
         let pin = inode.pin();
         let reached = self.tree.inodes.cache_descriptor(&inode, reached);
-        let opened = self.opened(pin, file, flags, true);
+        let opened = self.opened(pin, file, flags, true, None);
 
         let inspect = || {
             let named = match place {
@@ -627,6 +658,7 @@ impl OpenFiles {
             if file.handle.contents().is_some() {
                 return Err(Errno::OPNOTSUPP);
             }
+            file.description().inspect(|description| description.escape());
             file.transferred.store(true, Ordering::Relaxed);
             rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };

@@ -70,10 +70,13 @@ impl OpenFiles {
             return Ok(None);
         }
 
-        let [file] = &self.handles.writers(inode)[..] else {
+        let mut writers = self.of_inode(inode);
+        writers.retain(|file| file.writes);
+        let [file] = &writers[..] else {
             return Ok(None);
         };
         if file.handle.contents().is_some()
+            || file.description().is_some()
             || file.locks.load(Ordering::Relaxed)
             || compared(rustix::fs::fcntl_getfl(file)?) != compared(flags)
         {
@@ -117,7 +120,7 @@ impl OpenFiles {
         let (OfferedFile { file, flags, .. }, pin) = (offers.swap_remove(index), inode.pin());
         Some(self.tree.descriptor_of(inode).and_then(|reached| {
             self.tree.inodes.restore(inode, &reached);
-            self.opened(pin, Box::new(file), flags & OPEN_FLAGS, false)
+            self.opened(pin, Box::new(file), flags & OPEN_FLAGS, false, None)
         }))
     }
 }

@@ -1,0 +1,166 @@
+//! Finds the guests that use a mapped file, and freezes them before another machine gets its lock memory.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_abi::mapped_files::Use;
+use afield_image::MappedLocks;
+use afield_intercept::SupervisorState;
+use afield_link::migration::Refusal;
+use afield_link::sharing::{FileUser, LOCK_MEMORY_PAUSE, MappedInode};
+use afield_linux::proc::{self, Maps, Status, empty_if_gone};
+use afield_linux::{Pid, lock};
+use afield_mount::fs::path_walk::inode_of;
+use afield_mount::fs::{drain_requests, mapped};
+use afield_mount::session::Shared;
+use afield_trace::{Order, Pause};
+
+/// Maximum time for the threads to stop, and the interval at which they are checked.
+const STOP_TIME_MAX: Duration = Duration::from_secs(20);
+const STOP_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Counts the ends of the pause. After an outage, one can overtake the thread of a freeze for which home no longer waits.
+#[derive(Debug, Default, Clone)]
+pub struct Thaws(Arc<Mutex<u64>>);
+
+/// The count when a freeze was requested.
+pub(crate) struct Ticket(Thaws, u64);
+
+impl Thaws {
+    /// Call before ending the pause `id`.
+    pub(crate) fn note(&self, id: u64) {
+        *lock(&self.0) += u64::from(id == LOCK_MEMORY_PAUSE);
+    }
+
+    pub(crate) fn ticket(&self) -> Ticket {
+        Ticket(self.clone(), *lock(&self.0))
+    }
+}
+
+/// Returns the guests that map `file` for writing.
+pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>> {
+    let mut found = Vec::new();
+    for (pid, leader) in mount.guests.leaders() {
+        let maps = empty_if_gone(Maps::of(leader))?;
+        if maps
+            .iter()
+            .any(|entry| entry.is_shared && entry.is_writable() && file.has_number(entry.inode))
+        {
+            found.push(pid);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether a process maps `file` or has it open. Home may already have permitted a mapping that does not exist yet.
+fn uses(mount: &Shared, leader: Pid, file: MappedInode) -> io::Result<bool> {
+    // The main thread may have exited before the others.
+    for tid in empty_if_gone(proc::threads(leader))? {
+        // In this order, a process that maps and closes the file meanwhile is found.
+        let is_file = |number: &u32| inode_of(mount, tid, &format!("fd/{number}")) == Some(file.id);
+        if empty_if_gone(proc::descriptors(tid))?.iter().any(is_file) {
+            return Ok(true);
+        }
+        let maps = empty_if_gone(Maps::of(tid))?;
+        if !maps.0.is_empty() {
+            return Ok(maps
+                .iter()
+                .any(|entry| entry.is_shared && file.has_number(entry.inode)));
+        }
+    }
+    Ok(false)
+}
+
+/// Pauses the users of `file`, and sends their stores and writes home.
+pub(crate) fn freeze(
+    supervisor: &SupervisorState,
+    file: MappedInode,
+    Ticket(thaws, count): &Ticket,
+) -> Result<Vec<FileUser>, Refusal> {
+    let (mount, deadline) = (&supervisor.mount, Instant::now() + STOP_TIME_MAX);
+    let mut frozen = Vec::new();
+
+    // A user may fork until it is paused, and then exit.
+    let mut is_settled = false;
+    loop {
+        let mut new = Vec::new();
+        for guest in mount.guests.leaders() {
+            if !frozen.contains(&guest) && uses(mount, guest.1, file)? {
+                new.push(guest);
+            }
+        }
+        if std::mem::replace(&mut is_settled, new.is_empty()) && new.is_empty() {
+            break;
+        }
+
+        let pids = new.iter().map(|(pid, _)| *pid).collect();
+        let current = lock(&thaws.0);
+        if *current != *count {
+            return Err("the request was cancelled".into());
+        }
+        supervisor
+            .tracer
+            .send(Order::Pause(Pause::Home(LOCK_MEMORY_PAUSE), pids));
+        drop(current);
+
+        supervisor.tracer.run(|_| ())?;
+        new.iter()
+            .try_for_each(|(_, leader)| await_stop(*leader, deadline))?;
+        frozen.extend(new);
+    }
+
+    mapped::flush(mount, None);
+    drain_requests(mount).map_err(io::Error::from)?;
+
+    let describe = |(pid, leader)| {
+        let locks = empty_if_gone(locks_of(supervisor, leader))?;
+        let mutexes = locks.robust.iter().filter(|mutex| file.has_number(mutex.inode));
+        Ok(FileUser {
+            pid,
+            mutexes: mutexes.map(|mutex| (mutex.offset, mutex.owner)).collect(),
+            needs_thread_ids: locks.obstacle.is_some(),
+        })
+    };
+    frozen.into_iter().map(describe).collect()
+}
+
+/// Waits until no thread of an interrupted process runs. One that sleeps in the kernel stops before its next instruction. It
+/// may be waiting for the very lease that home wants to give up.
+fn await_stop(leader: Pid, deadline: Instant) -> io::Result<()> {
+    let runs = |tid| {
+        Status::of(tid).map(|status| {
+            status
+                .text("State")
+                .is_some_and(|state| state.trim().starts_with('R'))
+        })
+    };
+    let mut threads = empty_if_gone(proc::threads(leader))?;
+
+    while Instant::now() < deadline {
+        match threads.last() {
+            None => return Ok(()),
+            Some(&tid) if empty_if_gone(runs(tid))? => std::thread::sleep(STOP_INTERVAL),
+            Some(_) => drop(threads.pop()),
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+fn locks_of(supervisor: &SupervisorState, leader: Pid) -> io::Result<MappedLocks> {
+    MappedLocks::of(leader, |path| {
+        supervisor.descriptors.mappings.classify(path) == Use::Data
+    })
+}
+
+/// Returns the owner fields in mapped files that must be corrected if the threads of stopped guest `pid` get other ids.
+pub(crate) fn lock_owners(supervisor: &SupervisorState, pid: Pid) -> Result<Vec<(u64, Pid)>, Refusal> {
+    let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let locks = locks_of(supervisor, leader)?;
+    match locks.obstacle {
+        None => Ok(locks.owners),
+        Some((thread, name)) => Err(Refusal::temporary(format!(
+            "its thread {thread} holds or awaits a lock in {name}, and would get another id at home"
+        ))),
+    }
+}
