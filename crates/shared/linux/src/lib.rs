@@ -7,6 +7,7 @@ pub mod arch;
 pub mod cgroup;
 mod errno;
 pub mod inject;
+mod limit;
 pub mod machine;
 mod pid;
 pub mod pidfd;
@@ -17,6 +18,7 @@ mod sync;
 mod sys;
 
 pub use errno::Errno;
+pub use limit::Limit;
 pub use pid::Pid;
 pub use sync::lock;
-pub use sys::{clone, features, kcmp, memory, owner, process, ptrace, same_file, socket_options};
+pub use sys::{clone, features, kcmp, memory, owner, process, ptrace, same_file, scatter, socket_options};

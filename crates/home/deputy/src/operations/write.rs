@@ -5,9 +5,9 @@ use std::sync::Arc;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::stream::ready_for;
 use afield_home_sys::{object, proc, signals};
-use afield_link::wire;
 use afield_link::wire::Variant;
-use afield_linux::Errno;
+use afield_link::{wire, write_ranges};
+use afield_linux::{Errno, scatter};
 use afield_proto::messages::FromDeputy;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
@@ -152,24 +152,26 @@ fn write_back_mapped(operation: &Operation) -> Outcome {
     } else {
         0
     };
-    let Some(position) = operation.position() else {
+    let decode = |position| write_ranges::decode_at(position as u64, data);
+    let Some(Ok(ranges)) = operation.position().map(decode) else {
         return Outcome::error(Errno::EIO);
     };
 
+    let remaining = scatter::store(operation.file(), &ranges);
     let size = match rustix::fs::fstat(operation.file()) {
-        Ok(status) => status.st_size,
+        Ok(status) => status.st_size as u64,
         Err(errno) => return Outcome::error(Errno::from(errno)),
     };
-    let reaches = usize::try_from(size.saturating_sub(position)).unwrap_or(0);
-    let mut rest = &data[..length.min(reaches)];
-    let mut position = position;
-    while !rest.is_empty() {
-        match object::write_with(operation.file(), rest, Some(position), flags) {
-            Ok(count) => {
-                rest = &rest[count..];
-                position += count as i64;
+    for &(mut position, bytes) in remaining {
+        let mut rest = &bytes[..bytes.len().min(size.saturating_sub(position) as usize)];
+        while !rest.is_empty() {
+            match object::write_with(operation.file(), rest, Some(position as i64), flags) {
+                Ok(count) => {
+                    rest = &rest[count..];
+                    position += count as u64;
+                }
+                Err(errno) => return Outcome::write_error(operation.file(), errno),
             }
-            Err(errno) => return Outcome::write_error(operation.file(), errno),
         }
     }
     Outcome::plain(Ok(length as i64))

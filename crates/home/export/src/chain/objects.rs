@@ -102,6 +102,9 @@ pub trait Contents {
     /// Writes at `offset`, or appends if it is `None`. Returns the number of bytes written.
     fn write(&self, data: &[u8], offset: Option<u64>) -> Result<usize>;
 
+    /// Overwrites `ranges`, as far as they lie within the file. `span` is their [span](afield_link::write_ranges::span).
+    fn patch(&self, span: (u64, u64), ranges: &[(u64, &[u8])]) -> Result<()>;
+
     /// Returns the file size that guests see.
     fn size(&self) -> Result<u64>;
 

@@ -10,6 +10,7 @@ use afield_abi::fuse::{
 };
 use afield_link::write_ranges;
 use afield_linux::arch::PAGE_BYTES;
+use afield_linux::scatter;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, IoSlice, ReadWriteFlags};
@@ -249,8 +250,20 @@ fn size_of_contents(file: &OpenFile) -> Result<u64> {
 
 /// Writes mapped pages back. That must never extend the file, even if it has been truncated.
 fn write_back(file: &OpenFile, record: &WriteRequest, data: &[u8]) -> Result<()> {
+    let ranges = write_ranges::decode(record, data).map_err(|_| Errno::IO)?;
+    let (offset, length) = write_ranges::span(&ranges);
+    if let Some(contents) = file.translated(true)? {
+        return contents.patch((offset, length), &ranges);
+    }
+
+    let mut remaining = &ranges[..];
+    if ranges.len() >= scatter::RANGES_MIN {
+        let _change = file.handle.changing(Extent::At(offset, length));
+        remaining = scatter::store(file.as_fd(), &ranges);
+    }
+
     let (mut page, mut end) = (None, 0);
-    for (offset, data) in write_ranges::decode(record, data).map_err(|_| Errno::INVAL)? {
+    for &(offset, data) in remaining {
         // Another process may truncate the file meanwhile.
         if page.replace(offset / PAGE_BYTES) != page {
             end = size_of_contents(file)?;

@@ -122,6 +122,18 @@ impl Contents for OpenFile {
         Ok(data.len())
     }
 
+    /// Every writer takes the lock, so the bytes between the ranges cannot change meanwhile.
+    fn patch(&self, (start, length): (u64, u64), ranges: &[(u64, &[u8])]) -> Result<()> {
+        self.locked(|file| {
+            let mut data = vec![0; length as usize];
+            let count = file.read(&mut data, start)?;
+            for (offset, bytes) in ranges {
+                data[(offset - start) as usize..][..bytes.len()].copy_from_slice(bytes);
+            }
+            file.write(&data[..count], start)
+        })
+    }
+
     fn size(&self) -> Result<u64> {
         self.locked(|file| file.size())
     }

@@ -12,7 +12,8 @@ use afield_abi::fuse::{SetAttributesRequest, set_flag};
 use afield_export::chain::Extent;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
-use afield_link::wire::{HandleHeader, HandleOp};
+use afield_link::wire::{HandleHeader, HandleOp, Variant};
+use afield_link::write_ranges;
 use afield_linux::Pid;
 use afield_linux::proc::FdInfo;
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
@@ -84,6 +85,11 @@ impl Drop for DeputyFiles {
 /// Returns the parts of `file` that an operation may change. The deputy rejects malformed operations.
 fn extents(file: &OwnedFd, header: &HandleHeader, data: &[u8]) -> io::Result<Vec<Extent>> {
     let extent = match HandleOp::from_wire(header.op.get()) {
+        Some(HandleOp::Write) if matches!(header.variant(), Ok(Variant::WriteBack)) => {
+            let ranges = write_ranges::decode_at(header.offset.get() as u64, data).unwrap_or_default();
+            let (offset, length) = write_ranges::span(&ranges);
+            Some(Extent::At(offset, length))
+        }
         Some(HandleOp::Write) => {
             let length = data.len() as u64;
             let has = |flag: i32| header.argument.get() & flag as u64 != 0;

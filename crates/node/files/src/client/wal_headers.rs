@@ -10,6 +10,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use afield_linux::Limit;
+
 use super::Client;
 
 /// Both copies of the header begin with this number.
@@ -17,8 +19,8 @@ const VERSION: [u8; 4] = 3_007_000u32.to_ne_bytes();
 const COPY_BYTES: usize = 48;
 const HEADER_BYTES: usize = 2 * COPY_BYTES;
 
-/// Beyond this, the oldest header is sent at once. SQLite has about one for each database.
-const WITHHELD_MAX: usize = 4096;
+/// Beyond this, a pass is made without waiting for an unlock. SQLite has about one header for each database.
+const WITHHELD_MAX: Limit = Limit::new(4096, 1);
 
 #[derive(Debug, Default)]
 pub(super) struct WalHeaders {
@@ -54,12 +56,11 @@ impl Client {
         let headers = &mut self.wal_headers;
         headers.count += 1;
         headers.withheld.push_back((headers.count, inode, request));
+    }
 
-        if headers.withheld.len() > WITHHELD_MAX
-            && let Some((.., oldest)) = headers.withheld.pop_front()
-        {
-            self.send_ranges(oldest);
-        }
+    /// Returns whether so many headers are withheld that all mapped pages should be written back now.
+    pub fn has_many_headers(&self) -> bool {
+        self.wal_headers.withheld.len() > WITHHELD_MAX.get()
     }
 
     /// Returns whether home would answer a read of `inode` with an older header than the guests have written.

@@ -1,7 +1,8 @@
 //! The stages that change an open file.
 
+use std::ops::Range;
+
 use afield_abi::fuse::{CopyRangeRequest, RequestHeader, WriteReply, WriteRequest, write_flag};
-use afield_fuse::write_coalescing::WRITE_HEAD_BYTES;
 use afield_link::contents::INLINE_BYTES_MAX;
 use afield_link::shortcuts::Shortcut;
 use afield_link::write_ranges;
@@ -14,7 +15,7 @@ use super::opens::local_handle;
 use super::stages::{Exchange, Step};
 use crate::attribute_changes::attributes_after;
 use crate::caches::touched::Modifications;
-use crate::request::Request;
+use crate::request::{Request, encode};
 use crate::table::Purpose;
 use crate::write_behind::WriteCompletion;
 
@@ -56,51 +57,50 @@ impl Client {
         }
     }
 
-    /// Sends only the modified bytes when the kernel writes back partly modified pages of a mapping.
+    /// Sends only the modified bytes when the kernel writes back pages of a mapping.
     fn write_modified_ranges(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let (header, inode) = (exchange.request.header, exchange.inode());
         let (record, data) = WriteRequest::read_from_prefix(exchange.request.body()).ok()?;
         if record.write_flags & write_flag::CACHE == 0 || exchange.context.is_unshared {
-            self.snapshots.written(inode, record.offset, data);
-            return None;
-        }
-        if !self.snapshots.has(inode) {
-            return None;
-        }
-
-        let mut ranges = self.snapshots.modified_ranges(inode, record.offset, data);
-        if ranges.iter().any(|range| range.len() == data.len())
-            || !self.write_behind.knows(record.handle, inode)
-        {
-            return None;
-        }
-        self.keep_data(&exchange.request);
-
-        let wal_header = super::wal_headers::take_header(record.offset, data, &mut ranges);
-        for (ranges, is_withheld) in [(ranges, false), (wal_header, true)] {
-            if ranges.is_empty() {
-                continue;
+            // Writes that bypass the page cache carry a lock owner.
+            if record.write_flags & write_flag::LOCK_OWNER == 0 {
+                self.snapshots.written(inode, record.offset, data);
             }
+            return None;
+        }
 
-            let size = write_ranges::size(&ranges) as u32;
-            let header = RequestHeader {
-                length: WRITE_HEAD_BYTES as u32 + size,
-                unique: self.table.new_id(),
-                pid: Pid::NONE,
-                ..header
-            };
+        let request = |unique, ranges: &[Range<usize>]| {
+            let (pid, ranges) = (Pid::NONE, write_ranges::encode(data, ranges));
             let record = WriteRequest {
-                size,
+                size: ranges.len() as u32,
                 write_flags: record.write_flags | write_flag::RANGES,
                 ..record
             };
-            let mut part = [header.as_bytes(), record.as_bytes()].concat();
-            write_ranges::append(&mut part, data, &ranges);
+            encode(
+                RequestHeader {
+                    unique,
+                    pid,
+                    ..header
+                },
+                &[record.as_bytes(), &ranges],
+            )
+        };
+        let Ok(mut ranges) = self.snapshots.modified_ranges(inode, record.offset, data) else {
+            // Home fails this write, and ends the jobs that may have made the stores.
+            let lost = request(self.table.new_id(), &[]);
+            self.send_ranges(lost);
+            return exchange.fail(Errno::EIO);
+        };
+        self.keep_data(&exchange.request);
 
-            match is_withheld {
-                true => self.withhold_header(inode, part),
-                false => self.send_ranges(part),
-            }
+        let wal_header = super::wal_headers::take_header(record.offset, data, &mut ranges);
+        if !ranges.is_empty() {
+            let part = request(self.table.new_id(), &ranges);
+            self.send_ranges(part);
+        }
+        if !wal_header.is_empty() {
+            let part = request(self.table.new_id(), &wal_header);
+            self.withhold_header(inode, part);
         }
 
         let reply = WriteReply {

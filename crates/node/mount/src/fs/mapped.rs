@@ -48,6 +48,8 @@ pub struct MappingBarrier {
     flushes: Rounds,
     /// The number of write-backs that the kernel has requested.
     writebacks: AtomicU64,
+    /// Whether a thread is running [`reclaim`].
+    is_reclaiming: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +90,9 @@ impl MappingBarrier {
         if is_writeback(request) {
             self.writebacks.fetch_add(1, Ordering::Relaxed);
         }
+        if self.is_active() && matches!(request.opcode, Opcode::Read | Opcode::Write) {
+            self.limit_memory(shared);
+        }
         let Some(place) = self.place_of(shared, request, lane) else {
             return false;
         };
@@ -109,6 +114,27 @@ impl MappingBarrier {
         drop(held);
         self.more[place].notify_one();
         true
+    }
+
+    /// Starts to [`reclaim`] memory if necessary.
+    fn limit_memory(&self, shared: &Arc<Shared>) {
+        let client = shared.files.home.cached();
+        let is_due = client.snapshots.needs_eviction() || client.has_many_headers();
+        drop(client);
+        if !is_due || self.is_reclaiming.swap(true, Ordering::SeqCst) {
+            return;
+        }
+
+        let finish = |shared: &Shared, result: std::io::Result<()>| {
+            if let Err(error) = result {
+                warn!("cannot free the snapshots of mapped pages: {error}");
+            }
+            shared.files.mapped.is_reclaiming.store(false, Ordering::SeqCst);
+        };
+        let own = Arc::clone(shared);
+        if let Err(error) = session::start("reclaim", move || finish(&own, reclaim(&own))) {
+            finish(shared, Err(error));
+        }
     }
 
     /// Returns the queue in which `request` must wait, if any.
@@ -220,8 +246,7 @@ pub fn note(shared: &Arc<Shared>, pid: Pid, file: Backing) -> std::io::Result<()
     files.mapped.active.store(true, Ordering::SeqCst);
     drop(client);
 
-    // Have the pages reread, so that they are snapshotted before the first store. A page without a snapshot would be
-    // written back whole, over the changes of other processes.
+    // Have the pages reread, so that they are snapshotted before the first store.
     delivery.invalidate_pages(new);
     delivery
         .settle()
@@ -259,6 +284,26 @@ pub fn flush(shared: &Arc<Shared>, pid: Option<Pid>) {
         }
     });
     shared.files.handles.mapped.await_others(pid);
+}
+
+/// Sends the withheld headers. If there are too many snapshots, frees them after the kernel has dropped its pages.
+fn reclaim(shared: &Arc<Shared>) -> std::io::Result<()> {
+    // An invalidation would write dirty pages back one at a time.
+    flush(shared, None);
+    let home = &shared.files.home;
+    if !home.cached().snapshots.needs_eviction() {
+        return Ok(());
+    }
+
+    let mut delivery = Delivery::begin(shared);
+    let inodes = home.client().snapshots.begin_eviction();
+    delivery.invalidate_pages(inodes);
+    delivery.settle()?;
+
+    // Before Linux 6.16, a page can be dropped while a copy of it is queued for writeback.
+    flush(shared, None);
+    home.client().snapshots.finish_eviction();
+    Ok(())
 }
 
 fn notify(shared: &Shared, pid: Pid, text: String) {

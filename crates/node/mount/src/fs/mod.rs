@@ -44,6 +44,7 @@ pub mod path_walk;
 pub mod proc;
 mod readers;
 mod revalidate;
+mod snapshot_file;
 pub mod spool;
 mod terminal;
 mod timeout;

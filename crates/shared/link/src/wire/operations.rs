@@ -187,7 +187,7 @@ pub enum Variant {
     /// The operation as [`HandleOp`] describes it.
     #[default]
     Plain = 0,
-    /// A `Write` of a shared mapping's pages. It must not extend the file.
+    /// A `Write` of a shared mapping's [modified bytes](crate::write_ranges). It must not extend the file.
     WriteBack = 1,
     /// A `Poll` that, if no event is ready now, is followed by one [`ready`](crate::control::Node::ready)
     /// notification.

@@ -8,6 +8,7 @@ pub mod owner;
 pub mod process;
 pub mod ptrace;
 pub mod same_file;
+pub mod scatter;
 pub mod seccomp;
 pub mod socket_options;
 

@@ -11,8 +11,10 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest, RequestHeader, WriteReply, WriteRequest};
+use afield_files::page_snapshots::LostSnapshot;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
+use afield_link::write_ranges;
 use afield_linux::proc::{self, Maps};
 use afield_linux::{Errno, Pid};
 use tracing::debug;
@@ -191,35 +193,38 @@ pub(super) fn write_back(
         .client()
         .snapshots
         .modified_ranges(header.inode, request.offset, data);
-    // Home executes the parts in order, so only the last one needs to be awaited.
-    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX;
-    let count = parts.len();
-    for (index, part) in parts.into_iter().enumerate() {
-        let waited = (waits && index + 1 == count).then_some((header.unique, request.size));
-        let unique = shared.files.home.client().new_request_id();
-        let length = part.len();
-        let pending = PendingOperation {
-            pid,
-            interrupted: false,
-            tid,
-            handle,
-            kind: OperationKind::Store { length, waited },
-        };
-        handles.mapped.sent(pid, length);
-        shared.files.expect(unique, pending);
-        let operation = Operation {
-            offset: (request.offset + part.start as u64) as i64,
-            variant: Variant::WriteBack,
-            data: &data[part],
-            ..Operation::new(HandleOp::Write, handle)
-        };
-        operation.send(shared, pid, unique | FILE_ID).inspect_err(|_| {
-            shared.files.take(unique);
-            handles.mapped.arrived(pid, length);
-        })?;
-    }
+    let ranges = match parts {
+        Ok(parts) if parts.is_empty() => return Ok(Outcome::Reply(written(header.unique, request.size))),
+        Ok(parts) => write_ranges::encode(data, &parts),
+        // The deputy fails this write, which ends the job.
+        Err(LostSnapshot) => Vec::new(),
+    };
 
-    match waits && count > 0 {
+    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX;
+    let (length, waited) = (ranges.len(), waits.then_some((header.unique, request.size)));
+    let unique = shared.files.home.client().new_request_id();
+    let pending = PendingOperation {
+        pid,
+        interrupted: false,
+        tid,
+        handle,
+        kind: OperationKind::Store { length, waited },
+    };
+    handles.mapped.sent(pid, length);
+    shared.files.expect(unique, pending);
+
+    let operation = Operation {
+        offset: request.offset as i64,
+        variant: Variant::WriteBack,
+        data: &ranges,
+        ..Operation::new(HandleOp::Write, handle)
+    };
+    operation.send(shared, pid, unique | FILE_ID).inspect_err(|_| {
+        shared.files.take(unique);
+        handles.mapped.arrived(pid, length);
+    })?;
+
+    match waits {
         true => Ok(Outcome::Later),
         false => Ok(Outcome::Reply(written(header.unique, request.size))),
     }

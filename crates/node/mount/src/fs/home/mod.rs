@@ -35,6 +35,7 @@ use super::call_kind::call_kind;
 use super::connections::Connections;
 use super::deferred::{self, Inspection};
 use super::owners::{IdMap, Ids, Owner};
+use super::snapshot_file::SnapshotFile;
 use super::{Driver, Outcome, Request, data_reply, dev, lock, mapped, proc};
 use crate::session::Shared;
 
@@ -73,8 +74,10 @@ impl Home {
     /// home, is always among them.
     pub fn new(ids: Ids, owner: Owner, has_content_cache: bool) -> Self {
         let ids = IdMap::new(ids, owner);
+        let mut client = Client::new(owner, ids, has_content_cache, Instant::now());
+        client.snapshots.set_disk(Box::<SnapshotFile>::default());
         Self {
-            client: RwLock::new(Client::new(owner, ids, has_content_cache, Instant::now())),
+            client: RwLock::new(client),
             sender: driving::Sender::default(),
             mounted: Mutex::default(),
             ids,

@@ -474,7 +474,7 @@ impl Retained {
             return Err(Errno::MFILE.into());
         }
 
-        let data = unnamed_file()?;
+        let data = unnamed_file(&std::env::temp_dir())?;
         data.set_len(size)?;
         Ok(Self {
             data,
@@ -562,11 +562,11 @@ impl Retained {
     }
 }
 
-/// Creates a file without a name in the node's temporary directory.
-fn unnamed_file() -> io::Result<File> {
-    let (directory, mode) = (std::env::temp_dir(), Mode::RUSR | Mode::WUSR);
+/// Creates a file without a name in one of the node's directories.
+pub(in crate::fs) fn unnamed_file(directory: &std::path::Path) -> io::Result<File> {
+    let mode = Mode::RUSR | Mode::WUSR;
     let flags = OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
-    match rustix::fs::open(&directory, flags | OFlags::TMPFILE, mode) {
+    match rustix::fs::open(directory, flags | OFlags::TMPFILE, mode) {
         // NFS lacks `O_TMPFILE`, and so does a container's overlayfs on older kernels.
         Err(Errno::OPNOTSUPP) => {
             let path = directory.join(format!(".afield-{}", std::process::id()));

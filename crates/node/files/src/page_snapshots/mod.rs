@@ -5,24 +5,28 @@
 //! shared writable mappings, the FUSE server keeps a copy of each page that the kernel caches, and sends home
 //! only the differences on writeback. (Distributed shared memory systems use the same technique.)
 //!
-//! Pages beyond the snapshot limit are written back whole.
+//! Every cached page of such a file has a snapshot, and no unmodified byte is ever sent. Snapshots that do not fit in memory go
+//! to a [`Disk`]. If that is full too, they are [evicted](PageSnapshots::begin_eviction) together with the kernel's pages.
 
+mod storage;
+
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest};
 use afield_fuse::tables::HashMap;
+use afield_linux::Limit;
 
+pub use self::storage::{Disk, Page};
+use self::storage::{Place, Storage};
 use crate::request::Request;
 
 const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES as usize;
 
-/// Maximum number of page snapshots (64 MiB in total). Writeback compares a mapped page with its snapshot to
-/// find the modified bytes; a page without a snapshot is written back whole.
-const PAGES_MAX: usize = 16 << 10;
+const BLOCK_PAGES: u64 = u64::BITS as u64;
 
-/// Maximum number of separate byte ranges sent home in the writeback of one mapped page. Beyond this, ranges
-/// with short gaps between them are merged.
-const PARTS_MAX: usize = 64;
+/// Number of blocks beyond which snapshots are evicted. These take about 140 MiB, and describe 64 GiB.
+const BLOCKS_MAX: Limit = Limit::new(1 << 18, 64);
 
 /// The inode and byte range of a FUSE read with which the node's kernel fills its page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,17 +44,33 @@ impl PageFill {
     }
 }
 
-type Page = Box<[u8; PAGE_BYTES]>;
+/// The snapshots of consecutive pages.
+#[derive(Debug)]
+struct Block {
+    places: [Place; BLOCK_PAGES as usize],
+    /// A bit for each page that the kernel has cached since the last eviction began.
+    recent: u64,
+}
+
+/// The stores to a page cannot be found, because its snapshot is missing or unreadable.
+#[derive(Debug, PartialEq, Eq)]
+pub struct LostSnapshot;
 
 /// Copies of mapped pages from before guests modified them.
 #[derive(Debug, Default)]
 pub struct PageSnapshots {
-    /// The pages by inode and index.
-    files: HashMap<u64, HashMap<u64, Page>>,
-    count: usize,
+    /// The blocks by inode and index.
+    files: HashMap<u64, BTreeMap<u64, Box<Block>>>,
+    block_count: usize,
+    storage: Storage,
 }
 
 impl PageSnapshots {
+    /// Call before the first file is mapped.
+    pub fn set_disk(&mut self, disk: Box<dyn Disk>) {
+        self.storage.disk = Some(disk);
+    }
+
     /// Starts keeping snapshots of the pages of the inodes `inodes`. Comparing a page with its snapshot
     /// reveals guests' stores through `mmap`.
     ///
@@ -60,16 +80,49 @@ impl PageSnapshots {
         let is_new = |inode: &u64| !self.files.contains_key(inode);
         let new: Vec<u64> = inodes.into_iter().filter(is_new).collect();
         self.files
-            .extend(new.iter().map(|inode| (*inode, HashMap::default())));
+            .extend(new.iter().map(|inode| (*inode, BTreeMap::new())));
         new
     }
 
     /// Disables and frees the page snapshots of `inode`. Snapshots detect stores through `mmap`, so they
     /// are needed only while the file can be mapped for writing.
     pub fn end(&mut self, inode: u64) {
-        if let Some(pages) = self.files.remove(&inode) {
-            self.count -= pages.len();
+        for mut block in self.files.remove(&inode).unwrap_or_default().into_values() {
+            block
+                .places
+                .iter_mut()
+                .for_each(|place| self.storage.remove(place));
+            self.block_count -= 1;
         }
+        self.storage.trim();
+    }
+
+    /// Returns whether the snapshots take too much memory.
+    pub fn needs_eviction(&self) -> bool {
+        self.storage.is_overfull() || self.block_count > BLOCKS_MAX.get()
+    }
+
+    /// Returns the inodes whose pages the kernel must write back and drop before [`Self::finish_eviction`].
+    pub fn begin_eviction(&mut self) -> Vec<u64> {
+        let blocks = self.files.values_mut().flat_map(BTreeMap::values_mut);
+        blocks.for_each(|block| block.recent = 0);
+        self.inodes()
+    }
+
+    /// Frees the snapshots of the pages that the kernel has not cached again.
+    pub fn finish_eviction(&mut self) {
+        for blocks in self.files.values_mut() {
+            blocks.retain(|_, block| {
+                for (index, place) in block.places.iter_mut().enumerate() {
+                    if block.recent & 1 << index == 0 {
+                        self.storage.remove(place);
+                    }
+                }
+                block.recent != 0
+            });
+        }
+        self.block_count = self.files.values().map(BTreeMap::len).sum();
+        self.storage.trim();
     }
 
     /// Returns whether page snapshots are enabled for `inode`. Comparing a page with its snapshot
@@ -105,22 +158,46 @@ impl PageSnapshots {
     /// each page with its snapshot to find the bytes modified through `mmap`. Bytes beyond the end of the
     /// file are recorded as zero.
     pub fn filled(&mut self, PageFill { inode, offset, size }: PageFill, data: &[u8]) {
-        let Some(pages) = self.files.get_mut(&inode) else {
+        if !self.has(inode) {
             return;
-        };
+        }
         for (number, start) in (offset / PAGE_BYTES as u64..).zip((0..size).step_by(PAGE_BYTES)) {
             let part = data.get(start..).unwrap_or_default();
-            let part = &part[..part.len().min(PAGE_BYTES)];
-            if let Some(page) = pages.get_mut(&number) {
-                page[..part.len()].copy_from_slice(part);
-                page[part.len()..].fill(0);
-            } else if self.count < PAGES_MAX {
-                let mut page = Box::new([0; PAGE_BYTES]);
-                page[..part.len()].copy_from_slice(part);
-                pages.insert(number, page);
-                self.count += 1;
-            }
+            let (mut page, length) = ([0; PAGE_BYTES], part.len().min(PAGE_BYTES));
+            page[..length].copy_from_slice(&part[..length]);
+            self.insert(inode, number, &page);
         }
+    }
+
+    fn insert(&mut self, inode: u64, number: u64, page: &Page) {
+        let Some(blocks) = self.files.get_mut(&inode) else {
+            return;
+        };
+        let block = blocks.entry(number / BLOCK_PAGES).or_insert_with(|| {
+            self.block_count += 1;
+            Box::new(Block {
+                places: [Place::Nowhere; BLOCK_PAGES as usize],
+                recent: 0,
+            })
+        });
+
+        let index = (number % BLOCK_PAGES) as usize;
+        self.storage.remove(&mut block.places[index]);
+        block.places[index] = self.storage.add(page);
+        block.recent |= 1 << index;
+    }
+
+    /// Changes a snapshot. Returns `None` if there is none. One that is unreadable is removed.
+    fn edit(&mut self, inode: u64, number: u64, change: impl FnOnce(&mut Page)) -> Option<()> {
+        let block = self.files.get_mut(&inode)?.get_mut(&(number / BLOCK_PAGES))?;
+        let place = &mut block.places[(number % BLOCK_PAGES) as usize];
+        let mut page = self.storage.read(*place);
+        self.storage.remove(place);
+
+        let page = page.as_mut()?;
+        change(page);
+        *place = self.storage.add(page);
+        Some(())
     }
 
     /// Applies a guest's `write` to the saved copies of a file's pages.
@@ -128,12 +205,17 @@ impl PageSnapshots {
     /// At writeback, the node compares each page with its saved copy to find stores made through `mmap`.
     /// Without this update, the written data would look like such a store and be sent home again.
     pub fn written(&mut self, inode: u64, offset: u64, data: &[u8]) {
-        let Some(pages) = self.files.get_mut(&inode) else {
+        if !self.has(inode) {
             return;
-        };
+        }
         for (number, within, part) in parts(offset, data) {
-            if let Some(page) = pages.get_mut(&number) {
-                page[within..within + part.len()].copy_from_slice(part);
+            if let Ok(page) = part.try_into() {
+                // The kernel caches a whole page without reading it.
+                self.insert(inode, number, page);
+            } else {
+                self.edit(inode, number, |page| {
+                    page[within..][..part.len()].copy_from_slice(part)
+                });
             }
         }
     }
@@ -141,22 +223,38 @@ impl PageSnapshots {
     /// Applies an `fallocate` that has zeroed `range`. The kernel zeroes cached pages in place, so a later store of the old
     /// value would otherwise look like no change.
     pub fn zeroed(&mut self, inode: u64, range: Range<u64>) {
-        for (number, page) in self.files.get_mut(&inode).into_iter().flatten() {
-            let within = |offset: u64| {
-                offset
-                    .saturating_sub(number * PAGE_BYTES as u64)
-                    .min(PAGE_BYTES as u64) as usize
-            };
-            page[within(range.start)..within(range.end)].fill(0);
+        let pages = range.start / PAGE_BYTES as u64..range.end.div_ceil(PAGE_BYTES as u64);
+        let blocks = self.files.get(&inode).into_iter();
+        let blocks =
+            blocks.flat_map(|blocks| blocks.range(pages.start / BLOCK_PAGES..=pages.end / BLOCK_PAGES));
+
+        for first in Vec::from_iter(blocks.map(|(index, _)| index * BLOCK_PAGES)) {
+            for number in first.max(pages.start)..(first + BLOCK_PAGES).min(pages.end) {
+                let within = |offset: u64| {
+                    offset
+                        .saturating_sub(number * PAGE_BYTES as u64)
+                        .min(PAGE_BYTES as u64) as usize
+                };
+                self.edit(inode, number, |page| {
+                    page[within(range.start)..within(range.end)].fill(0)
+                });
+            }
         }
     }
 
     /// Returns the ranges of `data` that guests have modified through `mmap`.
     ///
     /// `data` holds pages that the kernel is writing back. Each page is compared with its earlier snapshot,
-    /// and the snapshot is then updated. A page without a snapshot counts as entirely modified.
-    pub fn modified_ranges(&mut self, inode: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
-        let mut pages = self.files.get_mut(&inode);
+    /// and the snapshot is then updated.
+    ///
+    /// # Errors
+    /// Fails if a page has none. Writing it whole could undo other processes' changes.
+    pub fn modified_ranges(
+        &mut self,
+        inode: u64,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Vec<Range<usize>>, LostSnapshot> {
         let mut stored: Vec<Range<usize>> = Vec::new();
         let mut add = |range: Range<usize>| match stored.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
@@ -165,19 +263,15 @@ impl PageSnapshots {
 
         let mut start = 0;
         for (number, within, part) in parts(offset, data) {
-            match pages.as_mut().and_then(|pages| pages.get_mut(&number)) {
-                Some(page) => {
-                    let before = &mut page[within..within + part.len()];
-                    differences(before, part)
-                        .into_iter()
-                        .for_each(|range| add(start + range.start..start + range.end));
-                    before.copy_from_slice(part);
-                }
-                None => add(start..start + part.len()),
-            }
+            let compared = self.edit(inode, number, |page| {
+                let before = &mut page[within..][..part.len()];
+                differing_runs(before, part).for_each(|range| add(start + range.start..start + range.end));
+                before.copy_from_slice(part);
+            });
+            compared.ok_or(LostSnapshot)?;
             start += part.len();
         }
-        stored
+        Ok(stored)
     }
 }
 
@@ -226,38 +320,6 @@ fn differing_runs<'a>(before: &'a [u8], after: &'a [u8]) -> impl Iterator<Item =
     })
 }
 
-/// Returns the ranges in which two slices of equal length differ. Nearby ranges are merged if there would be
-/// too many.
-fn differences(before: &[u8], after: &[u8]) -> Vec<Range<usize>> {
-    let mut runs = differing_runs(before, after);
-    let mut places: Vec<Range<usize>> = runs.by_ref().take(PARTS_MAX + 1).collect();
-
-    // A new page that is being filled, as by a linker, would otherwise take dozens of small writes.
-    if places.len() > PARTS_MAX && [0; PAGE_BYTES].starts_with(before) {
-        places.truncate(1);
-        places[0].end = after
-            .iter()
-            .rposition(|byte| *byte != 0)
-            .map_or(0, |last| last + 1);
-        return places;
-    }
-
-    places.extend(runs);
-    let mut gap = 3;
-    while places.len() > PARTS_MAX {
-        let mut joined: Vec<Range<usize>> = Vec::new();
-        for place in places {
-            match joined.last_mut() {
-                Some(last) if place.start - last.end <= gap => last.end = place.end,
-                _ => joined.push(place),
-            }
-        }
-        places = joined;
-        gap *= 4;
-    }
-    places
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -270,8 +332,12 @@ mod tests {
         }
     }
 
-    fn ends(places: Vec<Range<usize>>) -> Vec<(usize, usize)> {
-        places.into_iter().map(|place| (place.start, place.end)).collect()
+    fn ends(places: Result<Vec<Range<usize>>, LostSnapshot>) -> Vec<(usize, usize)> {
+        places
+            .unwrap()
+            .into_iter()
+            .map(|place| (place.start, place.end))
+            .collect()
     }
 
     #[test]
@@ -289,32 +355,21 @@ mod tests {
             ends(snapshots.modified_ranges(7, 4096, &file)),
             [(4000, 4200), (7000, 7001)]
         );
-        assert!(snapshots.modified_ranges(7, 4096, &file).is_empty());
+        assert!(snapshots.modified_ranges(7, 4096, &file).unwrap().is_empty());
         // Home already has the data of an ordinary write.
         snapshots.written(7, 8190, b"written");
         file[4094..4101].copy_from_slice(b"written");
-        assert!(snapshots.modified_ranges(7, 4096, &file).is_empty());
-        // A page without a snapshot is written whole, merged with the adjacent range.
-        file[8191] = b'd';
-        let more = [&file[..], &[0; 100]].concat();
-        assert_eq!(ends(snapshots.modified_ranges(7, 4096, &more)), [(8191, 8292)]);
-        snapshots.end(7);
-        assert_eq!(ends(snapshots.modified_ranges(7, 4096, &file)), [(0, 8192)]);
-        assert_eq!(snapshots.count, 0);
-    }
+        assert!(snapshots.modified_ranges(7, 4096, &file).unwrap().is_empty());
 
-    #[test]
-    fn diff_range_count_is_bounded() {
-        let before = [0; PAGE_BYTES];
-        let every = |step: usize| {
-            let mut after = before;
-            after.iter_mut().step_by(step).for_each(|byte| *byte = 1);
-            differences(&before, &after)
-        };
-        assert_eq!(every(64).len(), 64);
-        assert_eq!(ends(every(2)), [(0, 4095)]);
-        assert!(every(17).len() <= PARTS_MAX);
-        assert!(differences(&before, &before).is_empty());
+        let mut page = [1; PAGE_BYTES];
+        assert_eq!(snapshots.modified_ranges(7, 0, &page), Err(LostSnapshot));
+        snapshots.written(7, 0, &page);
+        page.iter_mut().step_by(2).for_each(|byte| *byte = 2);
+        assert_eq!(ends(snapshots.modified_ranges(7, 0, &page)).len(), PAGE_BYTES / 2);
+        snapshots.zeroed(7, 10..u64::MAX);
+        assert_eq!(ends(snapshots.modified_ranges(7, 0, &page)), [(10, PAGE_BYTES)]);
+        snapshots.end(7);
+        assert_eq!(snapshots.block_count, 0);
     }
 
     #[test]
@@ -336,12 +391,24 @@ mod tests {
     }
 
     #[test]
-    fn cache_is_bounded() {
+    fn eviction_keeps_only_the_pages_that_are_read_again() {
         let mut snapshots = PageSnapshots::default();
         snapshots.begin(vec![7]);
-        for page in 0..PAGES_MAX as u64 + 9 {
+        for page in 0..20_000 {
             snapshots.filled(filling(page * 4096, 4096), &[1]);
         }
-        assert_eq!(snapshots.count, PAGES_MAX);
+        assert!(snapshots.needs_eviction());
+
+        assert_eq!(snapshots.begin_eviction(), [7]);
+        assert_eq!(
+            ends(snapshots.modified_ranges(7, 19_999 * 4096, &[1, 2])),
+            [(1, 2)]
+        );
+        snapshots.filled(filling(0, 4096), &[3]);
+        snapshots.finish_eviction();
+
+        assert!(!snapshots.needs_eviction() && snapshots.block_count == 1);
+        assert_eq!(ends(snapshots.modified_ranges(7, 0, &[3, 2])), [(1, 2)]);
+        assert_eq!(snapshots.modified_ranges(7, 4096, &[1]), Err(LostSnapshot));
     }
 }
