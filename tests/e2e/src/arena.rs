@@ -273,6 +273,11 @@ impl Arena {
         self.masked_features = Some((at_home, on_node));
     }
 
+    /// Makes the caches and windows of all later processes tiny.
+    pub fn shrink_limits(&mut self) {
+        self.environment.push(("AFIELD_TEST_SMALL_LIMITS", "1"));
+    }
+
     /// Sets how many seconds home and the node wait for a broken link to reconnect.
     pub fn set_grace(&mut self, seconds: &'static str) {
         self.grace = seconds;
@@ -461,6 +466,7 @@ impl Arena {
             "AFIELD_PTRACE_SCOPE",
             "AFIELD_TEST_NO_FANOTIFY",
             "AFIELD_TEST_NO_KILLABLE_WAIT",
+            "AFIELD_TEST_SMALL_LIMITS",
         ] {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);

@@ -46,6 +46,7 @@ mod live_names;
 mod lock_memory;
 mod losses;
 mod mail_sockets;
+mod mapped_stores;
 mod move_rounds;
 mod move_steps;
 mod moved_groups;

@@ -130,6 +130,10 @@ async fn execute(node: &Node, thread: &Rc<Thread>, open: &mut Option<File>, call
         Call::Fstat => kernel.stat(thread, &file?.inode).await,
         Call::Read(start, count) => kernel.read(thread, file?, start, count).await,
         Call::Write(start, count, tag) => kernel.write(thread, file?, (start, count, tag)).await,
+        Call::Store(store) => {
+            node.prepare_mapping(file?.inode.id).await;
+            kernel.store(thread, file?, store).await
+        }
         Call::Truncate(size) => kernel.truncate(thread, file?, size).await,
         Call::Sync => kernel.sync(thread, file?).await,
         Call::Lock => kernel.flock(thread, file?, libc::F_WRLCK).await,

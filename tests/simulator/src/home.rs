@@ -20,6 +20,7 @@ use afield_link::shortcuts::Shortcuts;
 use afield_linux::Pid;
 use zerocopy::FromBytes;
 
+use crate::columns::Store;
 use crate::oracle::{History, Number};
 use crate::protocols::counted;
 use crate::script::Call;
@@ -366,6 +367,7 @@ pub struct Process {
     child: Child,
     output: BufReader<ChildStdout>,
     pub tokens: Vec<String>,
+    pub stores: Vec<Store>,
 }
 
 impl Process {
@@ -380,6 +382,7 @@ impl Process {
             child,
             output,
             tokens: Vec::new(),
+            stores: Vec::new(),
         }
     }
 
@@ -387,6 +390,7 @@ impl Process {
         self.execute(&Call::Close);
         assert!(self.ask(&format!("cd\t{}", tree.display())).is_some());
         self.tokens.clear();
+        self.stores.clear();
     }
 
     /// Makes the last call of `script`, or the first of its last section. Returns the call if it has succeeded.
@@ -408,6 +412,11 @@ impl Process {
             Call::Open(path, flags) => format!("open\t{path}\t{flags}"),
             Call::Close => "close".to_owned(),
             Call::Write(start, count, tag) => format!("write\t{start}\t{count}\t{tag}"),
+            Call::Store(store) => {
+                let offsets = Vec::from_iter(store.offsets().map(|offset| offset.to_string()));
+                let done = self.ask(&format!("store\t{}\t{}", store.value, offsets.join("\t")));
+                return done.map(|_| self.stores.push(*store)).is_some();
+            }
             Call::Truncate(size) => format!("truncate\t{size}"),
             Call::Chmod(path, mode) => format!("chmod\t{}\t{mode}", or_open(path)),
             Call::SetTime(path, seconds) => format!("time\t{}\t{seconds}", or_open(path)),

@@ -14,8 +14,11 @@
 //! Home's file system and fanotify are real. A seed therefore repeats its run only as long as the files' timestamps
 //! compare in the same way, which they usually do.
 //!
-//! Not covered are mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
+//! Further runs shrink every [`Limit`], or have all processes store into `columns` of one mapped file.
+//!
+//! Not covered are loads from mappings, record locks, waits for locks, retained files, mount points, and `/proc`.
 
+mod columns;
 mod freshness;
 mod guest;
 mod home;
@@ -33,6 +36,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::Shortcut;
+use afield_linux::Limit;
 
 use self::script::Plan;
 use self::trees::Trees;
@@ -64,11 +68,13 @@ pub struct Coverage {
     pub observations: usize,
     /// The writes that were waiting for home when an outage was noticed.
     pub interrupted_writes: usize,
+    /// How often a node has evicted its page snapshots.
+    pub evictions: usize,
     /// The requests that each shortcut has answered, in the order of [`Shortcut::ALL`].
     pub hits: Vec<u64>,
 }
 
-/// Simulates a run for each of `seeds`. `process` is the executable of the real processes.
+/// Simulates the runs of `seeds`. `process` is the executable of the real processes.
 ///
 /// # Errors
 /// Describes the first run that fails, with its seed and a shortened history.
@@ -79,14 +85,15 @@ pub fn simulate(process: &Path, seeds: impl Iterator<Item = u64>) -> Result<Cove
         runs: 0,
         observations: 0,
         interrupted_writes: 0,
+        evictions: 0,
         hits: vec![0; Shortcut::ALL.len()],
     };
 
-    for seed in seeds {
+    for (seed, plan) in seeds.flat_map(|seed| Plan::all(seed).map(move |plan| (seed, plan))) {
         let mut run = |plan: &Plan, coverage: &mut Coverage| {
             World::new(plan, trees.take(), &mut processes).run(coverage)
         };
-        let plan = Plan::new(seed);
+        Limit::set_all_small(plan.has_small_limits);
         if let Err(failure) = run(&plan, &mut coverage) {
             let (plan, failure) = shrink(plan, failure, |plan| run(plan, &mut coverage).err());
             return Err(report(seed, &plan, &failure));

@@ -19,16 +19,18 @@ use afield_link::shortcuts::Shortcuts;
 use afield_linux::Errno;
 use zerocopy::FromBytes;
 
+use crate::columns::SmallDisk;
 use crate::freshness::{Bounds, Freshness};
 use crate::home::{Upward, answered_by, describe};
 use crate::kernel::{Kernel, NEW_FILE, Queued, Result, Submitted, Thread, pid_of};
 use crate::oracle::{Acknowledged, Change, Fact, Number, Observation};
 use crate::script::{Call, GUESTS};
-use crate::tasks::{preempt, until};
+use crate::tasks::{Lock, preempt, until};
 
 pub struct Node {
     pub kernel: Kernel,
     pub state: RefCell<State>,
+    eviction: Lock,
 }
 
 /// The state of a guest's current system call.
@@ -72,6 +74,7 @@ pub struct State {
     /// The writes that the node has stopped waiting for, by request ID and index among the acknowledged requests.
     pub answered: Vec<(u64, usize)>,
 
+    pub evictions: usize,
     pub log: Vec<String>,
     pub tokens: Vec<String>,
     pub observations: Vec<Observation>,
@@ -96,6 +99,7 @@ impl Node {
         client.set_kernel(init_flag::DIRECT_IO_ALLOW_MMAP, true);
         client.set_can_revalidate(true);
         client.disable(disabled);
+        client.snapshots.set_disk(Box::<SmallDisk>::default());
 
         let state = State {
             client,
@@ -112,6 +116,7 @@ impl Node {
             is_connected: true,
             spool: None,
             answered: Vec::new(),
+            evictions: 0,
             log: Vec::new(),
             tokens: Vec::new(),
             observations: Vec::new(),
@@ -121,6 +126,7 @@ impl Node {
         Self {
             kernel: Kernel::new(root),
             state: RefCell::new(state),
+            eviction: Lock::default(),
         }
     }
 
@@ -232,6 +238,27 @@ impl Node {
         .await
     }
 
+    /// Has the pages of `inode` snapshotted, and evicts the snapshots if there are too many.
+    pub async fn prepare_mapping(&self, inode: u64) {
+        let drop_pages = async |inodes: Vec<u64>| {
+            self.step(|client| client.invalidate_pages(inodes));
+            until(|| (!self.state.borrow().client.is_invalidating()).then_some(())).await;
+            preempt().await;
+        };
+        let new = self.state.borrow_mut().client.snapshots.begin(vec![inode]);
+        drop_pages(new).await;
+
+        // Other guests go on storing during an eviction.
+        if self.state.borrow().client.snapshots.needs_eviction() && self.kernel.event.get().is_multiple_of(2)
+        {
+            let _alone = self.eviction.exclusive().await;
+            let all = self.state.borrow_mut().client.snapshots.begin_eviction();
+            drop_pages(all).await;
+            self.step(|client| client.snapshots.finish_eviction());
+            self.state.borrow_mut().evictions += 1;
+        }
+    }
+
     /// Serves the next request in the kernel's queue.
     pub fn serve(&self) -> Option<String> {
         let state = &mut *self.state.borrow_mut();
@@ -294,6 +321,10 @@ impl Node {
                     context.sees_result = Some(thread.is_some_and(|it| !it.is_exiting.get()))
                 }
             }
+        }
+
+        if opcode == Opcode::Release && !state.client.is_mappable(inode) {
+            state.client.snapshots.end(inode);
         }
 
         match local_reply {

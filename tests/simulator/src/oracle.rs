@@ -20,6 +20,7 @@
 //! * no job fails because of another process, unless it has a build step, or holds a tree that a process at
 //!   home or a build step changes;
 //! * a counter under each kind of lock loses no update, and no task is claimed twice;
+//! * no store to a mapped file is lost;
 //! * a backup can open every file, and no new file is older than a stamp from before it existed;
 //! * no two guests hold the same lock, none waits for ever, and home keeps nothing that the nodes have
 //!   forgotten.

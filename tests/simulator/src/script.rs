@@ -8,6 +8,7 @@ use afield_link::shortcuts::{Shortcut, Shortcuts};
 use fastrand::Rng;
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
+use crate::columns::{self, Store};
 use crate::protocols::Protocol;
 
 pub const NODES: usize = 2;
@@ -31,6 +32,8 @@ pub enum Call {
     Read(usize, usize),
     /// The same, and the number with which they are filled.
     Write(usize, usize, u32),
+    /// Maps the file, and stores into it.
+    Store(Store),
     Truncate(usize),
     Sync,
     Lock,
@@ -58,7 +61,7 @@ impl Call {
         use Call::*;
         let is_on_file = matches!(
             self,
-            Close | Fstat | Read(..) | Write(..) | Truncate(_) | Sync | Lock | Unlock
+            Close | Fstat | Read(..) | Write(..) | Store(_) | Truncate(_) | Sync | Lock | Unlock
         );
         !is_on_file && !matches!(self, Chmod(None, _) | SetTime(None, _) | Message)
     }
@@ -83,6 +86,7 @@ pub struct Plan {
     /// The seed of the order of events.
     pub schedule: u64,
     pub has_outages: bool,
+    pub has_small_limits: bool,
 }
 
 struct Author {
@@ -96,7 +100,24 @@ struct Author {
 }
 
 impl Plan {
-    pub fn new(seed: u64) -> Self {
+    /// Returns the runs of a seed. Three seeds in seven have a second one, with small limits, with mapped stores, or with both.
+    pub fn all(seed: u64) -> impl Iterator<Item = Self> {
+        let first = Self::new(seed);
+        let mut second = Self {
+            has_small_limits: seed % 7 < 2,
+            ..first.clone()
+        };
+        if matches!(seed % 7, 1 | 2) {
+            let mut random = Rng::with_seed(seed);
+            second.scripts = (0..=NODES * GUESTS)
+                .map(|column| columns::script(&mut random, column))
+                .collect();
+            second.intrusion = None;
+        }
+        std::iter::once(first).chain((seed % 7 < 3).then_some(second))
+    }
+
+    fn new(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let mut author = Author {
             directories: (0..random.usize(1..=3))
@@ -157,6 +178,7 @@ impl Plan {
                 .collect(),
             schedule: random.u64(..),
             has_outages: seed % 4 == 3,
+            has_small_limits: false,
         };
 
         // Home allows these only on the types of local file systems, which the tree really has.
@@ -389,8 +411,13 @@ impl fmt::Display for Plan {
         let off: Vec<&str> = off.map(|shortcut| shortcut.name()).collect();
         writeln!(
             f,
-            "  scopes {:?}, steps {:?}, owned {}, content caches {:?}, shared {:?}, off {off:?}",
-            self.scopes, self.has_step, self.is_owned, self.has_content_cache, self.shared
+            "  scopes {:?}, steps {:?}, owned {}, content caches {:?}, shared {:?}, small limits {}, off {off:?}",
+            self.scopes,
+            self.has_step,
+            self.is_owned,
+            self.has_content_cache,
+            self.shared,
+            self.has_small_limits
         )?;
 
         for (index, script) in self

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::oracle::History;
 use crate::script::{Call, GUESTS, NODES, Plan};
 use crate::tasks::Task;
-use crate::{Coverage, guest, protocols};
+use crate::{Coverage, columns, guest, protocols};
 
 /// Number of choices that find nothing to do, after which every action is tried in turn.
 const MISSES_MAX: usize = 200;
@@ -83,7 +83,7 @@ pub struct World<'a> {
     events: usize,
     log: Vec<(usize, String)>,
     coherence: Arc<Coherence>,
-    _tree: TempDir,
+    tree: TempDir,
 }
 
 impl Machine {
@@ -160,7 +160,7 @@ impl<'a> World<'a> {
             events: 0,
             log: Vec::new(),
             coherence,
-            _tree: tree,
+            tree,
         };
         world.choose_speeds();
         world
@@ -203,6 +203,7 @@ impl<'a> World<'a> {
         for machine in &self.machines {
             let state = machine.node.state.borrow();
             coverage.observations += state.observations.len();
+            coverage.evictions += state.evictions;
             coverage.interrupted_writes += state.answered.len();
             coverage
                 .hits
@@ -418,6 +419,15 @@ impl<'a> World<'a> {
             .machines
             .iter()
             .filter(|machine| machine.session.failure.is_none());
+        let stores = finished
+            .clone()
+            .flat_map(|machine| machine.node.kernel.stores.take());
+        let stores = Vec::from_iter(stores.chain(self.processes[0].0.stores.clone()));
+        if !stores.is_empty() {
+            let file = std::fs::read(self.tree.path().join(columns::PATH)).expect("the mapped file");
+            columns::check(&file, &stores).map_err(|text| (self.events, text))?;
+        }
+
         let tokens = finished.flat_map(|machine| machine.node.state.borrow().tokens.clone());
         protocols::check(tokens.chain(self.processes[0].0.tokens.clone()).collect())
             .map_err(|text| (self.events, text))?;

@@ -53,6 +53,7 @@ fn guests_see_what_native_processes_could() {
     );
 
     assert!(coverage.interrupted_writes > 0 || coverage.runs < SEEDS);
+    assert!(coverage.evictions > 0 || coverage.runs < SEEDS);
 
     let uncovered: Shortcuts = UNCOVERED.parse().unwrap();
     let is_missed =

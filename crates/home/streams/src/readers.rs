@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-use afield_linux::Pid;
 use afield_linux::proc::{self, FdInfo};
+use afield_linux::{Limit, Pid};
 
 /// The kernel function shown in `/proc/PID/wchan` while a process waits for a child.
 const WAITS: &[u8] = b"do_wait";
@@ -16,7 +16,7 @@ const WAITS: &[u8] = b"do_wait";
 /// Maximum number of concurrent searches of `/proc` for a pipe's other readers. Each visits all processes, so
 /// a thousand jobs that start together would otherwise keep home busy for minutes. Pipes beyond the limit
 /// work without read-ahead.
-const SEARCHES_MAX: usize = 16;
+const SEARCHES_MAX: Limit = Limit::new(16, 1);
 
 /// Counts the `/proc` scans in progress, each of which holds a clone of this `Arc`. Home scans `/proc` to
 /// find the other readers of a guest's input pipe.
@@ -44,7 +44,7 @@ impl OtherReaders {
     pub fn of(pipe: &OwnedFd, is_guest: impl Fn(Pid) -> bool, is_own: impl Fn(Pid) -> bool) -> Option<Self> {
         let name = name_of(pipe.as_fd())?;
         let search = Arc::clone(&*SEARCHES);
-        if Arc::strong_count(&search) > 1 + SEARCHES_MAX {
+        if Arc::strong_count(&search) > 1 + SEARCHES_MAX.get() {
             return None;
         }
         let uses = |pid: Pid| {

@@ -11,10 +11,11 @@
 use std::collections::HashSet;
 
 use afield_abi::fuse::{Attributes, RequestHeader, SetAttributesRequest, set_flag};
+use afield_linux::Limit;
 
 /// Maximum number of uid and gid pairs remembered from successful `chown` calls. A later `chown` by root to a
 /// remembered pair need not wait for home.
-const OWNERS_MAX: usize = 1 << 10;
+const OWNERS_MAX: Limit = Limit::new(1 << 10, 1);
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
@@ -40,7 +41,7 @@ pub struct AcceptedOwners(HashSet<(u32, u32)>);
 
 impl AcceptedOwners {
     pub fn insert(&mut self, owner: (u32, u32)) {
-        if self.0.len() >= OWNERS_MAX {
+        if self.0.len() >= OWNERS_MAX.get() {
             self.0.clear();
         }
         self.0.insert(owner);

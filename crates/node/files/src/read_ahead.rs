@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{READ_LOCK_OWNER, ReadRequest};
 use afield_fuse::tables::HashMap;
+use afield_linux::Limit;
 
 use crate::request::{Request, data_reply};
 
@@ -15,7 +16,7 @@ use crate::request::{Request, data_reply};
 const WINDOW_BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of open files that hold data. Each takes up to [`WINDOW_BYTES_MAX`].
-const BUFFERS_MAX: usize = 64;
+const BUFFERS_MAX: Limit = Limit::new(64, 1);
 
 /// Number of consecutive reads that go home unchanged, because many programs read only a header.
 const PLAIN_READS: u32 = 2;
@@ -145,7 +146,7 @@ impl ReadAhead {
         let epoch = self.epoch;
 
         let streams = &mut self.streams;
-        if streams.values().filter(|stream| stream.buffer.is_some()).count() >= BUFFERS_MAX {
+        if streams.values().filter(|stream| stream.buffer.is_some()).count() >= BUFFERS_MAX.get() {
             // This frame has made all of them stale.
             streams.values_mut().for_each(|stream| stream.buffer = None);
         }

@@ -25,7 +25,7 @@ use afield_abi::fuse::{
 };
 use afield_fuse::tables::HashMap;
 use afield_link::deferred::ASSIGNED;
-use afield_linux::Errno;
+use afield_linux::{Errno, Limit};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::request::{Request, data_reply};
@@ -39,16 +39,13 @@ const LEASE_DURATION: Duration = Duration::from_secs(2);
 const LEASE_RENEW_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Maximum number of written bytes that home has not confirmed.
-const WINDOW_BYTES: usize = 16 << 20;
+const WINDOW_BYTES: Limit = Limit::new(16 << 20, 64 << 10);
 
 /// Maximum number of writes that home has not confirmed.
-const WINDOW_WRITES: usize = 4096;
+const WINDOW_WRITES: Limit = Limit::new(4096, 4);
 
-/// The node asks home to acknowledge its asynchronous file writes each time it has sent this many bytes.
-const ACK_INTERVAL_BYTES: usize = WINDOW_BYTES / 4;
-
-/// The node asks home for an acknowledgement after this many asynchronous file writes.
-const ACK_INTERVAL_WRITES: usize = WINDOW_WRITES / 4;
+/// The node asks home for this many acknowledgements per window.
+const ACKS_PER_WINDOW: usize = 4;
 
 /// Writes that start beyond this offset are synchronous, because they may exceed the file system's maximum
 /// file size.
@@ -202,7 +199,7 @@ impl WriteBehind {
     }
 
     fn is_full(&self, bytes: usize) -> bool {
-        self.sent_bytes + bytes > WINDOW_BYTES || self.sent.len() >= WINDOW_WRITES
+        self.sent_bytes + bytes > WINDOW_BYTES.get() || self.sent.len() >= WINDOW_WRITES.get()
     }
 
     fn answered(&mut self, handle: u64, verdict: u32, now: Instant) {
@@ -318,8 +315,8 @@ impl WriteBehind {
         let of_cache = record.write_flags & write_flag::CACHE != 0;
         let is_full = self.is_full(bytes);
         let spools = self.is_spooling && self.can_spool(request.header.inode, &record);
-        let is_due =
-            self.since_ack_request.0 >= ACK_INTERVAL_BYTES || self.since_ack_request.1 >= ACK_INTERVAL_WRITES;
+        let is_due = self.since_ack_request.0 >= WINDOW_BYTES.get() / ACKS_PER_WINDOW
+            || self.since_ack_request.1 >= WINDOW_WRITES.get() / ACKS_PER_WINDOW;
         let Some(file) = self.files.get_mut(&record.handle) else {
             return Ok(None);
         };
@@ -624,7 +621,7 @@ mod tests {
         fixture.now += Duration::from_secs(86_400);
         fixture.write_behind.is_spooling = true;
 
-        let unique = fixture.is_behind(1, 2 * WINDOW_BYTES as u32).unwrap();
+        let unique = fixture.is_behind(1, 2 * WINDOW_BYTES.get() as u32).unwrap();
         assert_eq!(fixture.closing(1), CloseMode::Behind);
         assert_eq!(fixture.is_behind(2, 1), None);
         assert_eq!(
@@ -675,7 +672,7 @@ mod tests {
         while fixture.is_behind(1, 1 << 20).is_some() {
             sent += 1;
         }
-        assert_eq!(sent, WINDOW_BYTES >> 20);
+        assert_eq!(sent, WINDOW_BYTES.get() >> 20);
         // The reply to a synchronous write confirms all earlier writes.
         let (_, settling) = fixture.write(1, 1 << 20, 0);
         assert_eq!(fixture.closing(1), CloseMode::Behind);
@@ -691,7 +688,7 @@ mod tests {
         while fixture.is_behind(1, 1).is_some() {
             count += 1;
         }
-        assert_eq!(count, WINDOW_WRITES);
+        assert_eq!(count, WINDOW_WRITES.get());
     }
 
     #[test]

@@ -8,21 +8,22 @@ use std::hash::{BuildHasher, RandomState};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
 use afield_link::invalidation::{Change, FreshAttributes};
+use afield_linux::Limit;
 
 use crate::HANDLE;
 use crate::connections::ConnectionSet;
 use crate::tables::{HashMap, HashSet};
 
 /// Maximum number of directory entries that the kernel may cache. Further names are looked up on every use.
-const NAMES_MAX: usize = 1 << 20;
+const NAMES_MAX: Limit = Limit::new(1 << 20, 256);
 
 /// Maximum number of parent directories remembered for a cached inode. If an inode has more, cache
 /// invalidation assumes that it may be in any directory.
-const PARENTS_MAX: usize = 8;
+const PARENTS_MAX: Limit = Limit::new(8, 1);
 
 /// Maximum number of cached names to search for a second name of an inode that has had several. If a directory
 /// has more, the inode is assumed to have one.
-const NAMES_SEARCHED_MAX: usize = 4096;
+const NAMES_SEARCHED_MAX: Limit = Limit::new(4096, 2);
 
 /// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -201,7 +202,7 @@ impl KernelCache {
         known.watched = lasting;
         if let Some(directory) = directory
             && !known.parents.contains(&directory)
-            && known.parents.len() <= PARENTS_MAX
+            && known.parents.len() <= PARENTS_MAX.get()
         {
             known.parents.push(directory);
         }
@@ -237,7 +238,7 @@ impl KernelCache {
     /// the name does not exist. Returns false if the kernel must not cache the entry.
     #[must_use]
     pub fn cache_entry(&mut self, directory: u64, name: &[u8], inode: u64) -> bool {
-        if self.count >= NAMES_MAX || !self.expires && self.is_anchored(directory, name) {
+        if self.count >= NAMES_MAX.get() || !self.expires && self.is_anchored(directory, name) {
             return false;
         }
         if self
@@ -347,7 +348,7 @@ impl KernelCache {
                     == 1
             };
             if known.parents.len() != 1
-                || known.has_other_names && (directory.names.len() > NAMES_SEARCHED_MAX || !is_only())
+                || known.has_other_names && (directory.names.len() > NAMES_SEARCHED_MAX.get() || !is_only())
             {
                 return false;
             }
@@ -411,7 +412,7 @@ impl KernelCache {
             }
             if let Some(known) = self.inodes.get_mut(&inode)
                 && !known.parents.contains(&directory)
-                && known.parents.len() <= PARENTS_MAX
+                && known.parents.len() <= PARENTS_MAX.get()
             {
                 known.parents.push(directory);
             }
@@ -488,7 +489,9 @@ impl KernelCache {
     /// Returns the directories in which the kernel may have an entry for `inode`.
     pub fn parents(&self, inode: u64) -> Vec<u64> {
         match self.inodes.get(&inode) {
-            Some(known) if known.parents.len() > PARENTS_MAX => sorted(self.directories.keys().copied()),
+            Some(known) if known.parents.len() > PARENTS_MAX.get() => {
+                sorted(self.directories.keys().copied())
+            }
             Some(known) => known.parents.clone(),
             None => Vec::new(),
         }

@@ -17,13 +17,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use afield_link::contents::Version;
-use afield_linux::lock;
+use afield_linux::{Limit, lock};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
 use thiserror::Error;
 use tracing::{debug, warn};
 
 /// Maximum number of files that a session keeps open. The others are checked again when they are next read.
-const OPEN_FILES_MAX: usize = 128;
+const OPEN_FILES_MAX: Limit = Limit::new(128, 1);
 
 #[derive(Debug, Error)]
 pub(crate) enum DirectError {
@@ -135,7 +135,7 @@ impl DirectAccess {
 
         let mut open = lock(&self.open);
         open.push_back(Arc::downgrade(file));
-        let oldest = (open.len() > OPEN_FILES_MAX).then(|| open.pop_front()?.upgrade());
+        let oldest = (open.len() > OPEN_FILES_MAX.get()).then(|| open.pop_front()?.upgrade());
         drop(open);
         if let Some(oldest) = oldest.flatten() {
             lock(&oldest.file).take();
@@ -222,7 +222,9 @@ mod tests {
             DirectAccess::new(vec![root.path().into()]),
         );
         std::fs::write(&path, b"old").unwrap();
-        let files: Vec<_> = (0..=OPEN_FILES_MAX).map(|_| announce(&path, &path)).collect();
+        let files: Vec<_> = (0..=OPEN_FILES_MAX.get())
+            .map(|_| announce(&path, &path))
+            .collect();
         assert!(files.iter().all(|file| access.read(file, 0, 3).is_some()));
 
         std::fs::remove_file(&path).unwrap();

@@ -17,8 +17,8 @@ const SHM_INFO: i32 = 14;
 /// Mode bit of a shared memory segment that will be destroyed at its last detach.
 const SHM_DEST: u32 = 0o1000;
 
-/// Maximum number of semaphores per set that are queried for their last user (`GETPID`).
-const SEMAPHORES_MAX: u32 = 64;
+/// Maximum number of semaphores per set that are queried for their last user (`GETPID`). `semop` cannot address more.
+const SEMAPHORES_MAX: u32 = 1 << 16;
 
 /// The kind of an [`IpcObject`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -45,6 +45,12 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
         ["write", start, count, tag] => {
             target("-")?.write_all_at(&pages(number(tag), number(count) as usize), bytes(start))
         }
+        ["store", value, ref offsets @ ..] => {
+            let (file, byte) = (target("-")?, [number(value) as u8]);
+            offsets
+                .iter()
+                .try_for_each(|offset| file.write_all_at(&byte, number(offset).into()))
+        }
         ["truncate", size] => target("-")?.set_len(bytes(size)),
         ["chmod", path, mode] => target(path)?.set_permissions(Permissions::from_mode(number(mode))),
         ["time", path, seconds] => {

@@ -128,7 +128,7 @@ impl Kernel {
             inode.invalidate_attributes();
         }
         if flags & libc::O_TRUNC != 0 || reply.open_flags & open_reply_flag::KEEP_CACHE == 0 {
-            inode.drop_pages().await;
+            self.drop_pages(&inode).await;
         }
         File {
             inode,
@@ -139,6 +139,8 @@ impl Kernel {
     }
 
     pub async fn close(&self, thread: &Rc<Thread>, file: File) -> Result<()> {
+        self.write_back(&file.inode).await;
+
         // A close is not interrupted.
         let was_killed = thread.is_killed.replace(false);
         let request = FlushRequest {
@@ -388,6 +390,7 @@ impl Kernel {
 
     /// `fdatasync`.
     pub async fn sync(&self, thread: &Rc<Thread>, file: &File) -> Result<()> {
+        self.write_back(&file.inode).await;
         self.ask(
             thread,
             Opcode::Sync,

@@ -4,6 +4,7 @@
 //! It leaves out the invalidation of pages after a change of mtime, because two changes can have the same mtime.
 
 mod files;
+mod mappings;
 mod names;
 mod notify;
 
@@ -23,6 +24,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 pub use self::files::File;
 use crate::PAGE_BYTES;
+use crate::columns::Store;
 use crate::oracle::{Change, Fact, Number};
 use crate::tasks::{Lock, preempt, until};
 
@@ -30,7 +32,7 @@ pub type Result<T> = std::result::Result<T, Errno>;
 
 #[derive(Debug)]
 pub struct Inode {
-    id: u64,
+    pub id: u64,
     pub number: Number,
     /// `i_rwsem`.
     lock: Lock,
@@ -48,6 +50,7 @@ pub struct Inode {
     /// Whether a short read has been ignored since the size was last set.
     missed_end: Cell<bool>,
     pages: RefCell<BTreeMap<usize, u32>>,
+    mapped: RefCell<BTreeMap<usize, mappings::MappedPage>>,
     listing: RefCell<Option<Vec<String>>>,
 }
 
@@ -109,6 +112,8 @@ pub struct Kernel {
     /// The targets of the renames that have not returned, by guest. The kernel gives them the file that it had cached
     /// under the old name, which is the wrong one if that name has just been replaced at home.
     pub targets: RefCell<HashMap<usize, (u64, String)>>,
+    /// The stores that guests have made to mapped pages.
+    pub stores: RefCell<Vec<Store>>,
     /// A violation that needs no history.
     pub violation: RefCell<Option<String>>,
 }
@@ -136,6 +141,7 @@ impl Inode {
             has_appends: Cell::new(false),
             missed_end: Cell::new(false),
             pages: RefCell::default(),
+            mapped: RefCell::default(),
             listing: RefCell::default(),
         })
     }
@@ -160,12 +166,6 @@ impl Inode {
         self.is_valid.set(false);
         self.is_size_valid.set(false);
     }
-
-    async fn drop_pages(&self) {
-        let _pages = self.page_lock.exclusive().await;
-        self.pages.take();
-        self.listing.take();
-    }
 }
 
 impl Kernel {
@@ -187,6 +187,7 @@ impl Kernel {
             event: Cell::new(0),
             changing: RefCell::default(),
             targets: RefCell::default(),
+            stores: RefCell::default(),
             violation: RefCell::default(),
         }
     }
@@ -283,7 +284,7 @@ impl Kernel {
         inode.is_valid.set(valid > 0);
         inode.is_size_valid.set(valid > 0);
         if inode.kind() == libc::S_IFREG && old.size != attributes.size {
-            inode.drop_pages().await;
+            self.drop_pages(inode).await;
             inode.missed_end.set(false);
         }
     }

@@ -16,7 +16,7 @@ impl Kernel {
         self.bump(&inode);
         inode.invalidate_attributes();
         if has_pages {
-            inode.drop_pages().await;
+            self.drop_pages(&inode).await;
         }
         true
     }

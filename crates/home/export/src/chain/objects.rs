@@ -150,7 +150,7 @@ pub struct Listed {
 }
 
 /// Translates a name stored in a directory at home into the name that guests see, or `None` if they see none.
-/// It is called for change notifications with a global lock held, and must not block.
+/// An empty result stands for any name. It is called for change notifications with a global lock held, and must not block.
 pub type NameMap = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
 /// The kind of access that a guest's file operation needs to a file: inspecting, reading or changing it.

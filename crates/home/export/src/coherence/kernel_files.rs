@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_link::contents::INLINE_BYTES_MAX;
+use afield_linux::Limit;
 use rustix::io::Errno;
 use rustix::net::netlink::{KOBJECT_UEVENT, SocketAddrNetlink};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -62,8 +63,8 @@ const PCI_TEXTS: [&str; 9] = [
 ];
 
 /// Maximum numbers of digests about the machine, and about processes. Further files are not cached.
-const MACHINE_DIGESTS_MAX: usize = 2048;
-const PROCESS_DIGESTS_MAX: usize = 8;
+const MACHINE_DIGESTS_MAX: Limit = Limit::new(2048, 2);
+const PROCESS_DIGESTS_MAX: Limit = Limit::new(8, 1);
 
 /// The time that home may spend on comparing one text of a process.
 const PROCESS_BUDGET: Duration = Duration::from_millis(1);
@@ -207,8 +208,8 @@ impl Digests {
     pub(super) fn add(&mut self, key: &Key, file: Candidate, sources: &Sources) -> io::Result<()> {
         let (digests, count_max) = match file.kind {
             KernelFile::Plain => return Ok(()),
-            KernelFile::ProcessText => (&mut self.processes, PROCESS_DIGESTS_MAX),
-            _ => (&mut self.machine, MACHINE_DIGESTS_MAX),
+            KernelFile::ProcessText => (&mut self.processes, PROCESS_DIGESTS_MAX.get()),
+            _ => (&mut self.machine, MACHINE_DIGESTS_MAX.get()),
         };
         if digests.len() >= count_max {
             return Err(io::ErrorKind::ResourceBusy.into());

@@ -8,12 +8,13 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
+use afield_linux::Limit;
 
 /// Maximum number of recent file changes that home logs for one node.
 ///
 /// A file change during a FUSE request can make the reply stale, so home follows each reply with the changes
 /// logged meanwhile. If the log no longer holds them all, home invalidates the node's whole file cache.
-const ENTRIES_MAX: usize = 1 << 15;
+const ENTRIES_MAX: Limit = Limit::new(1 << 15, 8);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Entry {
@@ -79,7 +80,7 @@ impl Log {
         let entry = Entry::of(change);
         let number = end.get();
         self.entries.push_back(entry);
-        if self.entries.len() > ENTRIES_MAX {
+        if self.entries.len() > ENTRIES_MAX.get() {
             self.entries.pop_front();
         }
         end.0.store(number + 1, Ordering::SeqCst);
@@ -190,7 +191,7 @@ mod tests {
     fn log_overflow_invalidates_everything() {
         let (mut log, end) = (Log::default(), NextSequence::default());
         let began = end.get();
-        for number in 0..ENTRIES_MAX as u64 {
+        for number in 0..ENTRIES_MAX.get() as u64 {
             log.push(
                 &end,
                 Change::Attributes {
@@ -198,13 +199,13 @@ mod tests {
                 },
             );
         }
-        assert_eq!(drain_numbers(&mut log, &end).len(), ENTRIES_MAX / 2);
-        assert_eq!(since(&log, &end, began).len(), ENTRIES_MAX / 2);
+        assert_eq!(drain_numbers(&mut log, &end).len(), ENTRIES_MAX.get() / 2);
+        assert_eq!(since(&log, &end, began).len(), ENTRIES_MAX.get() / 2);
         log.push(&end, Change::Attributes { inode: 9 });
         assert_eq!(drain_numbers(&mut log, &end), [9]);
         assert_eq!(since(&log, &end, began), [0]);
 
-        for inode in 1..=ENTRIES_MAX as u64 {
+        for inode in 1..=ENTRIES_MAX.get() as u64 {
             log.push(&end, Change::Attributes { inode });
         }
         assert_eq!(drain_numbers(&mut log, &end), [0]);

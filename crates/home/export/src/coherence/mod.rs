@@ -224,6 +224,7 @@ impl Listener {
         {
             let shown = map(name);
             let change = match &shown {
+                Some(name) if name.is_empty() => Change::Contents { inode: directory },
                 Some(name) => Change::Name { directory, name },
                 None => Change::Attributes { inode: directory },
             };

@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 use rustix::event::epoll;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
@@ -27,7 +27,7 @@ type Result<T> = std::result::Result<T, Errno>;
 const GROUPS_MAX: usize = 16;
 
 /// Maximum number of events taken from a queue at once. More count as an overflow.
-const EVENTS_MAX: usize = 1 << 18;
+const EVENTS_MAX: Limit = Limit::new(1 << 18, 64);
 
 /// The handle type of a key that holds an inotify watch descriptor. Real types are not negative.
 const INOTIFY_KIND: i32 = -1;
@@ -255,7 +255,7 @@ impl Sources {
 }
 
 fn read_group(group: &OwnedFd, buffer: &mut [u8], events: &mut Vec<Event>) -> Result<()> {
-    while events.len() < EVENTS_MAX {
+    while events.len() < EVENTS_MAX.get() {
         let mut rest = match rustix::io::retry_on_intr(|| rustix::io::read(group, &mut *buffer)) {
             Ok(0) | Err(Errno::AGAIN) => return Ok(()),
             count => &buffer[..count?],
@@ -273,7 +273,7 @@ impl Inotify {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(&self.queue, &mut buffer);
 
-        for _ in 0..EVENTS_MAX {
+        for _ in 0..EVENTS_MAX.get() {
             let event = match reader.next() {
                 Err(Errno::AGAIN) => return Ok(()),
                 Err(Errno::INTR) => continue,

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_linux::Limit;
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 
 use crate::files::PathDescriptor;
@@ -15,7 +16,7 @@ use crate::files::PathDescriptor;
 ///
 /// The limit is small because home must poll each such directory before every message to the node. Without
 /// polling, home would miss `chattr +i`, which raises no fanotify event.
-const DIRECTORIES_MAX: usize = 4;
+const DIRECTORIES_MAX: Limit = Limit::new(4, 1);
 
 /// Minimum time for which a directory keeps its place. An eviction also invalidates the directory's entries, so
 /// a program that checks more directories in turn would otherwise lose all of those again and again.
@@ -31,12 +32,12 @@ impl WritableDirectories {
     /// its inode ID, or records nothing if that one is recent too.
     pub fn add(&mut self, inode: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(inode);
-        let is_full = self.0.len() == DIRECTORIES_MAX && self.0[0].2.elapsed() < TENURE_MIN;
+        let is_full = self.0.len() == DIRECTORIES_MAX.get() && self.0[0].2.elapsed() < TENURE_MIN;
         if is_full || is_immutable(&*directory) {
             return None;
         }
         self.0.push((inode, directory, Instant::now()));
-        (self.0.len() > DIRECTORIES_MAX).then(|| self.0.remove(0).0)
+        (self.0.len() > DIRECTORIES_MAX.get()).then(|| self.0.remove(0).0)
     }
 
     /// Returns true if the node may cache write permission for this directory. The argument `inode` is the

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
 use afield_link::deferred::NAMES_MAX;
-use afield_linux::{Pid, lock};
+use afield_linux::{Limit, Pid, lock};
 
 use super::decode::Request;
 use super::inodes::Identity;
@@ -15,10 +15,10 @@ use super::{CachePolicy, Result, Tree, changes};
 use crate::coherence::{Grant, Mark};
 
 /// Maximum total size of the names in a directory that the user has named.
-const NAMES_BYTES_MAX: usize = 512 << 10;
+const NAMES_BYTES_MAX: Limit = Limit::new(512 << 10, 64);
 
 /// Maximum number of directories that are remembered as having more.
-const TOO_LARGE_MAX: usize = 1024;
+const TOO_LARGE_MAX: Limit = Limit::new(1024, 1);
 
 /// One node's delegations.
 #[derive(Debug)]
@@ -81,9 +81,9 @@ impl Delegations {
             .flatten()
             .copied()
             .collect();
-        if entries.len() > NAMES_MAX || names.len() > NAMES_BYTES_MAX {
+        if entries.len() > NAMES_MAX || names.len() > NAMES_BYTES_MAX.get() {
             let mut too_large = lock(&self.too_large);
-            if too_large.len() >= TOO_LARGE_MAX {
+            if too_large.len() >= TOO_LARGE_MAX.get() {
                 too_large.clear();
             }
             too_large.insert(inode);

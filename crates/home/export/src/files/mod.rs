@@ -86,7 +86,7 @@ use afield_abi::fuse::{
     OPEN_ASYNC, Opcode, OpenRequest, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_link::deferred::{Delegation, is_deferred};
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -133,7 +133,7 @@ const PREFETCH_ID: u64 = 1;
 const EXTENDED_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of cached inode descriptors, regardless of resource limits.
-const BUDGET_MAX: usize = 64 << 10;
+const BUDGET_MAX: Limit = Limit::new(64 << 10, 16);
 
 /// The `inotify` events caused by reading a file.
 const READING: u32 = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
@@ -250,7 +250,7 @@ impl FileService {
         // Leave the other half of the descriptors for open files and the agent.
         // A layer that redirects a file may need several descriptors for it.
         let share = if chain.redirects() { 6 } else { 2 };
-        let tree = Tree::new(root, (files / share).min(BUDGET_MAX), chain)?;
+        let tree = Tree::new(root, (files / share).min(BUDGET_MAX.get()), chain)?;
         Ok(Self::with_tree(tree, coherence, options))
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use afield_export::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
 use afield_gocryptfs::contents::Storage;
 use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, is_metadata, new_iv, sidecar_of};
-use afield_linux::lock;
+use afield_linux::{Limit, lock};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -20,8 +20,8 @@ use super::locks::Held;
 const SMALL_FILE_BYTES: usize = 512;
 
 /// Maximum number of long file names remembered per encrypted directory. Such names are hashed on disk, so
-/// change notifications can report only the remembered ones in plaintext.
-const LONG_NAMES_MAX: usize = 1 << 16;
+/// change notifications can report only the remembered ones in plaintext. Any other then invalidates the whole directory.
+const LONG_NAMES_MAX: Limit = Limit::new(1 << 16, 1);
 
 fn is_dot(name: &CStr) -> bool {
     matches!(name.to_bytes(), b"." | b"..")
@@ -137,7 +137,7 @@ impl Inode {
     pub(super) fn stored_name(&self, next: Next<'_>, name: &CStr) -> Result<StoredName> {
         let stored = self.cipher.encrypt_name(name, self.iv(next)?)?;
         let mut long_names = lock(&self.long_names);
-        if stored.sidecar.is_some() && long_names.len() < LONG_NAMES_MAX {
+        if stored.sidecar.is_some() && long_names.len() < LONG_NAMES_MAX.get() {
             long_names.insert(stored.entry.as_bytes().to_vec(), name.to_owned());
         }
         Ok(stored)
@@ -213,6 +213,9 @@ impl Inode {
             let plain = cipher
                 .decrypt_name(stored, &iv)
                 .or_else(|| lock(&long_names).get(stored).cloned());
+            if plain.is_none() && lock(&long_names).len() >= LONG_NAMES_MAX.get() {
+                return Some(Vec::new());
+            }
             // No node has cached an unknown long name, but any name invalidates the listing.
             Some(plain.map_or_else(|| stored.to_vec(), CString::into_bytes))
         }))

@@ -56,7 +56,7 @@ use std::time::Instant;
 
 use afield_home_sys::stream::ChannelId;
 use afield_home_sys::thread::lock;
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
 pub use self::passing::{Cancelled, Exit};
@@ -86,7 +86,7 @@ const TRANSFERS_MIN: u32 = 3;
 
 /// Maximum number of open files per node that get read-ahead or write-behind. Each needs a descriptor in the
 /// agent, so the number is also capped at `RLIMIT_NOFILE / DESCRIPTORS_PART`.
-const FLOWS_MAX: usize = 4096;
+const FLOWS_MAX: Limit = Limit::new(4096, 4);
 const DESCRIPTORS_PART: u64 = 4;
 
 /// A process that keeps a socket, pipe, terminal or file open: a guest, a child that is being forked, or the
@@ -222,8 +222,8 @@ impl Streams {
             unfinished: AtomicBool::new(false),
             active_senders: AtomicUsize::new(0),
             buffers_inherited: true,
-            most_flows: descriptors.map_or(FLOWS_MAX, |most| {
-                FLOWS_MAX.min((most / DESCRIPTORS_PART) as usize)
+            most_flows: descriptors.map_or(FLOWS_MAX.get(), |most| {
+                FLOWS_MAX.get().min((most / DESCRIPTORS_PART) as usize)
             }),
         })
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use afield_home_sys::thread::lock;
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams;
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 use rustix::event::{Timespec, epoll};
 
 use super::{Holder, OutputKind, StreamTable, Streams, TRANSFERS_MIN};
@@ -18,7 +18,7 @@ use crate::output;
 /// Maximum number of messages that one call to `send_updates` sends to a node. The messages carry the new
 /// state of guests' open files, such as read-ahead data and poll readiness. The event loop sends any that
 /// remain.
-const ROUNDS_MAX: usize = 16;
+const ROUNDS_MAX: Limit = Limit::new(16, 1);
 
 /// Maximum bytes of socket and pipe read-ahead sent to a remote node at once. This data is sent before other
 /// messages, so the limit bounds their delay. If there is more data, the node is only notified that it is
@@ -168,7 +168,7 @@ impl Streams {
     pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..ROUNDS_MAX.get() {
             result = tell();
             if !matches!(result, Ok(true)) || !self.is_unfinished() {
                 break;

@@ -26,12 +26,12 @@ use afield_image::{Clocks, Filler, Image, Span, Template, chunks};
 use afield_link::page_cache::{Chunk, PageId, PageStore};
 use afield_link::wire::Spawn;
 use afield_linux::arch::PAGE_BYTES;
-use afield_linux::lock;
+use afield_linux::{Limit, lock};
 
 /// Minimum size of the inherited memory for which a template is made.
 const SHARED_BYTES_MIN: u64 = 16 << 20;
 
-const TEMPLATES_MAX: usize = 8;
+const TEMPLATES_MAX: Limit = Limit::new(8, 1);
 
 /// Maximum wait for the first worker of a family. Home gives up its request after twice this time.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(15);
@@ -140,7 +140,9 @@ impl Siblings {
         templates.push_back(Arc::new(sibling));
 
         let bytes = |sibling: &Arc<Sibling>| sibling.pages.len() as u64 * PAGE_BYTES;
-        while templates.len() > TEMPLATES_MAX || templates.iter().map(bytes).sum::<u64>() > self.bytes_max {
+        while templates.len() > TEMPLATES_MAX.get()
+            || templates.iter().map(bytes).sum::<u64>() > self.bytes_max
+        {
             templates.pop_front();
         }
     }

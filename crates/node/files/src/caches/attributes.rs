@@ -20,11 +20,12 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
 use afield_fuse::tables::HashMap;
+use afield_linux::Limit;
 
 use super::eviction::make_room;
 
 /// Maximum number of inodes with cached attributes.
-const INODES_MAX: usize = 1 << 18;
+const INODES_MAX: Limit = Limit::new(1 << 18, 4);
 
 /// How long the node caches a file's attributes. This bounds how late guests see the daily update of
 /// an access time under `relatime`, which home does not report.
@@ -71,7 +72,7 @@ impl AttributeCache {
     }
 
     fn insert(&mut self, inode: u64, attributes: &Attributes, holds: Validity, since: Instant) {
-        make_room(&mut self.of, inode, INODES_MAX);
+        make_room(&mut self.of, inode, INODES_MAX.get());
         let Attributes { flags, .. } = *attributes;
         let attributes = Attributes {
             flags: flags & !ATTRIBUTES_ATIME_STABLE,
@@ -196,10 +197,10 @@ mod tests {
         assert!(settled.get(7, now).is_some());
         settled.read(7);
         assert_eq!(settled.get(7, now), None);
-        for inode in 0..=INODES_MAX as u64 {
+        for inode in 0..=INODES_MAX.get() as u64 {
             settled.learn(inode, &SETTLED, true, now);
         }
-        assert!(settled.of.len() <= INODES_MAX);
+        assert!(settled.of.len() <= INODES_MAX.get());
         settled.forget_all();
         assert!(settled.of.is_empty());
     }

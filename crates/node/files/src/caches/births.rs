@@ -5,12 +5,13 @@ use afield_abi::fuse::{Attributes, Statx, StatxReply, StatxRequest, StatxTime};
 use afield_fuse::tables::HashMap;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{HAS_BIRTH_TIME, PostOpAttributes};
+use afield_linux::Limit;
 
 use super::eviction::make_room;
 use crate::request::Request;
 
 /// Maximum number of cached birth times.
-const INODES_MAX: usize = 1 << 18;
+const INODES_MAX: Limit = Limit::new(1 << 18, 2);
 
 /// `STATX_BASIC_STATS`: the `statx` mask for the attributes that `stat` also returns.
 const BASIC: u32 = 0x7ff;
@@ -46,7 +47,7 @@ impl BirthTimes {
     }
 
     fn insert(&mut self, inode: u64, time: StatxTime) {
-        make_room(&mut self.of, inode, INODES_MAX);
+        make_room(&mut self.of, inode, INODES_MAX.get());
         self.of.insert(inode, time);
     }
 

@@ -14,7 +14,7 @@ use afield_link::invalidation::Change;
 use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_ACLS, HELD, NO_XATTRS, PostOpAttributes};
 use afield_link::prefetch::ANY_XATTR;
 use afield_link::sharing::ALIAS_PREFIX;
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 
 use super::touched::Modifications;
 use crate::request::Request;
@@ -27,7 +27,7 @@ const LEASE_DURATION: Duration = Duration::from_secs(2);
 const RECORD_DURATION: Duration = Duration::from_secs(30);
 
 /// Maximum total number of inodes and names. The table is cleared on overflow.
-const RECORDS_MAX: usize = 1 << 18;
+const RECORDS_MAX: Limit = Limit::new(1 << 18, 12);
 
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
@@ -245,7 +245,7 @@ impl Holdings {
     }
 
     fn limit(&mut self) {
-        if self.inodes.len() + self.leases.len() + self.joined.len() + self.names >= RECORDS_MAX {
+        if self.inodes.len() + self.leases.len() + self.joined.len() + self.names >= RECORDS_MAX.get() {
             self.clear();
         }
     }

@@ -38,7 +38,7 @@ use afield_fuse::kernel_cache::KernelCache;
 use afield_fuse::tables::{HashMap, HashSet};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
-use afield_linux::Errno;
+use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
 
 use self::attributes::AttributeCache;
@@ -55,11 +55,11 @@ use self::written::WrittenData;
 use crate::attribute_changes::AcceptedOwners;
 
 /// Maximum total size of cached symbolic link targets.
-const LINKS_BYTES_MAX: usize = 8 << 20;
+const LINKS_BYTES_MAX: Limit = Limit::new(8 << 20, 4);
 
 /// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
 /// are treated as just changed or read.
-const CHANGED_MAX: usize = 1 << 14;
+const CHANGED_MAX: Limit = Limit::new(1 << 14, 2);
 
 /// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
 pub const CAPABILITIES: &[u8] = b"security.capability";
@@ -77,7 +77,7 @@ struct LastEvents {
 impl LastEvents {
     fn note(&mut self, inode: u64, now: u64) {
         self.by_inode.insert(inode, now);
-        if self.by_inode.len() > CHANGED_MAX {
+        if self.by_inode.len() > CHANGED_MAX.get() {
             self.note_all(now);
         }
     }
@@ -86,7 +86,7 @@ impl LastEvents {
     fn note_late(&mut self, inode: Option<u64>, then: u64, now: u64) {
         match inode {
             Some(inode) if self.is_after(inode, then) => {}
-            Some(inode) if self.by_inode.len() < CHANGED_MAX => self.note(inode, then),
+            Some(inode) if self.by_inode.len() < CHANGED_MAX.get() => self.note(inode, then),
             _ => self.note_all(now),
         }
     }
@@ -322,7 +322,7 @@ impl Caches {
     }
 
     pub fn insert_link(&mut self, inode: u64, target: &[u8]) {
-        if self.links_bytes + target.len() <= LINKS_BYTES_MAX {
+        if self.links_bytes + target.len() <= LINKS_BYTES_MAX.get() {
             self.forget_link(inode);
             self.links_bytes += target.len();
             self.links.insert(inode, target.into());

@@ -28,6 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use afield_abi::fuse::OPEN_FOR_EXECUTION;
 use afield_fuse::tables::{HashMap, HashSet};
+use afield_linux::Limit;
 
 /// Bit that marks a FUSE file handle as allocated by the node rather than by home.
 pub const LOCAL: u64 = 1 << 63;
@@ -39,15 +40,15 @@ const HAS_SLOT: u64 = 1 << 62;
 const PROMISED: u64 = u64::MAX;
 
 /// Maximum number of home file handles cached for reuse.
-const CACHED_HANDLES_MAX: usize = 1 << u16::BITS;
+const CACHED_HANDLES_MAX: Limit = Limit::new(1 << u16::BITS, 8);
 
 /// Maximum number of cached files that home keeps open.
-const ACTIVE_HANDLES_MAX: usize = 4096;
+const ACTIVE_HANDLES_MAX: Limit = Limit::new(4096, 6);
 
 /// Number of dormant files that are reopened with the first one in a period. The number grows fourfold with each
 /// further miss, up to [`REOPENED_MAX`].
 const REOPENED_MIN: usize = 16;
-const REOPENED_MAX: usize = 512;
+const REOPENED_MAX: Limit = Limit::new(512, 2);
 
 /// The key of the open file cache: an inode and how it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -202,7 +203,8 @@ impl OpenFileCache {
     /// Returns a node-allocated handle to give the kernel. `None` means that nothing was cached, so the
     /// kernel must be given `home` itself.
     pub fn hold(&mut self, way: OpenKey, home: u64) -> Option<u64> {
-        let is_full = self.held.len() >= CACHED_HANDLES_MAX || self.active.len() >= ACTIVE_HANDLES_MAX;
+        let is_full =
+            self.held.len() >= CACHED_HANDLES_MAX.get() || self.active.len() >= ACTIVE_HANDLES_MAX.get();
         if is_full || self.by_key.contains_key(&way) || self.held.contains_key(&home) {
             return None;
         }
@@ -402,7 +404,7 @@ impl OpenFileCache {
         self.now += 1;
         self.reopened = 0;
         let now = self.now;
-        let most = if self.active.len() > ACTIVE_HANDLES_MAX / 2 {
+        let most = if self.active.len() > ACTIVE_HANDLES_MAX.get() / 2 {
             0
         } else {
             most
@@ -421,14 +423,14 @@ impl OpenFileCache {
         }
 
         let mut closings = Vec::new();
-        if self.held.len() > CACHED_HANDLES_MAX / 8 * 7 {
+        if self.held.len() > CACHED_HANDLES_MAX.get() / 8 * 7 {
             let mut all: Vec<(u64, u64)> = self
                 .held
                 .iter()
                 .filter(|(home, held)| held.is_unused() && !self.active.contains(home))
                 .map(|(home, held)| (held.used.load(Relaxed), *home))
                 .collect();
-            let count = all.len().min(CACHED_HANDLES_MAX / 8);
+            let count = all.len().min(CACHED_HANDLES_MAX.get() / 8);
             if count > 0 {
                 all.select_nth_unstable(count - 1);
                 closings = all[..count]
@@ -455,7 +457,7 @@ impl OpenFileCache {
     pub fn refused(&mut self, home: u64, may_reopen: bool) -> Option<HandleToClose> {
         if let Some(held) = self.held.get(&home).filter(|held| may_reopen && !held.ended) {
             let (way, order) = (held.way, held.order.load(Relaxed));
-            if self.dormant.len() >= CACHED_HANDLES_MAX
+            if self.dormant.len() >= CACHED_HANDLES_MAX.get()
                 && let Some((_, oldest)) = self.dormant.pop_first()
             {
                 self.dormant_order.remove(&oldest);
@@ -478,7 +480,7 @@ impl OpenFileCache {
             return Vec::new();
         };
 
-        self.reopened = (self.reopened * 4).clamp(REOPENED_MIN, REOPENED_MAX);
+        self.reopened = (self.reopened * 4).max(REOPENED_MIN).min(REOPENED_MAX.get());
         let following = self.dormant.range(order..).take(self.reopened);
         let woken: Vec<OpenKey> = following.map(|(_, way)| *way).collect();
         for way in &woken {
@@ -499,10 +501,10 @@ impl OpenFileCache {
     /// A guest can open that many files within one period of [`trim`](Self::trim).
     pub fn relieve(&mut self) -> Vec<HandleToClose> {
         let last = self.last.load(Relaxed);
-        if self.active.len() < ACTIVE_HANDLES_MAX - 2 * REOPENED_MAX || last < self.next_relief {
+        if self.active.len() < ACTIVE_HANDLES_MAX.get() - 2 * REOPENED_MAX.get() || last < self.next_relief {
             return Vec::new();
         }
-        self.next_relief = last + REOPENED_MAX as u64 / 2;
+        self.next_relief = last + REOPENED_MAX.get() as u64 / 2;
 
         let active = self
             .active
@@ -513,7 +515,7 @@ impl OpenFileCache {
             .map(|(home, held)| (held.order.load(Relaxed), home, held.way))
             .collect();
         unused.sort_unstable_by_key(|(order, ..)| *order);
-        unused.truncate(ACTIVE_HANDLES_MAX / 4);
+        unused.truncate(ACTIVE_HANDLES_MAX.get() / 4);
 
         for (_, home, _) in &unused {
             self.active.remove(home);
@@ -659,7 +661,7 @@ mod tests {
     fn cached_handles_are_bounded() {
         let mut opens = OpenFileCache::default();
         let mut closed = 0;
-        for inode in 0..2 * CACHED_HANDLES_MAX as u64 {
+        for inode in 0..2 * CACHED_HANDLES_MAX.get() as u64 {
             let way = OpenKey { inode, ..WAY };
             match opens.hold(way, inode + 1) {
                 Some(open) => assert_eq!(opens.release(open), Ok(None)),
@@ -670,8 +672,10 @@ mod tests {
                 }
             }
         }
-        assert!(opens.held.len() <= CACHED_HANDLES_MAX && opens.active.len() <= ACTIVE_HANDLES_MAX);
-        assert!(closed >= CACHED_HANDLES_MAX / 2);
+        assert!(
+            opens.held.len() <= CACHED_HANDLES_MAX.get() && opens.active.len() <= ACTIVE_HANDLES_MAX.get()
+        );
+        assert!(closed >= CACHED_HANDLES_MAX.get() / 2);
         // The least recently used handles are evicted.
         assert_eq!(opens.open(OpenKey { inode: 0, ..WAY }), None);
     }
@@ -698,7 +702,7 @@ mod tests {
     #[test]
     fn a_burst_of_opens_is_cached_whole() {
         let mut opens = OpenFileCache::default();
-        for inode in 0..10 * ACTIVE_HANDLES_MAX as u64 {
+        for inode in 0..10 * ACTIVE_HANDLES_MAX.get() as u64 {
             opens.relieve();
             assert_eq!(opens.hold_unused(OpenKey { inode, ..WAY }, inode), None);
         }

@@ -13,7 +13,7 @@ use afield_link::invalidation::Change;
 use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Errno;
+use afield_linux::{Errno, Limit};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::listing::Listing;
@@ -22,14 +22,14 @@ use super::{births, query_cache};
 use crate::request::Request;
 
 /// Maximum number of prefetched replies.
-const ANSWERS_MAX: usize = 1 << 14;
+const ANSWERS_MAX: Limit = Limit::new(1 << 14, 8);
 
 /// Maximum total size of prefetched replies.
-const BYTES_MAX: usize = 16 << 20;
+const BYTES_MAX: Limit = Limit::new(16 << 20, 64 << 10);
 
 /// Maximum size to which a prefetched directory listing may grow as new names are added. A larger listing is
 /// dropped from the cache.
-const LISTING_BYTES_MAX: usize = 1 << 20;
+const LISTING_BYTES_MAX: Limit = Limit::new(1 << 20, 1 << 10);
 
 /// Number of one-second ticks after which an unused prefetched reply expires.
 const EXPIRY_TICKS: u64 = 30;
@@ -315,7 +315,7 @@ impl PrefetchCache {
     /// Returns whether a negative lookup or an empty listing can be cached without evicting another entry.
     pub fn has_capacity(&self) -> bool {
         const ENTRY_BYTES_MAX: usize = 4096;
-        self.held.len() < ANSWERS_MAX && self.bytes + ENTRY_BYTES_MAX <= BYTES_MAX
+        self.held.len() < ANSWERS_MAX.get() && self.bytes + ENTRY_BYTES_MAX <= BYTES_MAX.get()
     }
 
     fn enter(&mut self, held: CacheEntry) -> Vec<HomeResource> {
@@ -328,7 +328,7 @@ impl PrefetchCache {
             back.extend(self.evict(*number));
         }
         self.insert(held);
-        while (self.bytes > BYTES_MAX || self.held.len() > ANSWERS_MAX)
+        while (self.bytes > BYTES_MAX.get() || self.held.len() > ANSWERS_MAX.get())
             && let Some((oldest, _)) = self.held.first_key_value()
         {
             back.extend(self.evict(*oldest));
@@ -562,7 +562,7 @@ impl PrefetchCache {
         let inode = listing.invalidate_name(name);
         let is_left =
             inode.is_some_and(|inode| inode == directory || listing.inodes().any(|other| other == inode));
-        let is_long = listing.bytes() > LISTING_BYTES_MAX;
+        let is_long = listing.bytes() > LISTING_BYTES_MAX.get();
         self.bytes += held.bytes().saturating_sub(before);
 
         back.extend(inode.map(HomeResource::Inode));

@@ -8,16 +8,16 @@
 use afield_abi::fuse::{AccessRequest, GetExtendedRequest, Opcode};
 use afield_fuse::tables::HashMap;
 use afield_link::prefetch::ANY_XATTR;
-use afield_linux::Errno;
+use afield_linux::{Errno, Limit};
 
 use super::eviction::make_room;
 use crate::request::Request;
 
 /// Maximum number of inodes with cached access check or extended attribute results.
-const INODES_MAX: usize = 1 << 18;
+const INODES_MAX: Limit = Limit::new(1 << 18, 2);
 
 /// Maximum number of access check and extended attribute results cached per inode.
-const ANSWERS_MAX: usize = 8;
+const ANSWERS_MAX: Limit = Limit::new(8, 1);
 
 /// Maximum length of an extended attribute name that is cached.
 const NAME_BYTES_MAX: usize = 64;
@@ -107,10 +107,10 @@ impl QueryCache {
         if asked != self.now() || !question.is_cacheable_result(errno) {
             return;
         }
-        make_room(&mut self.of, inode, INODES_MAX);
+        make_room(&mut self.of, inode, INODES_MAX.get());
         let of = self.of.entry(inode).or_default();
         of.retain(|(known, _)| *known != question);
-        if of.len() < ANSWERS_MAX {
+        if of.len() < ANSWERS_MAX.get() {
             of.push((question, errno));
         }
     }
@@ -211,10 +211,10 @@ mod tests {
         for number in 0..20 {
             answers.learn(7, absent(&format!("user.{number}")), Errno::ENODATA, asked);
         }
-        assert_eq!(answers.of[&7].len(), ANSWERS_MAX);
-        for inode in 0..=INODES_MAX as u64 {
+        assert_eq!(answers.of[&7].len(), ANSWERS_MAX.get());
+        for inode in 0..=INODES_MAX.get() as u64 {
             answers.learn(inode, InodeQuery::Access(4), Errno::SUCCESS, asked);
         }
-        assert!(answers.of.len() <= INODES_MAX);
+        assert!(answers.of.len() <= INODES_MAX.get());
     }
 }

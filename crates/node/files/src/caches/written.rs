@@ -14,6 +14,7 @@ use std::sync::Arc;
 use afield_abi::fuse::ReplyHeader;
 use afield_fuse::tables::HashMap;
 use afield_link::contents::{CHUNK_BYTES, DATA_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash};
+use afield_linux::Limit;
 use zerocopy::IntoBytes;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
@@ -22,7 +23,7 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 const UNSAVED_BYTES_MAX: u64 = 32 << 20;
 
 /// Maximum total size of the data. The files that were written least recently are dropped first, and then the start of the last.
-const BYTES_MAX: usize = 128 << 20;
+const BYTES_MAX: Limit = Limit::new(128 << 20, 96 << 10);
 
 /// Maximum size of an extent, which bounds the cost of overwriting a part of it.
 const EXTENT_BYTES_MAX: usize = 64 << 10;
@@ -242,7 +243,7 @@ impl WrittenData {
         };
         self.bytes -= file.bytes;
         change(file);
-        while file.bytes > BYTES_MAX
+        while file.bytes > BYTES_MAX.get()
             && let Some((&start, data)) = file.extents.range(CHUNK..).next()
         {
             file.is_whole = false;
@@ -255,7 +256,7 @@ impl WrittenData {
             self.by_age.insert((self.ticks, inode));
         }
 
-        while self.bytes > BYTES_MAX
+        while self.bytes > BYTES_MAX.get()
             && let Some(&(_, oldest)) = self.by_age.iter().find(|(_, other)| *other != inode)
         {
             self.remove(oldest);
@@ -435,7 +436,7 @@ mod tests {
     fn each_chunk_of_a_large_file_is_saved_once() {
         let (mut written, mut saved) = (WrittenData::default(), Vec::new());
         let describe = |chunk: Excerpt| (chunk.join(&[])[0], chunk.size());
-        let count = BYTES_MAX as u64 / CHUNK + 100;
+        let count = BYTES_MAX.get() as u64 / CHUNK + 100;
         written.begin(7, true);
         for index in 0..count {
             saved.extend(written.settled_chunks(7).into_iter().map(describe));
@@ -447,7 +448,7 @@ mod tests {
 
         let body = (1..count).map(|index| (index as u8, CHUNK_BYTES));
         assert!(body.chain([(b'e', 3), (b'h', CHUNK_BYTES)]).eq(saved));
-        assert!(written.bytes <= BYTES_MAX && written.last_chunks(7).is_empty());
+        assert!(written.bytes <= BYTES_MAX.get() && written.last_chunks(7).is_empty());
         assert_eq!(written.known_part(7, CHUNK..2 * CHUNK, Some(count * CHUNK)), None);
     }
 
@@ -456,7 +457,7 @@ mod tests {
         let mut written = WrittenData::default();
         for inode in 1..=3 {
             written.begin(inode, true);
-            written.write(inode, 0, &vec![1; BYTES_MAX / 3]);
+            written.write(inode, 0, &vec![1; BYTES_MAX.get() / 3]);
             written.trim();
         }
         assert_eq!([1, 2, 3].map(|inode| written.has(inode)), [false, true, true]);

@@ -42,7 +42,7 @@ use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, assigned_id};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::post_op::{EMPTY, PostOpAttributes};
 use afield_link::shortcuts::Shortcut;
-use afield_linux::Errno;
+use afield_linux::{Errno, Limit};
 use zerocopy::IntoBytes;
 
 use super::stages::{Exchange, Step};
@@ -58,11 +58,11 @@ use crate::spares::Order;
 use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
 
 /// Maximum number of deferred requests that home has not confirmed yet. At this limit, guests wait for home's reply.
-const UNCONFIRMED_MAX: usize = 4096;
+const UNCONFIRMED_MAX: Limit = Limit::new(4096, 3);
 
 /// Maximum number of files that are open without home having been asked. Each takes descriptors at home,
 /// and a program that keeps all its files open must be able to get `EMFILE`.
-const OPEN_MAX: usize = 32;
+const OPEN_MAX: Limit = Limit::new(32, 1);
 
 /// The limits that every supported file system allows: a file's size, its links, and the length of a link's target.
 const SIZE_MAX: u64 = 1 << 40;
@@ -525,8 +525,8 @@ impl Client {
             || touched.is_all()
             || self.caches.holdings.is_out_of_order
             || is_delegated && self.gate.is_invalidating()
-            || self.table.deferred_count() >= UNCONFIRMED_MAX
-            || opens && self.write_behind.deferred_count() >= OPEN_MAX;
+            || self.table.deferred_count() >= UNCONFIRMED_MAX.get()
+            || opens && self.write_behind.deferred_count() >= OPEN_MAX.get();
         if must_wait {
             return None;
         }

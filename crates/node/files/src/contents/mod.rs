@@ -30,6 +30,7 @@ use afield_abi::fuse::{OPEN_HAS_HASHES, OpenRequest, ReadRequest, RequestHeader}
 use afield_fuse::TRANSFER_BYTES_MAX;
 use afield_fuse::tables::HashMap;
 use afield_link::contents::{self, CHUNK_BYTES, ContentInfo, Hash, INLINE_BYTES_MAX, hash};
+use afield_linux::Limit;
 use afield_store::writers::Writers;
 use zerocopy::IntoBytes;
 
@@ -43,24 +44,24 @@ pub use self::tasks::{Chunk, Chunks, Digest, DirectRead, Found, Load};
 use crate::request::{Request, data_reply, encode};
 
 /// Maximum number of loads from disk that reads wait for. Further reads go to home.
-const LOADS_MAX: usize = 256;
+const LOADS_MAX: Limit = Limit::new(256, 1);
 
 /// Maximum number of received bytes that wait to be hashed. Further data is not cached.
-const DIGEST_BYTES_MAX: usize = 64 << 20;
+const DIGEST_BYTES_MAX: Limit = Limit::new(64 << 20, 256 << 10);
 
 /// Maximum number of read-ahead bytes in flight. Smaller than the in-memory cache of file chunks, which would
 /// otherwise evict that data before it is read.
-const READAHEAD_BYTES_MAX: usize = 16 << 20;
+const READAHEAD_BYTES_MAX: Limit = Limit::new(16 << 20, 128 << 10);
 
 /// Maximum number of bytes in flight when prefetching files for program startup. This may exceed the
 /// in-memory cache, because evicted chunks can still be read from the disk cache.
-const STARTING_BYTES_MAX: usize = 32 << 20;
+const STARTING_BYTES_MAX: Limit = Limit::new(32 << 20, 256 << 10);
 
 /// Maximum number of file chunk hashes kept in memory, across all files.
-const HASHES_MAX: usize = 1 << 20;
+const HASHES_MAX: Limit = Limit::new(1 << 20, 256);
 
 /// Maximum number of files whose hashes are requested again after all have been dropped.
-const UNCONFIRMED_MAX: usize = 1 << 16;
+const UNCONFIRMED_MAX: Limit = Limit::new(1 << 16, 1);
 
 /// Minimum size at which a guest's read is enlarged to whole chunks for caching. Smaller reads count as
 /// random access. This minimum applies only to files larger than [`SMALL_BYTES`].
@@ -194,7 +195,7 @@ impl Contents {
         self.version_last += 1;
         for (inode, mut file) in std::mem::take(&mut self.files) {
             self.woken.extend(file.reset(self.version_last));
-            if file.version.size > INLINE_BYTES_MAX as u64 && self.files.len() < UNCONFIRMED_MAX {
+            if file.version.size > INLINE_BYTES_MAX as u64 && self.files.len() < UNCONFIRMED_MAX.get() {
                 self.files.insert(inode, file);
             }
         }
@@ -203,7 +204,7 @@ impl Contents {
 
     /// Accounts for `count` new hashes. Overflow is rare, and those that are still needed are received again.
     fn count_hashes(&mut self, count: usize) {
-        if self.hashes + count > HASHES_MAX {
+        if self.hashes + count > HASHES_MAX.get() {
             self.all_changed();
         }
         self.hashes += count;
@@ -291,7 +292,7 @@ impl Contents {
         let Some(file) = current(&mut self.files, read.fetch.version) else {
             return Step::Ask;
         };
-        if let Some(direct) = file.direct.clone().filter(|_| self.loads < LOADS_MAX) {
+        if let Some(direct) = file.direct.clone().filter(|_| self.loads < LOADS_MAX.get()) {
             self.loads += 1;
             let mut load = Load::new(file, LoadPurpose::Read(read.unique), Vec::new(), &self.pool);
             load.direct = Some(Box::new(DirectRead {
@@ -314,7 +315,7 @@ impl Contents {
             return Step::Wait;
         }
 
-        let Some(hashes) = hashes.filter(|_| self.loads < LOADS_MAX) else {
+        let Some(hashes) = hashes.filter(|_| self.loads < LOADS_MAX.get()) else {
             return Step::Ask;
         };
         self.loads += 1;
@@ -362,12 +363,12 @@ impl Contents {
         else {
             return Vec::new();
         };
-        let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes);
+        let room = READAHEAD_BYTES_MAX.get().saturating_sub(self.in_flight_bytes);
         let (hashes, readahead) = (&file.hashes, &mut file.readahead);
         let mut is_wanted = |piece: u64, may_be_absent: bool| {
             let hash = hashes.get(&piece).copied();
             let at_hand = hash.is_some_and(|hash| !may_be_absent || self.pool.get(&hash).is_some());
-            !at_hand && try_reserve(&mut self.in_flight_bytes, READAHEAD_BYTES_MAX)
+            !at_hand && try_reserve(&mut self.in_flight_bytes, READAHEAD_BYTES_MAX.get())
         };
         let (range, block) = ((read.offset, read.size as u64), self.bandwidth.block_chunks());
         let block = if file.is_bulk { 1 } else { block };
@@ -400,7 +401,7 @@ impl Contents {
                 .hashes
                 .get(&piece)
                 .is_none_or(|hash| self.pool.get(hash).is_none());
-            let has_room = is_missing && try_reserve(&mut self.in_flight_bytes, STARTING_BYTES_MAX);
+            let has_room = is_missing && try_reserve(&mut self.in_flight_bytes, STARTING_BYTES_MAX.get());
             excess.extend((is_missing && !has_room).then_some(piece));
             has_room
         };
@@ -535,7 +536,8 @@ impl Contents {
     /// Returns the task that hashes home's `reply` with data from offset `from`. Without a usable reply, or with too
     /// many waiting, the data is fetched again when needed.
     pub fn received(&mut self, fetch: Fetch, from: u64, reply: Option<Vec<u8>>) -> Option<Digest> {
-        let Some(reply) = reply.filter(|reply| self.digest_bytes + reply.len() <= DIGEST_BYTES_MAX) else {
+        let Some(reply) = reply.filter(|reply| self.digest_bytes + reply.len() <= DIGEST_BYTES_MAX.get())
+        else {
             self.complete(&fetch);
             return None;
         };

@@ -4,10 +4,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use afield_link::contents::Hash;
+use afield_linux::Limit;
 
 /// Maximum total size of the in-memory cache of file chunks. It only needs to hold data that is not yet in
 /// the kernel's page cache.
-const BYTES_MAX: usize = 24 << 20;
+const BYTES_MAX: Limit = Limit::new(24 << 20, 128 << 10);
 
 /// An in-memory cache of file chunks. They are keyed by content hash, so they cannot become stale.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ impl Pool {
         }
         self.order.push_back(hash);
         self.bytes += bytes;
-        while self.bytes > BYTES_MAX
+        while self.bytes > BYTES_MAX.get()
             && let Some(oldest) = self.order.pop_front()
         {
             let bytes = self.pieces.remove(&oldest).map_or(0, |piece| piece.len());

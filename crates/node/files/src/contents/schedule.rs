@@ -32,7 +32,7 @@ pub struct Schedule {
 impl Default for Schedule {
     fn default() -> Self {
         Self {
-            window: Window::new(TRANSFER_BYTES_MAX, 3 * CHUNK_BYTES..=STARTING_BYTES_MAX),
+            window: Window::new(TRANSFER_BYTES_MAX, 3 * CHUNK_BYTES..=STARTING_BYTES_MAX.get()),
             began: None,
             outstanding_bytes: 0,
             jobs: VecDeque::new(),

@@ -8,13 +8,14 @@ use std::sync::Mutex;
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
 use afield_linux::proc::{self, Call, call_now};
-use afield_linux::{Pid, lock};
+use afield_linux::{Limit, Pid, lock};
 use afield_trace::{Order, Task, Watch};
 
 use super::promotion::UnsharedObjects;
 use crate::Calls;
 
-const PAIRS_MAX: usize = 1024;
+/// Once this many pairs are recorded, any socket may be one that has been forgotten.
+const PAIRS_MAX: Limit = Limit::new(1024, 1);
 
 /// The inodes of the latest socket pairs that have carried such a file.
 #[derive(Debug, Default)]
@@ -23,10 +24,11 @@ pub(crate) struct FileReceivers(Mutex<VecDeque<[u64; 2]>>);
 impl FileReceivers {
     /// Returns whether such a file may arrive on a guest's `socket`.
     pub(super) fn includes(&self, tid: Pid, socket: u32) -> bool {
-        let has_any = !lock(&self.0).is_empty();
-        has_any
-            && look_up(tid, socket)
-                .is_some_and(|socket| lock(&self.0).iter().any(|ends| ends.contains(&socket.inode)))
+        let count = lock(&self.0).len();
+        count >= PAIRS_MAX.get()
+            || count > 0
+                && look_up(tid, socket)
+                    .is_some_and(|socket| lock(&self.0).iter().any(|ends| ends.contains(&socket.inode)))
     }
 
     /// Records that thread `sender` is about to send such a file, and watches the guests that already wait for it.
@@ -43,7 +45,7 @@ impl FileReceivers {
         if pairs.contains(&ends) {
             return Ok(());
         }
-        pairs.truncate(PAIRS_MAX - 1);
+        pairs.truncate(PAIRS_MAX.get() - 1);
         pairs.push_front(ends);
         drop(pairs);
 

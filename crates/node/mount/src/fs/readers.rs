@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 
 use afield_fuse::connections::connection_of;
 use afield_fuse::turns::{Ticket, Turns};
-use afield_linux::{Errno, lock};
+use afield_linux::{Errno, Limit, lock};
 use rustix::io::Result;
 use tracing::debug;
 
@@ -34,7 +34,7 @@ const READERS: std::ops::RangeInclusive<usize> = 2..=16;
 const BACKLOG: usize = 4;
 
 /// Maximum number of requests that a reader serves before it looks at the other connections.
-const TURN_REQUESTS_MAX: usize = 64;
+const TURN_REQUESTS_MAX: Limit = Limit::new(64, 2);
 
 /// Maximum number of requests that another thread serves before it returns to its own work. The kernel never queues
 /// this many at once, so the limit is reached only if new requests keep arriving.
@@ -98,7 +98,7 @@ fn serve(shared: &Arc<Shared>) -> Result<std::convert::Infallible> {
     loop {
         let connection = connections.wait()?;
         let mut take_turn = || {
-            for count in 1..=TURN_REQUESTS_MAX {
+            for count in 1..=TURN_REQUESTS_MAX.get() {
                 if !serve_next(shared, connection, &mut buffer, true)? {
                     break;
                 }

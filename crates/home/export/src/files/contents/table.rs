@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_link::contents::{Hash, SEGMENT_BYTES, Segment, hash};
-use afield_linux::{lock, proc};
+use afield_linux::{Limit, lock, proc};
 use rustix::fs::Statx;
 use serde::{Deserialize, Serialize};
 
@@ -30,10 +30,10 @@ use crate::files::inodes::{device_of, stat_descriptor};
 use crate::files::shared::TIMESTAMP_RESOLUTION;
 
 /// Maximum number of cached hashes (32 MiB).
-const HASHES_MAX: usize = 1 << 20;
+const HASHES_MAX: Limit = Limit::new(1 << 20, 256);
 
 /// Maximum number of segments with cached hashes, and of small files that are known to have been sent.
-const ENTRIES_MAX: usize = 1 << 18;
+const ENTRIES_MAX: Limit = Limit::new(1 << 18, 4);
 
 /// The start of the saved file. The hash of the rest follows, and then a [`Saved`].
 const FORMAT: &[u8] = b"afield hashes 1\n";
@@ -199,7 +199,7 @@ impl Table {
 
     /// Records that these contents are being sent, and returns whether this agent has sent them before.
     pub fn was_sent(&mut self, hash: &Hash) -> bool {
-        if self.sent.len() >= ENTRIES_MAX {
+        if self.sent.len() >= ENTRIES_MAX.get() {
             self.sent.clear();
         }
         self.has_unsaved |= !self.was_sent_earlier(hash);
@@ -228,7 +228,7 @@ impl Table {
             None => self.order.push_back((stamp, index)),
         }
 
-        while (self.hashes > HASHES_MAX || self.order.len() > ENTRIES_MAX)
+        while (self.hashes > HASHES_MAX.get() || self.order.len() > ENTRIES_MAX.get())
             && let Some(oldest) = self.order.pop_front()
         {
             self.hashes -= self.segments.remove(&oldest).map_or(0, |hashes| hashes.len());
@@ -243,7 +243,7 @@ impl Table {
             segments: lasting
                 .filter_map(|key| Some((*key, self.segments.get(key)?.as_flattened())))
                 .collect(),
-            sent: sent.take(ENTRIES_MAX).copied().collect(),
+            sent: sent.take(ENTRIES_MAX.get()).copied().collect(),
         };
 
         let body = postcard::to_stdvec(&saved).map_err(io::Error::other)?;
@@ -328,9 +328,9 @@ mod tests {
         for index in 0..1000 {
             table.add(STAMP, index, Arc::clone(&hashes));
             table.add(STAMP, index, Arc::clone(&hashes));
-            assert!(table.hashes <= HASHES_MAX);
+            assert!(table.hashes <= HASHES_MAX.get());
         }
-        assert_eq!(table.segments.len(), HASHES_MAX / 4096);
+        assert_eq!(table.segments.len(), HASHES_MAX.get() / 4096);
         assert!(table.segment(&STAMP, 999).is_some());
     }
 }

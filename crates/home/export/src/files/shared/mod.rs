@@ -29,7 +29,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use afield_link::invalidation::Change;
-use afield_linux::lock;
+use afield_linux::{Limit, lock};
 use rustix::io::Errno;
 
 use self::record::{Name, Record, Version};
@@ -57,7 +57,7 @@ const LOCK_TIME_MAX: Duration = Duration::from_millis(250);
 const IDLE_ROUNDS_MAX: u32 = 16;
 
 /// Maximum number of cached lookups in a directory of a loose file system.
-const NAMES_MAX: usize = 1 << 14;
+const NAMES_MAX: Limit = Limit::new(1 << 14, 2);
 
 /// The time after which everything about an inode of a loose file system expires, such as its extended attributes.
 const LOOSE_LIFETIME: Duration = Duration::from_secs(600);
@@ -161,7 +161,7 @@ impl Poller {
         let mut records = lock(&self.records);
         let Some(record) = records
             .get_mut(&directory.id)
-            .filter(|it| it.names.len() < NAMES_MAX)
+            .filter(|it| it.names.len() < NAMES_MAX.get())
         else {
             return false;
         };

@@ -94,12 +94,12 @@ fn unused_prefetches_are_released() {
     assert_eq!(early.trim(), [HomeResource::Inode(7)]);
     assert_eq!(early.held.len(), 1);
     let mut back = 0;
-    for number in 0..ANSWERS_MAX {
+    for number in 0..ANSWERS_MAX.get() {
         back += early
             .hold(name(1, &number.to_string()), Ok(vec![]), HomeResource::Nothing)
             .len();
     }
-    assert_eq!((early.held.len(), back), (ANSWERS_MAX, 1));
+    assert_eq!((early.held.len(), back), (ANSWERS_MAX.get(), 1));
     for number in 0..100 {
         early.hold(
             name(2, &number.to_string()),
@@ -107,7 +107,7 @@ fn unused_prefetches_are_released() {
             HomeResource::Nothing,
         );
     }
-    assert!(early.bytes <= BYTES_MAX && early.held.len() < 17);
+    assert!(early.bytes <= BYTES_MAX.get() && early.held.len() < 17);
 }
 
 /// Inserts, uses and invalidates prefetched FUSE replies at random. Checks that no stale reply is used,

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use afield_files::Excerpt;
 use afield_files::contents::{Chunks, Digest, Found, Load};
 use afield_link::contents::Hash;
-use afield_linux::Pid;
+use afield_linux::{Limit, Pid};
 use afield_store::Store;
 use tracing::warn;
 
@@ -31,7 +31,7 @@ use crate::session::{self, Shared};
 const DIRECT_READERS: usize = 16;
 
 /// Maximum number of bytes that wait to be written to the disk cache. Data that does not fit is not cached.
-const UNSAVED_BYTES_MAX: usize = 64 << 20;
+const UNSAVED_BYTES_MAX: Limit = Limit::new(64 << 20, 256 << 10);
 
 /// Maximum time for which a load waits until written chunks are hashed. It then asks home.
 const HASHING_TIME_MAX: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ impl DiskCache {
     pub(super) fn save(&self, chunks: Chunks) {
         let bytes: usize = chunks.iter().map(|(_, data)| data.len()).sum();
         let mut unsaved = lock(&self.unsaved);
-        if !self.is_full.load(Ordering::Relaxed) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX {
+        if !self.is_full.load(Ordering::Relaxed) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX.get() {
             unsaved.extend(chunks.iter().cloned());
             self.writes.push(chunks, bytes);
         }
@@ -87,7 +87,7 @@ impl DiskCache {
 
     /// Queues written chunks for hashing, unless too many wait.
     pub(super) fn save_written(&self, chunks: Vec<Excerpt>) {
-        if self.written.weight() < UNSAVED_BYTES_MAX {
+        if self.written.weight() < UNSAVED_BYTES_MAX.get() {
             let bytes = chunks.iter().map(Excerpt::size).sum();
             self.written.push(chunks, bytes);
         }

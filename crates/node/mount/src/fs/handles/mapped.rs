@@ -16,7 +16,7 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
 use afield_link::write_ranges;
 use afield_linux::proc::{self, Maps};
-use afield_linux::{Errno, Pid};
+use afield_linux::{Errno, Limit, Pid};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -35,7 +35,7 @@ const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum number of bytes of dirty mapped pages sent to home but not yet acknowledged. Beyond this limit,
 /// the kernel's writeback waits for home's reply.
-const BEHIND_BYTES_MAX: usize = 16 << 20;
+const BEHIND_BYTES_MAX: Limit = Limit::new(16 << 20, 1);
 
 /// The node's state for memory-mapped files that guests received from processes at home.
 #[derive(Debug, Default)]
@@ -200,7 +200,7 @@ pub(super) fn write_back(
         Err(LostSnapshot) => Vec::new(),
     };
 
-    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX;
+    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX.get();
     let (length, waited) = (ranges.len(), waits.then_some((header.unique, request.size)));
     let unique = shared.files.home.client().new_request_id();
     let pending = PendingOperation {

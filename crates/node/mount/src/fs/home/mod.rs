@@ -55,7 +55,7 @@ pub struct Home {
     /// The kernel lacks `FUSE_SETXATTR_EXT` (Linux 5.13).
     has_short_setxattr: AtomicBool,
     /// The kernel's FUSE poll handles for polled files in home's tree. Home does not report when these files
-    /// become ready, so their pollers are woken periodically.
+    /// become ready, so their pollers are woken every second, which empties this set.
     polled: Mutex<HashSet<u64>>,
     /// Guests whose descriptors afield is replacing. The resulting closes must not release their record
     /// locks.
@@ -65,9 +65,6 @@ pub struct Home {
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
 }
-
-/// Maximum number of FUSE poll handles to wake periodically.
-const POLLED_MAX: usize = 1024;
 
 impl Home {
     /// Creates the driver. `ids` says which user and group IDs the sandbox's user namespace maps; `owner`, the user at
@@ -229,9 +226,8 @@ impl Home {
     }
 
     fn note_poll(&self, poll: PollRequest) {
-        let mut polled = lock(&self.polled);
-        if poll.flags & POLL_SCHEDULE_NOTIFY != 0 && polled.len() < POLLED_MAX {
-            polled.insert(poll.kernel_handle);
+        if poll.flags & POLL_SCHEDULE_NOTIFY != 0 {
+            lock(&self.polled).insert(poll.kernel_handle);
         }
     }
 }

@@ -113,14 +113,6 @@ const FIRST_NAME: u64 = 3;
 /// fetches the file in one read and merges it with the guest's.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
-/// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
-/// affected entries show the deputy's data instead of the guest's.
-const KNOWN_MAX: usize = 1 << 16;
-
-/// Maximum number of open `/proc/PID` files with cached text. Only `stat`, `status`, `io` and `limits` are
-/// cached. If the cache overflows, later reads regenerate the text.
-const TEXTS_MAX: usize = 4096;
-
 /// The part of the FUSE server that serves `/proc/self` and guests' `/proc/PID` entries.
 #[derive(Debug, Default)]
 pub struct Proc {
@@ -278,11 +270,7 @@ impl Proc {
         match sought.target {
             Target::Root => self.root.store(inode, Ordering::Relaxed),
             Target::Known(what) => {
-                let mut known = lock(&self.known);
-                if known.len() >= KNOWN_MAX {
-                    known.clear();
-                }
-                known.insert(inode, what);
+                lock(&self.known).insert(inode, what);
             }
         }
     }
@@ -411,11 +399,7 @@ pub fn merged(shared: &Shared, reading: &MergedRead, text: &[u8]) -> Vec<u8> {
     let merged = half.and_then(|half| reading.file.merge(reading.own, text, half));
     let whole = merged.unwrap_or_else(|| text.to_vec());
     let part = reading.part(&whole).to_vec();
-    let mut texts = lock(&shared.files.proc.texts);
-    if texts.len() >= TEXTS_MAX {
-        texts.clear();
-    }
-    texts.insert(reading.handle, whole);
+    lock(&shared.files.proc.texts).insert(reading.handle, whole);
     part
 }
 

@@ -7,9 +7,9 @@ use afield_export::files::Offer;
 use afield_export::files::rights::Rights;
 use afield_image::Image;
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::Owner;
+use afield_linux::{Limit, Pid};
 use rustix::fd::AsFd;
 use rustix::fs::{Access, FileType, OFlags};
 
@@ -19,7 +19,7 @@ use crate::process::undo;
 use crate::session::Session;
 
 /// Each file prolongs the pause by a few round trips, and takes two of the agent's descriptors.
-const FILES_MAX: usize = 32;
+const FILES_MAX: Limit = Limit::new(32, 1);
 
 /// A node has other files under some of these paths.
 const NODE_TREES: [&[u8]; 3] = [b"/dev/", b"/proc/", b"/sys/"];
@@ -60,7 +60,7 @@ pub(super) fn private_files(
                 .any(|mapped| mapped.inode == *inode && mapped.writable)
             && all.iter().all(|entry| entry.is_private(holders))
     };
-    for ((_, inode), all) in files.into_iter().filter(is_private).take(FILES_MAX) {
+    for ((_, inode), all) in files.into_iter().filter(is_private).take(FILES_MAX.get()) {
         for (index, entry) in all.iter().enumerate() {
             let (number, flags) = (entry.number, entry.info.flags());
             if all[..index]

@@ -9,7 +9,7 @@ use afield_link::streams::{
     self, EVENT, FULL_STATE, LOOPBACK, LOW_WATER_BYTES, MORE, OUTPUT, SPOOL, TERMINAL, TerminalState,
     UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX, cost,
 };
-use afield_linux::{Errno, lock};
+use afield_linux::{Errno, Limit, lock};
 use zerocopy::FromBytes;
 
 use super::IN;
@@ -19,7 +19,7 @@ use crate::session::{MemoryTask, STAT_BYTES};
 
 /// Maximum total size of the data that the node buffers ahead of guests' reads, for all of a sandbox's
 /// sockets and pipes.
-pub(super) const AHEAD_BYTES_MAX: usize = 256 << 20;
+pub(super) const AHEAD_BYTES_MAX: Limit = Limit::new(256 << 20, 64 << 10);
 
 pub(super) const BROKEN: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
 
@@ -185,7 +185,8 @@ impl ReadaheadBuffer {
     /// Returns whether this read-ahead buffer can take `bytes` more bytes. Both the per-buffer limit and the
     /// total limit for all buffers apply.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
-        self.length + bytes <= WINDOW_BYTES && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX
+        self.length + bytes <= WINDOW_BYTES
+            && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX.get()
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {

@@ -114,7 +114,7 @@ fn total_buffered_data_is_bounded() {
     let streams = Streams::default();
     let waiting = |streams: &Streams| streams.waiting.load(Ordering::Relaxed);
     let much = vec![0; WINDOW_BYTES];
-    let most = (AHEAD_BYTES_MAX / WINDOW_BYTES) as u64;
+    let most = (AHEAD_BYTES_MAX.get() / WINDOW_BYTES) as u64;
     for handle in 0..=most {
         streams.opened(handle);
         let flow = streams.flow(handle).unwrap();
@@ -122,11 +122,11 @@ fn total_buffered_data_is_bounded() {
         assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLIN, &much)));
         assert_eq!(state.is_valid, handle < most);
     }
-    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX);
+    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get());
     lock(&streams.flow(0).unwrap().state).ahead.take(10, true);
-    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX);
+    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get());
     lock(&streams.flow(0).unwrap().state).ahead.take(10, false);
-    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX - 10);
+    assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get() - 10);
     for handle in 0..=most {
         streams.closed(handle);
     }
