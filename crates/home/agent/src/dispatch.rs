@@ -8,7 +8,7 @@ use afield_jobs::Freezer;
 use afield_proto::place::Place;
 
 use crate::connect::MainRequest;
-use crate::migration::{Migrator, cpu, home_calls, pressure, vacate};
+use crate::migration::{Migrator, cpu, home_calls, pressure, starved_readers, vacate};
 use crate::placement::{rendezvous, renewal, successor};
 use crate::recovery;
 use crate::session::event_loop::EventLoop;
@@ -61,6 +61,7 @@ fn handle(migrator: &Arc<Migrator>, session: &Arc<Session>, event: Event) -> Res
         Event::Shares(sharing) => crate::migration::mappings::share(migrator, session, sharing)?,
         Event::NeedsCpu(pid, need) => cpu::needs_cpu(migrator, session, pid, need)?,
         Event::Crashes { pid, core } => home_calls::handle_crash(migrator, session, pid, core)?,
+        Event::Starves(pid, index) => starved_readers::rescue(migrator, session, pid, index),
         Event::Interrupted(pid) => migrator.frozen.interrupt(pid),
         Event::Evicts { pid, bytes, answer } => pressure::evict(migrator, session, pid, bytes, answer),
         Event::Drains(answer) => vacate::begin(migrator, session, answer),

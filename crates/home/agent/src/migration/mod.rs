@@ -53,6 +53,7 @@ pub(crate) mod pressure;
 mod refuges;
 pub(crate) mod removed;
 mod retry;
+pub(crate) mod starved_readers;
 pub(crate) mod stopped;
 pub(crate) mod swap;
 pub(crate) mod vacate;
@@ -113,6 +114,8 @@ pub(crate) enum ReturnReason<'a> {
     Asked,
     /// The guest's node is about to shut down, or is short of memory.
     Drained,
+    /// The guest cannot begin a transaction in an SQLite database from its node.
+    BusyDatabase,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
     /// A process at home, or on its way there, may use memory that the guest maps.
@@ -126,6 +129,7 @@ impl ReturnReason<'_> {
     fn text(self) -> String {
         match self {
             Self::Asked => String::new(),
+            Self::BusyDatabase => ": its database changes too often to be read from a node".to_owned(),
             Self::Drained => ": the node is draining or short of memory".to_owned(),
             Self::Call(call) => format!(": {call} is possible only there"),
             Self::Sharing => ": its job shares memory there".to_owned(),

@@ -31,6 +31,8 @@ pub(crate) enum Event {
     Shares(super::mappings::Sharing),
     /// The guest with this pid is stopped because it needs another CPU.
     NeedsCpu(Pid, CpuNeed),
+    /// The guest with this pid keeps failing to read the WAL index with this inode.
+    Starves(Pid, u64),
     /// A guest is stopped before a core dump of at most `core` bytes.
     Crashes { pid: Pid, core: u64 },
     /// The guest with this pid was sent a signal that ends a freeze.

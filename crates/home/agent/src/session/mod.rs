@@ -86,6 +86,7 @@ mod stops;
 mod streams;
 pub(crate) mod table;
 mod transfers;
+mod wal_readers;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -291,6 +292,7 @@ pub struct Session {
     pub(crate) log: EventLog,
     /// The queue through which guests' starts, migrations and exits reach the log that `afield log` shows.
     pub(crate) journal: Arc<Journal>,
+    wal_readers: wal_readers::WalReaders,
     load_cache: LoadCache,
     /// Tracks whether the node is reachable.
     pub(crate) contact: Reachability,
@@ -446,6 +448,7 @@ impl Session {
             ended_jobs: EndedJobs::default(),
             transfers,
             journal,
+            wal_readers: Default::default(),
             load_cache: LoadCache::default(),
             spool: spool::Spool::new(),
             recovery,

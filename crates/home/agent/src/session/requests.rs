@@ -16,6 +16,7 @@ use afield_streams::table::Cancelled;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::deputy_table::DeputyTable;
+use super::events::Event;
 use super::lost_writes::{self};
 use super::notices::Notices;
 use super::pending::PendingRequests;
@@ -85,6 +86,9 @@ fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Re
     let job = session
         .transfers
         .count_file(&session.files, &request.payload, reply);
+    if let Some((pid, index)) = session.wal_readers.note(&request.payload, &outcome) {
+        session.events.emit(Event::Starves(pid, index))?;
+    }
     report_uncacheable(&session.notices, &session.files, &request.payload)?;
     session.prefetch.for_request(&request.payload, reply)?;
 

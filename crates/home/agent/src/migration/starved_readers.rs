@@ -1,0 +1,40 @@
+//! Moves a guest home before SQLite gives up on a database that changes faster than the guest can read its index.
+
+use std::sync::Arc;
+
+use afield_linux::Pid;
+
+use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
+use crate::session::Session;
+use crate::threads::small_thread;
+
+/// Starts the move of guest `pid`, or tells the user why its queries may fail. `index` is the inode of the WAL index.
+pub(crate) fn rescue(migrator: &Arc<Migrator>, session: &Arc<Session>, pid: Pid, index: u64) {
+    let Some(guest) = session.deputy(pid).filter(|_| session.embedded_pid.is_none()) else {
+        return;
+    };
+
+    let (migrator, session) = (Arc::clone(migrator), Arc::clone(session));
+    let work = move || {
+        let path = session.files.tree.shown_path(index, None);
+        let why = if session.confinement.view().is_restricted() {
+            MoveError::RestrictedSource.to_string()
+        } else if guest.stays() {
+            "it has to stay".to_owned()
+        } else {
+            match migrator.bring_home(pid, ReturnReason::BusyDatabase, RetryPolicy::for_one()) {
+                Ok(_) => return,
+                Err(why) => why.to_string(),
+            }
+        };
+
+        let text = format!(
+            "{path:?} changes faster than process {pid} can read it, so SQLite may fail with \"locking protocol\"; \
+             the process cannot move home ({why}): run it on the same machine as the database's writers"
+        );
+        session.end_on_error(session.notices.notice_once(pid, text));
+    };
+    if let Err(error) = small_thread("starved reader").spawn(work) {
+        tracing::warn!(%pid, "it cannot move to its database: {error}");
+    }
+}
