@@ -1,4 +1,4 @@
-//! Tests that writing mapped pages back undoes nobody's changes. A process at home and jobs on two nodes take part.
+//! Tests that writing mapped pages back preserves other processes' changes. A process at home and jobs on two nodes take part.
 
 use std::fs;
 use std::time::Duration;

@@ -60,7 +60,7 @@ pub fn check(file: &[u8], stores: &[Store]) -> Result<(), String> {
     Ok(())
 }
 
-/// A node's disk that has room for only a part of the file's snapshots.
+/// A node's disk that holds only a part of the file's snapshots.
 #[derive(Debug, Default)]
 pub struct SmallDisk([Option<Box<Page>>; PAGES / 3]);
 

@@ -248,7 +248,7 @@ impl Node {
         let new = self.state.borrow_mut().client.snapshots.begin(vec![inode]);
         drop_pages(new).await;
 
-        // Other guests go on storing during an eviction.
+        // Other guests continue to store during an eviction.
         if self.state.borrow().client.snapshots.needs_eviction() && self.kernel.event.get().is_multiple_of(2)
         {
             let _alone = self.eviction.exclusive().await;

@@ -2,7 +2,7 @@
 //!
 //! SQLite reads the header of the index, locks a read mark, and starts again if the header has changed. On a node that takes
 //! four round trips, and after a hundred attempts it fails with "locking protocol". An attempt that succeeds with a new header
-//! always goes on to read the database.
+//! then always reads the database.
 //!
 //! # References
 //! <https://sqlite.org/walformat.html>
