@@ -150,6 +150,9 @@ pub struct Bench {
     /// For `trips` and `capacity`: the tools to measure [default: all that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     tools: Vec<trips::Tool>,
+    /// For `trips`: run the tools on a terminal, and compare only the files that they write
+    #[arg(long, hide_short_help = true)]
+    terminal: bool,
     /// For `scale`: number of simultaneous guests
     #[arg(long, hide_short_help = true, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub guests: u32,

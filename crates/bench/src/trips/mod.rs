@@ -8,6 +8,7 @@
 //! Compilers run with `--retry 1`, so that they can run again as under `--spread`.
 
 pub mod edit;
+mod terminal;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -52,6 +53,7 @@ pub enum Tool {
     Javac,
     Tsc,
     Jest,
+    Vitest,
     Pytest,
     Pandas,
     Pdflatex,
@@ -72,6 +74,7 @@ pub enum Tool {
     Untar,
     Unzip,
     Bash,
+    Bats,
     Pytorch,
     Julia,
     Mpirun,
@@ -134,6 +137,7 @@ struct Workload<'a> {
     tool: Tool,
     directory: PathBuf,
     words: Vec<String>,
+    has_terminal: bool,
 }
 
 /// Measures the selected tools, and prints a table or JSON.
@@ -143,7 +147,8 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
     let tools = Tool::value_variants().iter();
     let mut workloads = Vec::new();
     for tool in tools.filter(|tool| options.tools.is_empty() || options.tools.contains(tool)) {
-        if let Some(workload) = Workload::new(&far, *tool, projects.path())? {
+        if let Some(mut workload) = Workload::new(&far, *tool, projects.path())? {
+            workload.has_terminal = options.terminal;
             let (_, expected) = workload.run(&[])?;
             workloads.push((workload, expected));
         }
@@ -211,6 +216,7 @@ impl<'a> Workload<'a> {
                 far,
                 tool,
                 directory,
+                has_terminal: false,
                 words: printed.lines().map(str::to_owned).collect(),
             })),
             Some(MISSING) => {
@@ -312,11 +318,18 @@ impl<'a> Workload<'a> {
         let mut words = Vec::from_iter((!options.is_empty()).then(crate::own_program).transpose()?);
         words.extend(options.iter().map(Into::into));
         words.extend(self.words.iter().map(Into::into));
+        if self.has_terminal {
+            words.splice(..0, ["setsid".into(), "-c".into()]);
+        }
         let mut command = crate::command(&words);
         self.far.enter(&mut command);
         command.current_dir(&self.directory);
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let (pid, output) = (child.id(), child.wait_with_output()?);
+        let (pid, output) = if self.has_terminal {
+            terminal::run(command)?
+        } else {
+            let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+            (child.id(), child.wait_with_output()?)
+        };
         if !output.status.success() {
             io::stderr().write_all(&output.stderr)?;
             return Err(Failure::Other(format!("{words:?} ended with {}", output.status)));

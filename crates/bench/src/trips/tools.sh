@@ -97,6 +97,13 @@ case $1 in
         echo 'exports.next = n => n + 1;' > a.js
         echo 'test("next", () => { expect(require("./a").next(1)).toBe(2); process.stdout.write("ok"); });' > a.test.js
         words jest --runInBand --no-watchman ;;
+    vitest)
+        need vitest
+        for file in 1 2 3; do
+            echo 'for (let n = 0; n < 9; n++) test(`${n}`, () => expect(n).toBe(n));' > "a$file.test.js"
+        done
+        # It prints times, so its result is the status.
+        words sh -c 'exec vitest run --globals >&2' ;;
     pytest)
         find_python pytest
         echo 'def next(n): return n + 1' > a.py
@@ -186,6 +193,10 @@ case $1 in
     bash)
         need bash
         words bash -c 'for n in $(seq 20); do bash -c "echo $n"; done' ;;
+    bats)
+        need bats
+        printf '@test "case %s" { run echo a; [ "$output" = a ]; }\n' $(seq 5) > a.bats
+        words bats a.bats ;;
     pytorch)
         find_python torch
         words "$python" -c 'import torch; print(torch.nn.functional.relu(torch.ones(9, 9) @ torch.ones(9)).sum())' ;;
