@@ -511,6 +511,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn clocks(&self, _: Pid) -> Result<Option<[i64; 2]>, ()> {
+        Ok(None)
+    }
+
     fn is_linked(&self, _: u64, _: Vec<u8>) -> Result<bool, ()> {
         Ok(true)
     }

@@ -28,6 +28,7 @@ mod delivery;
 pub mod drain;
 mod dying;
 mod file_users;
+mod home_clocks;
 mod hub;
 pub mod journal;
 pub mod listener;

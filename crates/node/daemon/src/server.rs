@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::MappedFiles;
+use afield_image::Clocks;
 use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
@@ -23,6 +24,7 @@ use tracing::debug;
 use crate::cache::HomeCache;
 use crate::dying::Dying;
 use crate::file_users;
+use crate::home_clocks::HomeClocks;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
@@ -39,6 +41,7 @@ pub struct Server {
     /// The channel to the thread that starts guests. That thread asks the sandbox's init process to fork
     /// them.
     pub spawner: Sender<Task>,
+    pub clocks: HomeClocks,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,
     /// Set if guests have idle priority.
@@ -79,12 +82,17 @@ impl Node for Server {
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
-        crate::sandbox::clocks::to_offsets(&mut spawn);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
-        // The spawner lives as long as the session.
-        let _ = self.spawner.send(Task::Start(Box::new(spawn), states));
-        Ok(())
+
+        let spawner = self.spawner.clone();
+        Ok(self
+            .clocks
+            .resolve(spawn.pid, Clocks(spawn.clocks_ns), move |offsets| {
+                spawn.clocks_ns = offsets.0;
+                // The spawner lives as long as the session.
+                let _ = spawner.send(Task::Start(Box::new(spawn), states));
+            })?)
     }
 
     fn mounts(&self, points: Vec<MountPoint>) -> Result<(), SessionError> {

@@ -425,6 +425,7 @@ fn serve_sandbox(
         }
     })?;
     let server = Server {
+        clocks: crate::home_clocks::HomeClocks::new(&supervisor.mount, hello),
         moves: Arc::new(Moves::new(
             Arc::clone(&supervisor),
             spawner.clone(),

@@ -333,6 +333,9 @@ pub trait Home {
     /// Asks home for an empty reply. The call makes one round trip and has no other effect.
     #[at_least_once(timeout = "5s")]
     fn ping(&self);
+    /// Reads the [clocks](Spawn::clocks_ns) of deputy `pid`, unless it is gone.
+    #[at_most_once]
+    fn clocks(&self, pid: Pid) -> Option<[i64; 2]>;
     /// Tells home how a guest's descriptor table has changed since the previous call.
     /// [`DESCRIPTORS_REPORTED_MAX`] limits both the number of changes and the descriptor numbers in them.
     #[maybe]

@@ -270,6 +270,10 @@ impl Home for Server<'_> {
         Ok(())
     }
 
+    fn clocks(&self, pid: Pid) -> Result<Option<[i64; 2]>, SessionError> {
+        Ok(self.session.deputy(pid).map(|_| afield_image::Clocks::of(pid).0))
+    }
+
     fn descriptors(&self, pid: Pid, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
         let program = changes.iter().position(|change| change.number == PROGRAM);
         let program = program.map(|place| changes.swap_remove(place).target);

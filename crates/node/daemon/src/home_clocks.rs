@@ -1,0 +1,73 @@
+//! Keeps the delay of a start request out of the new job's clocks.
+//!
+//! Readings that are behind the previous ones mean either that home has been suspended, or that the request has been delayed. The
+//! node cannot tell which, so it asks for new readings until they arrive promptly.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use afield_image::Clocks;
+use afield_link::wire::Hello;
+use afield_linux::{Pid, lock};
+use afield_mount::session::Shared;
+
+/// Maximum number of queries for one job. On some links, no reply is prompt.
+const QUERIES_MAX: u32 = 4;
+
+/// The time namespace offsets of the latest job.
+#[derive(Debug, Clone)]
+pub struct HomeClocks {
+    mount: Arc<Shared>,
+    latest: Arc<Mutex<Clocks>>,
+}
+
+impl HomeClocks {
+    pub(crate) fn new(mount: &Arc<Shared>, hello: &Hello) -> Self {
+        let readings = Clocks([hello.monotonic_ns as i64, hello.boottime_ns as i64]);
+        Self {
+            mount: Arc::clone(mount),
+            latest: Arc::new(Mutex::new(readings.minus(Clocks::of_kernel()))),
+        }
+    }
+
+    /// Calls `start` with the offsets for job `pid`, whose `readings` have just arrived. Does not block.
+    pub(crate) fn resolve(
+        &self,
+        pid: Pid,
+        readings: Clocks,
+        start: impl FnOnce(Clocks) + Send + 'static,
+    ) -> std::io::Result<()> {
+        let offsets = readings.minus(Clocks::of_kernel());
+        let mut latest = lock(&self.latest);
+        if offsets.lag_behind(*latest) <= Clocks::TOLERANCE {
+            *latest = latest.later(offsets);
+            start(offsets);
+            return Ok(());
+        }
+
+        let clocks = self.clone();
+        crate::session::start("clocks", move || {
+            let offsets = clocks.ask(pid, offsets);
+            *lock(&clocks.latest) = offsets;
+            start(offsets);
+        })
+    }
+
+    fn ask(&self, pid: Pid, mut offsets: Clocks) -> Clocks {
+        for _ in 0..QUERIES_MAX {
+            let asked = Instant::now();
+            let reply = self.mount.home.clocks(pid);
+            let Ok(Some(readings)) =
+                reply.inspect_err(|error| tracing::debug!("reading home's clocks: {error}"))
+            else {
+                break;
+            };
+
+            offsets = Clocks(readings).minus(Clocks::of_kernel());
+            if asked.elapsed() <= Clocks::TOLERANCE {
+                break;
+            }
+        }
+        offsets
+    }
+}
