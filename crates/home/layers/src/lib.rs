@@ -29,7 +29,7 @@ use afield_linux::{Pid, lock};
 use afield_view::{Access, Guard, View};
 use rustix::io::Errno;
 
-pub use private_tmp::remove_private_files;
+pub use private_tmp::{empty_private_tmp, remove_private_files};
 
 /// Builds the stack of file-system layers, such as read-only paths or encryption, that the job's settings in
 /// `guard` enable. The stack is empty if they enable none.

@@ -1,7 +1,7 @@
 //! Gives a job its own `/tmp`: `--private-tmp`.
 //!
-//! This layer redirects `/tmp` to a new directory at home, which is removed when the job's last connection to
-//! a node ends. Names, attributes, locks and sockets are stored at home, so they work across nodes as usual.
+//! This layer redirects `/tmp` to a new directory at home, which is emptied when the job ends, and removed with its last
+//! session. Names, attributes, locks and sockets are stored at home, so they work across nodes as usual.
 //! File data may stay on the node, because the files are marked as private to the job.
 //!
 //! If the agent is killed, the directory remains until the user's next job with this layer.
@@ -26,12 +26,50 @@ use rustix::io::Errno;
 /// parent directory, and the private directory itself.
 static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
+const ROOT_MODE: u32 = 0o1777;
+
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Removes the private `/tmp` directories of all jobs. The agent must call this before exiting, because the
 /// destructors that normally remove them may not run.
 pub fn remove_private_files() {
     remove_stores(|_| true);
+}
+
+/// Removes the files of a job that has ended. Fails unless its `/tmp` is then as good as new.
+pub fn empty_private_tmp(settings: &PrivateTmp) -> io::Result<()> {
+    let stores = afield_linux::lock(&STORES);
+    let (store, root) = stores
+        .iter()
+        .find(|(store, _)| *store == settings.store)
+        .ok_or(Errno::NOENT)?;
+    let path = store.join("tmp");
+
+    let remove_entries = || {
+        std::fs::read_dir(&path)?.try_for_each(|entry| {
+            let entry = entry?;
+            match entry.file_type()?.is_dir() {
+                true => std::fs::remove_dir_all(entry.path()),
+                false => std::fs::remove_file(entry.path()),
+            }
+        })
+    };
+    // The job cannot reach the store itself, which thus shows what a new directory has.
+    let traits = |path: &Path| {
+        let names = fs::llistxattr(path, &mut [0u8; 0][..]);
+        fs::lstat(path).map(|status| (status.st_uid, status.st_gid, names))
+    };
+    if traits(&path)? != traits(store)?
+        || fs::lstat(&path)?.st_mode != FileType::Directory.as_raw_mode() | ROOT_MODE
+    {
+        return Err(io::Error::other("the job has changed the attributes of /tmp"));
+    }
+
+    remove_entries().or_else(|_| {
+        make_removable(root);
+        fs::chmod(&path, Mode::from_raw_mode(ROOT_MODE))?;
+        remove_entries()
+    })
 }
 
 pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
@@ -109,7 +147,7 @@ impl Redirect {
         let lock = fs::open(&settings.store, DIRECTORY, Mode::empty())?;
         fs::flock(&lock, FlockOperation::LockExclusive)?;
         fs::mkdir(&root_path, Mode::RWXU)?;
-        fs::chmod(&root_path, Mode::from_raw_mode(0o1777))?;
+        fs::chmod(&root_path, Mode::from_raw_mode(ROOT_MODE))?;
         let root = host_file(fs::open(
             &root_path,
             OFlags::PATH | OFlags::CLOEXEC,

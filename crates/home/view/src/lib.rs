@@ -57,7 +57,7 @@ pub struct View {
     pub resources: afield_link::resources::NodeResources,
     /// A random number that gives the job its own connection to each node. Jobs share a connection only if
     /// all their settings, including this number, are equal. Set if the job has an audit log, a private
-    /// `/tmp` or devices. A job with devices may take over the number of one that has ended.
+    /// `/tmp` or devices. A job without an audit log may take over the number of one that has ended.
     pub exclusive: Option<u64>,
 }
 
@@ -159,6 +159,16 @@ impl View {
         original.rules.truncate(other.rules.len());
         original.restrictions.truncate(other.restrictions.len());
         original == *other
+    }
+
+    /// Returns this view with another [exclusive](Self::exclusive) number, and the private `/tmp` that belongs to it.
+    pub fn renumbered(&self, id: u64) -> Self {
+        let mut view = self.clone();
+        view.exclusive = Some(id);
+        if let Some(private) = &mut view.private_tmp {
+            private.store = PrivateTmp::store_in(&private.directory, id);
+        }
+        view
     }
 
     /// Returns whether the job may use home's network.

@@ -13,8 +13,8 @@ pub struct PrivateTmp {
     /// `/tmp` is a symbolic link.
     #[serde(with = "crate::path_bytes")]
     pub directory: PathBuf,
-    /// The directory at home that stores the contents of the job's private `/tmp`. It is created for the job
-    /// and removed when the job ends.
+    /// The directory at home that stores the contents of the job's private `/tmp`. It is emptied when the job
+    /// ends, and removed with its last session.
     #[serde(with = "crate::path_bytes")]
     pub store: PathBuf,
     /// Names in home's real `/tmp` that remain visible in the job's private `/tmp`.
@@ -33,10 +33,14 @@ impl PrivateTmp {
     pub fn new(directory: PathBuf, id: u64, needed: impl Iterator<Item = PathBuf>) -> Self {
         let entry = |path: PathBuf| Some(path.strip_prefix(&directory).ok()?.iter().next()?.to_owned());
         Self {
-            store: directory.join(format!("{}{id:016x}", Self::STORE_PREFIX)),
+            store: Self::store_in(&directory, id),
             shared: needed.filter_map(entry).collect(),
             directory,
         }
+    }
+
+    pub(crate) fn store_in(directory: &Path, id: u64) -> PathBuf {
+        directory.join(format!("{}{id:016x}", Self::STORE_PREFIX))
     }
 
     /// Returns true if `path` is in the job's private `/tmp`, excluding the entries that are shared with

@@ -11,8 +11,19 @@ transcripts! {
             (cd /tmp/a; /bin/pwd); : > ready; : < go; mv $1 result' - $outer &
         : < ready; store=$(echo /tmp/afield-private-*$outer); test -e $store; : > go; wait $!
         cat $outer result
-        while test -e ${store%$outer}; do sleep 0.05; done"#
+        while test -n "$(ls -A ${store%$outer}/tmp)"; do sleep 0.05; done
+        afield agent stop >&2; while test -e ${store%$outer}; do sleep 0.05; done"#
         => "/tmp\n/tmp/a\ninner\n";
+
+    the_next_job_gets_the_session_but_no_files: r#"
+        mkfifo ready go
+        job='test ! -e /tmp/d; ls /tmp | grep -x d || mkdir /tmp/d; echo $0 >> /tmp/d/f; chmod 500 /tmp/d; eval "$1"; cat /tmp/d/f'
+        for n in 1 2 3; do run --private-tmp sh -ec "$job" $n 'ls -R /tmp/d > /dev/null; stat -c %i%w /tmp >> roots'; done
+        uniq roots | wc -l
+        run --private-tmp sh -ec "$job" first ': > ready; : < go; chmod 700 /tmp' &
+        : < ready; run --private-tmp sh -ec "$job" second 'chmod 700 /tmp'; : > go; wait $!
+        run --private-tmp stat -c %a /tmp"#
+        => "1\n2\n3\n1\nsecond\nfirst\n1777\n";
 
     sockets_and_passed_files_work: r#"
         run --private-tmp python3 - <<'END'
@@ -84,7 +95,10 @@ fn the_node_frees_deleted_files() {
         : < ready; tmp=$AFIELD_E2E/node-tmp
         kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); $AS_NODE tail -1 ${kept:?}; : > go
         while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done
-        : > ready; wait $!"#;
+        : > ready; wait $!
+        run --private-tmp sh -c 'mkdir /tmp/d; seq 99999 > /tmp/d/f; : > ready; : < go' &
+        : < ready; kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); : ${kept:?} > go; wait $!
+        while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done"#;
     check(Place::Tcp, script, "99999\n");
 }
 

@@ -6,6 +6,7 @@ mod load;
 mod loans;
 mod login;
 mod management;
+mod private_tmp;
 mod rejections;
 mod replacement;
 mod views;
@@ -14,7 +15,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::mpsc::{self, Sender, SyncSender};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{Bootstrap, Login};
@@ -72,6 +73,7 @@ pub(crate) struct Connections {
     pub pending_sessions: Arc<PendingSessions>,
     pub views: Views,
     loans: Loans,
+    private_tmps: Mutex<private_tmp::Reusable>,
     pub instances: Instances,
     /// The clients that wait for a login to a node.
     pub logins: Logins,
@@ -100,6 +102,7 @@ impl Connections {
             pending_sessions: Arc::default(),
             views: Views::default(),
             loans: Loans::default(),
+            private_tmps: Mutex::default(),
             instances: Instances::default(),
             logins: Logins::default(),
             activity: Activity::default(),

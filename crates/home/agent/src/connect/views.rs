@@ -22,6 +22,7 @@ use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
 use super::Connections;
+use super::private_tmp::Phase;
 use crate::process::supervisor::Supervisor;
 use crate::session::confinement::ends_with_job;
 use crate::session::{SessionError, fencing};
@@ -30,7 +31,7 @@ use crate::session::{SessionError, fencing};
 /// connection revokes the node's access to those jobs' files.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Idle timeout for a session that differs from a plain one only in what it uses of the node.
+/// Idle timeout for a session that differs from a plain one only in what it uses of the node, or in an empty private `/tmp`.
 const PINNED_IDLE_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Interval at which home checks for sessions whose jobs have ended. Such a connection must be closed
@@ -195,6 +196,7 @@ impl Connections {
         let has_loans = self.return_loans();
         let restricted: Vec<Place> = lock(&self.views.grants).keys().cloned().collect();
         let (mut ended, mut holds_allocation) = (Vec::new(), false);
+        let reusable = self.empty_private_tmps();
         let mut in_use = lock(&self.views.in_use);
         let mut slots = lock(&self.sessions.slots);
         slots.retain(|(place, _), slot| {
@@ -206,17 +208,24 @@ impl Connections {
                 return false;
             };
             let view = session.confinement.view();
-            holds_allocation |= is_single_use(place, view);
+            let phase = reusable.get(view).copied();
+            let is_single_use = phase.is_none() && is_single_use(place, view);
+            holds_allocation |= is_single_use;
             // A launch command's node has its own idle timeout, and may be slow to allocate again.
             let is_kept =
-                matches!(place, Place::Shell(_)) && !is_single_use(place, view) && !session.is_over();
-            let is_used = session.deputies.count() > 0 || session.confinement.is_borrowed(session);
+                matches!(place, Place::Shell(_)) && phase.is_none() && !is_single_use && !session.is_over();
+            let is_used = session.deputies.count() > 0
+                || session.confinement.is_borrowed(session)
+                || phase == Some(Phase::Starting);
             let has_expired = match in_use.views.get_mut(view) {
                 Some((_, used)) if is_used || is_kept => {
                     *used = Instant::now();
                     false
                 }
-                Some(_) if is_single_use(place, view) => true,
+                Some(_) if is_single_use => true,
+                Some((_, used)) if phase.is_some() && !view.confines() => {
+                    used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place)
+                }
                 Some((_, used)) if view.has_layers() || session.is_over() => used.elapsed() >= IDLE_TIME_MAX,
                 Some((_, used)) => used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place),
                 None => !is_used && restricted.contains(place),
@@ -228,8 +237,12 @@ impl Connections {
         in_use.views.retain(|_, (number, used)| {
             used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|(_, index)| index / SANDBOXES_MAX == *number)
         });
-        let is_urgent = holds_allocation || in_use.views.keys().any(ends_with_job);
-        drop((slots, in_use));
+        let is_urgent = holds_allocation
+            || in_use
+                .views
+                .keys()
+                .any(|view| ends_with_job(view) && reusable.get(view) != Some(&Phase::Empty));
+        drop((slots, in_use, reusable));
         ended
             .iter()
             .for_each(|session| fencing::retire(session, &SessionError::Idle));

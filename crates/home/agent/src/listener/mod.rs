@@ -512,6 +512,9 @@ impl Listener {
             .connections
             .instances
             .choose(&mut request, &self.connections.sessions);
+        let _claim = self
+            .connections
+            .claim_private_tmp(&mut request, journal.is_some());
         let _starting = self.connections.begin_loan(&mut request);
         let (place, spawn) = (&request.place, &request.spawn);
         let client = Client::of_job(channel.as_fd());

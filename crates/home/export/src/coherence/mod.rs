@@ -249,6 +249,8 @@ struct WriteActivity {
 }
 
 struct State {
+    /// The number of changes in progress that the agent makes for no node.
+    outsiders: usize,
     sources: Sources,
     digests: kernel_files::Digests,
     records: HashMap<Key, Record>,
@@ -345,6 +347,7 @@ impl Coherence {
             marks: AtomicUsize::new(0),
             resets: AtomicU64::new(0),
             state: Mutex::new(State {
+                outsiders: 0,
                 sources: Sources::new(interface)?,
                 digests: kernel_files::Digests::default(),
                 records: HashMap::new(),
@@ -461,7 +464,7 @@ impl Coherence {
 
         // If only one session can have made the change, that session already knows about it.
         let author = match authors.len() {
-            1 if own => authors.iter().next().copied(),
+            1 if own && state.outsiders == 0 => authors.iter().next().copied(),
             _ => None,
         };
         if let Some((directory, name)) = &event.entry

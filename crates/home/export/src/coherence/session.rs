@@ -136,6 +136,17 @@ impl Session {
         }
     }
 
+    /// Runs `change`, and keeps its events from being attributed to a node, which would then not be notified.
+    pub fn change_for_nobody<T>(&self, change: impl FnOnce() -> T) -> T {
+        self.coherence.lock().outsiders += 1;
+        let result = change();
+
+        let mut state = self.coherence.lock();
+        self.coherence.drain(&mut state);
+        state.outsiders -= 1;
+        result
+    }
+
     /// Invalidates a watched inode's cached attributes on all nodes.
     pub fn invalidate_attributes(&self, mark: &Mark) {
         let mut state = self.coherence.lock();
