@@ -6,7 +6,8 @@
 //!
 //! Each possible change increments a *generation* counter. An answer is cached only if the counter has not
 //! changed since the query was sent. A child inherits the entries that its parent had when the fork request
-//! was sent to home.
+//! was sent to home. Until the generation ends, an answer about an inherited value also holds for the child's ancestors, so that
+//! their next children need not ask.
 //!
 //! *Volatile* values, such as the children's CPU time, change often, but only by the guest's own calls. They have an
 //! additional counter for each guest, and are not inherited.
@@ -17,6 +18,7 @@ use std::time::Instant;
 
 use afield_abi::syscalls::{HOME_LIMITS, nr};
 use afield_abi::usage::RUSAGE_BYTES;
+use afield_link::invalidation::ANCESTORS_MAX;
 use afield_linux::Pid;
 
 /// Maximum number of system call results that the node caches per guest: one for each kind of call, such as
@@ -44,6 +46,8 @@ pub enum FactQuery {
     /// An `open` of `/dev/tty` that fails because the guest has no controlling terminal. The node may cache
     /// this failure, since no other process can give the guest a controlling terminal.
     Terminal,
+    /// The terminal with this handle is the caller's controlling terminal.
+    ControlledBy(u64),
     /// The lookup of the caller's own `/proc/PID`.
     ProcDirectory,
     /// The directory with this inode ID is the caller's cgroup or an ancestor of it.
@@ -114,6 +118,15 @@ impl FactQuery {
         matches!(self, Self::Attribute(..) | Self::ChildUsage | Self::Times)
     }
 
+    fn is_inherited(self) -> bool {
+        !self.is_volatile() && !matches!(self, Self::Parent | Self::ProcDirectory)
+    }
+
+    /// `execve` may change the capabilities, and a process at home the cgroup, without ending the generation.
+    fn holds_for_ancestors(self) -> bool {
+        self.is_inherited() && !matches!(self, Self::Capabilities | Self::Cgroup(_))
+    }
+
     /// Returns whether no other process can change the value.
     fn is_private(self) -> bool {
         self.is_volatile()
@@ -180,6 +193,7 @@ pub enum CacheEffect {
 /// cache is invalidated during the fork.
 #[derive(Debug, Clone, Default)]
 pub struct Inheritance {
+    parent: Option<Pid>,
     generation: u64,
     results: Vec<(FactQuery, CachedResult)>,
 }
@@ -191,6 +205,8 @@ struct State {
     /// Guests there could change a cached value, such as a process group, without this node noticing.
     is_disabled: bool,
     of: HashMap<Pid, Vec<(FactQuery, CachedResult)>>,
+    /// The parent of each guest that has been forked in this generation.
+    parents: HashMap<Pid, Pid>,
     /// How often each guest's volatile values have been invalidated.
     volatile_generations: HashMap<Pid, u64>,
     /// Home's first result of `times`, and when it arrived.
@@ -268,11 +284,21 @@ impl Facts {
                 {
                     return;
                 }
-                let of = state.of.entry(pid).or_default();
-                of.retain(|(known, _)| *known != question);
-                if of.len() < KINDS {
-                    let data = data[..data.len().min(question.bytes_max(result))].to_vec();
-                    of.push((question, CachedResult { result, data }));
+
+                let State { of, parents, .. } = &mut *state;
+                let parent = |child: &Pid| {
+                    parents
+                        .get(child)
+                        .copied()
+                        .filter(|_| question.holds_for_ancestors())
+                };
+                for pid in std::iter::successors(Some(pid), parent).take(1 + ANCESTORS_MAX) {
+                    let of = of.entry(pid).or_default();
+                    of.retain(|(known, _)| *known != question);
+                    if of.len() < KINDS {
+                        let data = data[..data.len().min(question.bytes_max(result))].to_vec();
+                        of.push((question, CachedResult { result, data }));
+                    }
                 }
             }
         }
@@ -284,6 +310,7 @@ impl Facts {
         let mut state = self.lock();
         state.generation += 1;
         state.of.clear();
+        state.parents.clear();
     }
 
     /// Discards a guest's volatile values. Call before the guest can learn that it has reaped a child.
@@ -322,10 +349,9 @@ impl Facts {
     pub fn to_inherit(&self, pid: Pid) -> Inheritance {
         let state = self.lock();
         let cached = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
-        let inherited = cached.iter().filter(|(question, _)| {
-            !question.is_volatile() && !matches!(question, FactQuery::Parent | FactQuery::ProcDirectory)
-        });
+        let inherited = cached.iter().filter(|(question, _)| question.is_inherited());
         Inheritance {
+            parent: Some(pid),
             generation: state.generation,
             results: inherited.cloned().collect(),
         }
@@ -335,7 +361,10 @@ impl Facts {
     pub fn begin(&self, pid: Pid, inheritance: Inheritance) {
         let mut state = self.lock();
         state.of.remove(&pid);
-        if inheritance.generation == state.generation && !inheritance.results.is_empty() {
+        if inheritance.generation == state.generation {
+            state
+                .parents
+                .extend(inheritance.parent.map(|parent| (pid, parent)));
             state.of.insert(pid, inheritance.results);
         }
     }
@@ -345,6 +374,9 @@ impl Facts {
         let mut state = self.lock();
         state.of.remove(&pid);
         state.volatile_generations.remove(&pid);
+        state
+            .parents
+            .retain(|child, parent| pid != *child && pid != *parent);
     }
 }
 
@@ -405,6 +437,21 @@ mod tests {
         facts.invalidate_all();
         facts.begin(Pid::new(4), late);
         assert_eq!(group(&facts, Pid::new(4)), None);
+    }
+
+    #[test]
+    fn an_answer_holds_for_the_parent_unless_something_has_changed_since_the_fork() {
+        let [parent, child] = [1, 2].map(Pid::new);
+        for has_changed in [false, true] {
+            let facts = Facts::default();
+            facts.begin(child, facts.to_inherit(parent));
+            if has_changed {
+                facts.sent(nr::SETPGID, &NONE, child);
+            }
+            ask(&facts, child, 7, || {});
+            facts.forget(child);
+            assert_eq!(group(&facts, parent), (!has_changed).then_some(7));
+        }
     }
 
     #[test]

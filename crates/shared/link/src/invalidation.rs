@@ -13,6 +13,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use crate::deferred::{Delegation, DelegationRecord};
 use crate::wire::WireError;
 
+/// The number of a guest's ancestors for which a node also caches what the guest has inherited from them.
+pub const ANCESTORS_MAX: usize = 8;
+
 /// Maximum payload size of a cache invalidation frame. If the invalidations do not fit, home sends
 /// [`Change::Everything`] instead.
 pub const BYTES_MAX: usize = 256 << 10;

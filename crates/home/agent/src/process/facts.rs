@@ -28,6 +28,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 /// takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
+/// The number of forks after which the cache is invalidated, so that their records can be dropped.
+const FORKS_MAX: usize = 4096;
+
 /// The `/proc` files for the host name and domain name. They report `POLLPRI` after the name is set in any
 /// UTS namespace.
 const NAMES: [&str; 2] = ["/proc/sys/kernel/hostname", "/proc/sys/kernel/domainname"];
@@ -53,6 +56,8 @@ struct Watched {
     parents: HashMap<Pid, OwnedFd>,
     /// The soft and hard resource limits that the node has cached, by pid and `RLIMIT_*`.
     limits: HashMap<(Pid, u32), (u64, u64)>,
+    /// The parent of each guest that has been forked since the last invalidation.
+    forks: HashMap<Pid, Pid>,
 }
 
 impl Facts {
@@ -75,10 +80,13 @@ impl Facts {
     /// Starts watching a new child's resource limits, if those of `parent` are watched. The node caches
     /// `prlimit` results, so home must detect changes. Called before the node is notified of the fork.
     pub fn forked(&self, parent: Pid, child: Pid) {
-        if !self.any.load(Ordering::Acquire) {
-            return;
-        }
         let mut watched = lock(&self.watched);
+        watched.forks.insert(child, parent);
+        if watched.forks.len() > FORKS_MAX {
+            watched.unwatchable = true;
+            self.any.store(true, Ordering::Release);
+        }
+
         let of_parent = watched.limits.iter().filter(|((pid, _), _)| *pid == parent);
         let of_child: Vec<_> = of_parent
             .map(|((_, resource), limit)| ((child, *resource), *limit))
@@ -130,7 +138,12 @@ impl Watched {
 
     fn limit(&mut self, pid: Pid, resource: u32) -> Option<()> {
         let limit = read_limit(pid, resource).ok()?;
-        self.limits.insert((pid, resource), limit);
+
+        // The node assumes that the ancestors have the same limit. If one has not, that counts as a change.
+        let lineage = std::iter::successors(Some(pid), |child| self.forks.get(child).copied());
+        for pid in lineage.take(1 + invalidation::ANCESTORS_MAX) {
+            (*self.limits.entry((pid, resource)).or_insert(limit) == limit).then_some(())?;
+        }
         (self.limits.len() <= WATCHED_MAX).then_some(())
     }
 

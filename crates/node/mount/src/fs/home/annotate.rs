@@ -10,6 +10,8 @@ use afield_linux::proc::CurrentCall;
 use zerocopy::FromBytes;
 
 use crate::fs::Request;
+use crate::fs::path_walk::inode_of;
+use crate::session::Shared;
 
 /// Returns whether a request opens a file with `O_RDONLY | O_TRUNC`.
 pub(super) fn truncates_read_only(request: &Request<'_>) -> bool {
@@ -61,14 +63,29 @@ pub(super) fn mark_append(tid: Pid, request: &mut Request<'_>) -> bool {
 
 /// Flags a FUSE `ACCESS` request that comes from `chdir` or `fchdir`, so that the deputy changes its working
 /// directory too. `ACCESS` is used because it is the kernel's last step before changing the directory.
-pub(super) fn mark_directory(tid: Pid, request: &mut Request<'_>) {
+pub(super) fn mark_directory(shared: &Shared, tid: Pid, request: &mut Request<'_>) {
+    let inode = request.header.inode;
     let changes = |call: CurrentCall| matches!(call.number, nr::CHDIR | nr::FCHDIR);
     if let Some(access) = request.edit::<AccessRequest>()
         && access.mask & libc::X_OK as u32 != 0
         && current_call(tid).is_some_and(changes)
+        && !is_already_in(shared, tid, inode)
     {
         access.mask |= ACCESS_CHDIR;
     }
+}
+
+/// Returns whether the deputy is known to be in `directory`, as when a test runner names its own for a child.
+fn is_already_in(shared: &Shared, tid: Pid, directory: u64) -> bool {
+    // Another thread could have a directory of its own, or be in `execve`.
+    let is_alone = |pid| {
+        shared
+            .guests
+            .lock()
+            .process(pid)
+            .is_some_and(|process| process.executed && process.threads == [tid])
+    };
+    shared.guests.pid_of(tid).is_some_and(is_alone) && inode_of(shared, tid, "cwd") == Some(directory)
 }
 
 /// Returns whether thread `tid` is blocked in `write` or a variant of it.

@@ -217,7 +217,7 @@ impl Home {
                     return Err(Errno::ENODATA);
                 }
             }
-            (Opcode::Access, _, Some(tid)) => mark_directory(tid, request),
+            (Opcode::Access, _, Some(tid)) => mark_directory(shared, tid, request),
             (Opcode::Rename | Opcode::Rename2, _, Some(tid)) => drop(renames::settle(shared, tid)),
             (Opcode::Poll, ..) => self.note_poll(request.record()?),
             _ => {}
