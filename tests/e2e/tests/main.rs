@@ -87,6 +87,7 @@ mod spread;
 mod spread_safely;
 mod start;
 mod state;
+mod terminal_state;
 mod terminals;
 mod thread_ids;
 mod trees;

@@ -167,7 +167,28 @@ fn a_terminal_keeps_its_last_size() {
     until("the output", || {
         (terminal.text().matches("100 30 True True").count() == 3).then_some(())
     });
+    assert_eq!(terminal.text().matches("no key").count(), 3);
     assert_eq!(terminal.wait().0, Ended::Exit(0));
+    arena.expect_clean();
+}
+
+#[test]
+fn a_start_that_an_outage_delays_gets_the_current_clocks() {
+    let mut arena = arena("");
+    let script = r#"
+        mkfifo up hold; exec 3<> hold; "$@" sh -c 'echo > up; read line' <&3 & read < up; echo connected
+        until test -e cut; do sleep 0.05; done
+        now='import time; print(int(time.monotonic()))'
+        "$@" python3 -c "$now" > there 2> said &
+        sleep 6; here=$(python3 -c "$now"); echo delayed
+        wait $!; echo >&3; wait; test $(< there) -gt $((here - 4))"#;
+    let mut job = start(&arena, script);
+    job.until_output("connected");
+    arena.stop_relay();
+    fs::write(arena.work().join("cut"), "").unwrap();
+    job.until_output("delayed");
+    arena.start_relay(&[]);
+    job.wait().expect_exit(0);
     arena.expect_clean();
 }
 

@@ -19,7 +19,7 @@ const FAULT_SEEDS: [u64; 2] = [1270, 5258];
 
 /// The shortcuts that need what the simulator lacks: `/proc`, other users' files, `statx`, programs, temporary files, copies,
 /// other mounts, a link, or large directories.
-const UNCOVERED: &str = "limit-files no-terminal own-proc retained-files fixed-entries no-flush dormant-files birth-times \
+const UNCOVERED: &str = "limit-files no-terminal terminal-state own-proc retained-files fixed-entries no-flush dormant-files birth-times \
     idle-truncation small-copies coalescing prefetch-programs prefetch-working-directory prefetch-habits prefetch-lookups \
     prefetch-files prefetch-packages prefetch-new-directories kernel-files keys";
 

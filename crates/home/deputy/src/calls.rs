@@ -7,6 +7,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::{SET_FILE_FLAGS, nr};
 use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
+use afield_home_sys::terminal::Origin;
 use afield_home_sys::{object, process};
 use afield_link::wire::{self, CallContext, CallHeader, WireError};
 use afield_linux::Errno;
@@ -18,7 +19,7 @@ use crate::channel::Channel;
 use crate::open_files::OpenFiles;
 use crate::operations::is_nonblocking;
 use crate::workers::{Worker, Workers};
-use crate::{Deputy, connections, move_to_high_fd, waits};
+use crate::{Deputy, connections, job_terminals, move_to_high_fd, waits};
 
 const EINTR: i64 = Errno::EINTR.negated();
 
@@ -84,12 +85,15 @@ impl Deputy {
     /// Tells the agent which of the job's inherited files allow read-ahead or buffered writes. The candidates
     /// are TCP connections, pipes and writable files.
     pub fn report_inherited(&self) {
+        job_terminals::record(&self.open_files);
         let all = self.open_files.lock().all();
         for (handle, object) in all {
             if crate::rerun::effects::needs_deputy(object.file.as_fd()) {
                 continue;
             }
-            if object.is_streamable() {
+            if let Some(message) = job_terminals::announcement(&self.open_files, handle, Origin::Inherited) {
+                self.channel.send_message(0, &message);
+            } else if object.is_streamable() {
                 self.channel.send_message(0, &FromDeputy::Inherited { handle });
             } else {
                 connections::report_connection(&self.channel, handle, object.file.as_fd(), false);

@@ -353,17 +353,14 @@ impl MainLoop {
                     .build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
             }
             ToDeputy::WriteBehind(handle) => {
-                let output = deputy
-                    .open_files
-                    .get(handle)
-                    .filter(|it| it.is_writable_non_socket());
+                let output = crate::job_terminals::output(&deputy.open_files, handle);
                 let answer = match output {
                     Some(_) => FromDeputy::ReadAhead(ConnectionSnapshot::default()),
                     None => FromDeputy::Shared(Err(Errno::EBADF)),
                 };
                 deputy
                     .channel
-                    .send_message_with_fd(id, &answer, output.as_ref().map(|output| &*output.file));
+                    .send_message_with_fd(id, &answer, output.as_deref());
             }
             ToDeputy::CancelReadAhead { handle } => {
                 let object = deputy.open_files.get(handle);

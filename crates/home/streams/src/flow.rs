@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use afield_home_sys::stream::{self, ready_for};
+use afield_link::outage::SPOOL_BYTES_MAX;
 use afield_link::streams::{
     self, EVENT, FULL_STATE, Head, LOOPBACK, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD,
     cost,
@@ -25,7 +26,7 @@ pub(crate) use self::spool::allowance;
 use crate::backlog::DeferredFrame;
 use crate::input::Input;
 use crate::local::Local;
-use crate::output::Output;
+use crate::output::{Output, OutputKind};
 use crate::readers::OtherReaders;
 
 /// Limit on the read-ahead data that a node discards unread, in bytes per socket or pipe. Above this limit,
@@ -121,8 +122,8 @@ pub struct Flow {
     spent: u64,
     /// How far the node may exceed its credit during an outage, as last sent.
     pub(crate) spool_bytes: u64,
-    /// The state of a terminal, as last sent.
-    terminal: Option<streams::TerminalState>,
+    /// Whether writes currently go to the backlog of another flow for the same terminal.
+    pub(crate) is_diverted: bool,
     /// The ID and byte count of the latest writes that deputies have executed, newest first.
     results: VecDeque<(u64, usize)>,
     /// Whether a socket has been granted write credit since the last request.
@@ -202,7 +203,7 @@ impl Flow {
             wasted: 0,
             spent: 0,
             spool_bytes: 0,
-            terminal: None,
+            is_diverted: false,
             results: VecDeque::new(),
             had_credit: false,
             invalidated: false,
@@ -433,8 +434,12 @@ impl Flow {
             // Free the buffer: there may be many connections, most of them idle.
             (self.peeked, self.peeked_sent) = (Vec::new(), 0);
         }
-        // The node relies on receiving `LOW_WATER_BYTES` without asking.
-        self.peeked_sent == self.peeked.len() && (!more || held || self.pushed > LOW_WATER_BYTES)
+        // The node relies on receiving data up to the low-water mark without asking.
+        self.peeked_sent == self.peeked.len() && (!more || held || self.is_above_low_water())
+    }
+
+    fn is_above_low_water(&self) -> bool {
+        self.pushed > streams::low_water_bytes(self.input.is_some())
     }
 
     /// Updates the node's write credit for a pipe, terminal or file. Credit lets guests write without waiting
@@ -451,7 +456,11 @@ impl Flow {
             return self.write_invalidation((handle, after), false, notes);
         };
 
-        let capacity = if self.is_drained() { capacity } else { 0 };
+        let capacity = if self.is_drained() && !self.is_diverted {
+            capacity
+        } else {
+            0
+        };
         let left = self
             .reported
             .map_or(0, |reported| reported.limit.saturating_sub(self.spent));
@@ -523,7 +532,7 @@ impl Flow {
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;
         // The node has enough for now, and a peek would copy it all again for little gain.
         let is_enough =
-            self.pushed > LOW_WATER_BYTES && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
+            self.is_above_low_water() && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
         if held || unseen == 0 || self.peeked_sent < self.peeked.len() || is_enough {
             return Some(there);
         }
@@ -542,7 +551,7 @@ impl Flow {
 
         let (file, buffer) = (self.file.as_fd(), &mut scratch[..most]);
         let looked = match (&mut self.input, self.taken_locally) {
-            (Some(input), _) => input.peek(file, buffer),
+            (Some(input), _) => input.peek(file, self.pushed, buffer),
             (None, Some(_)) => stream::peek_bytes(file, buffer),
             (None, None) => stream::peek(file, buffer),
         };
@@ -629,9 +638,7 @@ impl Flow {
     /// # Errors
     /// Fails if the node has sent far more data than its write credit allows.
     pub fn append(&mut self, data: &[u8]) -> Result<bool, CreditExceeded> {
-        if self.backlog.len() + data.len() > BUFFERED_BYTES_MAX {
-            return Err(CreditExceeded);
-        }
+        self.check_room(data)?;
 
         self.spent += match self.output {
             Some(_) => data.len() as u64,
@@ -657,6 +664,26 @@ impl Flow {
             is_slow || !self.is_drained() || reported.limit.saturating_sub(self.spent) < reported.credit / 2
         };
         Ok(self.failed.is_some() || self.reported.is_some_and(tells))
+    }
+
+    fn check_room(&self, data: &[u8]) -> Result<(), CreditExceeded> {
+        // A terminal's backlog may get what has been spooled for several handles.
+        let is_shared = self
+            .output
+            .as_ref()
+            .is_some_and(|output| output.sort == OutputKind::Terminal);
+        let bytes_max = BUFFERED_BYTES_MAX + if is_shared { SPOOL_BYTES_MAX } else { 0 };
+        (self.backlog.len() + data.len() <= bytes_max)
+            .then_some(())
+            .ok_or(CreditExceeded)
+    }
+
+    /// Like [`append`](Self::append), but puts the data behind the backlog of `other`, which writes to the same terminal.
+    pub(crate) fn divert(&mut self, other: &mut Self, data: &[u8]) -> Result<(), CreditExceeded> {
+        other.check_room(data)?;
+        other.keep_bytes(data);
+        self.spent += data.len() as u64;
+        Ok(())
     }
 
     /// Buffers data that a guest has written, until home's kernel can accept it.

@@ -1,20 +1,25 @@
 //! Read-ahead for an inherited pipe. `tee` copies the pipe's contents without consuming them, so home can
 //! send them early as long as only guests read the pipe.
 
+use std::fs::File;
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::LazyLock;
 
 use afield_linux::Errno;
 use afield_rerun::streams::Tap;
 use rustix::fs::OFlags;
 use rustix::io::ReadWriteFlags;
-use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
 
 use crate::output::{PIPE_BYTES, without_waiting};
 use crate::readers::{OtherReaders, name_of};
 
 /// Maximum number of bytes consumed from the pipe per read.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// Takes data from a pipe without copying it.
+static NULL: LazyLock<Option<File>> = LazyLock::new(|| File::options().write(true).open("/dev/null").ok());
 
 /// State for peeking at a pipe's contents.
 #[derive(Debug)]
@@ -68,15 +73,33 @@ impl Input {
         }
     }
 
-    /// Copies the pipe's contents without consuming them.
+    /// Copies the pipe's contents without consuming them, and returns their length. The first `known` bytes may be left out.
     ///
     /// # Errors
     /// Returns the errno; `EAGAIN` if the pipe is empty.
-    pub fn peek(&mut self, pipe: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<usize, Errno> {
+    pub fn peek(&mut self, pipe: BorrowedFd<'_>, known: usize, buffer: &mut [u8]) -> Result<usize, Errno> {
         let count = self
             .fit(pipe)
             .and_then(|()| tee(pipe, &self.copy.1, buffer.len(), SpliceFlags::NONBLOCK))?;
-        fill(self.copy.0.as_fd(), &mut buffer[..count], ReadWriteFlags::empty())
+
+        let discard = |null| {
+            splice(
+                &self.copy.0,
+                None,
+                null,
+                None,
+                known.min(count),
+                SpliceFlags::NONBLOCK,
+            )
+            .ok()
+        };
+        let skipped = NULL.as_ref().and_then(discard).unwrap_or(0);
+        Ok(skipped
+            + fill(
+                self.copy.0.as_fd(),
+                &mut buffer[skipped..count],
+                ReadWriteFlags::empty(),
+            )?)
     }
 
     /// Reads and discards up to `count` bytes from the pipe.

@@ -17,3 +17,4 @@ mod local;
 pub mod output;
 pub mod readers;
 pub mod table;
+mod terminal;

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use afield_export::chain::Extent;
 use afield_export::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
+use afield_home_sys::terminal::Device;
 use afield_linux::{Errno, Pid, proc};
 use afield_rerun::files::Recorder;
 use afield_rerun::streams::Tap;
 use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::ReadWriteFlags;
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
-use rustix::termios::{LocalModes, isatty, tcgetattr};
+use rustix::termios::{LocalModes, tcgetattr};
 
 use crate::readers::name_of;
 
@@ -59,6 +60,8 @@ pub struct Output {
     slow_since: Option<Instant>,
     /// Whether a write to a regular file has failed, which ends write-behind.
     pub(crate) has_failed: bool,
+    /// Whether the guests have opened another inode, so that the status of this one is of no use.
+    pub(crate) is_substitute: bool,
     /// Records the data that guests write to this file, so that the output is not repeated if the program is
     /// restarted after losing its node.
     pub(crate) tap: Tap,
@@ -85,7 +88,9 @@ impl Output {
                 return None;
             }
             FileType::RegularFile => OutputKind::File,
-            FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => OutputKind::Terminal,
+            FileType::CharacterDevice if matches!(Device::of(file.as_fd()), Some(Device::Fixed(_))) => {
+                OutputKind::Terminal
+            }
             _ => return None,
         };
         let (file, flags) = match sort {
@@ -101,6 +106,7 @@ impl Output {
             file_bytes: FILE_BYTES,
             slow_since: None,
             has_failed: false,
+            is_substitute: false,
             tap: Tap::default(),
             recorder: None,
         };
@@ -117,6 +123,7 @@ impl Output {
     /// before printing. Returns an empty vector for a regular file, whose size changes.
     pub fn status(&self, file: BorrowedFd<'_>) -> Vec<u8> {
         match self.sort {
+            _ if self.is_substitute => Vec::new(),
             OutputKind::File => Vec::new(),
             OutputKind::Pipe | OutputKind::Terminal => {
                 object::status(file).map_or_else(|_| Vec::new(), Vec::from)
@@ -202,15 +209,6 @@ fn extent(file: BorrowedFd<'_>, data: &[u8]) -> rustix::io::Result<Extent> {
         true => Extent::End(data.len() as u64),
         false => Extent::At(rustix::fs::tell(file)?, data.len() as u64),
     })
-}
-
-/// Whether a device is an alias that may lead to a different terminal when reopened: `/dev/tty0`, `/dev/tty`,
-/// `/dev/console` or `/dev/ptmx`.
-fn is_alias(device: u64) -> bool {
-    matches!(
-        (rustix::fs::major(device), rustix::fs::minor(device)),
-        (4, 0) | (5, 0..=2)
-    )
 }
 
 /// Reopens a file as non-blocking, leaving `O_NONBLOCK` on the job's open file description untouched.

@@ -10,8 +10,9 @@ use std::sync::{Arc, LazyLock};
 use afield_linux::proc::{self, FdInfo};
 use afield_linux::{Limit, Pid};
 
-/// The kernel function shown in `/proc/PID/wchan` while a process waits for a child.
-const WAITS: &[u8] = b"do_wait";
+/// Parts of the kernel functions that `/proc/PID/wchan` shows while a process waits for a child. `timeout`, zsh and tini wait for
+/// `SIGCHLD`.
+const WAITS: [&str; 3] = ["do_wait", "sigsuspend", "sigtimedwait"];
 
 /// Maximum number of concurrent searches of `/proc` for a pipe's other readers. Each visits all processes, so
 /// a thousand jobs that start together would otherwise keep home busy for minutes. Pipes beyond the limit
@@ -90,7 +91,9 @@ impl OtherReaders {
 fn is_waiting(wchan: &File) -> bool {
     let mut place = [0; 64];
     match wchan.read_at(&mut place, 0) {
-        Ok(count) => place[..count].windows(WAITS.len()).any(|part| part == WAITS),
+        Ok(count) => {
+            str::from_utf8(&place[..count]).is_ok_and(|place| WAITS.iter().any(|wait| place.contains(wait)))
+        }
         Err(_) => true,
     }
 }

@@ -15,6 +15,7 @@ pub mod queued;
 pub mod semaphore;
 pub mod signals;
 pub mod stream;
+pub mod terminal;
 pub mod thread;
 
 pub use afield_linux::proc;

@@ -29,6 +29,13 @@ pub(crate) fn control(calls: &Calls, call: &InterceptedCall, handle: u64) -> Res
     let InterceptedCall { tid, arguments, .. } = *call;
     let command = arguments[1] & 0xffff_ffff;
     let argument = arguments[2];
+    if command == libc::FIONREAD
+        && let Some(count) = handles::terminals::input_bytes(&calls.mount, handle)
+    {
+        memory::write(tid, argument, &count)?;
+        return Ok(Verdict::Answer(Answer::Result(0)));
+    }
+
     let (op, what, answer) = match command {
         // These change the file status flags, both at home and on the node.
         libc::FIONBIO | libc::FIOASYNC => {

@@ -9,7 +9,7 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, tty_signals};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles::send_operation_with;
+use afield_mount::fs::handles::{send_operation_with, terminals};
 use afield_mount::fs::mapped::{self, Backing};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
@@ -211,10 +211,13 @@ fn status_flags(calls: &Calls, descriptors: &Descriptors, call: &InterceptedCall
         Some((handle, file)) if handles.knows_flags(handle) || file.flags & libc::O_PATH as u64 != 0 => {
             handles.status_flags(handle, &file)
         }
-        Some((handle, _)) => {
-            let then = (ReplyAction::Answer, vec![]);
-            return calls.operate(call, HandleOp::GetFlags, handle, (0, 0, 0), then);
-        }
+        Some((handle, _)) => match terminals::status_flags(&calls.mount, handle) {
+            Some(flags) => flags,
+            None => {
+                let then = (ReplyAction::Answer, vec![]);
+                return calls.operate(call, HandleOp::GetFlags, handle, (0, 0, 0), then);
+            }
+        },
         None => match look_up(call.tid, number).map(|file| file.flags as u32) {
             Some(flags) if flags & INHERITED_DIRECTORY != 0 && is_directory(call.tid, number) => {
                 flags & !INHERITED_DIRECTORY

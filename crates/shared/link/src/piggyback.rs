@@ -12,6 +12,8 @@ use crate::resume::Congestion;
 pub struct PiggybackFrames {
     /// Invalidations for the node's caches, to send as an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
+    /// The changed states of terminals, to send as a [`Streams`](Kind::Streams) frame.
+    pub terminals: Vec<u8>,
     /// Replies that were queued before `changes` were collected.
     pub replies: Vec<Frame>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
@@ -25,6 +27,7 @@ impl PiggybackFrames {
     /// in sending order, and empty ones are skipped.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, u64, &[u8])> {
         std::iter::once((Kind::Invalidate, 0, &self.changes[..]))
+            .chain([(Kind::Streams, 0, &self.terminals[..])])
             .chain(
                 self.replies
                     .iter()

@@ -42,6 +42,8 @@ shortcuts! {
     NoTerminal "no-terminal",
     /// Gets a key for readline together with the end of its wait.
     Keys "keys",
+    /// Answers queries and polls of a terminal from the state that home sends.
+    TerminalState "terminal-state",
     /// Repeats a guest's lookup of its own `/proc/PID`.
     OwnProc "own-proc",
     /// Completes a `close` that has no error to report and no lock to release.

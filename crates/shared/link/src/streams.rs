@@ -7,7 +7,7 @@
 //! that socket or pipe.
 
 use afield_abi::syscalls::nr;
-use zerocopy::little_endian::{U32, U64};
+use zerocopy::little_endian::{I32, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, HandleOp, WireError};
@@ -16,9 +16,14 @@ use crate::wire::{self, HandleOp, WireError};
 /// bandwidth-delay product at 1 Gbit/s and a 32 ms round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
-/// Low-water mark for read-ahead on a socket or pipe. Home sends more data once the node has at most this
+/// Low-water mark for read-ahead on a socket. Home sends more data once the node has at most this
 /// many unread bytes.
 pub const LOW_WATER_BYTES: usize = 256 << 10;
+
+/// Returns the low-water mark. That of a pipe covers the largest read, which thus never discards what has been sent ahead.
+pub fn low_water_bytes(is_pipe: bool) -> usize {
+    if is_pipe { 1 << 20 } else { LOW_WATER_BYTES }
+}
 
 /// Maximum size of a write that the node may send without waiting for a reply.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -91,13 +96,24 @@ pub const OUTPUT: u32 = 512;
 /// says nothing else, and never becomes stale.
 pub const SPOOL: u32 = 1 << 16;
 
-/// Flag: the data is the [`TerminalState`] of this output, for use while it is [spooled](SPOOL). The record says nothing else.
+/// Flag: the data is the handle's [`TerminalState`], or is empty if home no longer reports that. The record says nothing else,
+/// and is valid until the next. With [`WITHHELD`], it may have overtaken a signal, and so is only for use during an outage.
 pub const TERMINAL: u32 = 1 << 17;
 
-/// The results of the queries that programs make before they draw.
+/// The results of the queries on an open terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct TerminalState {
+    /// Equal for all handles of one terminal.
+    pub id: [U64; 2],
+    /// The poll events.
+    pub events: U32,
+    /// The result of `FIONREAD`.
+    pub input_bytes: [u8; 4],
+    /// The foreground process group, or 0 if that is unknown.
+    pub foreground: U32,
+    /// The result of `F_GETFL`, or -1 if that is unknown.
+    pub flags: I32,
     /// A `struct winsize`.
     pub size: [u8; 8],
     /// A `struct termios2`, which begins with the kernel's `struct termios`.

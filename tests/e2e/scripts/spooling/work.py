@@ -1,6 +1,6 @@
 """Does the named task once SIGUSR1 arrives. Its stage is in its process name, which is visible without home."""
 
-import ctypes, os, signal, sys, time
+import ctypes, os, select, signal, sys, time
 
 task = sys.argv[1]
 prctl = ctypes.CDLL(None).prctl
@@ -19,6 +19,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 log = os.open(f"{task}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 data = os.open(f"{task}.data", os.O_WRONLY | os.O_CREAT)
 device = os.fstat(1).st_rdev if task == "draws" else None
+terminal = os.open("/dev/tty", os.O_WRONLY) if task == "draws" else None
 is_native = len(sys.argv) > 2
 if not is_native:
     # The leases for write-behind expire.
@@ -35,6 +36,9 @@ if task in ("prints", "blocked"):
     for line in lines:
         write(1, line)
 elif task == "draws":
+    for _ in range(3):
+        write(terminal, b"no key\n")
+        assert not select.select([0], [], [], 0)[0]
     for _ in range(3):
         print(*os.get_terminal_size(2), os.isatty(0), os.fstat(1).st_rdev == device, flush=True)
 elif task == "floods":

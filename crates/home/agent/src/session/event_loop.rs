@@ -132,6 +132,7 @@ impl EventLoop {
             session
                 .buffering
                 .prepare_outputs(session.number, &session.deputies)?;
+            session.streams.check_terminals();
             session.sent_pages.expire(&session.writer)?;
         }
 

@@ -13,7 +13,7 @@ use afield_linux::{Errno, Pid};
 use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_proto::trips::Operation;
-use afield_streams::table::canonical;
+use afield_streams::table::{JobTerminal, canonical};
 
 use super::calls::changes_rights;
 use super::events::Event;
@@ -134,11 +134,15 @@ fn pass_reply(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Re
         session.life_cycle().examine_children(deputy.pid)?;
     }
 
-    if operation == Operation::Object(HandleOp::Write as u32)
+    if let Operation::Object(op) = operation
         && let Ok((reply, _)) = wire::split::<HandleReply>(&frame.payload, "reply")
         && let Ok(count) = usize::try_from(reply.result.get())
     {
-        session.streams.note_written(frame.id, count);
+        match HandleOp::from_wire(op) {
+            Some(HandleOp::Write) => session.streams.note_written(frame.id, count),
+            Some(HandleOp::Ioctl) => session.streams.note_controlled(frame.id, deputy.pid),
+            _ => {}
+        }
     }
 
     session.pending.remove(frame.id);
@@ -206,6 +210,12 @@ pub(crate) fn handle_message(
             }
         }
         FromDeputy::Inherited { handle } => session.streams.inherited(pid, handle),
+        FromDeputy::Terminal { handle, id, origin } => {
+            let job = deputy.job;
+            session
+                .streams
+                .add_terminal(pid, handle, JobTerminal { job, id, origin });
+        }
         FromDeputy::Done => session.streams.confirm(deputy.pid, deputy.confirm()),
         FromDeputy::Locked(result) => session.guests.locks.finish_lock(id, result)?,
         FromDeputy::Applied => session.guests.unlocks.done(id),

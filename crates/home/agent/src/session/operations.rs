@@ -148,6 +148,14 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
         }
     }
 
+    if passing == Disposition::Begin && session.streams.terminal(handle).is_some() {
+        // In this order, the terminal's state reaches the node before the reply.
+        session
+            .buffering
+            .want(&deputy, handle, &ToDeputy::WriteBehind(handle))?;
+        passing = Disposition::Forward;
+    }
+
     if answered {
         deputy.count_home_call(operation, frame.payload.len());
     }

@@ -41,6 +41,7 @@ impl Piggyback for LinkPiggyback {
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
         self.streams.piggyback(news, |news| {
             self.replies.piggyback(news, |news, has_replies| {
+                self.streams.write_terminals(&mut news.terminals);
                 self.facts.piggyback(&mut news.changes);
                 if let Some(files) = &self.files {
                     files.piggyback(about.filter(|_| !has_replies), news);

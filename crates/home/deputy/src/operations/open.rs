@@ -3,16 +3,17 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
+use afield_home_sys::terminal::Origin;
 use afield_home_sys::{object, proc};
 use afield_linux::Errno;
 
 use crate::channel::Channel;
-use crate::connections;
 use crate::handles::FileKind;
 use crate::locks::RecordLocks;
 use crate::open_files::OpenFiles;
 use crate::signals::Signals;
 use crate::workers::{Worker, Workers};
+use crate::{connections, job_terminals};
 
 /// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
 /// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
@@ -58,6 +59,9 @@ pub(crate) fn open(
                 };
                 handle as i64
             });
+            if let Some(message) = job_terminals::announcement(&open_files, handle, Origin::Reopened) {
+                channel.send_message(0, &message);
+            }
             channel.answer_operation(id, result, &[&[kind][..], &size.to_le_bytes()].concat());
         }
     };

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use afield_home_sys::stream::ConnectionSnapshot;
+use afield_home_sys::terminal::{Origin, TerminalId};
 use afield_link::control::DescriptorChange;
 use afield_link::wire::{Descriptor, Inherited, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
@@ -373,6 +374,12 @@ pub enum FromDeputy {
     Inherited {
         /// The inherited file's handle.
         handle: u64,
+    },
+    /// Replaces `Inherited` for an open file of a terminal whose state the agent may send to the node.
+    Terminal {
+        handle: u64,
+        id: TerminalId,
+        origin: Origin,
     },
     /// Reply to [`ToDeputy::ReadAhead`] (same `id`). Passes an open file's descriptor and current state to
     /// the agent.

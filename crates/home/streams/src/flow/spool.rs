@@ -1,17 +1,13 @@
 //! Lets the node spool writes to an inherited output during an outage.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 
-use afield_home_sys::interrupt::Flag;
-use afield_home_sys::object;
 use afield_home_sys::stream::ready_for;
 use afield_link::outage::REPEATABLE_MAX;
-use afield_link::streams::{self, Head, SPOOL, TERMINAL, TerminalState};
+use afield_link::streams::{self, Head, SPOOL};
 use rustix::event::PollFlags;
-use zerocopy::{FromZeros, IntoBytes};
 
 use super::{BROKEN, BUFFERED_BYTES_MAX, Flow};
-use crate::output::OutputKind;
 
 /// The most that may be spooled for a pipe or terminal. The agent buffers it, and the credit, until it is read.
 const STREAM_BYTES_MAX: u64 = BUFFERED_BYTES_MAX as u64 - (4 << 20);
@@ -26,17 +22,9 @@ pub(crate) fn allowance(handle: u64, bytes: u64) -> Head {
     }
 }
 
-/// Returns `None` after a hang-up.
-fn terminal_state(file: BorrowedFd<'_>) -> Option<TerminalState> {
-    let (mut state, flag) = (TerminalState::new_zeroed(), Flag::default());
-    object::control(&flag, file, libc::TIOCGWINSZ as u32, 0, &mut state.size).ok()?;
-    object::control(&flag, file, libc::TCGETS2 as u32, 0, &mut state.modes).ok()?;
-    Some(state)
-}
-
 impl Flow {
     /// Appends a record to `payload` if the node may now spool more or less. Unlike credit, that survives requests, a slow
-    /// reader and a slow disk. Appends another if a terminal's state has changed.
+    /// reader and a slow disk.
     pub(crate) fn write_allowance(
         &mut self,
         handle: u64,
@@ -59,18 +47,6 @@ impl Flow {
         };
         if std::mem::replace(&mut self.spool_bytes, bytes) != bytes {
             streams::encode(payload, allowance(handle, bytes), &[]);
-        }
-
-        let state = (is_safe && output.sort == OutputKind::Terminal)
-            .then(|| terminal_state(file))
-            .flatten();
-        if std::mem::replace(&mut self.terminal, state) != state {
-            let head = Head {
-                handle: handle.into(),
-                flags: TERMINAL.into(),
-                ..Head::default()
-            };
-            streams::encode(payload, head, state.as_slice().as_bytes());
         }
     }
 

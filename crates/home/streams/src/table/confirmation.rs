@@ -27,6 +27,7 @@ impl Streams {
         last_unconfirmed: impl FnOnce() -> Option<u64>,
     ) -> Option<u64> {
         let mut known = lock(&self.table);
+        let handle = known.queue_of(handle);
         let flow = known
             .entries
             .get_mut(&handle)
@@ -50,7 +51,10 @@ impl Streams {
     #[must_use]
     pub fn wait_for_confirmation(&self, handle: u64, writer: Pid, timeout: Duration) -> bool {
         let is_delayed = |table: &mut StreamTable| {
-            let flow = table.entries.get(&handle).and_then(|entry| entry.flow.as_ref());
+            let flow = table
+                .entries
+                .get(&table.queue_of(handle))
+                .and_then(|entry| entry.flow.as_ref());
             flow.is_some_and(|flow| flow.awaited.iter().any(|&(pid, _)| pid == writer))
         };
         // After a timeout, the output stays buffered until the confirmation arrives.

@@ -33,7 +33,7 @@
 //!
 //! **Inherited pipes, terminals and regular files** get write-behind if the node is remote. A job's exit
 //! waits until all its output has been written. Inherited pipes also get read-ahead, using `tee`, as long as
-//! no process at home may read them.
+//! no process at home may read them. A terminal keeps write-behind if the job opens it again, and the node gets its state (`terminals`).
 
 mod confirmation;
 mod holders;
@@ -42,6 +42,7 @@ mod passing;
 mod recovery;
 mod spool;
 mod start;
+mod terminals;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -60,6 +61,7 @@ use afield_linux::{Limit, Pid};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
 pub use self::passing::{Cancelled, Exit};
+pub use self::terminals::JobTerminal;
 use crate::flow::Flow;
 pub use crate::output::OutputKind;
 
@@ -152,6 +154,7 @@ struct StreamTable {
     asked: HashMap<u64, u64>,
     /// The IDs of unanswered requests that change a terminal, which other handles may refer to as well.
     terminal_changes: HashSet<u64>,
+    terminals: terminals::Terminals,
     /// For each local address at home, the number of guest TCP connections that use it.
     locals: HashMap<SocketAddr, u32>,
     /// Handles of the guest TCP sockets from which home reads ahead, keyed by each socket's peer address.

@@ -123,6 +123,10 @@ impl Streams {
             lock(&self.table).terminal_changes.insert(id);
         }
 
+        if op == HandleOp::Ioctl && header.argument.get() == libc::TIOCGPGRP {
+            lock(&self.table).terminals.foreground_queries.insert(id);
+        }
+
         let moves = matches!(
             op,
             HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
@@ -157,13 +161,15 @@ impl Streams {
     fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Disposition {
         let mut known = lock(&self.table);
         let known = &mut *known;
-        let Some(entry) = known.entries.get_mut(&handle) else {
-            return Disposition::Forward;
-        };
-
-        if let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(request.id)) {
+        let waited_in = known.sibling(handle, |flow| flow.freed == Some(request.id));
+        let queue = waited_in.unwrap_or_else(|| known.queue_of(handle));
+        let flow = known
+            .entries
+            .get_mut(&queue)
+            .and_then(|entry| entry.flow.as_mut());
+        if let Some(flow) = flow.filter(|flow| flow.keeps(request.id)) {
             if !flow.is_drained() && flow.flush() {
-                known.free.push_back(handle);
+                known.free.push_back(queue);
                 self.wake_event_loop();
             }
             if let Some(passing) = flow.hold_up(request) {
@@ -171,6 +177,9 @@ impl Streams {
             }
         }
 
+        let Some(entry) = known.entries.get_mut(&handle) else {
+            return Disposition::Forward;
+        };
         note(entry);
         entry.asked += 1;
         entry.after = request.id;
@@ -182,7 +191,8 @@ impl Streams {
 
         let begins = entry.own
             && !entry.wanted
-            && entry.transfers >= if entry.has_guest_peer { 1 } else { TRANSFERS_MIN }
+            && (entry.transfers >= if entry.has_guest_peer { 1 } else { TRANSFERS_MIN }
+                || known.terminals.known.contains_key(&handle))
             && self.flows.load(Ordering::Acquire) < self.most_flows;
         if begins {
             entry.wanted = true;
@@ -279,6 +289,7 @@ impl Streams {
 
         let mut known = lock(&self.table);
         let known = &mut *known;
+        known.terminals.foreground_queries.remove(&id);
         if known.terminal_changes.remove(&id) {
             self.recheck(known, &[OutputKind::Terminal]);
         }

@@ -3,28 +3,42 @@
 //! While the program runs, its I/O on inherited pipes, terminals and files is recorded. After the loss, its
 //! unwritten output is discarded.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 
+use afield_home_sys::terminal::Origin;
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
-use afield_rerun::streams::Tap;
+use afield_rerun::streams::{Tap, file_id};
 
-use super::{Holder, StreamTable, Streams};
+use super::{Deputy, Holder, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    /// Starts recording the I/O on a pipe, terminal or file that a job inherited. afield needs the recording
-    /// to restart a guest whose node is lost. Does nothing unless a restartable guest has the file open.
-    pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
+    fn deputies_of(&self, handle: u64) -> impl Iterator<Item = Arc<dyn Deputy>> + Clone {
         let holders = self
             .entries
             .get(&handle)
             .into_iter()
             .flat_map(|entry| &entry.holders);
-        let mut deputies = holders.filter_map(|holder| match holder {
+        holders.filter_map(|holder| match holder {
             Holder::Guest(pid) => self.deputies.get(pid)?.upgrade(),
             _ => None,
-        });
+        })
+    }
+
+    /// Returns false if write-behind on `file` would rule out a restart, even if the program never writes.
+    pub(super) fn can_record(&self, handle: u64, file: BorrowedFd<'_>) -> bool {
+        let journal = self
+            .deputies_of(handle)
+            .find_map(|deputy| deputy.journal().cloned());
+        journal.is_none_or(|journal| file_id(file).is_some_and(|id| journal.stream(id, false).is_some()))
+    }
+
+    /// Starts recording the I/O on a pipe, terminal or file that a job inherited. afield needs the recording
+    /// to restart a guest whose node is lost. Does nothing unless a restartable guest has the file open.
+    pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
+        let mut deputies = self.deputies_of(handle);
         if let Some(output) = flow.output.as_mut().filter(|output| !output.is_pollable()) {
             output.recorder = deputies.clone().find_map(|deputy| deputy.recorder());
         }
@@ -43,10 +57,12 @@ impl StreamTable {
 impl Streams {
     /// Returns whether `handle` is a pipe, terminal or file that a job has inherited.
     pub fn is_inherited(&self, handle: u64) -> bool {
-        lock(&self.table)
-            .entries
-            .get(&handle)
-            .is_some_and(|entry| entry.inherited)
+        self.terminal(handle)
+            .is_none_or(|terminal| terminal.origin == Origin::Inherited)
+            && lock(&self.table)
+                .entries
+                .get(&handle)
+                .is_some_and(|entry| entry.inherited)
     }
 
     /// Discards the buffered output of a guest whose node was lost. It would otherwise mix with the restarted

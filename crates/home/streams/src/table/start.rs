@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
+use afield_home_sys::terminal::Origin;
 use afield_home_sys::thread::lock;
 use rustix::event::epoll;
 use tracing::debug;
@@ -34,6 +35,13 @@ impl Streams {
             .entries
             .get(&handle)
             .is_none_or(|entry| entry.flow.is_some())
+        {
+            return;
+        }
+
+        if let Some(&terminal) = known.terminals.known.get(&handle)
+            && !(self.watch(&mut known.terminals, handle, terminal, &file)
+                && known.can_record(handle, file.as_fd()))
         {
             return;
         }
@@ -97,6 +105,9 @@ impl Streams {
         };
         let Some(mut flow) = flow else { return };
         known.attach_tap(handle, &mut flow);
+        if let (Some(output), Some(terminal)) = (&mut flow.output, known.terminals.known.get(&handle)) {
+            output.is_substitute = terminal.origin == Origin::Controlling;
+        }
 
         let flags = match &flow.output {
             None => Some(epoll::EventFlags::IN),

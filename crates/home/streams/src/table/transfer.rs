@@ -74,6 +74,15 @@ impl Streams {
         writer: Option<Pid>,
         data: &[u8],
     ) -> Result<bool, CreditExceeded> {
+        let queue = known.queue_of(handle);
+        if queue != handle
+            && let [Some(own), Some(other)] = known.entries.get_disjoint_mut([&handle, &queue])
+            && let (Some(own), Some(other)) = (&mut own.flow, &mut other.flow)
+        {
+            other.writers.extend(writer);
+            return own.divert(other, data).map(|()| false);
+        }
+
         let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(known, handle, |flow| {
             is_taken = true;
@@ -117,10 +126,13 @@ impl Streams {
             return true;
         }
         let known = lock(&self.table);
-        let mut its = known
-            .entries
-            .values()
-            .filter(|entry| entry.holders.contains(&Holder::Guest(pid)));
+        let mut its = known.entries.values().filter(|entry| {
+            entry.holders.contains(&Holder::Guest(pid))
+                || entry
+                    .flow
+                    .as_ref()
+                    .is_some_and(|flow| flow.output.is_some() && flow.writers.contains(&pid))
+        });
         its.all(|entry| {
             entry
                 .flow

@@ -43,14 +43,14 @@ impl Streams {
         }
     }
 
-    /// Schedules a check of what changes without an event: the free space for regular files, and the state of terminals.
+    /// Schedules a check of what changes without an event: the free space for regular files, and `TOSTOP` for terminals.
     pub fn recheck_files(&self) {
         self.recheck(&mut lock(&self.table), &[OutputKind::File, OutputKind::Terminal]);
     }
 
-    /// Call before forwarding `signal`. An outage may follow, in which its handler asks for the terminal's new state.
+    /// Call before forwarding `signal`. The user may have set `TOSTOP` while the job was stopped.
     pub fn note_signal(&self, signal: i32) {
-        if matches!(signal, libc::SIGWINCH | libc::SIGCONT) {
+        if signal == libc::SIGCONT {
             self.recheck(&mut lock(&self.table), &[OutputKind::Terminal]);
         }
     }
@@ -87,14 +87,16 @@ impl Streams {
         let dirty = std::mem::take(&mut known.dirty);
         dirty.keys().for_each(|handle| known.pair(*handle));
 
+        let mut scratch = std::mem::take(&mut known.scratch);
         let mut notes = UpdateBuffer {
             payload,
             // Bursts that only just fill the link's window are acknowledged as a whole, and never show that it could grow.
             budget: room_bytes.map_or(AHEAD_BYTES, |room| AHEAD_BYTES.min(2 * room)),
-            scratch: &mut known.scratch,
+            scratch: &mut scratch,
         };
         let mut left = HashMap::new();
         for (handle, happened) in dirty {
+            let is_diverted = known.queue_of(handle) != handle;
             let Some(entry) = known.entries.get_mut(&handle) else {
                 continue;
             };
@@ -102,6 +104,7 @@ impl Streams {
                 continue;
             };
 
+            flow.is_diverted = is_diverted;
             let may_have_lagged = flow.loopback.is_some()
                 && (flow.owes() || !flow.waiting.is_empty() || entry.holders.is_empty());
             flow.catch_up();
@@ -151,7 +154,7 @@ impl Streams {
         if !left.is_empty() && self.active_senders.load(Ordering::Acquire) == 0 {
             self.wake_event_loop();
         }
-        known.dirty = left;
+        (known.dirty, known.scratch) = (left, scratch);
     }
 
     /// Wakes home's event loop for this node. The loop then sends the node any pending updates, and forwards

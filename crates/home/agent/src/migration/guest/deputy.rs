@@ -115,7 +115,10 @@ impl Migration<'_> {
         target.deputies.remove_arriving(pid);
 
         for handle in self.source.streams.leaves(pid) {
-            target.streams.inherited(pid, handle);
+            match self.source.streams.terminal(handle) {
+                Some(terminal) => target.streams.add_terminal(pid, handle, terminal),
+                None => target.streams.inherited(pid, handle),
+            }
         }
         self.source.remove_migrated(deputy);
         self.renumber_locks(target);

@@ -15,8 +15,7 @@ use crate::backlog::Disposition;
 use afield_home_sys::stream::{ready_for, snapshot_of};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams::{
-    EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, SPOOL, StreamUpdate, TERMINAL, UNKNOWN, WINDOW_BYTES, cost,
-    decode,
+    EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, SPOOL, StreamUpdate, UNKNOWN, WINDOW_BYTES, cost, decode,
 };
 use afield_link::wire::{HandleHeader, HandleOp};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -115,7 +114,7 @@ fn stream_updates(streams: &Streams) -> Vec<u8> {
     // The permission to spool has tests of its own.
     let mut states = Vec::new();
     for update in decode(&payload).unwrap() {
-        if update.head.flags.get() & (SPOOL | TERMINAL) == 0 {
+        if update.head.flags.get() & SPOOL == 0 {
             afield_link::streams::encode(&mut states, update.head, update.data);
         }
     }

@@ -20,6 +20,7 @@ mod requests;
 pub mod streams;
 mod symbols;
 mod table;
+pub mod terminals;
 
 use std::sync::Arc;
 
@@ -106,6 +107,8 @@ enum OperationKind {
     Open {
         inode: u64,
         concern: CacheEffect,
+        /// Whether the file may become the controlling terminal.
+        may_control: bool,
     },
     Details(Box<fdinfo::PendingLink>),
     /// The deputy reopens a file to give the guest a separate file offset. `new` is the handle of the new
@@ -134,7 +137,10 @@ enum OperationKind {
         length: usize,
         waited: Option<(u64, u32)>,
     },
-    Poll,
+    Poll {
+        events: u32,
+        may_block: bool,
+    },
     /// A poll that home answers with a key. See [`keys`].
     NextKey,
     FileSystem,
@@ -147,6 +153,7 @@ enum OperationKind {
         encoded: bool,
         place: u64,
         output: usize,
+        concern: CacheEffect,
     },
     Seek,
     Lock {

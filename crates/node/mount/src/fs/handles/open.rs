@@ -146,14 +146,19 @@ pub(super) fn open_special(
         false => CacheEffect::None,
     };
 
-    let pending = PendingOperation {
-        pid,
-        interrupted: false,
-        tid,
-        handle: 0,
-        kind: OperationKind::Open { inode, concern },
-    };
     let send = move |shared: &Shared, asked: u64| {
+        let may_control = asked & libc::O_NOCTTY as u64 == 0 && !shared.files.special.is_terminal(inode);
+        let pending = PendingOperation {
+            pid,
+            interrupted: false,
+            tid,
+            handle: 0,
+            kind: OperationKind::Open {
+                inode,
+                concern,
+                may_control,
+            },
+        };
         shared.files.expect(unique, pending);
         let operation = Operation {
             argument: u64::from(flags) | asked & libc::O_NOCTTY as u64,

@@ -85,7 +85,7 @@ impl Operation<'_> {
 
     pub(super) fn send(self, shared: &Shared, pid: Pid, id: u64) -> Result<(), Errno> {
         let header = self.header(pid);
-        let send = || {
+        let send = || -> Result<(), Errno> {
             let parts = [header.as_bytes(), self.data];
             let (writer, overtakes) = (&shared.writer, shared.files.handles.editors.admit(pid, &self));
             writer
@@ -93,7 +93,9 @@ impl Operation<'_> {
                 .map_err(|error| {
                     debug!("{:?}: {error}", self.op);
                     Errno::EIO
-                })
+                })?;
+            super::terminals::note_sent(shared, self.op, self.handle);
+            Ok(())
         };
         let streams = &shared.files.handles.streams;
         match self.op {

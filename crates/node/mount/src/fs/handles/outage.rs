@@ -9,7 +9,7 @@ use afield_linux::{Pid, lock};
 use zerocopy::IntoBytes;
 
 use super::operations::Operation;
-use super::{OperationKind, PendingOperation, replies};
+use super::{OperationKind, PendingOperation, replies, terminals};
 use crate::fs::{data_reply, error_reply};
 use crate::session::Shared;
 
@@ -61,28 +61,29 @@ pub fn spool_waiting_writes(shared: &Shared) {
     }
 }
 
-/// While home is away, returns its last answer to a query about an inherited terminal or pipe. A regular file has none,
-/// since home's kernel sets its times only when the writes arrive.
-pub(super) fn known_answer(shared: &Shared, query: &PendingOperation) -> Option<Vec<u8>> {
-    let streams = &shared.files.handles.streams;
+/// Returns the result and data of a query that need not wait. While home is away, that includes its last answer to `fstat` of a
+/// terminal or pipe. A regular file has none, since home's kernel sets its times only when the writes arrive.
+pub(super) fn known_answer(shared: &Shared, query: &PendingOperation) -> Option<(i64, Vec<u8>)> {
     match query.kind {
-        _ if !shared.files.spool.is_open() => None,
         // Without `correct`, the operation may be a change.
-        OperationKind::Attributes { correct: true, .. } | OperationKind::Statx { correct: true, .. } => {
-            streams.last_status(query.handle)
+        OperationKind::Attributes { correct: true, .. } | OperationKind::Statx { correct: true, .. }
+            if shared.files.spool.is_open() =>
+        {
+            Some((0, shared.files.handles.streams.last_status(query.handle)?))
         }
-        OperationKind::Ioctl { command, .. } => match command.into() {
-            libc::TIOCGWINSZ => Some(streams.terminal(query.handle)?.size.to_vec()),
-            libc::TCGETS | libc::TCGETS2 => Some(streams.terminal(query.handle)?.modes.to_vec()),
-            _ => None,
-        },
+        OperationKind::Ioctl { .. } | OperationKind::Poll { .. } => terminals::known_answer(shared, query),
         _ => None,
     }
 }
 
 /// Completes a query with its [known answer](known_answer).
-pub(super) fn answer(shared: &Arc<Shared>, unique: u64, query: &PendingOperation, data: &[u8]) {
-    let result = replies::succeeded(shared, unique, query, 0, data);
+pub(super) fn answer(
+    shared: &Arc<Shared>,
+    unique: u64,
+    query: &PendingOperation,
+    (result, data): &(i64, Vec<u8>),
+) {
+    let result = replies::succeeded(shared, unique, query, *result, data);
     debug_assert!(result.is_ok(), "the sizes were checked on arrival");
 }
 

@@ -34,6 +34,8 @@ pub fn replied(
         .handles
         .update_readiness(request.handle, request.pid, readiness_of(reply));
 
+    files.handles.terminals.note_reply(unique, request.handle);
+
     if let OperationKind::Store { length, waited } = request.kind {
         mapped::writeback_completed(shared, (request.pid, request.handle), (length, waited), result);
         return Ok(());
@@ -212,7 +214,7 @@ pub(super) fn succeeded(
             let target = link.finish(shared, request, (result > 0).then_some(data));
             data_reply(unique, &[target.as_bytes()])
         }
-        OperationKind::Poll => {
+        OperationKind::Poll { .. } => {
             let events = poll_events(result as u32);
             data_reply(unique, &[PollReply { events, padding: 0 }.as_bytes()])
         }
@@ -229,14 +231,13 @@ pub(super) fn succeeded(
         }
         OperationKind::Store { .. } | OperationKind::FollowSeek | OperationKind::NextKey => return Ok(()),
         OperationKind::Ioctl {
-            command,
             encoded,
             place,
             output,
+            concern,
+            ..
         } => {
-            if command == libc::TIOCSCTTY as u32 {
-                shared.facts.invalidate_all();
-            }
+            shared.facts.replied(request.pid, concern, 0, &[]);
             let answer = IoctlReply {
                 result: result as i32,
                 ..IoctlReply::default()
@@ -270,8 +271,15 @@ fn record_open(shared: &Shared, request: &PendingOperation, inode: u64, handle: 
     let files = &shared.files;
     files.handles.add(handle, true, 0);
     if is_terminal {
-        // The file may have become the controlling terminal.
-        shared.facts.invalidate_all();
+        if matches!(
+            request.kind,
+            OperationKind::Open {
+                may_control: true,
+                ..
+            }
+        ) {
+            shared.facts.invalidate_all();
+        }
         files.handles.mark_terminal(handle);
     }
 

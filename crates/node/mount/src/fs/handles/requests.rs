@@ -25,6 +25,7 @@ use super::operations::{Operation, is_continuation, is_nonblocking_splice};
 use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies};
+use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::home::annotate::{appends, mark_description_lock, write_flags};
 use crate::fs::terminal::{Transfer, legacy_transfer};
 use crate::fs::{HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again};
@@ -129,11 +130,7 @@ impl Call<'_> {
 
     fn forward(&self, kind: OperationKind, operation: Operation<'_>) -> Result<Outcome, Errno> {
         let pending = self.pending(operation.handle, kind);
-        if let Some(answer) = outage::known_answer(self.shared, &pending) {
-            outage::answer(self.shared, self.request.header.unique, &pending, &answer);
-            return Ok(Outcome::Later);
-        }
-        send(self.shared, self.request.header.unique, pending, operation)
+        answer_or_send(self.shared, self.request.header.unique, pending, operation)
     }
 
     fn stat(&self) -> Result<Outcome, Errno> {
@@ -365,7 +362,10 @@ impl Call<'_> {
             || shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64));
         let is_sent = goes_on && handles.streams.write(shared, who, data).inspect_err(keep)?;
         let others = shared.files.special.handles_of_file(self.request.header.inode);
-        for other in others.into_iter().filter(|other| *other != request.handle) {
+        for other in others
+            .into_iter()
+            .filter(|other| *other != request.handle && !known.terminal)
+        {
             handles.streams.written_elsewhere(other, data.len());
             if is_sent {
                 shared.files.wake(other);
@@ -446,7 +446,10 @@ impl Call<'_> {
 
         let operation = Operation {
             argument: u64::from(request.events),
-            variant: match (known.edge, notify) {
+            variant: match (
+                known.edge,
+                notify && !handles.terminals.announces(request.handle, request.events),
+            ) {
                 (true, _) => Variant::NotifyEdges,
                 (false, true) => Variant::NotifyOnce,
                 (false, false) => Variant::Plain,
@@ -462,7 +465,8 @@ impl Call<'_> {
         {
             return Ok(self.await_key(wait, operation));
         }
-        self.forward(OperationKind::Poll, operation)
+        let (events, may_block) = (request.events, notify);
+        self.forward(OperationKind::Poll { events, may_block }, operation)
     }
 
     /// Asks home for the next key if `wait` is [readline's](super::keys), and otherwise sends `poll`.
@@ -473,22 +477,32 @@ impl Call<'_> {
             .expect(unique, self.pending(poll.handle, OperationKind::NextKey));
 
         self.shared.with_memory(Box::new(move |shared| {
-            let is_in_readline = wait.is_in_readline(tid);
-            let operation = match lock(&shared.files.operations).get_mut(&unique) {
-                None => return,
-                Some(_) if is_in_readline => Operation {
-                    variant: Variant::NextKey,
-                    size: 1,
-                    // In the background, only the guest's own read may stop it.
-                    flags: tty_signals::SIGTTIN_MASKED,
-                    ..Operation::new(HandleOp::Read, poll.handle)
-                },
-                Some(pending) => {
-                    pending.kind = OperationKind::Poll;
-                    poll
+            if !wait.is_in_readline(tid) {
+                let Some(mut pending) = shared.files.take(unique) else {
+                    return;
+                };
+                let events = poll.argument as u32;
+                pending.kind = OperationKind::Poll {
+                    events,
+                    may_block: true,
+                };
+                if let Err(errno) = answer_or_send(shared, unique, pending, poll) {
+                    shared.files.reply(&error_reply(unique, errno));
                 }
-            };
+                return;
+            }
+            match lock(&shared.files.operations).get(&unique) {
+                Some(pending) => shared.files.handles.terminals.note_request(unique, pending),
+                None => return,
+            }
 
+            let operation = Operation {
+                variant: Variant::NextKey,
+                size: 1,
+                // In the background, only the guest's own read may stop it.
+                flags: tty_signals::SIGTTIN_MASKED,
+                ..Operation::new(HandleOp::Read, poll.handle)
+            };
             if let Err(errno) = operation.send(shared, pid, unique | FILE_ID) {
                 shared.files.take(unique);
                 return shared.files.reply(&error_reply(unique, errno));
@@ -527,6 +541,11 @@ impl Call<'_> {
             encoded,
             place,
             output,
+            concern: match command.into() {
+                libc::TIOCSCTTY | libc::TIOCNOTTY => CacheEffect::Changes,
+                libc::TIOCGPGRP => shared.facts.begin_query(FactQuery::ControlledBy(handle)),
+                _ => CacheEffect::None,
+            },
         };
         let operation = Operation {
             offset: place as i64,
@@ -550,7 +569,7 @@ impl Call<'_> {
             let data = &mut vec![0; input];
             let sent = memory::read(tid, place, data)
                 .map_err(Errno::from)
-                .and_then(|()| send(shared, unique, pending, Operation { data, ..operation }));
+                .and_then(|()| answer_or_send(shared, unique, pending, Operation { data, ..operation }));
             if let Err(errno) = sent {
                 shared.files.reply(&error_reply(unique, errno));
             }
@@ -682,14 +701,22 @@ fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
     events & !((libc::POLLERR | libc::POLLHUP) as u32) == 0 && current_call(tid).is_some_and(is_check)
 }
 
-/// Sends `operation` to the deputy, whose reply completes the FUSE request `unique`.
-fn send(
-    shared: &Shared,
+/// Completes the FUSE request `unique` if its answer is known. Otherwise sends `operation` to the deputy, whose reply does that.
+fn answer_or_send(
+    shared: &Arc<Shared>,
     unique: u64,
     pending: PendingOperation,
     operation: Operation<'_>,
 ) -> Result<Outcome, Errno> {
+    if operation.variant != Variant::NotifyEdges
+        && let Some(answer) = outage::known_answer(shared, &pending)
+    {
+        outage::answer(shared, unique, &pending, &answer);
+        return Ok(Outcome::Later);
+    }
+
     let pid = pending.pid;
+    shared.files.handles.terminals.note_request(unique, &pending);
     shared.files.expect(unique, pending);
     operation.send(shared, pid, unique | FILE_ID).inspect_err(|_| {
         shared.files.take(unique);

@@ -282,7 +282,11 @@ impl Streams {
     /// Returns the hang-up and error events that a standard descriptor had when the job started. Each
     /// descriptor has this answer once, so that a guest that waits for a hang-up learns of it.
     pub(super) fn take_initial_events(&self, handle: u64) -> Option<u32> {
-        lock(&self.flow(handle)?.state).initial_events.pop()
+        let flow = self.flow(handle)?;
+        let mut state = lock(&flow.state);
+        // Home revokes the credit of a broken output.
+        let is_intact = state.is_valid && state.output && state.reader == 0;
+        state.initial_events.pop().or(is_intact.then_some(0))
     }
 
     /// Returns the cached `struct stat` of a stream that the job inherited, such as its stdout pipe or
@@ -296,11 +300,6 @@ impl Streams {
     /// Like [`status`](Self::status), but ignores unanswered requests.
     pub(super) fn last_status(&self, handle: u64) -> Option<Vec<u8>> {
         lock(&self.flow(handle)?.state).last_status.clone()
-    }
-
-    /// Returns what home has last reported of an inherited terminal.
-    pub(super) fn terminal(&self, handle: u64) -> Option<streams::TerminalState> {
-        lock(&self.flow(handle)?.state).terminal
     }
 
     /// Reads up to `size` bytes from a socket or pipe at home, using only data that is already available on
@@ -514,6 +513,17 @@ impl Streams {
     pub fn apply_updates(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
         for news in streams::decode(payload)? {
             let handle = news.head.handle.get();
+            if news.head.flags.get() & streams::TERMINAL != 0 {
+                let handles = &shared.files.handles;
+                if handles
+                    .get(handle)
+                    .is_some_and(|known| handles.terminals.update(&news) && !known.edge)
+                {
+                    shared.files.wake(handle);
+                }
+                continue;
+            }
+
             let Some(flow) = self.flow(handle) else {
                 continue;
             };

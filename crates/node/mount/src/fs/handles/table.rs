@@ -17,6 +17,7 @@ use super::keys::Keys;
 use super::mapped::MappedObjects;
 use super::offsets::{Transfers, follow_seek};
 use super::streams::Streams;
+use super::terminals::Terminals;
 use crate::fs::owners::Owner;
 use crate::fs::{HANDLE, lock};
 use crate::session::Shared;
@@ -163,6 +164,7 @@ pub struct Handles {
     pollers: Mutex<HashMap<u64, Vec<Pid>>>,
     /// The read-ahead buffers and write flow-control state of the sockets and pipes at home.
     pub streams: Streams,
+    pub(super) terminals: Terminals,
     pub keys: Keys,
     pub editors: Editors,
     pub transfers: Transfers,
@@ -183,6 +185,7 @@ impl Handles {
             watchers: Mutex::default(),
             pollers: Mutex::default(),
             streams: Streams::default(),
+            terminals: Terminals::default(),
             keys: Keys::default(),
             editors: Editors::default(),
             transfers: Transfers::default(),
@@ -404,6 +407,7 @@ impl Handles {
     pub fn forget(&self, handle: u64) {
         self.known().remove(&handle);
         self.streams.closed(handle);
+        self.terminals.forget(handle);
         self.keys.forget(handle);
         self.editors.forget(handle);
         self.transfers.forget(handle);

@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use afield_link::outage::REPEATABLE_MAX;
 use afield_link::streams::{
-    self, EVENT, FULL_STATE, LOOPBACK, LOW_WATER_BYTES, MORE, OUTPUT, SPOOL, TERMINAL, TerminalState,
-    UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX, cost,
+    self, EVENT, FULL_STATE, LOOPBACK, MORE, OUTPUT, SPOOL, UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX,
+    cost,
 };
 use afield_linux::{Errno, Limit, lock};
-use zerocopy::FromBytes;
 
 use super::IN;
 use super::waiting::Withheld;
@@ -59,9 +58,8 @@ pub(super) struct State {
     /// The cached `struct stat` of a pipe, socket or terminal that the job inherited from home. Empty if home
     /// has not sent one.
     pub(super) status: Vec<u8>,
-    /// The answers to queries during an outage. They survive requests.
+    /// The answer to `fstat` during an outage. It survives requests.
     pub(super) last_status: Option<Vec<u8>>,
-    pub(super) terminal: Option<TerminalState>,
     /// The hang-up and error events at the job's start, once for each standard descriptor not yet polled.
     pub(super) initial_events: Vec<u32>,
     /// The ID of the last request sent to home for this socket or pipe. Each update from home names the last
@@ -258,10 +256,14 @@ impl State {
     }
 
     /// Returns whether a read of `size` bytes should wait for data already coming from home. A read larger
-    /// than `LOW_WATER_BYTES` never waits. Home might not send that much until a guest has consumed some
+    /// than the low-water mark never waits. Home might not send that much until a guest has consumed some
     /// data.
     pub(super) fn expects(&self, size: usize) -> bool {
-        self.is_valid && self.more && !self.held && self.ahead.length < size && size <= LOW_WATER_BYTES
+        self.is_valid
+            && self.more
+            && !self.held
+            && self.ahead.length < size
+            && size <= streams::low_water_bytes(self.is_pipe)
     }
 
     /// Removes the reads that no longer need to wait for data from home, and returns the tasks that retry
@@ -355,12 +357,8 @@ impl State {
             (self.output, self.spool_bytes) = (true, news.head.limit.get());
             self.recent.clear();
             if self.spool_bytes == 0 {
-                (self.last_status, self.terminal) = (None, None);
+                self.last_status = None;
             }
-            return false;
-        }
-        if flags & TERMINAL != 0 {
-            self.terminal = TerminalState::read_from_bytes(news.data).ok();
             return false;
         }
 

@@ -1,0 +1,56 @@
+//! What a node knows about terminals and parents saves waits, and changes no result.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, require, script};
+
+/// Runs a scenario natively, and on a remote node.
+fn check(scenario: &str) {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.start_node();
+    arena.start_delay(Duration::from_millis(1));
+    std::fs::write(
+        arena.work().join("scenarios.py"),
+        script!("terminal_state/scenarios.py"),
+    )
+    .unwrap();
+
+    for prefix in [Vec::new(), arena.prefix()] {
+        let mut job = Job::new(Duration::from_secs(120));
+        job.arguments = ["python3", "scenarios.py", scenario].map(Into::into).to_vec();
+        job.arguments.extend(prefix);
+        arena.run(&job).expect_exit(0);
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn changes_at_home_precede_the_news_of_them() {
+    check("changes");
+}
+
+#[test]
+fn only_home_says_that_a_query_has_no_answer() {
+    check("answers");
+}
+
+#[test]
+fn repeated_queries_and_writes_do_not_wait() {
+    check("repeats");
+}
+
+#[test]
+fn writes_through_several_open_files_keep_their_order() {
+    check("order");
+}
+
+#[test]
+fn children_share_only_what_they_have_inherited() {
+    check("children");
+}
+
+#[test]
+fn large_reads_from_a_pipe_use_the_data_sent_ahead() {
+    check("pipe");
+}
