@@ -280,6 +280,49 @@ fn the_spool_of_a_killed_job_is_saved() {
     arena.expect_clean();
 }
 
+/// The writes need about ten seconds. `waiter` gets the lock, and `wait` returns, only after the last.
+#[test]
+fn a_killed_job_holds_its_lock_while_its_writes_arrive() {
+    let mut arena = arena("");
+    fs::write(arena.work().join("locked.py"), script!("spooling/locked.py")).unwrap();
+    let job = start(
+        &arena,
+        r#""$@" python3 locked.py fills & job=$!
+        until [ -s log ]; do sleep 0.1; done
+        python3 locked.py waiter > seen & kill -KILL $job
+        wait $job; echo $? $(stat -c %s log); wait; cat seen"#,
+    );
+    leave(&mut arena, &["fills"]);
+    until_guest(&arena, "(fills done)");
+    arena.start_slow_link(Duration::from_millis(1), Some(256 << 10));
+
+    assert_eq!(job.wait().output(), "137 2621440\n2621440\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn no_store_arrives_without_the_refused_write_before_it() {
+    let mut arena = arena("");
+    fs::write(arena.work().join("locked.py"), script!("spooling/locked.py")).unwrap();
+    arena.prepare("head -c 4096 /dev/zero | tee zeros > index");
+    let writer = start(&arena, r#"exec "$@" python3 locked.py commits"#);
+    until_guest(&arena, "(commits ready)");
+    // The node's kernel writes pages back through the latest mapping.
+    let other = start(&arena, r#"exec "$@" python3 locked.py maps"#);
+    until_guest(&arena, "(maps ready)");
+
+    leave(&mut arena, &["commits"]);
+    until_guest(&arena, "(commits done)");
+    kill_process(Pid::from_raw(writer.pid()).unwrap(), Signal::KILL).unwrap();
+    start(&arena, "python3 locked.py waiter").wait().expect_exit(0);
+    arena.start_relay(&[]);
+
+    other.wait().expect_exit(125);
+    writer.wait().expect_signal(9);
+    arena.prepare("test ! -s log && cmp zeros index");
+    arena.expect_clean();
+}
+
 #[test]
 fn ignored_signals_end_no_job_during_an_outage() {
     let mut arena = arena("");

@@ -390,7 +390,7 @@ impl Agent {
 
         if connections.activity.is_busy()
             || connections.logins.is_busy()
-            || !connections.sessions.deputies().is_empty()
+            || connections.sessions.guest_count() > 0
             || afield_image::monitor::is_active()
             || listener.queue.is_busy()
             || !listener.migrator.frozen.is_empty()

@@ -36,6 +36,8 @@ struct State {
     handles: HashMap<u64, OpenFile>,
     /// The guest of each change that is being executed.
     changing: Vec<Pid>,
+    /// The inodes of [`Fence::guard_mappings`] by guest, and whether one of its changes has been refused.
+    guarded: HashMap<Pid, (HashSet<u64>, bool)>,
 }
 
 #[derive(Debug)]
@@ -101,6 +103,26 @@ impl Fence {
         lock(&self.0).evicted.insert(pid);
     }
 
+    /// Once a change by guest `pid` is refused, also refuses all stores to the files that it may have mapped. Its own may
+    /// refer to that change, as the index of a write-ahead log does, and can arrive through another guest's handle.
+    pub fn guard_mappings(&self, pid: Pid) {
+        let mut state = lock(&self.0);
+        let files = state
+            .handles
+            .values()
+            .filter(|file| file.owner == pid && file.is_mappable);
+        let inodes = files.map(|file| file.inode).collect();
+        state.guarded.insert(pid, (inodes, false));
+    }
+
+    fn refuses_stores(&self, inode: u64) -> bool {
+        let state = lock(&self.0);
+        state
+            .guarded
+            .values()
+            .any(|(inodes, has_lost)| *has_lost && inodes.contains(&inode))
+    }
+
     /// Assigns the files that stay open after guest `pid` has left to `heir`.
     pub fn reassign(&self, pid: Pid, heir: Pid) {
         for file in lock(&self.0)
@@ -131,7 +153,9 @@ impl Fence {
     /// Removes `pids` from the set of guests that have lost their deputies. Guests in that set must not
     /// change home's files, so call this only after the node confirms that they are gone.
     pub fn forget_evicted(&self, pids: &HashSet<Pid>) {
-        lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
+        let mut state = lock(&self.0);
+        state.evicted.retain(|pid| !pids.contains(pid));
+        state.guarded.retain(|pid, _| !pids.contains(pid));
     }
 
     /// Bars the guests `pids` from changing home's files. Call when a lock held by guest `holder` has
@@ -200,7 +224,11 @@ impl Fence {
             lock(&self.0).changing.push(pid);
             Change(self, pid)
         });
-        if changes && self.blocks(pid, has_deputy) {
+        let is_store = (opcode, header.pid) == (Opcode::Write, Pid::NONE);
+        if changes && self.blocks(pid, has_deputy) || is_store && self.refuses_stores(header.inode) {
+            if let Some((_, has_lost)) = lock(&self.0).guarded.get_mut(&pid) {
+                *has_lost = true;
+            }
             reply.extend_from_slice(&status_reply(header.unique, Errno::EIO));
             return Outcome::Reply;
         }

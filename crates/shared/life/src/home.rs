@@ -4,10 +4,14 @@
 
 use std::time::Duration;
 
+use crate::drain::{Check, Drain, Step};
 use crate::job_control::JobControl;
 
 /// How long a deputy may leave a request unanswered for which other processes wait.
 pub const DEBT_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// A longer gap between two checks means that home was suspended or blocked, which counts against no process.
+pub(crate) const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// Limit on the messages for a paused guest, beyond which signals are dropped. It can stay on disk for days.
 const BUFFERED_MAX: usize = 1 << 16;
@@ -31,6 +35,14 @@ pub enum Phase {
     Dismissed {
         had_started: bool,
     },
+    /// The deputy is dead, and home [waits for the guest's last writes](crate::drain).
+    Draining {
+        had_started: bool,
+    },
+    /// The drain is over.
+    Killed {
+        had_started: bool,
+    },
     /// The guest continues at home as a native process.
     Home,
 }
@@ -38,12 +50,20 @@ pub enum Phase {
 impl Phase {
     /// Returns whether the node has answered the request to start the guest.
     pub fn has_started(self) -> bool {
-        !matches!(self, Self::Starting | Self::Dismissed { had_started: false })
+        match self {
+            Self::Dismissed { had_started }
+            | Self::Draining { had_started }
+            | Self::Killed { had_started } => had_started,
+            _ => self != Self::Starting,
+        }
     }
 
     /// Returns whether the deputy is expected to exit. Only an unexpected exit kills the guest.
     pub fn is_ending(self) -> bool {
-        !matches!(self, Self::Starting | Self::Running | Self::Home)
+        matches!(
+            self,
+            Self::NotStarted | Self::ForkCancelled | Self::Exited(_) | Self::Dismissed { .. }
+        )
     }
 
     /// Returns whether process listings omit the deputy.
@@ -100,6 +120,12 @@ pub enum Event<M> {
     SessionEnded(NodeId),
     /// The deputy has died, or home has cut it off.
     DeputyGone,
+    /// A session has found the deputy dead. Unless this is rejected, it calls [`Life::check_drain`] until the release.
+    Killed(NodeId),
+    /// Whether the node still had the guest when it answered a query that followed [`Effect::Kill`].
+    Listed(bool),
+    /// Nobody wants to wait for the draining guest.
+    Abandoned,
 
     Message(MessageKind, M),
     /// The guest has received a stop signal whose action is the default.
@@ -167,6 +193,7 @@ pub struct Life<M> {
     phase: Phase,
     location: Location,
     control: JobControl,
+    drain: Drain,
     has_deputy: bool,
     is_on_disk: bool,
     /// The messages that wait for the end of a pause.
@@ -179,6 +206,7 @@ impl<M> Default for Life<M> {
             phase: Phase::Starting,
             location: Location::Home,
             control: JobControl::RUNNING,
+            drain: Drain::default(),
             has_deputy: true,
             is_on_disk: false,
             buffered: Vec::new(),
@@ -221,6 +249,20 @@ impl<M> Life<M> {
         self.control.is_stopped()
     }
 
+    /// Returns whether the guest is draining, and may send further changes that home will execute.
+    pub fn awaits_writes(&self) -> bool {
+        self.is_draining() && !self.drain.has_exited && !self.drain.is_fenced
+    }
+
+    /// Returns whether a drain has reached [`Step::Fence`].
+    pub fn is_fenced(&self) -> bool {
+        self.drain.is_fenced
+    }
+
+    fn is_draining(&self) -> bool {
+        matches!(self.phase, Phase::Draining { .. })
+    }
+
     /// Returns whether an [`Event::Continued`] is outstanding.
     pub fn is_stop_requested(&self) -> bool {
         self.control.is_requested()
@@ -257,6 +299,19 @@ impl<M> Life<M> {
         Ok(effects)
     }
 
+    /// Returns the next step of a drain, if one is due.
+    pub fn check_drain(&mut self, check: Check) -> Option<Step> {
+        let Phase::Draining { had_started } = self.phase else {
+            return None;
+        };
+
+        let step = self.drain.check(check)?;
+        if let Step::Release { .. } = step {
+            self.phase = Phase::Killed { had_started };
+        }
+        Some(step)
+    }
+
     fn transition(&mut self, event: Event<M>) -> Result<Option<Effect<M>>, Rejection> {
         match event {
             Event::Assigned(node) => self.location = Location::Node(node),
@@ -264,6 +319,11 @@ impl<M> Life<M> {
             Event::Started | Event::StartFailed if self.phase != Phase::Starting => {}
             Event::Started => self.phase = Phase::Running,
             Event::StartFailed => self.phase = Phase::NotStarted,
+            Event::ForkCancelled if self.is_draining() => self.drain.is_abandoned = true,
+            Event::Exited(node, _) if self.is_draining() => {
+                self.check_owner(node)?;
+                self.drain.has_exited = true;
+            }
             Event::ForkCancelled => self.phase = Phase::ForkCancelled,
             Event::Exited(node, status) => self.end(node, Phase::Exited(status))?,
             Event::SessionEnded(node) => {
@@ -274,6 +334,13 @@ impl<M> Life<M> {
                 self.has_deputy = false;
                 return Ok((!self.phase.is_ending()).then_some(Effect::Kill));
             }
+            Event::Killed(_) if self.phase.is_ending() => return Err(Rejection::Ended),
+            Event::Killed(node) => {
+                let had_started = self.phase.has_started();
+                self.end(node, Phase::Draining { had_started })?;
+            }
+            Event::Listed(true) => self.drain.has_caught_up = true,
+            Event::Listed(false) | Event::Abandoned => self.drain.is_abandoned = true,
 
             Event::Message(kind, message) => return Ok(self.accept(kind, message)),
             Event::StopSignal(node, stop) => {
@@ -324,7 +391,11 @@ impl<M> Life<M> {
         match self.phase {
             Phase::Starting | Phase::Running => self.phase = end,
             Phase::NotStarted | Phase::ForkCancelled => {}
-            Phase::Exited(_) | Phase::Dismissed { .. } | Phase::Home => return Err(Rejection::Ended),
+            Phase::Exited(_)
+            | Phase::Dismissed { .. }
+            | Phase::Draining { .. }
+            | Phase::Killed { .. }
+            | Phase::Home => return Err(Rejection::Ended),
         }
         Ok(())
     }

@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use crate::home::{DEBT_TIME_MAX, Effect};
-
-/// A longer gap between two checks means that home was suspended or blocked, which is not the deputy's fault.
-const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
+use crate::home::{CHECK_GAP_MAX, DEBT_TIME_MAX, Effect};
 
 #[derive(Debug)]
 pub(crate) struct JobControl {

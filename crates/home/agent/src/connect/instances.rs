@@ -120,7 +120,7 @@ impl Instances {
             .filter_map(|(_, slot)| {
                 let _connecting = slot.connecting.try_lock().ok()?;
                 lock(&slot.session).take_if(|session| {
-                    !session.confinement.is_borrowed(session) && session.deputies.count() == 0
+                    !session.confinement.is_borrowed(session) && session.guest_count() == 0
                 })
             })
             .collect();
@@ -190,7 +190,7 @@ fn processes(sessions: &Sessions) -> HashMap<Shell, usize> {
     // A session still being set up is covered by its job's reservation.
     for (place, session) in sessions.connected() {
         if let Place::Shell(shell) = place {
-            *counts.entry(shell).or_default() += session.deputies.count();
+            *counts.entry(shell).or_default() += session.guest_count();
         }
     }
     counts

@@ -123,7 +123,7 @@ impl Connections {
         }
 
         for (place, session) in self.sessions.connected() {
-            if is_selected(&place, &session.name) && session.deputies.count() == 0 {
+            if is_selected(&place, &session.name) && session.guest_count() == 0 {
                 session.ending.end(&SessionError::Abandoned);
             }
         }

@@ -41,7 +41,7 @@ use crate::options::{Loader, Options};
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::table::Sessions;
-use crate::session::{Session, SessionError, fencing, readers};
+use crate::session::{Session, SessionError, drains, fencing, readers};
 
 /// A message to the main thread of the agent.
 pub(crate) enum MainRequest {
@@ -304,6 +304,7 @@ impl Connections {
 
         session.spool.store.get_or_init(|| self.options.store.clone());
         crate::session::mappings::set_table(&session, &self.configuration.current().mapped_files);
+        drains::start(&session)?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;

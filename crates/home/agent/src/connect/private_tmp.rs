@@ -45,7 +45,7 @@ impl Drop for Claim<'_> {
 
 /// Removes the files of a session's last job. Returns whether another job may use the session.
 fn empty(session: &Session) -> bool {
-    let has_strays = !session.recovery.dying.is_empty();
+    let has_strays = session.recovery.drains.count() > 0;
     let settings = session.confinement.view().private_tmp.as_ref();
     let Some(settings) = settings.filter(|_| !has_strays && session.contact.is_connected()) else {
         return false;

@@ -214,7 +214,7 @@ impl Connections {
             // A launch command's node has its own idle timeout, and may be slow to allocate again.
             let is_kept =
                 matches!(place, Place::Shell(_)) && phase.is_none() && !is_single_use && !session.is_over();
-            let is_used = session.deputies.count() > 0
+            let is_used = session.guest_count() > 0
                 || session.confinement.is_borrowed(session)
                 || phase == Some(Phase::Starting);
             let has_expired = match in_use.views.get_mut(view) {

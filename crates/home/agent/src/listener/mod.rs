@@ -404,7 +404,7 @@ impl Listener {
         let deadline = Instant::now() + LEAVING_TIME_MAX;
         loop {
             let deputies = self.connections.sessions.deputies();
-            let all = deputies.len() as u32;
+            let all = self.connections.sessions.guest_count() as u32;
             let staying = deputies.iter().filter(|deputy| !deputy.is_leaving()).count() as u32;
             if staying > 0 || all == 0 {
                 return staying;

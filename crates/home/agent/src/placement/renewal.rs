@@ -93,7 +93,7 @@ impl Renewal {
         }
 
         std::thread::sleep(ARRIVAL_TIME);
-        while !old.is_over() && old.deputies.count() > 0 {
+        while !old.is_over() && old.guest_count() > 0 {
             std::thread::sleep(POLL_INTERVAL);
         }
         old.ending.end(&SessionError::Idle);

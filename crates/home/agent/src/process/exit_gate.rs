@@ -9,7 +9,8 @@
 //! `execve` also waits for the gate. So does gdb, which tries for ever to attach to a zombie, so the gate of a process
 //! that a debugger has stopped is opened.
 //!
-//! While the agent is stopped, the parent's `wait` does not return.
+//! A killed deputy's [drain](afield_life::drain) decides when its gate opens. While the agent is stopped, the parent's
+//! `wait` does not return.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,7 +20,8 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::{lock, spawn};
-use afield_home_sys::{proc, process};
+use afield_home_sys::{proc, process, signals};
+use afield_linux::proc::Status;
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Pid, pidfd};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
@@ -29,7 +31,7 @@ use super::deputies::{DeputyEntry, foreign_tracer};
 /// Interval between checks on threads that have yet to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A gate opens by itself one or two such periods after its deputy's death, in case the session is stuck.
+/// Interval between checks for debuggers.
 const SWEEP_PERIOD: Duration = Duration::from_secs(4);
 
 /// The queue of the thread that traces all gates. It holds at most two commands per deputy.
@@ -97,7 +99,7 @@ impl DeputyEntry {
 /// Makes a gate of thread `tid` of a supervisor until its `child` has ended. Users know such a job by the
 /// supervisor's pid. The thread waits for `connection` to be closed.
 pub(crate) fn hold_parent(supervisor: Pid, tid: Pid, child: Pid, connection: OwnedFd) -> io::Result<()> {
-    let child = pidfd::open(child)?;
+    let (pid, child) = (child, pidfd::open(child)?);
 
     // The gate opens when this thread exits.
     let hold = move || -> io::Result<()> {
@@ -105,9 +107,14 @@ pub(crate) fn hold_parent(supervisor: Pid, tid: Pid, child: Pid, connection: Own
         drop(connection);
         while !run_to_exit(tid, false)? && !process::ends_within(&child, POLL_INTERVAL) {}
 
-        let mut was_dead = false;
-        while !process::ends_within(&child, SWEEP_PERIOD) && !was_dead && !is_debugged(supervisor) {
-            was_dead = proc::stat_field(supervisor, 3).is_none_or(|state| state == "Z");
+        // A child that has survived its supervisor has no drain to wait for.
+        let mut was_orphan = false;
+        while !process::ends_within(&child, SWEEP_PERIOD) && !is_debugged(supervisor) {
+            let is_orphan =
+                proc::stat_field(supervisor, 3).is_none_or(|state| state == "Z") && !is_killed(pid);
+            if std::mem::replace(&mut was_orphan, is_orphan) && is_orphan {
+                break;
+            }
         }
         Ok(())
     };
@@ -120,8 +127,7 @@ pub(crate) fn hold_parent(supervisor: Pid, tid: Pid, child: Pid, connection: Own
 }
 
 fn trace(commands: &Receiver<Command>) {
-    // For each closed gate, its deputy and whether that was dead at the last sweep.
-    let mut closed: HashMap<Pid, (Weak<DeputyEntry>, bool)> = HashMap::new();
+    let mut closed: HashMap<Pid, Weak<DeputyEntry>> = HashMap::new();
     let mut unsettled = Vec::new();
     let mut swept = Instant::now();
 
@@ -134,7 +140,7 @@ fn trace(commands: &Receiver<Command>) {
         match commands.recv_timeout(timeout) {
             Ok(Command::Attach(tid, deputy, _pipe)) => match ptrace::seize(tid, 0) {
                 Ok(()) => {
-                    closed.insert(tid, (deputy, false));
+                    closed.insert(tid, deputy);
                     unsettled.push(tid);
                 }
                 Err(error) => {
@@ -156,18 +162,19 @@ fn trace(commands: &Receiver<Command>) {
 
         if swept.elapsed() >= SWEEP_PERIOD {
             swept = Instant::now();
-            for (deputy, was_dead) in closed.values_mut() {
-                if let Some(deputy) = deputy.upgrade()
-                    && (std::mem::replace(was_dead, deputy.is_dead()) || is_debugged(deputy.pid))
-                {
-                    if *was_dead {
-                        tracing::warn!(%deputy.pid, "its death is reported before its writes are known to be complete");
-                    }
+            for deputy in closed.values().filter_map(Weak::upgrade) {
+                if is_debugged(deputy.pid) {
                     deputy.open_exit_gate();
                 }
             }
         }
     }
+}
+
+/// Returns whether a process has been sent `SIGKILL`, which stays pending until it is reaped.
+pub(crate) fn is_killed(pid: Pid) -> bool {
+    let pending = Status::of(pid).ok().and_then(|status| status.mask("ShdPnd"));
+    pending.is_some_and(|pending| pending & signals::only(libc::SIGKILL) != 0)
 }
 
 fn is_debugged(pid: Pid) -> bool {

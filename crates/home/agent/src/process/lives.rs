@@ -5,6 +5,7 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use afield_home_sys::thread::lock;
+use afield_life::drain::{Check, Step};
 use afield_life::home::{self, Rejection};
 use afield_life::table::{self, Activity, Key, Table};
 use afield_link::migration::Refusal;
@@ -45,6 +46,10 @@ impl LifeHandle {
 
     pub fn handle(&self, event: LifeEvent) -> Result<Vec<Effect>, Rejection> {
         lock(&TABLE).life(self.key).handle(event)
+    }
+
+    pub fn check_drain(&self, check: Check) -> Option<Step> {
+        lock(&TABLE).life(self.key).check_drain(check)
     }
 
     /// Handles an event that has no effects.

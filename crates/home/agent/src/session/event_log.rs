@@ -116,9 +116,7 @@ impl EventLog {
             Phase::Home => return,
             Phase::Exited(status) => outcome(status),
             Phase::ForkCancelled => "fork cancelled".to_owned(),
-            Phase::Starting | Phase::NotStarted | Phase::Dismissed { had_started: false } => {
-                "not started".to_owned()
-            }
+            _ if phase == Phase::NotStarted || !phase.has_started() => "not started".to_owned(),
             // Home removes the deputy of a lost guest before it tells it to exit.
             _ if is_lost && (phase.is_ending() || !deputy.is_dead()) => "node lost".to_owned(),
             // While the node is reachable, a deputy forwards every other fatal signal to its guest.

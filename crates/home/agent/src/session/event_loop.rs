@@ -105,9 +105,9 @@ impl EventLoop {
         let session = &self.session;
         poll_once(
             session,
-            match session.deputies.count() {
+            match session.guest_count() {
                 _ if session.streams.is_unfinished() => UNFINISHED_PERIOD,
-                0 if session.recovery.dying.is_empty() => TRIM_PERIOD,
+                0 => TRIM_PERIOD,
                 _ => WATCH_PERIOD,
             },
         )?;
@@ -120,7 +120,6 @@ impl EventLoop {
             requests::send_queued(session);
             readers::relieve(session);
             reachability::check(session)?;
-            session.recovery.dying.settle(&session.files, &session.writer);
             match session.contact.silence() {
                 Some(silence) => session.events.emit(Event::Silent(silence))?,
                 None => fencing::confirm(session),
@@ -259,7 +258,7 @@ fn close_files(session: &Session, deadline: Instant) {
     session.pending.interrupt_lock_waits();
     fencing::jobs(&session.deputies).for_each(|job| job.recovery.note_loss());
     session.files.open_files.close_all();
-    session.recovery.dying.clear();
+    session.recovery.drains.close();
 }
 
 /// Tells the deputies of an ended session to exit.

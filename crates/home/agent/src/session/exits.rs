@@ -86,10 +86,7 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
         if let Some((parent, children)) = session.guests.killed.take(pid) {
             send_usage(session, parent, pid, usage, &children)?;
         }
-        session
-            .recovery
-            .dying
-            .exited(&session.files, &session.writer, pid);
+        session.recovery.drains.exited(session, pid, status);
         return Ok(());
     };
     if let Err(rejection) = deputy.life.try_record(LifeEvent::Exited(session.number, status)) {
@@ -145,12 +142,9 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
             .iter()
             .all(|other| other.phase().is_ending())
     });
-    session.recovery.dying.reassign_files(&deputy);
+    session.recovery.drains.reassign_files(&deputy);
     // The deputy may have been killed just now.
-    session
-        .recovery
-        .dying
-        .exited(&session.files, &session.writer, pid);
+    session.recovery.drains.exited(session, pid, status);
     if supervisor.is_none() {
         return dismiss(&session.channels, &deputy, status);
     }

@@ -26,11 +26,10 @@ use afield_view::View;
 
 use super::confinement::ends_with_job;
 use super::deputy_table::DeputyTable;
-use super::dying::Dying;
+use super::drains::{self, Drains};
 use super::ending::Ending;
 use super::event_loop::SHUTDOWN_TIMEOUT;
 use super::lost_writes::{self, Target};
-use super::readers::Readers;
 use super::table::Peers;
 use super::{Session, SessionError, descriptors, exits};
 use crate::process::deputies::DeputyEntry;
@@ -51,7 +50,7 @@ const KILL_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Recovery {
     fence: Arc<Fence>,
-    pub dying: Dying,
+    pub drains: Drains,
     /// Whether the session only waits for its node to return and end the abandoned guests.
     is_retired: AtomicBool,
     /// The tracker of each guest whose job may be restarted, by pid. Entries expire with their job.
@@ -62,15 +61,10 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn new(
-        deputies: &Arc<DeputyTable>,
-        peers: &Peers,
-        runtime: &RuntimeDir,
-        serving: &Arc<Readers>,
-    ) -> Self {
+    pub(super) fn new(deputies: &Arc<DeputyTable>, peers: &Peers, runtime: &RuntimeDir) -> Self {
         let fence = Arc::default();
         Self {
-            dying: Dying::new(deputies, &fence, serving),
+            drains: Drains::new(deputies, &fence),
             fence,
             is_retired: AtomicBool::default(),
             trackers: Arc::default(),
@@ -103,10 +97,22 @@ impl Recovery {
         self.fence.mappers(inode)
     }
 
+    /// Counts a change to `inode` as the progress of a drain.
+    fn note_change(&self, pid: Pid, inode: u64) {
+        match pid {
+            _ if self.drains.count() == 0 => {}
+            Pid::NONE => self
+                .mappers(inode)
+                .into_iter()
+                .for_each(|pid| self.drains.note_change(pid)),
+            _ => self.drains.note_change(pid),
+        }
+    }
+
     fn has_unlocked_mapper(&self, inode: u64) -> bool {
         self.mappers(inode)
             .into_iter()
-            .any(|pid| self.dying.has_lost_locks(pid))
+            .any(|pid| self.drains.has_lost_locks(pid))
     }
 
     /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs decide whether a
@@ -177,7 +183,7 @@ impl Recovery {
 
     /// Returns whether home rejects the changes of guest `pid`.
     pub(crate) fn is_fenced(&self, pid: Pid) -> bool {
-        self.fence.blocks(pid, |pid| self.deputies.get(pid).is_some()) || self.dying.is_visibly_dead(pid)
+        self.fence.blocks(pid, |pid| self.drains.is_served(pid)) || self.drains.is_visibly_dead(pid)
     }
 
     /// Returns whether to reject a guest's operation on a descriptor held at home.
@@ -241,6 +247,7 @@ pub(super) fn confirm(session: &Arc<Session>) {
         confirm_kill(session, &job);
     }
     confirm_evictions(session);
+    drains::confirm(session);
 
     if session.recovery.is_retired() && session.deputies.count() == 0 {
         retire(session, &SessionError::Abandoned);
@@ -250,8 +257,8 @@ pub(super) fn confirm(session: &Arc<Session>) {
 /// Ends a session that has no deputies. If its node still runs abandoned guests, the session first keeps
 /// reconnecting to have them killed. The node would otherwise keep them for the whole grace period.
 pub(crate) fn retire(session: &Session, why: &SessionError) {
-    let has_abandoned = !session.recovery.dying.is_empty() || !session.recovery.fence.evicted().is_empty();
-    match has_abandoned && !ends_with_job(session.confinement.view()) {
+    let has_abandoned = !session.recovery.fence.evicted().is_empty();
+    match session.recovery.drains.count() > 0 || has_abandoned && !ends_with_job(session.confinement.view()) {
         true => session.recovery.is_retired.store(true, Ordering::Relaxed),
         false => session.ending.end(why),
     }
@@ -294,6 +301,7 @@ fn end_everywhere(lost: &Session, job: &Arc<Job>, reason: &Lost) {
 /// Unregisters and returns the deputies of a job's guests on one node. `session` is the connection to that
 /// node. Afterwards, home rejects all requests from those guests, including requests already in flight.
 pub(crate) fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
+    session.recovery.drains.abandon(session, job.pid);
     let mut deputies = session.all_deputies();
     deputies.retain(|deputy| Arc::ptr_eq(&deputy.job_record, job));
     if deputies.is_empty() {
@@ -360,7 +368,7 @@ fn confirm_evictions(session: &Arc<Session>) {
     let evicted = session.recovery.fence.evicted();
     if !evicted.is_empty() {
         ask_guests(session, move |session, guests| {
-            if guests.is_some_and(|guests| guests.iter().all(|&pid| session.deputy(pid).is_some())) {
+            if guests.is_some_and(|guests| guests.iter().all(|&pid| session.recovery.drains.is_served(pid))) {
                 session.recovery.fence.forget_evicted(&evicted);
             }
         });
@@ -443,10 +451,13 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
     if let Some((header, opcode, first)) = fence::parse(request) {
         let (pid, target) = (header.pid, Target::Inode(header.inode));
+        let is_change = fence::is_change(opcode, first as i32);
+        if is_change {
+            session.recovery.note_change(pid, header.inode);
+        }
+
         let errno = match opcode {
-            _ if fence::is_change(opcode, first as i32) && session.recovery.dying.is_visibly_dead(pid) => {
-                Some(Errno::EIO)
-            }
+            _ if is_change && session.recovery.drains.is_visibly_dead(pid) => Some(Errno::EIO),
             // Mapped stores belong to no process, and may refer to writes that have been discarded.
             Opcode::Write if pid == Pid::NONE && session.recovery.has_unlocked_mapper(header.inode) => {
                 Some(Errno::EIO)
@@ -474,7 +485,7 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         .recovery
         .fence
         .serve(&session.files, request, reply, |pid| {
-            session.deputy(pid).is_some()
+            session.recovery.drains.is_served(pid)
         })
 }
 

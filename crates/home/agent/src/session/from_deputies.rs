@@ -97,9 +97,7 @@ fn drop_deputy(
 
 fn remove_dead(session: &Session, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
     // The target of a move leaves this to the source, which reads the channel again after the rollback.
-    if session.deputies.contains(deputy) {
-        session.recovery.dying.add(deputy);
-    }
+    session.recovery.drains.begin(session.number, deputy);
     session.unregister_this(deputy);
     exits::handle_deputy_death(session, deputy)
 }

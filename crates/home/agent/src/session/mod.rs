@@ -26,7 +26,7 @@
 //! | `SharedObjects` | holds descriptors that guests pass | `Channels`, `Replies`, `Notices` |
 //! | `Admission` | applies access rules | `SharedObjects`, the file service |
 //! | `FileLocks` | takes and releases locks | `Channels`, `Replies`, `Ending`, the file service |
-//! | `Recovery`, `Dying` | fence lost and killed guests | `DeputyTable`, `Peers` |
+//! | `Recovery`, `Drains` | fence lost guests, and drain killed ones | `DeputyTable`, `Peers` |
 //! | `LostWrites` | holds the errors and data of failed writes | `Recovery`, `Notices`, `Ending` |
 //! | `Reachability` | reports outages | `Recovery`, `Channels`, the link |
 //!
@@ -46,7 +46,7 @@ pub(crate) mod confinement;
 pub(crate) mod debts;
 pub(crate) mod deputy_table;
 mod descriptors;
-pub(crate) mod dying;
+pub(crate) mod drains;
 mod ending;
 pub(crate) mod event_log;
 pub(crate) mod event_loop;
@@ -363,7 +363,7 @@ impl Session {
                 .disabled
                 .contains(afield_link::shortcuts::Shortcut::KernelFiles),
         };
-        let recovery = Arc::new(Recovery::new(&deputies, &peers, &runtime, &serving));
+        let recovery = Arc::new(Recovery::new(&deputies, &peers, &runtime));
         let chain = recovery.record(afield_layers::chain(&confinement.guard)?);
         let files = Arc::new(FileService::new(Path::new("/"), coherence, chain, options)?);
         let mounts = Mounts::new(reported, welcome.file_systems, &files);
@@ -487,6 +487,7 @@ impl Session {
         if let Some(old) = old {
             // The pid was reused before EOF was seen on its previous owner's channel.
             self.poller.remove(&old);
+            old.open_exit_gate();
             exits::handle_deputy_death(self, &old)?;
         }
 
@@ -538,7 +539,7 @@ impl Session {
     pub(crate) fn remove_migrated(&self, entry: &DeputyEntry) {
         self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
-        self.recovery.dying.reassign_files(entry);
+        self.recovery.drains.reassign_files(entry);
     }
 
     /// Removes deputy `pid` from home's table for this node, and returns the deputy's entry.
@@ -583,6 +584,11 @@ impl Session {
     /// Returns the deputies of all guests that run on this node.
     pub fn all_deputies(&self) -> Vec<Arc<DeputyEntry>> {
         self.deputies.all()
+    }
+
+    /// Returns the number of guests that need the session, including killed ones whose writes are still arriving.
+    pub(crate) fn guest_count(&self) -> usize {
+        self.deputies.count() + self.recovery.drains.count()
     }
 
     /// Lists the guests on this node for `afield ps`.

@@ -38,6 +38,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
         _ => {}
     }
 
+    session.recovery.drains.note_change(pid);
     let writers = match op {
         Some(HandleOp::Close) => session.streams.writers_of(handle),
         _ => Vec::new(),

@@ -270,11 +270,11 @@ impl Reachability {
     }
 }
 
-fn is_without_contact(status: &Status) -> bool {
+pub(super) fn is_without_contact(status: &Status) -> bool {
     status.silent >= SILENCE_MAX || status.down.is_some_and(|down| down >= DOWN_MAX)
 }
 
-pub(super) fn is_up(link: &Writer) -> bool {
+fn is_up(link: &Writer) -> bool {
     link.status()
         .is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
 }

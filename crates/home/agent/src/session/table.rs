@@ -63,6 +63,10 @@ impl Sessions {
         Some((deputy, Arc::clone(session.unwrap_or(found))))
     }
 
+    pub(crate) fn guest_count(&self) -> usize {
+        self.all().iter().map(|session| session.guest_count()).sum()
+    }
+
     /// Returns the deputies of the guests on all nodes.
     pub(crate) fn deputies(&self) -> Vec<Arc<DeputyEntry>> {
         self.all()

@@ -68,7 +68,15 @@ impl World {
     }
 
     pub fn read_link(&mut self, node: NodeId) {
-        match self.node(node).reports.pop_front() {
+        let session = self.node(node);
+        if session.executing.is_some() {
+            return;
+        }
+
+        session.frames += u64::from(!session.reports.is_empty());
+        match session.reports.pop_front() {
+            Some((pid, Report::Write(write))) => self.receive_write(node, pid, write),
+            Some((pid, Report::Listed(is_listed))) => _ = self.apply(node, pid, Event::Listed(is_listed)),
             Some((pid, Report::Stop)) => _ = self.apply(node, pid, Event::StopSignal(node, SUSPEND)),
             Some((pid, Report::Exit)) => self.end(node, pid, Event::Exited(node, 0)),
             Some((_, Report::Reply(id, reply))) => _ = self.replies.insert(id, reply),
@@ -76,13 +84,17 @@ impl World {
                 self.replace(node);
                 (0..self.processes.len()).for_each(|pid| self.end(node, pid, Event::SessionEnded(node)));
             }
-            None => {}
+            Some((_, Report::Other)) | None => {}
         }
     }
 
     fn end(&mut self, node: NodeId, pid: usize, event: Event<Signal>) {
-        if self.apply(node, pid, event) {
+        let is_draining = self.processes[pid].ledger.draining_on == Some(node);
+        if self.apply(node, pid, event) && !is_draining {
             self.processes[pid].send_exit(pid);
+            self.release(node, pid);
+        } else if is_draining && self.node(node).is_over {
+            self.release(node, pid);
         }
     }
 
@@ -96,7 +108,11 @@ impl World {
             && self.processes[pid].is_dead
             && !std::mem::replace(&mut self.processes[pid].deputy.is_closed, true)
         {
+            self.begin_drain(node, pid);
             self.apply(node, pid, Event::DeputyGone);
+            if self.processes[pid].ledger.draining_on == Some(node) {
+                self.send(node, pid, Order::List);
+            }
         }
     }
 

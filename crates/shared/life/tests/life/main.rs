@@ -13,6 +13,7 @@ mod mover;
 mod node;
 mod process;
 mod world;
+mod writes;
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

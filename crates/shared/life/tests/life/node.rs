@@ -1,6 +1,6 @@
 //! A node's kernel and tracer, and its link.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use afield_life::home::Stop;
@@ -18,6 +18,10 @@ pub enum Order {
     Signal(Signal),
     Event(Event),
     Kill,
+    /// Asks whether the node has the guest.
+    List,
+    /// Home has applied or saved a write.
+    Forget(u64),
     Call(u64, Call),
 }
 
@@ -34,6 +38,10 @@ pub enum Call {
 pub enum Report {
     Stop,
     Exit,
+    Listed(bool),
+    Write(u64),
+    /// A frame of another job.
+    Other,
     /// `None` is a refusal.
     Reply(u64, Option<Image>),
 }
@@ -64,6 +72,14 @@ pub struct Node {
     /// Signals overtake the orders in this queue.
     tracer: VecDeque<(usize, Order)>,
     pub reports: VecDeque<(usize, Report)>,
+    /// The writes that the node keeps if the session ends.
+    pub unconfirmed: BTreeSet<u64>,
+    /// The write that home is executing, and its process. Later frames wait for it.
+    pub executing: Option<(usize, u64)>,
+    /// The number of frames that home has read.
+    pub frames: u64,
+    /// Whether killed guests fail to exit, as on a stalled mount of the node.
+    pub is_stuck: bool,
     pub silent_since: Option<Duration>,
     pub is_draining: bool,
     pub has_crashed: bool,
@@ -73,7 +89,11 @@ pub struct Node {
 
 impl Node {
     pub fn is_idle(&self) -> bool {
-        self.is_over || self.orders.is_empty() && self.tracer.is_empty() && self.reports.is_empty()
+        self.is_over
+            || self.orders.is_empty()
+                && self.tracer.is_empty()
+                && self.reports.is_empty()
+                && self.executing.is_none()
     }
 
     pub fn receive(&mut self) {
@@ -83,6 +103,7 @@ impl Node {
                     signal.add_to(&mut copy.image.pending);
                 }
             }
+            Some((_, Order::Forget(write))) => _ = self.unconfirmed.remove(&write),
             order => self.tracer.extend(order),
         }
     }
@@ -95,6 +116,7 @@ impl Node {
                     .execute(pid, &mut copy.image)
                     .then_some(Event::StopSignal(SUSPEND));
             }
+            _ if self.is_stuck => {}
             _ => self.collect(pid),
         }
     }
@@ -115,6 +137,10 @@ impl Node {
         match self.tracer.pop_front() {
             Some((pid, Order::Event(event))) => _ = self.apply(pid, event),
             Some((pid, Order::Kill)) => self.kill(pid),
+            Some((pid, Order::List)) => {
+                let is_listed = self.copies.get(&pid).is_some_and(|copy| copy.guest.has_started());
+                self.reports.push_back((pid, Report::Listed(is_listed)));
+            }
             Some((pid, Order::Call(id, call))) => {
                 let reply = self.answer(pid, call, refuses);
                 self.reports.push_back((pid, Report::Reply(id, reply)));

@@ -4,6 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use afield_life::table::Key;
 
+use crate::writes::Ledger;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     /// `SIGSTOP`, which acts at once.
@@ -84,6 +86,7 @@ pub struct Process {
     pub should_be_stopped: bool,
     /// It has exited, has been killed, or has lost its own machine.
     pub may_end: bool,
+    pub ledger: Ledger,
 }
 
 impl Process {

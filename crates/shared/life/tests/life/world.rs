@@ -33,7 +33,7 @@ pub const STEPS: [Step; 14] = [
 ];
 
 const PROCESSES_MAX: usize = 4;
-const ACTORS: usize = 8;
+pub const ACTORS: usize = 10;
 /// A run has this many periods of disturbances, each followed by a rest and the checks.
 const PERIODS: usize = 4;
 const TURNS_MAX: usize = 2000;
@@ -64,10 +64,14 @@ pub enum Disturbance {
     Outage,
     Reconnect,
     Days,
+    Write,
+    /// The user ends a process without waiting for its node.
+    Interrupt,
+    RestartHome,
 }
 
 impl Disturbance {
-    pub const WEIGHTS: [(Self, usize); 21] = [
+    pub const WEIGHTS: [(Self, usize); 24] = [
         (Self::Move, 30),
         (Self::Checkpoint, 2),
         (Self::Swap, 2),
@@ -89,6 +93,9 @@ impl Disturbance {
         (Self::Outage, 3),
         (Self::Reconnect, 10),
         (Self::Days, 3),
+        (Self::Write, 20),
+        (Self::Interrupt, 1),
+        (Self::RestartHome, 1),
     ];
 }
 
@@ -98,7 +105,7 @@ pub struct World {
     pub table: Table<Signal, ()>,
     pub processes: Vec<Process>,
     /// A node that has crashed comes back with a new session.
-    sessions: Vec<Node>,
+    pub sessions: Vec<Node>,
     nodes: [NodeId; 2],
     movers: Vec<Mover>,
     pub replies: BTreeMap<u64, Option<Image>>,
@@ -186,6 +193,10 @@ impl World {
 
         (0..self.processes.len()).for_each(|pid| self.disturb(Disturbance::Continue, 0, pid));
         self.rest();
+
+        let pid = self.random.usize(..self.processes.len());
+        self.kill_on_slow_link(pid);
+        self.rest();
     }
 
     /// Stops and continues the guests in short bursts, since a later signal hides the mishandling of an earlier one.
@@ -209,7 +220,7 @@ impl World {
         self.rest();
     }
 
-    fn act(&mut self, actor: usize, node: NodeId, pid: usize) {
+    pub fn act(&mut self, actor: usize, node: NodeId, pid: usize) {
         self.now += Duration::from_millis(1);
         let machine = &mut self.sessions[node as usize];
         let is_connected = machine.silent_since.is_none();
@@ -230,6 +241,8 @@ impl World {
                 movers.retain_mut(|mover| !self.is_resting && self.random.u8(..4) == 0 || mover.step(self));
                 self.movers = movers;
             }
+            8 => self.finish_write(node),
+            9 => self.check_drain(pid),
             _ => {}
         }
     }
@@ -245,7 +258,7 @@ impl World {
         self.movers.extend(mover);
     }
 
-    fn disturb(&mut self, what: Disturbance, node: NodeId, pid: usize) {
+    pub fn disturb(&mut self, what: Disturbance, node: NodeId, pid: usize) {
         self.log.push(format!("{what:?}: node {node}, process {pid}"));
         for mover in self
             .movers
@@ -272,7 +285,12 @@ impl World {
             Disturbance::Continue => process.signal(Signal::Continue),
             Disturbance::Debugger => process.is_debugged ^= true,
             Disturbance::KillDeputy => (process.is_dead, process.may_end) = (true, true),
+            Disturbance::Interrupt => {
+                (process.is_dead, process.may_end, process.ledger.is_impatient) = (true, true, true)
+            }
+            Disturbance::RestartHome => self.restart_home(),
 
+            Disturbance::Write if runs_there => self.write(node, pid),
             Disturbance::Unlock if runs_there => {
                 self.processes[pid].deputy.debt = Some(self.call_deputy(pid))
             }
@@ -302,6 +320,19 @@ impl World {
             Disturbance::Days => self.now += DAY * self.random.u32(1..30),
             _ => {}
         }
+    }
+
+    /// Home loses its processes and all that is in flight. The nodes end the old sessions, and the user starts anew.
+    fn restart_home(&mut self) {
+        (0..self.processes.len()).for_each(|pid| self.check_kept(pid));
+        for node in self.nodes {
+            self.node(node).copies.clear();
+            self.replace(node);
+        }
+
+        self.table = Table::EMPTY;
+        self.movers.clear();
+        self.processes.fill_with(Process::default);
     }
 
     fn fork(&mut self, node: NodeId, parent: usize) {
@@ -382,6 +413,7 @@ impl World {
     }
 
     fn check_at_rest(&self, pid: usize) {
+        self.check_writes_at_rest(pid);
         let process = &self.processes[pid];
         let copies = self.copies(pid).count() + usize::from(process.is_native());
         if process.has_ended() {

@@ -146,7 +146,7 @@ impl Migration<'_> {
         self.source.streams.leaves(self.deputy.pid);
         self.deputy.life.record(LifeEvent::Landed);
         self.source.unregister_this(&self.deputy);
-        self.source.recovery.dying.reassign_files(&self.deputy);
+        self.source.recovery.drains.reassign_files(&self.deputy);
         self.notify_parent();
     }
 
