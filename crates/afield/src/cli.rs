@@ -377,6 +377,9 @@ pub struct Node {
     /// The login is to the user's own account, not to an allocation
     #[arg(long, hide = true, requires = "bridge")]
     pub own_account: bool,
+    /// The daemon that has the session to resume
+    #[arg(long, value_name = "LOCATOR", hide = true, requires = "bridge")]
+    pub resume: Option<String>,
     /// Name of a separate daemon
     #[arg(long, value_name = "WORD", hide = true, requires = "bridge")]
     pub apart: Option<String>,

@@ -23,6 +23,7 @@ modes! {
     connection_cut [local]: |mode| by_ssh(mode, cut);
     a_rejected_login_is_not_repeated [local]: |mode| by_ssh(mode, rejected);
     grace_period_is_shown [local]: |mode| by_ssh(mode, |site| site.check(script!("bootstrap/grace.sh")));
+    a_job_survives_a_cleared_cache_and_other_login_machines [local]: |mode| by_ssh(mode, |site| site.check(script!("bootstrap/housekeeping.sh")));
     node_killed [local]: |mode| by_ssh(mode, killed);
 }
 

@@ -24,6 +24,14 @@ use crate::failure::Failure;
 /// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
 pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     let log_filter = become_daemon(settings)?;
+    // A unit that runs this command itself, or a batch job, owns its agent.
+    if std::env::var_os(afield_proto::start::READY_VARIABLE).is_some()
+        && afield_proto::batch::BatchJob::current().is_none()
+        && let Err(error) = afield_daemon::login_scope::leave_as_agent()
+    {
+        tracing::warn!("this agent may end with the systemd unit that has started it: {error}");
+    }
+
     let nodes = KnownNodes(Arc::new(known_nodes(options)));
     let first = agent_options(settings, options, nodes.clone());
     let options = options.clone();

@@ -246,6 +246,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                     node.apart.as_deref(),
                     &node.limits.unwrap_or_default(),
                     node.own_account,
+                    node.resume.as_deref(),
                 );
             }
             let mut settings = Settings::load(&options)?;

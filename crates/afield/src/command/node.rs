@@ -8,6 +8,7 @@ use std::time::Duration;
 use afield_daemon::admission::{AuthorizedHomes, limits_of};
 use afield_daemon::bridge::{self, Bridge};
 use afield_daemon::drain::{self, PidFile};
+use afield_daemon::locator::Locator;
 use afield_daemon::{journal, listener, session};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::runtime::RuntimeDir;
@@ -158,6 +159,7 @@ pub fn bridge(
     apart: Option<&str>,
     limits: &str,
     is_own: bool,
+    resume: Option<&str>,
 ) -> Result<u8, Failure> {
     let (settings, mistake) = match Settings::load(&options) {
         Ok(settings) => (settings, None),
@@ -167,9 +169,23 @@ pub fn bridge(
         }
     };
     become_daemon(&settings)?;
-    match connect_bridge(&settings, mistake, home, apart, limits, is_own) {
+
+    let earlier = resume.and_then(Locator::parse);
+    let resumed = earlier.as_ref().and_then(bridge::resume);
+    // Only an account has several machines that stay. A command that leads elsewhere has lost its allocation or container.
+    if is_own
+        && resumed.is_none()
+        && let Some((this, its)) = earlier.as_ref().and_then(Locator::other_machine)
+    {
+        return output(&format!("afield-bootstrap elsewhere {this} {its}\n")).map(|()| 0);
+    }
+
+    match connect_bridge(&settings, mistake, home, apart, limits, is_own, resumed) {
         Ok((key, way)) => {
-            output(&format!("afield-bootstrap key {key}\nafield-bootstrap ready\n"))?;
+            output(&format!(
+                "afield-bootstrap key {key}\nafield-bootstrap ready {}\n",
+                way.locator
+            ))?;
             bridge::relay(&way).map_err(Failure::internal)?;
         }
         Err(why) => output(&format!("afield-bootstrap failed {why}\n"))?,
@@ -184,9 +200,14 @@ fn connect_bridge(
     apart: Option<&str>,
     limits: &str,
     is_own: bool,
+    resumed: Option<bridge::DaemonConnection>,
 ) -> Result<(Fingerprint, bridge::DaemonConnection), Box<dyn std::error::Error>> {
     let home: Fingerprint = home.parse()?;
     let identity = Identity::load_or_make(&settings.key())?;
+    if let Some(way) = resumed {
+        return Ok((identity.fingerprint(), way));
+    }
+
     let mut name = host_name();
     if let Some(word) = apart {
         name = format!("{name}-{word}");

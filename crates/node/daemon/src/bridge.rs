@@ -15,6 +15,8 @@
 //! | `daemon` | locked while the daemon runs; contains its port and pid |
 //! | `authorized_homes` | keys of the homes that have logged in |
 //! | `log` | the daemon's log |
+//!
+//! Running sessions need none of these files. If they are removed, the next new session starts another daemon.
 
 use std::cell::Cell;
 use std::fs::{File, OpenOptions};
@@ -42,6 +44,7 @@ use thiserror::Error;
 use tracing::{debug, warn};
 
 use crate::listener::{self, Idle, Options};
+use crate::locator::Locator;
 use crate::session::start;
 use crate::{admission, journal, login_scope, logind, obstacles, shutdown};
 
@@ -188,9 +191,9 @@ impl Bridge {
         let (Some(port), Some(daemon)) = (port, daemon) else {
             return Err(BridgeError::NotStarted(self.path("log")));
         };
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map_err(io("the node's daemon"))?;
-        stream.set_nodelay(true).map_err(io("the node's daemon"))?;
-        Ok(DaemonConnection { stream, daemon })
+        let locator = Locator::new(daemon, port).map_err(io("this machine's boot id"))?;
+        let stream = locator.connect().map_err(io("the node's daemon"))?;
+        Ok(DaemonConnection { stream, locator })
     }
 
     /// Returns whether this account's node daemon is running.
@@ -310,8 +313,19 @@ impl Bridge {
 #[derive(Debug)]
 pub struct DaemonConnection {
     stream: TcpStream,
-    /// The pid of the node daemon at the other end of this connection.
-    daemon: Pid,
+    pub locator: Locator,
+}
+
+/// Connects to a daemon that has served this home before, if it runs here.
+pub fn resume(locator: &Locator) -> Option<DaemonConnection> {
+    let connected = locator.is_here().then(|| locator.connect())?;
+    let stream = connected
+        .inspect_err(|error| debug!("daemon {locator}: {error}"))
+        .ok()?;
+    Some(DaemonConnection {
+        stream,
+        locator: locator.clone(),
+    })
 }
 
 /// Copies standard input to the node daemon, and the daemon's output to standard output, until either side
@@ -321,8 +335,8 @@ pub struct DaemonConnection {
 /// might not signal the daemon itself. Copying continues, because home needs the connection to migrate the
 /// guests.
 pub fn relay(way: &DaemonConnection) -> io::Result<()> {
-    let DaemonConnection { stream, daemon } = way;
-    let daemon = *daemon;
+    let DaemonConnection { stream, locator } = way;
+    let daemon = locator.daemon.pid;
     // Ignore failure: if the daemon has exited, the bridge is about to exit too.
     let drain = move || drop(signals::kill(daemon, libc::SIGUSR1));
     let notices = signals::block_and_watch(&[libc::SIGTERM, libc::SIGUSR1])?;
@@ -505,7 +519,7 @@ pub fn copy_of(path: &Path) -> Option<&str> {
     name.split('.').next().filter(|name| is_copy(name))
 }
 
-fn file_name_of(machine: &str) -> String {
+pub(crate) fn file_name_of(machine: &str) -> String {
     machine.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-")
 }
 

@@ -5,7 +5,8 @@
 //! * [`listener`]: accepts connections from homes.
 //! * [`admission`]: authorized homes and their resource limits.
 //! * [`bridge`]: connects an ssh login to a daemon.
-//! * `login_scope`: lets a daemon outlive the login that started it.
+//! * `locator`: finds that daemon again after an outage.
+//! * `login_scope`: lets a daemon outlive the login or systemd unit that started it.
 //! * `shutdown`: drains such a daemon before the machine shuts down.
 //! * [`obstacles`]: diagnoses why this machine cannot be a node.
 //! * [`session`]: serves one home, in its own process.
@@ -34,7 +35,8 @@ pub mod journal;
 pub mod listener;
 mod load;
 mod loan;
-mod login_scope;
+pub mod locator;
+pub mod login_scope;
 mod logind;
 mod migration;
 pub mod obstacles;

@@ -404,7 +404,10 @@ impl Daemon<'_> {
             .filter(|child| child.end_requested.is_none())
         {
             let Some(key) = child.key else { continue };
-            if let Some(why) = self.admissions.revocation(key) {
+            // The list of a login's daemon is in a cache, whose loss revokes nothing.
+            if !self.options.admits_by_login
+                && let Some(why) = self.admissions.revocation(key)
+            {
                 info!("the session of {} ends: {why}", child.peer);
                 child.end(&why, now);
             } else if child.runs_guests

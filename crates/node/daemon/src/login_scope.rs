@@ -5,6 +5,8 @@
 //! | default | the login's scope | yes |
 //! | lingering enabled | under `systemd --user` | yes |
 //! | `KillUserProcesses=yes` | under `systemd --user` | until 10 s after the user's last logout |
+//!
+//! An agent does the same, and also leaves any unit of `systemd --user`, since it serves the jobs of other units too.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -13,9 +15,16 @@ use afield_linux::Pid;
 
 use crate::logind;
 
-/// Maximum time to wait for systemd to move the node daemon out of its login session's cgroup.
+/// Maximum time to wait for systemd to move a daemon out of its cgroup.
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The D-Bus service name, object path and interface of a service manager.
+const MANAGER: [&str; 3] = [
+    "org.freedesktop.systemd1",
+    "/org/freedesktop/systemd1",
+    "org.freedesktop.systemd1.Manager",
+];
 
 /// Returns true if the user's service manager (`systemd --user`) can outlive the processes of a login
 /// session. That is so if the user has lingering enabled, or if logind kills a session's processes at logout.
@@ -36,14 +45,48 @@ pub fn leave() -> io::Result<()> {
     if !logind::is_in_login() || !manager_outlives_login()? {
         return Ok(());
     }
+    enter_scope("node")
+}
+
+/// Moves an agent out of the unit in which it happened to be started. It stays in a system service, which may be a batch
+/// system's or outlive the user's service manager.
+///
+/// # Errors
+///
+/// Fails if the user's service manager refuses.
+pub fn leave_as_agent() -> io::Result<()> {
+    let moves = match logind::is_in_login() {
+        true => manager_outlives_login()? && is_managed_by("--system"),
+        false => (is_in(".service") || is_in(".scope")) && is_managed_by("--user"),
+    };
+    if moves { enter_scope("agent") } else { Ok(()) }
+}
+
+/// Returns whether the name of a cgroup that contains this process ends in `suffix`.
+fn is_in(suffix: &str) -> bool {
+    afield_linux::proc::read("self/cgroup")
+        .is_ok_and(|groups| groups.split(['/', '\n']).any(|name| name.ends_with(suffix)))
+}
+
+/// Returns whether the service manager on `bus` knows this process by its pid, which it does not in a pid namespace.
+fn is_managed_by(bus: &str) -> bool {
+    let unit_of = |pid: &str| {
+        logind::busctl(&[&[bus, "call"][..], &MANAGER, &["GetUnitByPID", "u", pid]].concat())
+            .inspect_err(|error| tracing::debug!("no systemd unit: {error}"))
+            .ok()
+    };
+    // Zero stands for `busctl` itself.
+    unit_of("0").is_some_and(|unit| Some(unit) == unit_of(&Pid::current().to_string()))
+}
+
+fn enter_scope(role: &str) -> io::Result<()> {
     let pid = Pid::current().to_string();
-    let unit = format!("afield-node-{pid}.scope");
-    let manager = "org.freedesktop.systemd1";
-    let method = ["org.freedesktop.systemd1.Manager", "StartTransientUnit"];
+    let unit = format!("afield-{role}-{pid}.scope");
     logind::busctl(
         &[
-            &["--user", "call", manager, "/org/freedesktop/systemd1"][..],
-            &method,
+            &["--user", "call"][..],
+            &MANAGER,
+            &["StartTransientUnit"],
             // Unit name, conflict mode, properties (pids, and garbage-collect on failure), no auxiliary
             // units.
             &["ssa(sv)a(sa(sv))", &unit, "fail"],
@@ -55,7 +98,7 @@ pub fn leave() -> io::Result<()> {
     // The manager replies before it moves the process. A session forked in between would stay in the login's
     // scope.
     let until = Instant::now() + MOVED_WITHIN;
-    while logind::is_in_login() {
+    while !is_in(&unit) {
         if Instant::now() > until {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,

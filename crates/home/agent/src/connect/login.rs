@@ -5,8 +5,8 @@ use std::io;
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::{self, Connection};
@@ -23,6 +23,28 @@ use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 use super::rejections::{has_master, needs_login};
 use super::{Connections, MainRequest};
 
+/// After this many logins in a row to the wrong machine, each is followed by a pause. They may go on for days.
+const PROMPT_MISSES_MAX: u32 = 16;
+const MISS_PAUSE: Duration = Duration::from_secs(30);
+
+/// The number of such logins, and the time and message of the last.
+#[derive(Default)]
+struct Misses(Option<(u32, Instant, String)>);
+
+impl Misses {
+    fn note(&mut self, refusal: Option<&Refusal>) {
+        let count = self.0.take().map_or(1, |(count, ..)| count.saturating_add(1));
+        let miss = refusal.filter(|refusal| refusal.is_elsewhere());
+        self.0 = miss.map(|refusal| (count, Instant::now(), refusal.why.clone()));
+    }
+
+    /// Repeats the last refusal during a pause.
+    fn pause(&self) -> Option<Refusal> {
+        let (count, last, why) = self.0.as_ref()?;
+        (*count >= PROMPT_MISSES_MAX && last.elapsed() < MISS_PAUSE).then(|| why.clone().into())
+    }
+}
+
 impl Connections {
     /// Returns a closure that connects to a node by running ssh or a configured command. The closure is
     /// called again to reconnect, and runs only one such command at a time.
@@ -35,7 +57,7 @@ impl Connections {
         waiters: Weak<Waiters>,
     ) -> Connector {
         let (place, name) = (place.clone(), name.to_owned());
-        let (environment, task) = (environment.to_vec(), Task::Bridge(home));
+        let environment = environment.to_vec();
         if let Place::Shell(_) = place {
             lock(&self.instances.environments).insert(place.clone(), environment.clone());
         }
@@ -55,7 +77,16 @@ impl Connections {
 
         let rejections = Arc::clone(&self.rejections);
         let first_waiters = Mutex::new(Some(waiters));
+        let (daemon, misses) = (OnceLock::<String>::new(), Mutex::<Misses>::default());
         Box::new(move |_| {
+            if let Some(refusal) = lock(&misses).pause() {
+                return Err(NodeError::Login {
+                    node: name.clone(),
+                    refusal,
+                });
+            }
+
+            let task = Task::Bridge(home, daemon.get().map(String::as_str));
             // Clients wait for the first connection only.
             let is_reconnect = lock(&first_waiters).is_none();
             let waiters = lock(&first_waiters).take().and_then(|waiters| waiters.upgrade());
@@ -77,7 +108,13 @@ impl Connections {
                     rejections.note(&place, &first);
 
                     first.or_else(|refusal| match refusal.needs_prompt {
-                        true if is_reconnect && has_master(&kept) => by(Connection::PersistentOnly(&kept)),
+                        true if is_reconnect && has_master(&kept) => by(Connection::PersistentOnly(&kept))
+                            .inspect_err(|refusal| {
+                                // The user's next login must be able to reach another machine.
+                                if refusal.is_elsewhere() {
+                                    ssh::retire_master(&kept);
+                                }
+                            }),
                         true if ssh::is_shared(url, &environment) => by(Connection::Shared),
                         _ => Err(refusal),
                     })
@@ -95,6 +132,8 @@ impl Connections {
                 false => refusal,
             });
 
+            lock(&misses).note(outcome.as_ref().err());
+
             // The daemon of an ssh node outlives sshd and any tunnel, so only a login can show that it is gone.
             if let (true, Place::Shell(_), Err(refusal)) = (is_reconnect, &place, &outcome)
                 && !refusal.needs_prompt
@@ -106,10 +145,11 @@ impl Connections {
                 });
             }
 
-            let (stream, key) = outcome.map_err(|refusal| NodeError::Login {
+            let (stream, key, locator) = outcome.map_err(|refusal| NodeError::Login {
                 node: name.clone(),
                 refusal,
             })?;
+            daemon.get_or_init(|| locator);
             Ok((stream, Some(key)))
         })
     }
@@ -153,7 +193,7 @@ impl Running {
         &self,
         login: io::Result<Login>,
         waiters: Option<&Waiters>,
-    ) -> Result<(TcpStream, Fingerprint), Refusal> {
+    ) -> Result<(TcpStream, Fingerprint, String), Refusal> {
         let gone = || Refusal::from("the agent is shutting down".to_owned());
         let failed = |error: io::Error| Refusal::from(error.to_string());
         self.replace(None);

@@ -15,7 +15,7 @@
 //! | `send` | the executable is missing; home must send it |
 //! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
 //! | `key` and a fingerprint | the node's key |
-//! | `ready` | the link protocol follows |
+//! | `ready` and a locator | the link protocol follows; a reconnection finds the same daemon by the locator |
 //! | `report` | a JSON object follows, such as the output of `afield doctor --json` |
 //! | a keyword known to `explained`, and details | the bootstrap failed for this reason |
 
@@ -46,6 +46,8 @@ use program::Program;
 /// Prefix of each line printed by the shell script that starts afield on a node. It distinguishes those lines
 /// from other login output.
 const MARK: &str = "afield-bootstrap ";
+
+const ELSEWHERE: &str = "the login has reached another machine";
 
 /// Timeout for each line of output from the script that starts a node.
 ///
@@ -117,9 +119,9 @@ rm -f "$t"; fi;
 
 /// The command that a login runs on the node.
 #[derive(Debug, Clone, Copy)]
-pub enum Task {
-    /// Connects the home with this key to the account's daemon. See [`Bootstrap::finish`].
-    Bridge(Fingerprint),
+pub enum Task<'a> {
+    /// Connects the home with this key to the account's daemon, or to the one with this locator. See [`Bootstrap::finish`].
+    Bridge(Fingerprint, Option<&'a str>),
     /// Runs `afield doctor`, which needs neither a daemon nor a sandbox. See [`Bootstrap::report`].
     Doctor,
     /// Removes what logins of the home with this key have left there. Its result is a [report](Bootstrap::report).
@@ -149,6 +151,12 @@ fn explained(line: &str) -> String {
             "a program in {rest} cannot be executed there (is it mounted `noexec`?): set XDG_CACHE_HOME in that account's \
              environment to a directory where it can"
         ),
+        "elsewhere" => {
+            let (this, its) = rest.split_once(' ').unwrap_or((rest, "another"));
+            format!(
+                "{ELSEWHERE}: {this} instead of {its}; if that lasts, give ssh the address of {its} as `HostName`"
+            )
+        }
         "failed" => format!("it failed to start there: {rest}"),
         _ => format!("an unexpected answer: {line}"),
     }
@@ -163,6 +171,13 @@ pub struct Refusal {
     pub needs_prompt: bool,
     /// True if the ssh server has rejected the credentials.
     pub is_rejected: bool,
+}
+
+impl Refusal {
+    /// Returns whether the login has worked, but not on the machine that has the session.
+    pub fn is_elsewhere(&self) -> bool {
+        self.why.starts_with(ELSEWHERE)
+    }
 }
 
 impl From<String> for Refusal {
@@ -293,7 +308,7 @@ impl Login {
             .stderr(Stdio::piped());
 
         let signal = match task {
-            Task::Bridge(_) => Signal::KILL,
+            Task::Bridge(..) => Signal::KILL,
             // After an interrupt, nothing else would withdraw a launcher's request.
             Task::Doctor | Task::Purge(_) => Signal::TERM,
         };
@@ -430,23 +445,28 @@ impl Bootstrap {
     }
 
     /// Starts the node daemon through the remote shell, uploading the afield executable if needed. Returns
-    /// the connection to the daemon and the fingerprint of the daemon's key.
-    pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
+    /// the connection to the daemon, the fingerprint of its key, and its locator.
+    pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint, String), Refusal> {
         let mut line = self.install(progress)?;
         let key = match line.strip_prefix("key ").map(str::parse) {
             Some(Ok(key)) => key,
             _ => return Err(explained(&line).into()),
         };
         line = self.line_within(LOGIN_TIME_MAX)?;
-        if line != "ready" {
+        // The locator will pass through two shells.
+        let is_safe = |word: &&str| {
+            word.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-:".contains(&byte))
+        };
+        let Some(locator) = line.strip_prefix("ready ").filter(is_safe) else {
             return Err(explained(&line).into());
-        }
+        };
         let free = self
             .stream
             .set_read_timeout(None)
             .and_then(|()| self.stream.set_write_timeout(None));
         free.map_err(|error| error.to_string())?;
-        Ok((self.stream, key))
+        Ok((self.stream, key, locator.to_owned()))
     }
 
     /// Uploads the afield executable to the node, and returns the number of bytes sent.

@@ -66,7 +66,10 @@ impl Program {
     /// accepts it.
     pub fn script(&self, task: Task, apart: &str) -> String {
         let task = match task {
-            Task::Bridge(home) => format!(r#"exec "$f" node --bridge {home} {apart}"#),
+            Task::Bridge(home, Some(locator)) => {
+                format!(r#"exec "$f" node --bridge {home} {apart} --resume={locator}"#)
+            }
+            Task::Bridge(home, None) => format!(r#"exec "$f" node --bridge {home} {apart}"#),
             Task::Doctor => r#"say report; exec "$f" doctor --json"#.to_owned(),
             Task::Purge(home) => format!(r#"say report; exec "$f" node --purge {home}"#),
         };

@@ -194,11 +194,20 @@ pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
 
 /// Closes a persistent ssh master connection.
 pub fn close_master(connection: &Path) {
+    control_master(connection, "exit");
+}
+
+/// Makes a master connection take no further logins, and end with its current ones.
+pub fn retire_master(connection: &Path) {
+    control_master(connection, "stop");
+}
+
+fn control_master(connection: &Path, order: &str) {
     let mut command = Command::new("ssh");
     command
         .arg("-S")
         .arg(connection)
-        .args(["-O", "exit", "--", "node"]);
+        .args(["-O", order, "--", "node"]);
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
