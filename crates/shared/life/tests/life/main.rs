@@ -22,12 +22,26 @@ use std::time::Duration;
 use afield_life::home::{DEBT_TIME_MAX, Effect, Event, Life};
 use afield_life::table::{Activity, Table};
 
-use crate::world::{DAY, Disturbance, STEPS, World};
+use crate::world::{DAY, Disturbance, Fault, STEPS, World};
 
 const RUNS: u64 = 10_000;
+const DRAINS: u64 = 2000;
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))
+}
+
+fn simulate(seed: u64, run: fn(&mut World)) -> World {
+    let mut world = World::new(seed);
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut world))) {
+        let why = panic.downcast_ref::<String>().map_or("a panic", String::as_str);
+        panic!(
+            "{}\nseed {seed} fails\nat event {}: {why}",
+            world.log.join("\n"),
+            world.log.len()
+        );
+    }
+    world
 }
 
 #[test]
@@ -37,15 +51,7 @@ fn processes_survive_their_moves() {
 
     let (mut covered, mut commits) = (BTreeSet::new(), 0);
     for seed in first..first + runs {
-        let mut world = World::new(seed);
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {
-            let why = panic.downcast_ref::<String>().map_or("a panic", String::as_str);
-            panic!(
-                "{}\nseed {seed} fails\nat event {}: {why}",
-                world.log.join("\n"),
-                world.log.len()
-            );
-        }
+        let world = simulate(seed, World::run);
         covered.extend(world.covered);
         commits += world.commits;
     }
@@ -56,6 +62,40 @@ fn processes_survive_their_moves() {
         .flat_map(|step| Disturbance::WEIGHTS.map(|(what, _)| (step, what)));
     let missed: Vec<_> = pairs.filter(|pair| !covered.contains(pair)).collect();
     assert!(missed.is_empty() || runs < RUNS, "no run has tried {missed:?}");
+}
+
+#[test]
+fn a_drain_lasts_as_long_as_its_progress() {
+    let first = setting("AFIELD_LIFE_SEED").unwrap_or(0);
+    for seed in first..first + setting("AFIELD_LIFE_RUNS").unwrap_or(DRAINS) {
+        simulate(seed, World::run_drain);
+    }
+}
+
+#[test]
+fn faulty_drains_are_caught() {
+    let faults: [(Fault, &str); 4] = [
+        (|check| check.frames = 0, "refused although"),
+        (|check| check.changes = 0, "refused although"),
+        (|check| check.is_changing = false, "after the release"),
+        (
+            |check| (check.changes, check.is_reachable) = (check.frames, true),
+            "does not end",
+        ),
+    ];
+
+    for (fault, expected) in faults {
+        let panic = (0..DRAINS).find_map(|seed| {
+            let mut world = World::new(seed);
+            world.fault = fault;
+            catch_unwind(AssertUnwindSafe(|| world.run_drain())).err()
+        });
+        let why = panic.and_then(|panic| panic.downcast::<String>().ok());
+        assert!(
+            why.as_ref().is_some_and(|why| why.contains(expected)),
+            "{expected}: {why:?}"
+        );
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use afield_life::drain::Check;
 use afield_life::home::{Event, NodeId};
 use afield_life::moves::Step;
 use afield_life::node::{self, Guest, Origin, Stage};
@@ -34,6 +35,8 @@ pub const STEPS: [Step; 14] = [
 
 const PROCESSES_MAX: usize = 4;
 pub const ACTORS: usize = 10;
+/// The actor that completes writes at home.
+pub const DISK: usize = 8;
 /// A run has this many periods of disturbances, each followed by a rest and the checks.
 const PERIODS: usize = 4;
 const TURNS_MAX: usize = 2000;
@@ -99,6 +102,8 @@ impl Disturbance {
     ];
 }
 
+pub type Fault = fn(&mut Check);
+
 pub struct World {
     pub random: fastrand::Rng,
     pub now: Duration,
@@ -114,6 +119,8 @@ pub struct World {
     pub log: Vec<String>,
     pub covered: BTreeSet<(Step, Disturbance)>,
     pub commits: u64,
+    /// Falsifies what drains observe, to test the checks.
+    pub fault: Fault,
 }
 
 impl World {
@@ -132,6 +139,7 @@ impl World {
             log: Vec::new(),
             covered: BTreeSet::new(),
             commits: 0,
+            fault: |_| {},
         }
     }
 
@@ -162,7 +170,7 @@ impl World {
             let calm = self.random.u8(4..48);
             // Chance alone rarely hits the short steps.
             let mut ambushes = STEPS.to_vec();
-            ambushes.retain(|_| self.random.u8(..4) == 0);
+            ambushes.retain(|step| self.random.u8(..4) == 0 || *step == Step::Backoff);
 
             self.is_resting = false;
             for _ in 0..self.random.usize(..TURNS_MAX) {
@@ -193,9 +201,18 @@ impl World {
 
         (0..self.processes.len()).for_each(|pid| self.disturb(Disturbance::Continue, 0, pid));
         self.rest();
+    }
 
-        let pid = self.random.usize(..self.processes.len());
-        self.kill_on_slow_link(pid);
+    /// Runs one long drain, for which the steps of [`Self::run`] take too little time.
+    pub fn run_drain(&mut self) {
+        let copy = Copy {
+            guest: Guest::new(Stage::Running),
+            ..Copy::default()
+        };
+        self.node(0).copies.insert(0, copy);
+        self.add_deputy(0, 0);
+
+        self.kill_on_slow_link(0, 0);
         self.rest();
     }
 
@@ -241,7 +258,7 @@ impl World {
                 movers.retain_mut(|mover| !self.is_resting && self.random.u8(..4) == 0 || mover.step(self));
                 self.movers = movers;
             }
-            8 => self.finish_write(node),
+            DISK => self.finish_write(node),
             9 => self.check_drain(pid),
             _ => {}
         }

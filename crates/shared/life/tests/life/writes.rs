@@ -7,7 +7,7 @@ use afield_life::drain::{Check, STALL_TIME_MAX, Step};
 use afield_life::home::{Event, NodeId};
 
 use crate::node::{Order, Report};
-use crate::world::{ACTORS, Disturbance, World};
+use crate::world::{ACTORS, DISK, Disturbance, World};
 
 /// A shorter outage is a routine reconnection.
 const DOWN_MAX: Duration = Duration::from_secs(2);
@@ -83,7 +83,7 @@ impl World {
         };
 
         let session = &self.sessions[node as usize];
-        let check = Check {
+        let mut check = Check {
             now,
             is_reachable: session.silent_since.is_none_or(|since| now - since < DOWN_MAX),
             frames: session.frames,
@@ -92,6 +92,7 @@ impl World {
             awaits_relatives: false,
         };
         let may_refuse = !check.is_reachable || process.ledger.is_impatient || session.has_crashed;
+        (self.fault)(&mut check);
         let Some(step) = self.life(pid).and_then(|life| life.check_drain(check)) else {
             return;
         };
@@ -147,11 +148,7 @@ impl World {
     }
 
     /// Kills a guest behind a backlog that can outlast [`STALL_TIME_MAX`], while another job keeps the link busy.
-    pub fn kill_on_slow_link(&mut self, pid: usize) {
-        let Some(node) = self.owner(pid).filter(|_| !self.processes[pid].has_ended()) else {
-            return;
-        };
-
+    pub fn kill_on_slow_link(&mut self, node: NodeId, pid: usize) {
         let stall_frames = STALL_TIME_MAX.div_duration_f32(FRAME_TIME) as usize;
         let [others, writes, mut stores] = [(); 3].map(|()| self.random.usize(..stall_frames * 3 / 2));
         let rounds_max = 3 * (others + writes + stores + stall_frames);
@@ -179,10 +176,14 @@ impl World {
                 0 => return self.disturb(Disturbance::RestartHome, node, pid),
                 1..4 => self.disturb(Disturbance::Days, node, pid),
                 4..12 => self.disturb(Disturbance::Outage, node, pid),
-                12..60 => {}
+                12..160 => {}
                 _ => self.node(node).silent_since = None,
             }
-            (0..ACTORS).for_each(|actor| self.act(actor, node, pid));
+            // Home's disk may be on the same network.
+            let is_down = self.node(node).silent_since.is_some();
+            for actor in (0..ACTORS).rev().filter(|actor| !is_down || *actor != DISK) {
+                self.act(actor, node, pid);
+            }
 
             if self.processes[pid].ledger.is_released {
                 self.node(node).is_stuck = false;
