@@ -63,6 +63,16 @@ fn volumes_last_until_they_are_removed() {
 }
 
 #[test]
+fn a_volume_knows_its_project() {
+    scenario(Mode::EMBEDDED, "adoption");
+}
+
+#[test]
+fn files_are_copied_home_from_a_volume() {
+    scenario(Mode::EMBEDDED, "copying");
+}
+
+#[test]
 fn a_purge_asks_about_volumes() {
     scenario(Mode::EMBEDDED, "purge");
 }

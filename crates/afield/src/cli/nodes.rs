@@ -43,7 +43,7 @@ pub enum NodeListCommand {
         #[arg(help = NAMES)]
         name: String,
     },
-    /// At home: list or remove your volumes on a node
+    /// At home: list your volumes on a node, copy from them, or remove them
     Volumes(NodeVolumes),
     /// At home: forget a node
     Remove {
@@ -190,10 +190,22 @@ pub struct NodeVolumes {
     /// Node name
     pub name: String,
     /// Delete the volume that jobs see at DIR, with all its files
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", group = "action")]
     pub remove: Vec<PathBuf>,
+    /// Copy files or directories from a volume to the same paths at home
+    #[arg(long, value_name = "PATH", num_args = 1.., group = "action")]
+    pub copy: Vec<PathBuf>,
+    /// With --copy: also replace files that are newer at home
+    #[arg(long, requires = "copy", conflicts_with_all = ["remove", "adopt", "json"])]
+    pub force: bool,
+    /// Give the volume at DIR to the project that is there now
+    #[arg(long, value_name = "DIR", group = "action")]
+    pub adopt: Option<PathBuf>,
+    /// With --adopt: move the volume from this former path
+    #[arg(long, value_name = "DIR", requires = "adopt", conflicts_with_all = ["remove", "copy", "json"])]
+    pub from: Option<PathBuf>,
     /// Print JSON
-    #[arg(long, conflicts_with = "remove")]
+    #[arg(long, group = "action")]
     pub json: bool,
 }
 

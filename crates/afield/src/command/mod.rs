@@ -52,6 +52,7 @@ mod test_job;
 mod top;
 mod trust;
 mod view;
+mod volume_copy;
 
 use std::io::{self, Write};
 use std::path::PathBuf;

@@ -2,17 +2,19 @@
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_text::printable;
+use afield_view::volumes::{is_orphaned, project_of};
 use serde_json::json;
 
 use super::links::bytes;
 use super::preflight::{self, Need};
-use super::{nodes, output, resources};
+use super::{nodes, output, resources, volume_copy};
 use crate::cli::nodes::NodeVolumes;
 use crate::config::{Options, Settings, Target};
 use crate::failure::{Failure, error_text};
@@ -46,6 +48,26 @@ impl<'a> Node<'a> {
         Ok(volumes)
     }
 
+    /// Returns the path under which a volume is listed, which may have gained a symbolic link since.
+    fn listed(&self, given: &Path) -> Result<PathBuf, Failure> {
+        let (literal, resolved) = (super::absolute(given.into()), resources::target_of(given));
+        let is_listed = literal != resolved && self.list()?.iter().any(|volume| volume.target == literal);
+        Ok(if is_listed { literal } else { resolved })
+    }
+
+    fn adopt(&self, target: &Path, former: Option<&Path>) -> Result<(), Failure> {
+        let what = format!("volume {} on node {}", shown(target.as_ref()), self.node.1);
+        let failed = |why: String| Failure::internal(format!("cannot adopt {what}: {why}"));
+        let request = VolumeRequest::Adopt {
+            target: target.into(),
+            project: project_of(target).map_err(|error| failed(error_text(&error)))?,
+            former: former.map(|path| self.listed(path)).transpose()?.map(Into::into),
+        };
+
+        client::volumes(self.runtime, self.node, request).map_err(|why| failed(why.to_string()))?;
+        output(&format!("adopted {what}\n"))
+    }
+
     fn remove(&self, target: &OsStr) -> Result<(), Failure> {
         let what = format!("volume {} from node {}", shown(target), self.node.1);
         let removed = client::volumes(self.runtime, self.node, VolumeRequest::Remove(target.into()))
@@ -72,15 +94,19 @@ pub fn volumes(choice: &NodeVolumes, options: &Options) -> Result<(), Failure> {
     let node = Node::connect(&runtime, &node, options)?;
 
     if !choice.remove.is_empty() {
-        return choice.remove.iter().try_for_each(|given| {
-            // The listed path may have gained a symbolic link since.
-            let (literal, resolved) = (super::absolute(given.clone()), resources::target_of(given));
-            let is_listed = literal != resolved && node.list()?.iter().any(|volume| volume.target == literal);
-            node.remove(if is_listed { literal } else { resolved }.as_os_str())
-        });
+        return choice
+            .remove
+            .iter()
+            .try_for_each(|given| node.remove(node.listed(given)?.as_os_str()));
+    }
+    if let Some(given) = &choice.adopt {
+        return node.adopt(&resources::target_of(given), choice.from.as_deref());
     }
 
     let volumes = node.list()?;
+    if !choice.copy.is_empty() {
+        return volume_copy::copy(choice, &volumes, options);
+    }
     output(&match choice.json {
         true => format!(
             "{:#}\n",
@@ -127,6 +153,7 @@ fn object(volume: &Volume) -> serde_json::Value {
         "node_path": volume.source.to_string_lossy(),
         "bytes": volume.bytes,
         "error": volume.problem,
+        "orphaned": is_orphaned(volume),
     })
 }
 
@@ -135,7 +162,8 @@ fn table(volumes: &[Volume]) -> String {
     for volume in volumes {
         let problem = volume
             .problem
-            .as_ref()
+            .as_deref()
+            .or(is_orphaned(volume).then_some("its project has been moved or replaced"))
             .map(|why| format!(" ({})", printable(why)));
         rows.push([
             bytes(volume.bytes),

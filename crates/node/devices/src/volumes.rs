@@ -5,10 +5,13 @@
 //! | `HOME/` | one home's volumes: the fingerprint of its key in hexadecimal, or `embedded` |
 //! | `HOME/ID/` | one volume: the first 32 hexadecimal digits of the BLAKE3 hash of its path in jobs |
 //! | `HOME/ID/volume` | the line `afield-volume 1`, then that path |
+//! | `HOME/ID/project` | the [directory at home](projects) for which it was made |
 //! | `HOME/ID/data/` | the job's files |
 //!
 //! Sessions hold a shared `flock` on `volume`, and a removal an exclusive one. That file appears complete and is removed
 //! last, so a volume stays listed if its removal is interrupted.
+
+mod projects;
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -40,6 +43,8 @@ pub enum VolumeError {
     File(PathBuf, #[source] io::Error),
     #[error("{} is damaged, or from a newer afield: upgrade afield, or delete its directory on the node", .0.display())]
     Format(PathBuf),
+    #[error("{} is damaged: `afield node volumes` rewrites it with --adopt", .0.display())]
+    Project(PathBuf),
     #[error("this home has no such volume there (see `afield node volumes`)")]
     Unknown,
     #[error("a job is using the volume (see `afield ps`): end it first")]
@@ -48,6 +53,8 @@ pub enum VolumeError {
     Removing,
     #[error("this home has {VOLUMES_MAX} volumes there: remove some with `afield node volumes`")]
     TooMany,
+    #[error("a volume at this path already has files: delete it first with --remove")]
+    NotEmpty,
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> VolumeError {
@@ -73,6 +80,14 @@ impl Volumes {
         match request {
             VolumeRequest::List => Ok(self.folders()?.iter().map(|folder| measure(folder)).collect()),
             VolumeRequest::Remove(target) => Ok(vec![self.remove(target.as_ref())?]),
+            VolumeRequest::Claim(claims) => self.claim(claims),
+            VolumeRequest::Adopt {
+                target,
+                project,
+                former,
+            } => self
+                .adopt(target.as_ref(), *project, former.as_deref().map(Path::new))
+                .map(|()| Vec::new()),
         }
     }
 
@@ -117,7 +132,8 @@ impl Volumes {
         Ok((data, record))
     }
 
-    fn remove(&self, target: &Path) -> Result<Volume, VolumeError> {
+    /// Returns the folder of a volume that no job uses, and the lock that keeps it so.
+    fn seize(&self, target: &Path) -> Result<(PathBuf, File), VolumeError> {
         let folder = self.folder(target);
         if !folder.exists() {
             return Err(VolumeError::Unknown);
@@ -131,20 +147,31 @@ impl Volumes {
             }
             std::thread::sleep(RETRY_INTERVAL);
         }
+        Ok((folder, record))
+    }
 
+    fn remove(&self, target: &Path) -> Result<Volume, VolumeError> {
+        let (folder, _lock) = self.seize(target)?;
         let (mut volume, data) = (describe_folder(&folder, target.into()), folder.join(DATA));
         if data.exists() {
             // The removal itself reports what is still in its way.
             walk(&folder, &mut volume, true);
             fs::remove_dir_all(&data).map_err(at(&data))?;
         }
-        fs::remove_file(folder.join(RECORD)).map_err(at(&folder))?;
+        forget(&folder).map_err(at(&folder))?;
+        Ok(volume)
+    }
+}
 
-        // A new job may be creating the volume again, and NFS keeps a name for a record that is open.
-        match fs::remove_dir(&folder) {
-            Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(at(&folder)(error)),
-            _ => Ok(volume),
-        }
+/// Removes a volume whose files are gone.
+fn forget(folder: &Path) -> io::Result<()> {
+    projects::remove(folder)?;
+    fs::remove_file(folder.join(RECORD))?;
+
+    // A new job may be creating the volume again, and NFS keeps a name for a record that is open.
+    match fs::remove_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+        result => result,
     }
 }
 
@@ -192,11 +219,13 @@ fn is_locked(attempt: Result<(), TryLockError>) -> io::Result<bool> {
 }
 
 fn describe_folder(folder: &Path, target: OsString) -> Volume {
+    let project = projects::read(folder);
     Volume {
         target,
         source: folder.join(DATA).into(),
         bytes: 0,
-        problem: None,
+        problem: project.as_ref().err().map(ToString::to_string),
+        project: project.unwrap_or_default(),
     }
 }
 

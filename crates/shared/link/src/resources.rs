@@ -39,6 +39,18 @@ pub struct Volume {
     pub bytes: u64,
     /// Why `bytes` is incomplete, or the volume unusable.
     pub problem: Option<String>,
+    /// `None` until a job has [claimed](VolumeRequest::Claim) the volume.
+    pub project: Option<Project>,
+}
+
+/// The directory at home for which a volume was made. Its device number is omitted, since a restart can change that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Project {
+    /// How far it is above the volume: 1 for the parent.
+    pub levels: u16,
+    pub inode: u64,
+    /// Tells apart the users of one inode number. 0 if the file system has no such time.
+    pub birth_ns: u64,
 }
 
 /// An operation on a home's volumes.
@@ -47,6 +59,15 @@ pub enum VolumeRequest {
     List,
     /// Removes the volume with this [target](Volume::target).
     Remove(OsString),
+    /// Records the project of each of these volumes that is empty or has none. Returns them without sizes, and the new
+    /// ones without a project. If any is new, the other volumes of these projects follow.
+    Claim(Vec<(OsString, Project)>),
+    /// Changes a volume's project. With `former`, that volume first takes the place of this one, which must be empty.
+    Adopt {
+        target: OsString,
+        project: Project,
+        former: Option<OsString>,
+    },
 }
 
 impl NodeResources {

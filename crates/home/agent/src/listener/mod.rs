@@ -31,7 +31,7 @@ use crate::placement::advice;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
-use crate::session::{Session, explain, node_directories, start};
+use crate::session::{Session, explain, node_directories, start, volume_projects};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
 
@@ -536,6 +536,7 @@ impl Listener {
 
             Ok(session) => {
                 node_directories::hidden_files(&request.view)
+                    .chain(volume_projects::notices(&session))
                     .try_for_each(|text| tell(ToDeputy::Notice(text)))?;
                 let supervisor = jailer
                     .clone()

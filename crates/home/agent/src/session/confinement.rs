@@ -2,6 +2,7 @@
 //! requests to the user.
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -29,6 +30,8 @@ pub struct Confinement {
     /// idle; a higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<Session>, usize)>>,
     stamp: Stamp,
+    /// Set once the volumes are known to belong to the directories in `stamp`.
+    pub(super) owns_volumes: AtomicBool,
 }
 
 impl Confinement {
@@ -48,6 +51,7 @@ impl Confinement {
             guard: Arc::new(guard),
             owner,
             stamp,
+            owns_volumes: AtomicBool::new(false),
         }
     }
 

@@ -87,6 +87,7 @@ mod streams;
 pub(crate) mod table;
 mod transfers;
 mod wal_readers;
+pub(crate) mod volume_projects;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,0 +1,120 @@
+//! Records the directory at home for which each volume was made. Only home can tell whether it is still the same.
+//!
+//! The record is a file of its own, so that earlier releases still open the volume.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use afield_link::resources::{DIRECTORIES_MAX, Project, Volume};
+
+use super::{DATA, VolumeError, Volumes, at, describe_folder, forget, read_record};
+
+const PROJECT: &str = "project";
+
+impl Volumes {
+    pub(super) fn claim(&self, claims: &[(OsString, Project)]) -> Result<Vec<Volume>, VolumeError> {
+        let (mut volumes, mut newcomers) = (Vec::new(), Vec::new());
+        for (target, project) in claims.iter().take(DIRECTORIES_MAX) {
+            let folder = self.folder(target.as_ref());
+            let recorded = read(&folder)?;
+            let is_new = recorded != Some(*project)
+                && fs::read_dir(folder.join(DATA))
+                    .map_err(at(&folder))?
+                    .next()
+                    .is_none();
+            if is_new || recorded.is_none() {
+                write(&folder, *project).map_err(at(&folder))?;
+            }
+
+            let mut volume = describe_folder(&folder, target.clone());
+            newcomers.extend(volume.project.take_if(|_| is_new));
+            volumes.push(volume);
+        }
+        if newcomers.is_empty() {
+            return Ok(volumes);
+        }
+
+        // Other volumes that are damaged do not concern this job.
+        for folder in self.folders()? {
+            if let (Ok(Some(project)), Ok((_, target))) = (read(&folder), read_record(&folder))
+                && newcomers.contains(&project)
+                && volumes.iter().all(|volume| volume.target != target)
+            {
+                volumes.push(describe_folder(&folder, target));
+            }
+        }
+        Ok(volumes)
+    }
+
+    pub(super) fn adopt(
+        &self,
+        target: &Path,
+        project: Project,
+        former: Option<&Path>,
+    ) -> Result<(), VolumeError> {
+        if let Some(former) = former.filter(|former| *former != target) {
+            self.rename(former, target)?;
+        }
+
+        let folder = self.folder(target);
+        if !folder.exists() {
+            return Err(VolumeError::Unknown);
+        }
+        read_record(&folder)?;
+        write(&folder, project).map_err(at(&folder))
+    }
+
+    /// If this is interrupted, one of the two volumes has all the files.
+    fn rename(&self, former: &Path, target: &Path) -> Result<(), VolumeError> {
+        let (old, _old_lock) = self.seize(former)?;
+        drop(self.open(target)?);
+        let (new, _new_lock) = self.seize(target)?;
+
+        match fs::rename(old.join(DATA), new.join(DATA)) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::DirectoryNotEmpty | ErrorKind::AlreadyExists
+                ) =>
+            {
+                Err(VolumeError::NotEmpty)
+            }
+            renamed => renamed.and_then(|()| forget(&old)).map_err(at(&old)),
+        }
+    }
+}
+
+pub(super) fn read(folder: &Path) -> Result<Option<Project>, VolumeError> {
+    let path = folder.join(PROJECT);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(VolumeError::File(path, error)),
+        Ok(text) => parse(&text).map(Some).ok_or(VolumeError::Project(path)),
+    }
+}
+
+fn parse(text: &str) -> Option<Project> {
+    let mut words = text.split_whitespace();
+    Some(Project {
+        levels: words.next()?.parse().ok()?,
+        inode: words.next()?.parse().ok()?,
+        birth_ns: words.next()?.parse().ok()?,
+    })
+}
+
+fn write(folder: &Path, project: Project) -> io::Result<()> {
+    let draft = folder.join(format!("{PROJECT}.{}", rustix::thread::gettid().as_raw_nonzero()));
+    let mut file = File::create(&draft)?;
+    writeln!(file, "{} {} {}", project.levels, project.inode, project.birth_ns)?;
+    file.sync_data()?;
+    fs::rename(draft, folder.join(PROJECT))
+}
+
+pub(super) fn remove(folder: &Path) -> io::Result<()> {
+    match fs::remove_file(folder.join(PROJECT)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
