@@ -58,6 +58,8 @@ pub struct Common {
 pub enum Command {
     /// Run a command with its computing on a node
     Run(Run),
+    /// Propose, show or approve a project's afield.toml
+    Init(Init),
     /// List processes on nodes
     Ps(Ps),
     /// Move a running process to a node, or home
@@ -205,6 +207,9 @@ pub struct Run {
     /// Nothing else changes DIR meanwhile, so changes there need not wait for home
     #[arg(long, value_name = "DIR", conflicts_with = "spread", value_hint = clap::ValueHint::DirPath, hide_short_help = true)]
     pub own: Vec<String>,
+    /// Ignore the project's afield.toml
+    #[arg(long, hide_short_help = true)]
+    pub no_project: bool,
     /// Run at home if the node is down when the job starts
     #[arg(long, hide_short_help = true)]
     pub fallback: bool,
@@ -252,6 +257,20 @@ pub struct Move {
     /// Move despite missing CPU features that are unused, or new device numbers
     #[arg(long)]
     pub force: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Shows the nearest afield.toml in or above this directory, or else writes one here. It applies\n\
+                  to `afield run` only after you have approved its exact contents."
+)]
+pub struct Init {
+    /// Approve the file without asking
+    #[arg(long)]
+    pub approve: bool,
+    /// Withdraw the approval
+    #[arg(long, conflicts_with = "approve")]
+    pub revoke: bool,
 }
 
 #[derive(Debug, Args)]
@@ -649,7 +668,7 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 53 } else { 24 };
+            let most = if page.is_empty() { 54 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         }

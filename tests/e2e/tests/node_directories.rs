@@ -1,4 +1,4 @@
-//! `--node-dir` and `--node-volume`. The scripts are in the directory `node_directories`.
+//! `--node-dir`, `--node-volume` and `afield.toml`. The scripts are in the directory `node_directories`.
 
 use std::time::Duration;
 
@@ -70,6 +70,22 @@ fn a_volume_knows_its_project() {
 #[test]
 fn files_are_copied_home_from_a_volume() {
     scenario(Mode::EMBEDDED, "copying");
+}
+
+#[test]
+fn a_project_file_applies_only_as_approved() {
+    scenario(Mode::EMBEDDED, "project_approval");
+}
+
+#[test]
+fn a_project_file_yields_to_options() {
+    scenario(Mode::EMBEDDED, "project_yielding");
+}
+
+#[test]
+fn a_proposed_project_file_contains_a_build() {
+    require(&["cmake", "make", "cc"]);
+    scenario(Mode::EMBEDDED, "project_contained");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use super::{Command, slips};
 
 /// The first words of invalid command lines, each with the command that was probably meant.
-const GUESSES: [(&[&str], &str); 22] = [
+const GUESSES: [(&[&str], &str); 23] = [
     (&["list", "ls", "jobs", "status"], "afield ps"),
     (&["exec", "submit", "start"], "afield run COMMAND"),
     (&["spread"], "afield run --spread COMMAND"),
@@ -37,7 +37,8 @@ const GUESSES: [(&[&str], &str); 22] = [
     ),
     (&["save"], "afield checkpoint"),
     (&["diff"], "afield changes --diff"),
-    (&["install", "init", "completions"], "afield setup"),
+    (&["install", "completions"], "afield setup"),
+    (&["allow", "approve"], "afield init --approve"),
     (&["queue list", "queue ls"], "afield queue"),
     (&["lock list"], "afield locks"),
     (&["config list", "config get"], "afield config show"),

@@ -21,7 +21,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Coordinate programs", &["lock", "locks", "mail", "name"]),
     (
         "Set up and inspect afield",
-        &["setup", "config", "agent", "syscalls", "bench", "version"],
+        &["init", "setup", "config", "agent", "syscalls", "bench", "version"],
     ),
 ];
 

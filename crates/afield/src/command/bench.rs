@@ -9,6 +9,7 @@ use crate::failure::Failure;
 
 /// Runs the selected benchmarks and prints their results.
 pub fn bench(choice: &Bench) -> Result<(), Failure> {
+    crate::sys::process::set_variable(crate::config::project::IGNORE_VARIABLE, "true");
     afield_bench::bench(&UserSettings, choice).map_err(|failure| match failure {
         BenchFailure::Hub(error) => error.into(),
         BenchFailure::Other(message) => Failure::internal(message),

@@ -84,7 +84,7 @@ fn arguments(node: &str, python: &str, options: &Options) -> Result<Vec<String>,
     let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
     let mut words = vec![program.into_os_string()];
     words.extend(options.path_arguments());
-    words.extend(["run", "--stay", "--on", node, "--", python].map(OsString::from));
+    words.extend(["run", "--stay", "--no-project", "--on", node, "--", python].map(OsString::from));
     // The debugger misses breakpoints in frozen modules.
     words.push("-Xfrozen_modules=off".into());
     words.extend(["-m", "ipykernel_launcher", "-f", "{connection_file}"].map(OsString::from));

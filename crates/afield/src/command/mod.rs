@@ -36,6 +36,7 @@ mod password;
 mod pod;
 mod preflight;
 mod programs;
+mod project;
 mod ps;
 mod queue;
 mod registries;
@@ -154,6 +155,9 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
     if !matches!(command, Command::Run(_)) {
         sys::process::open_standard_descriptors();
     }
+    if let Command::Run(run) = &mut command {
+        project::apply(run, &options)?;
+    }
     if let Command::Move(cli::Move { pid, .. })
     | Command::Explain(cli::Explain {
         subject: Some(Subject::Process(pid)),
@@ -189,6 +193,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             checkpoint::begin_periodic(&run.periodic, &run.command, &options)?;
             run::run(run.command, &run.reports, queue, run.stay, &options)
         }
+        Command::Init(choice) => project::init(&choice, &Settings::load(&options)?).map(|()| 0),
         Command::Ps(ps) if ps.links => links::links(&Settings::load(&options)?, ps.json),
         Command::Ps(ps) => ps::ps(&Settings::load(&options)?, ps.json),
         Command::Checkpoint(choice) => checkpoint::checkpoint(&choice, &options),

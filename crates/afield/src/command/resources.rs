@@ -66,12 +66,7 @@ pub fn fix_node(is_queued: bool, options: &mut Options) -> Result<(), Failure> {
     }
 
     let has_volume = !options.view.resources.node_volume.is_empty();
-    let is_open = match settings.on.source {
-        Source::Default => is_queued || !options.view.devices.request().is_empty(),
-        _ if settings.is_choice() => has_volume || is_queued,
-        _ => has_volume && matches!(settings.target()?, Target::Any(..)),
-    };
-    if is_open {
+    if is_node_open(has_volume, is_queued, &settings, options)? {
         return Err(Failure::internal(format!(
             "{resources}: each node has its own files, so name one node with `--on`"
         )));
@@ -81,6 +76,20 @@ pub fn fix_node(is_queued: bool, options: &mut Options) -> Result<(), Failure> {
         options.on = Some(settings.on.value);
     }
     Ok(())
+}
+
+/// Returns whether afield would choose among machines, for a job that needs the directories of one.
+pub fn is_node_open(
+    has_volume: bool,
+    is_queued: bool,
+    settings: &Settings,
+    options: &Options,
+) -> Result<bool, Failure> {
+    Ok(match settings.on.source {
+        Source::Default => is_queued || !options.view.devices.request().is_empty(),
+        _ if settings.is_choice() => has_volume || is_queued,
+        _ => has_volume && matches!(settings.target()?, Target::Any(..)),
+    })
 }
 
 /// Adds the resources of a job that starts on the node `name` to its view.
@@ -124,7 +133,7 @@ fn check_options(resources: &NodeResources, settings: &Settings, options: &Optio
 }
 
 /// Returns why a directory cannot appear at its path.
-fn obstacle(directory: &NodeDirectory, view: &View) -> Option<&'static str> {
+pub fn obstacle(directory: &NodeDirectory, view: &View) -> Option<&'static str> {
     let path = directory.target();
     let overlaps = |other: &Path| other.starts_with(path) || path.starts_with(other);
     let needed = if directory.is_writable {

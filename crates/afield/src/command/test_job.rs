@@ -42,7 +42,17 @@ impl From<io::Error> for TestError {
 pub fn command(node: &str, options: &Options) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(options.path_arguments());
-    command.args(["run", "--stay", "--on", node, "--", "/bin/sh", "-c", ":"]);
+    command.args([
+        "run",
+        "--stay",
+        "--no-project",
+        "--on",
+        node,
+        "--",
+        "/bin/sh",
+        "-c",
+        ":",
+    ]);
     command
         .envs([("AFIELD_SPREAD", "0"), ("AFIELD_FALLBACK", "0")])
         .stdin(Stdio::null());

@@ -108,6 +108,22 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
     Ok(view)
 }
 
+/// Returns a view with only the job's rules for paths. Unlike [`of_job`], this creates nothing and asks for no password.
+pub fn rules_only(options: &ViewOptions, settings: &Settings, directory: &Path) -> Result<View, Failure> {
+    let layers = &settings.layers;
+    let read_only = paths("--read-only", &options.read_only, &layers.read_only)?;
+    let hide = paths("--hide", &options.hide, &layers.hide)?;
+    let allow = paths("--allow", &options.allow, &layers.allow)?;
+    Ok(View {
+        rules: vec![
+            protection(&read_only, &[]),
+            visibility(&hide, &allow, directory),
+            settings.protected(),
+        ],
+        ..View::default()
+    })
+}
+
 /// Merges the paths `given` to an option such as `--hide` with those from the configuration. Fails if a path
 /// in `given` does not exist, since a typo would leave the intended file unprotected.
 fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {

@@ -150,6 +150,7 @@ impl<'a> Stage<'a> {
             .args([
                 "run",
                 "--quiet",
+                "--no-project",
                 "--on",
                 node,
                 "--node-dir",

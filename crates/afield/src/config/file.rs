@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use afield_proto::place::{is_address, is_ssh};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -128,6 +129,15 @@ pub(super) type Invalid = (Range<usize>, String);
 
 /// Parses the configuration in `text`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
+    parse_as(path, text, |file: File| file.validate(text))
+}
+
+/// Parses any file with the configuration's syntax and messages.
+pub(super) fn parse_as<T: DeserializeOwned>(
+    path: &Path,
+    text: &str,
+    validate: impl FnOnce(T) -> Result<T, Invalid>,
+) -> Result<T, ConfigError> {
     let located = |(span, message): Invalid| ConfigError::File {
         path: path.to_owned(),
         line: line_of(text, span.start),
@@ -144,23 +154,22 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
         .map_err(|invalid| spelling::name_pasted_character(text, invalid))
         .map_err(located)?;
     spelling::fold_case(table.get_mut(), false).map_err(located)?;
-    let file = File::deserialize(Deserializer::from(table.clone())).map_err(invalid);
-    file.and_then(|file| file.validate(text))
-        .map_err(|(span, message)| {
-            let message = match key_at(table.get_ref(), span.start) {
-                // serde quotes the unknown field, then each known one.
-                Some(key) if message.starts_with("unknown field") => {
-                    let known: Vec<_> = message.split('`').skip(3).step_by(2).collect();
-                    format!("unknown key `{key}`: expected one of {}", known.join(", "))
-                }
-                Some(key) => format!(
-                    "`{key}`: {}",
-                    message.replace("expected u64", "expected a non-negative number")
-                ),
-                None => message,
-            };
-            located((span, message))
-        })
+    let file = T::deserialize(Deserializer::from(table.clone())).map_err(invalid);
+    file.and_then(validate).map_err(|(span, message)| {
+        let message = match key_at(table.get_ref(), span.start) {
+            // serde quotes the unknown field, then each known one.
+            Some(key) if message.starts_with("unknown field") => {
+                let known: Vec<_> = message.split('`').skip(3).step_by(2).collect();
+                format!("unknown key `{key}`: expected one of {}", known.join(", "))
+            }
+            Some(key) => format!(
+                "`{key}`: {}",
+                message.replace("expected u64", "expected a non-negative number")
+            ),
+            None => message,
+        };
+        located((span, message))
+    })
 }
 
 /// Pairs a value with its line number in `text`.

@@ -246,6 +246,6 @@ fn read_once(mut file: File, limit: Duration) -> io::Result<Vec<u8>> {
 
 /// Sets an environment variable for a job. The process must still have only one thread.
 pub fn set_variable(name: &str, value: impl AsRef<OsStr>) {
-    // SAFETY: `afield run` has one thread until it has started its job, so no other can read the environment.
+    // SAFETY: `afield run` and `afield bench` have one thread until they start a job, so no other can read the environment.
     unsafe { std::env::set_var(name, value) }
 }

@@ -86,8 +86,8 @@ mod stops;
 mod streams;
 pub(crate) mod table;
 mod transfers;
-mod wal_readers;
 pub(crate) mod volume_projects;
+mod wal_readers;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,7 +2,7 @@
 
 mod copying;
 pub mod descriptors;
-mod program;
+pub mod program;
 pub mod stand_in;
 
 use std::ffi::{CString, OsString};

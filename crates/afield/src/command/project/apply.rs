@@ -1,0 +1,240 @@
+//! Adds the options of an approved `afield.toml` to those of `afield run`.
+//!
+//! What the user has typed or configured always wins. The job is told of whatever yields, because it then sees other files.
+
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use afield_confine::paths::enters;
+use afield_deputy::run::program;
+use afield_link::resources::NodeDirectory;
+use afield_proto::print_notice;
+use afield_text::{printable, shell_word};
+
+use crate::cli::Run;
+use crate::command::resources::{self, target_of};
+use crate::command::{absolute, view};
+use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
+use crate::config::{Options, Settings, Source};
+use crate::failure::Failure;
+
+/// Exists only in a sandbox.
+const SANDBOX_MARK: &str = "/.afield/proc";
+
+/// `common` has the options of every command.
+pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
+    // A directory that has been removed is in no project.
+    let Ok(directory) = std::env::current_dir() else {
+        return Ok(());
+    };
+    if run.no_project || project::is_ignored()? || is_within_job() {
+        return Ok(());
+    }
+    let file = match ProjectFile::find(&directory) {
+        Ok(Some(file)) => file,
+        Ok(None) => return Ok(()),
+        // Another user's file in `/tmp` must stop no job.
+        Err(error) => {
+            print_notice(printable(&format!("ignoring {error}")));
+            return Ok(());
+        }
+    };
+
+    let options = Options {
+        on: run.on.clone(),
+        spread: run.spread,
+        fallback: run.fallback,
+        view: run.view.clone(),
+        ..common.clone()
+    };
+    let settings = Settings::load(&options)?;
+    Merger {
+        run,
+        file,
+        settings,
+        options,
+    }
+    .merge(&directory)
+}
+
+/// Returns whether this command becomes part of a job that already has its options.
+fn is_within_job() -> bool {
+    std::env::var_os(afield_view::CONFINED_VARIABLE).is_some() || Path::new(SANDBOX_MARK).exists()
+}
+
+struct Merger<'a> {
+    run: &'a mut Run,
+    file: ProjectFile,
+    /// These two are without the file's additions.
+    settings: Settings,
+    options: Options,
+}
+
+impl Merger<'_> {
+    fn merge(mut self, directory: &Path) -> Result<(), Failure> {
+        let on = &self.settings.on;
+        let may_leave =
+            self.is_queued() || self.settings.spread.value || !self.run.view.devices.request().is_empty();
+        if on.value == "home" || on.source == Source::Default && !may_leave {
+            return Ok(());
+        }
+
+        match (self.file.approval(&self.settings)?, self.conflict()) {
+            (Approval::Missing, _) => self.note("ignored until you approve it with `afield init`"),
+            (Approval::Outdated, _) => {
+                self.note("has changed, and is ignored until you approve it with `afield init`")
+            }
+            (Approval::Valid, Some(option)) => self.note(format!("ignored because of {option}")),
+            (Approval::Valid, None) => {
+                let project = self.file.parse()?;
+                self.add_volumes(&project, directory)?;
+                self.add_own(&project, directory);
+            }
+        }
+        Ok(())
+    }
+
+    fn note(&self, text: impl Display) {
+        if !self.run.reports.quiet {
+            print_notice(printable(&format!("{}: {text}", self.file.name())));
+        }
+    }
+
+    fn is_queued(&self) -> bool {
+        self.run.queue || self.run.priority.is_some()
+    }
+
+    /// Returns an option that may take the job to another machine, or that must see all of its files.
+    fn conflict(&self) -> Option<&'static str> {
+        let (run, settings) = (&self.run, &self.settings);
+        let (storage, layers) = (&run.view.storage, &settings.layers);
+        let has_scratch = !storage.scratch.is_empty()
+            || storage.scratch_dir.is_some()
+            || !storage.scratch_writable.is_empty()
+            || !layers.scratch.is_empty();
+
+        let conflicts = [
+            (settings.spread.value, "--spread"),
+            (settings.fallback.value, "--fallback"),
+            (run.retry.is_some_and(|count| count > 0), "--retry"),
+            (run.periodic.checkpoint_every.is_some(), "--checkpoint-every"),
+            (
+                !storage.encrypt.is_empty() || !layers.encrypt.is_empty(),
+                "--encrypt",
+            ),
+            (has_scratch, "--scratch"),
+            (run.view.audit.is_some() || layers.audit.is_some(), "--audit"),
+        ];
+        conflicts
+            .into_iter()
+            .find_map(|(is_set, option)| is_set.then_some(option))
+    }
+
+    /// Returns the absolute path of an entry. The approval does not cover symbolic links, which a `git pull` can add.
+    fn locate(&self, entry: &Path) -> Option<PathBuf> {
+        let path = match entry.strip_prefix(CACHES) {
+            Ok(inner) => target_of(CACHES.as_ref()).join(inner),
+            Err(_) => self.file.root.join(entry),
+        };
+
+        let target = target_of(&path);
+        if target != path || !may_be_directory(&path) {
+            self.note(format!(
+                "`{}` is left out: it has a symbolic link, or is no directory",
+                entry.display()
+            ));
+            return None;
+        }
+        Some(target)
+    }
+
+    fn add_volumes(&mut self, project: &Project, directory: &Path) -> Result<(), Failure> {
+        let (settings, given) = (&self.settings, &self.options.view);
+        if project.volumes.is_empty() {
+            return Ok(());
+        }
+        if resources::is_node_open(true, self.is_queued(), settings, &self.options)? {
+            self.note("the volumes are left out: each node has its own, so name one with `--on`");
+            return Ok(());
+        }
+
+        let mut view = view::rules_only(given, settings, directory)?;
+        view.resources =
+            resources::requested(&given.resources, settings.saved_directories(&settings.on.value))?;
+        for entry in &project.volumes {
+            let Some(target) = self.locate(entry.get_ref()) else {
+                continue;
+            };
+            let volume = NodeDirectory {
+                target: target.clone().into(),
+                source: None,
+                is_writable: true,
+            };
+
+            if let Some(why) = resources::obstacle(&volume, &view) {
+                self.note(format!(
+                    "volume `{}` is left out, because it {why}",
+                    entry.get_ref().display()
+                ));
+            } else if !view.resources.directories.contains(&volume) {
+                self.check_program(&target)?;
+                self.run.view.resources.node_volume.push(target);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if home has the job's program in `volume`. The job would run an older build instead, or find none.
+    fn check_program(&self, volume: &Path) -> Result<(), Failure> {
+        let search = std::env::var_os("PATH").map(OsStringExt::into_vec);
+        let found = self
+            .run
+            .command
+            .first()
+            .map(|name| program::find(name.as_bytes(), search.as_deref()));
+        let Some(Ok(path)) = found else {
+            return Ok(());
+        };
+
+        let path = absolute(std::ffi::OsString::from_vec(path).into());
+        if !enters(&path, true, |step| step.starts_with(volume)) {
+            return Ok(());
+        }
+        Err(Failure::internal(printable(&format!(
+            "{} is hidden by a volume of {}: add --no-project to run home's program, or `--node-volume {}` to run the node's",
+            path.display(),
+            self.file.name(),
+            shell_word(volume)
+        ))))
+    }
+
+    fn add_own(&mut self, project: &Project, directory: &Path) {
+        // `--own` takes the place of the setting, and unlike it fails for a file.
+        if self.run.own.is_empty() && !project.own.is_empty() {
+            self.run.own.clone_from(&self.settings.own.value);
+            self.run
+                .own
+                .retain(|name| !name.is_empty() && may_be_directory(name.as_ref()));
+        }
+
+        // The project's absolute path need not be UTF-8.
+        let up = "../".repeat(
+            directory
+                .ancestors()
+                .take_while(|above| *above != self.file.root)
+                .count(),
+        );
+        for entry in &project.own {
+            if self.locate(entry.get_ref()).is_some() {
+                self.run.own.push(format!("{up}{}", entry.get_ref().display()));
+            }
+        }
+    }
+}
+
+fn may_be_directory(path: &Path) -> bool {
+    path.metadata()
+        .map_or_else(|error| error.kind() == ErrorKind::NotFound, |file| file.is_dir())
+}

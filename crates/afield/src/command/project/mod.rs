@@ -1,0 +1,8 @@
+//! A project's `afield.toml`: `afield init` proposes and approves it, and `afield run` takes options from it.
+
+mod apply;
+mod init;
+mod proposal;
+
+pub use apply::apply;
+pub use init::init;
