@@ -16,6 +16,7 @@
 //! | `requests`, `accept`, `send`, `receive` | the native server behind a TCP relay, which also adds one hop |
 //! | `checkpoint` | writing as many bytes to `$TMPDIR` |
 //! | `edit`: change a file and run pytest, 15 ms away | rsync and ssh over an open connection |
+//! | `edit --projects`: the same with real projects, contained and on a terminal | the same, and a native run |
 //! | `layers` | afield without layers |
 //! | `messages` | a ping-pong, and redis |
 //!
@@ -33,6 +34,7 @@ mod capacity;
 mod checkpoint;
 mod cluster;
 mod delay;
+mod edit;
 mod figure;
 mod files;
 mod laptop;
@@ -147,6 +149,9 @@ pub struct Bench {
     capacity: capacity::CapacityOptions,
     #[command(flatten)]
     laptop: laptop::LaptopOptions,
+    /// For `edit`: download these real projects, or all, and run them contained
+    #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',', num_args = 0..=1)]
+    projects: Option<Vec<edit::Kind>>,
     /// For `trips` and `capacity`: the tools to measure [default: all that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     tools: Vec<trips::Tool>,
@@ -444,6 +449,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             ([Name::Spread], None) => spread::bench(line, options),
             ([Name::Capacity], None) => capacity::bench(line, options),
             ([Name::Trips], None) => trips::bench(line, options),
+            ([Name::Edit], None) if options.projects.is_some() => edit::bench(line, options),
             ([Name::Edit], None) => trips::edit::bench(line, options),
             ([Name::Laptop], None) => laptop::bench(options),
             ([Name::Scale], None) => scale::bench(options),

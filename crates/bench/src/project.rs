@@ -81,7 +81,8 @@ impl Project {
             let functions: String = (1..=FUNCTIONS).map(function).collect();
             write(format!("part{file}.c"), format!("{includes}{functions}"))?;
         }
-        let rules = "all: $(patsubst %.c,%.o,$(wildcard *.c))\n%.o: %.c\n\t$(CC) -O2 -g -MD -c $< -o $@\n";
+        let rules = "all: $(patsubst %.c,$(OBJECT_PREFIX)%.o,$(wildcard *.c))\n\
+                     $(OBJECT_PREFIX)%.o: %.c\n\t$(CC) -O2 -g -MD -c $< -o $@\n";
         write("Makefile".to_owned(), rules.to_owned()).map(|()| project)
     }
 

@@ -92,19 +92,29 @@ impl Setup<'_> {
         let measure = |how| self.median(how, || self.build(how, programs));
         let mut figures = vec![measure(Run::Spread)?, measure(Run::On)?];
 
-        if self.volume().is_some() {
-            // Jobs with a volume have their own session, whose caches are still empty.
-            self.build(Run::Volume, programs)?;
-            figures.push(measure(Run::Volume)?);
+        let (options, has_directory) = (
+            &self.options.capacity,
+            matches!(self.tree, Tree::Cargo { .. } | Tree::Go { .. }),
+        );
+        for (how, is_wanted) in [
+            (Run::Volume, options.volume && has_directory),
+            (Run::Contain, options.contain),
+        ] {
+            if is_wanted {
+                // Such jobs have their own session, whose caches are still empty.
+                self.build(how, programs)?;
+                figures.push(measure(how)?);
+            }
         }
         Ok(figures)
     }
 
-    /// Returns the directory of the build's outputs, if they are also to be put in a volume.
-    fn volume(&self) -> Option<&PathBuf> {
+    /// Returns the directory for the build's outputs in a run that has a volume.
+    fn volume(&self) -> Option<PathBuf> {
         match self.tree {
-            Tree::Cargo { build, .. } | Tree::Go { build } if self.options.capacity.volume => Some(build),
-            _ => None,
+            Tree::Cargo { build, .. } | Tree::Go { build } | Tree::CMake { build, .. } => Some(build.clone()),
+            Tree::Generated(project, _) => Some(project.directory().join("objects")),
+            Tree::Tests(_) => None,
         }
     }
 
@@ -174,9 +184,13 @@ impl Setup<'_> {
                 .args(["--spread", "--timeline"])
                 .arg(self.timeline())
                 .env("AFIELD_GO", names.join(",")),
+            Run::Contain => command.arg("--contain"),
             _ => command.arg("--stay"),
         };
-        if let Some(volume) = self.volume().filter(|_| how == Run::Volume) {
+        if let Some(volume) = &self
+            .volume()
+            .filter(|_| matches!(how, Run::Volume | Run::Contain))
+        {
             let mut clean = testbed.afield(&["run", "--on", &testbed.nodes[0].name, "--node-volume"])?;
             clean
                 .arg(volume)
@@ -185,6 +199,7 @@ impl Setup<'_> {
                 .args(["-mindepth", "1", "-delete"]);
             run(clean.current_dir("/"), None)?;
             command.arg("--node-volume").arg(volume).env("GOTMPDIR", volume);
+            command.env("OBJECT_PREFIX", "objects/");
         }
         self.prepare(command.args(["--", self.tree.build_tool()]), "", self.jobs())?;
 

@@ -23,6 +23,8 @@ pub enum Run {
     On,
     /// The same, with the outputs of cargo or Go in a volume.
     Volume,
+    /// The whole build runs under `--contain`, with its outputs in a volume.
+    Contain,
     Distcc,
     Icecc,
 }

@@ -84,6 +84,9 @@ pub struct CapacityOptions {
     /// For `capacity`: also build with the outputs of cargo and Go in a volume
     #[arg(long, hide_short_help = true)]
     volume: bool,
+    /// For `capacity`: also build with --contain, and the outputs in a volume
+    #[arg(long, hide_short_help = true)]
+    contain: bool,
     /// For `capacity`: the account that runs afield [default: the caller of sudo, or root]
     #[arg(long, hide_short_help = true, value_name = "NAME")]
     user: Option<String>,

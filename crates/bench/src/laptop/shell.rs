@@ -5,12 +5,12 @@ use std::io::{self, Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
 use super::setup::{Laptop, Tool};
 use crate::Failure;
 use crate::cluster::Program;
 use crate::delay::poll_until;
+use crate::testbed::open_terminal;
 
 const ECHO_TIME_MAX: Duration = Duration::from_secs(60);
 const KEY_PAUSE: Duration = Duration::from_millis(150);
@@ -24,12 +24,7 @@ pub struct Shell {
 impl Shell {
     /// With ssh, the shell has a connection of its own.
     pub fn open(laptop: &Laptop, tool: Tool) -> Result<Self, Failure> {
-        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let terminal = openpt(flags).map_err(io::Error::from)?;
-        let peer = unlockpt(&terminal)
-            .and_then(|()| ioctl_tiocgptpeer(&terminal, flags))
-            .map_err(io::Error::from)?;
-
+        let [terminal, peer] = open_terminal()?;
         let prefix = match tool {
             Tool::Afield => format!("{} --quiet", tool.prefix()),
             Tool::Ssh => "ssh -t box".to_owned(),

@@ -41,7 +41,7 @@ use crate::{Bench, Failure, LinkProfile, sys};
 use builds::Build;
 pub use builds::{Contender, ICECC_PAUSE};
 pub use curves::count_calls;
-pub use projects::Tree;
+pub use projects::{FETCH_SOURCE, Tree, cache};
 
 /// Number of concurrent compilations per machine. The second keeps the CPU busy while the first waits.
 const JOBS_PER_MACHINE: usize = 2;

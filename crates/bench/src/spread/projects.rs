@@ -17,6 +17,8 @@ const FUNCTIONS: usize = 100;
 /// Number of files of a CMake project that `--trial` compiles.
 const TRIAL_FILES: usize = 6;
 
+pub const FETCH_SOURCE: &str = include_str!("fetch-source.sh");
+
 /// A Debian source package that is built with CMake and Ninja.
 pub struct Package {
     name: &'static str,
@@ -75,7 +77,7 @@ pub enum Tree {
 }
 
 /// Returns the directory in which downloaded sources are kept.
-fn cache() -> io::Result<PathBuf> {
+pub fn cache() -> io::Result<PathBuf> {
     let base = env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .filter(|path| path.is_absolute());
@@ -103,7 +105,7 @@ impl Tree {
         };
         if !source.exists() {
             eprintln!("afield: downloading {} to {}", package.name, source.display());
-            let arguments = ["-c", include_str!("fetch-source.sh"), "sh", package.name];
+            let arguments = ["-c", FETCH_SOURCE, "sh", package.name];
             run(Command::new("sh").args(arguments).current_dir(cache()?), None).map_err(explain)?;
         }
         let mut cmake = Command::new("cmake");

@@ -1,13 +1,17 @@
 //! Runs benchmark commands, singly or in large numbers. Functions that wait for a command fail after a time
 //! limit, or when the benchmark receives a termination signal.
 
+use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read as _};
+use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -47,7 +51,41 @@ pub fn wait_until(what: &str, mut is_done: impl FnMut() -> io::Result<bool>) -> 
 /// Runs `command` with the timeout `limit`, and returns its run time in seconds. If the command fails, the
 /// error includes its last lines of output; otherwise the output is discarded.
 pub fn run(command: &mut Command, limit: Option<Duration>) -> io::Result<f64> {
-    let ((mut reader, writer), mut output) = (io::pipe()?, Vec::new());
+    let (reader, writer) = io::pipe()?;
+    run_with_output(command, limit, [reader.into(), writer.into()])
+}
+
+/// Like [`run`], with a new terminal as the standard streams. The command must itself make it its controlling terminal.
+pub fn run_on_terminal(command: &mut Command) -> io::Result<f64> {
+    let [terminal, peer] = open_terminal()?;
+    run_with_output(command.stdin(peer.try_clone()?), None, [terminal, peer])
+}
+
+/// Returns the master of a new pseudoterminal, and its peer.
+pub fn open_terminal() -> io::Result<[OwnedFd; 2]> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let terminal = openpt(flags)?;
+    unlockpt(&terminal)?;
+    tcsetwinsize(
+        &terminal,
+        Winsize {
+            ws_row: 40,
+            ws_col: 120,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        },
+    )?;
+
+    let peer = ioctl_tiocgptpeer(&terminal, flags)?;
+    Ok([terminal, peer])
+}
+
+fn run_with_output(
+    command: &mut Command,
+    limit: Option<Duration>,
+    [reader, writer]: [OwnedFd; 2],
+) -> io::Result<f64> {
+    let (mut reader, mut output) = (File::from(reader), Vec::new());
     fcntl_setfl(&reader, OFlags::NONBLOCK)?;
     let name = command.get_program().display().to_string();
     let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
@@ -71,7 +109,7 @@ pub fn run(command: &mut Command, limit: Option<Duration>) -> io::Result<f64> {
             }),
         );
         let status = child.try_wait()?;
-        // This ends with `WouldBlock`, because `command` still holds the pipe's other end.
+        // This ends with `WouldBlock`, because `command` still holds the other end.
         let _ = reader.read_to_end(&mut output);
         match status {
             Some(status) if status.success() => return Ok(start.elapsed().as_secs_f64()),

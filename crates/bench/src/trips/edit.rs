@@ -12,7 +12,7 @@ use crate::figure::Figure;
 use crate::files::sshfs::Sshfs;
 use crate::{Bench, Failure, LinkProfile, Name, repeat};
 
-const LINE: LinkProfile = LinkProfile {
+pub const LINE: LinkProfile = LinkProfile {
     delay: Duration::from_millis(15),
     rate: None,
 };
@@ -21,15 +21,20 @@ const LINE: LinkProfile = LinkProfile {
 const BY_SSH: &str = r#"ssh=$1 copy=$2; shift 2
 rsync -a --delete --exclude __pycache__ --exclude .pytest_cache -e "$ssh" ./ "far:$copy" && $ssh far cd "$copy" '&&' "$@""#;
 
-const WARM_UP_RUNS: u32 = 2;
+pub const WARM_UP_RUNS: u32 = 2;
 
-/// Prints the time of one cycle with afield and with the baseline.
-pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> {
+pub fn refuse_root() -> Result<(), Failure> {
     if rustix::process::geteuid().is_root() {
         return Err(Failure::workload_command(
             "`edit` logs in by ssh; run it as an ordinary user",
         ));
     }
+    Ok(())
+}
+
+/// Prints the time of one cycle with afield and with the baseline.
+pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> {
+    refuse_root()?;
     let line = line.unwrap_or(LINE);
     let far = far_node(line)?;
     let projects = tempfile::TempDir::with_prefix("afield-bench-edit-")?;

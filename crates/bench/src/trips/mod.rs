@@ -192,7 +192,7 @@ pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> 
 }
 
 /// Starts a node whose guests make progress on a busy machine.
-fn far_node(line: LinkProfile) -> Result<Cluster, Failure> {
+pub fn far_node(line: LinkProfile) -> Result<Cluster, Failure> {
     let mut far = Cluster::without_nodes(line)?;
     far.has_normal_priority = true;
     far.add(cluster::NAME, None)?;
