@@ -14,6 +14,7 @@ mod devices;
 pub mod guesses;
 pub mod nodes;
 mod overview;
+mod recover;
 pub mod reporting;
 pub mod resources;
 mod slips;
@@ -21,6 +22,7 @@ mod storage;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
 pub use overview::{definition, groups};
+pub use recover::Recover;
 pub use storage::{Changes, StorageOptions};
 pub use view::ViewOptions;
 
@@ -88,6 +90,8 @@ pub enum Command {
     Explain(Explain),
     /// List, keep or discard the file changes of `run --scratch`
     Changes(Changes),
+    /// List or copy the writes that a node could not deliver
+    Recover(Recover),
     /// Run a command while it holds a lock
     Lock(Lock),
     /// List locks, their holders and waiters

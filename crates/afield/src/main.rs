@@ -54,6 +54,7 @@
 //! | tracing descendants under Yama | `image::yama` |
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
 //! | semaphores that stay at home | `abi::semaphore`, `supervisor::semaphores`, `trace::semaphores`, `deputy::semaphores` |
+//! | undelivered writes, orphaned jobs | `undelivered`, `mount::fs::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
 //! | reruns | `rerun`, `agent::recovery`, `agent::session::fencing`, `deputy::rerun`, `supervisor::rerun` |
 //! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::admission` |
 //! | keys, logins and control requests | `link::{secure, control}`, `dial::{trust, login}`, `daemon::{admission, bridge}` |

@@ -130,7 +130,7 @@ impl Arena {
         for folder in ["", "bin", "run", "config", "home", "tmp", "work"] {
             arena.make_folder(&arena.base.join(folder));
         }
-        for folder in ["node-run", "node-config", "node-cache", "node-tmp"] {
+        for folder in ["node-run", "node-config", "node-cache", "node-data", "node-tmp"] {
             make_folder(&arena.base.join(folder), accounts.node);
         }
         let panics = fs::File::create(arena.panic_log()).expect("the directory is ours");
@@ -185,6 +185,11 @@ impl Arena {
         self.base.join("config")
     }
 
+    /// The node's directory for volumes and undelivered writes (`XDG_DATA_HOME`).
+    pub fn node_data(&self) -> PathBuf {
+        self.base.join("node-data")
+    }
+
     /// The node's configuration directory (`XDG_CONFIG_HOME`).
     pub fn node_config(&self) -> PathBuf {
         self.base.join("node-config")
@@ -212,6 +217,7 @@ impl Arena {
         job.environment = vec![
             ("XDG_CONFIG_HOME".into(), self.node_config().into()),
             ("XDG_CACHE_HOME".into(), self.base.join("node-cache").into()),
+            ("XDG_DATA_HOME".into(), self.node_data().into()),
             ("AFIELD_RUNTIME_DIR".into(), self.base.join("node-run").into()),
         ];
         job
@@ -594,6 +600,7 @@ impl Arena {
                 job.environment = vec![
                     ("XDG_CONFIG_HOME".into(), folder.join("config").into()),
                     ("XDG_CACHE_HOME".into(), folder.join("cache").into()),
+                    ("XDG_DATA_HOME".into(), folder.join("data").into()),
                     ("AFIELD_RUNTIME_DIR".into(), folder.join("run").into()),
                 ];
                 job

@@ -1,6 +1,7 @@
 //! Jobs compute on while home is away, and their writes arrive afterwards.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Job, Mode, Running, require, script};
@@ -75,6 +76,33 @@ fn until_reported(arena: &Arena) {
             .unwrap()
             .find("no contact for")
     });
+}
+
+/// Waits until the completed copies, in the directory `copies`, pass `check`.
+fn until_recovered(arena: &Arena, check: &str) {
+    let script = format!(
+        r#"until rm -rf copies && "$1" recover --to copies > /dev/null && {check}; do sleep 0.2; done"#
+    );
+    start(arena, &script).wait().expect_exit(0);
+}
+
+/// Returns whether a file on the node's disk contains `text`.
+fn node_keeps(arena: &Arena, text: &str) -> bool {
+    Command::new("grep")
+        .args(["-rqsF", text])
+        .arg(arena.node_data())
+        .status()
+        .unwrap()
+        .success()
+}
+
+/// Kills the agent, whose `job` then fails. If home `restarts`, the next agent also has another identity.
+fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
+    kill_process(Pid::from_raw(arena.agent().unwrap().pid).unwrap(), Signal::KILL).unwrap();
+    until("the job's end", || (!job.is_alive()).then_some(()));
+    if restarts {
+        fs::remove_file(arena.runtime().join("incarnation")).unwrap();
+    }
 }
 
 #[test]
@@ -252,14 +280,10 @@ fn a_spooled_write_that_fails_is_saved() {
     outcome.expect_exit(125);
     let message = outcome.message();
     assert!(message.contains("logs.log\": File too large"), "{message}");
-    let store = message
-        .split("saved in ")
-        .nth(1)
-        .and_then(|rest| rest.lines().next());
-    arena.prepare(&format!(
-        "cmp native.log {}/*logs.log* && test ! -e logs.made",
-        store.expect(&message)
-    ));
+    until_recovered(
+        &arena,
+        "tail -c +8388609 copies/*/logs.log | cmp native.log && test ! -e logs.made",
+    );
     arena.expect_clean();
 }
 
@@ -274,8 +298,7 @@ fn the_spool_of_a_killed_job_is_saved() {
     until("the job's end", || (!job.is_alive()).then_some(()));
     arena.start_relay(&[]);
 
-    let check = r#"until cmp -s native.log "$("$1" log | grep 'saved in' | cut -d '"' -f 2)"/*logs.log*; do sleep 0.2; done"#;
-    start(&arena, check).wait().expect_exit(0);
+    until_recovered(&arena, "cmp native.log copies/*/logs.log");
     job.wait().expect_signal(9);
     arena.expect_clean();
 }
@@ -320,6 +343,150 @@ fn no_store_arrives_without_the_refused_write_before_it() {
     other.wait().expect_exit(125);
     writer.wait().expect_signal(9);
     arena.prepare("test ! -s log && cmp zeros index");
+    arena.expect_clean();
+}
+
+#[test]
+fn the_spool_of_a_killed_reader_is_saved() {
+    let mut arena = arena("");
+    arena.prepare("python3 work.py prints native > native.out; mkfifo back gone");
+    let job = start(
+        &arena,
+        r#""$@" python3 work.py prints > >(cat back; exec <&-; : > gone)"#,
+    );
+    leave(&mut arena, &["prints"]);
+    until_guest(&arena, "(prints done)");
+    arena.prepare(": > back; cat gone");
+    arena.start_relay(&[]);
+
+    until_recovered(&arena, "cmp native.out copies/*/pipe");
+    job.wait();
+    arena.expect_clean();
+}
+
+/// Lets a job write during an outage that `fail` then makes final, and checks what the user gets back.
+fn recovers_after(fail: impl FnOnce(&mut Arena, &Running)) {
+    let mut arena = arena("");
+    arena.prepare("echo earlier | tee native.log logs.log native.out > out; python3 work.py native native >> native.out");
+    let job = start(&arena, r#"exec "$@" python3 work.py logs >> out"#);
+    leave(&mut arena, &["logs"]);
+    until("the spool on disk", || {
+        (node_keeps(&arena, "first output") && node_keeps(&arena, r#""is_overdue":true"#)).then_some(())
+    });
+    fail(&mut arena, &job);
+    arena.start_relay(&[]);
+
+    start(&arena, r#""$@" true 2>&1 | grep 'afield recover'"#)
+        .wait()
+        .expect_exit(0);
+    until_recovered(&arena, "cmp native.log copies/*/logs.log");
+    let check = r#"set -ex
+        cmp native.data copies/*/logs.data; cmp native.out copies/*/out
+        [ "$(cat logs.log logs.data out)" = $'earlier\nearlier' ]
+        "$1" recover | grep -A3 'python3 work.py logs' | grep "$PWD/logs.log"
+        "$1" recover --discard; [ "$("$1" recover --json)" = '[]' ]"#;
+    start(&arena, check).wait().expect_exit(0);
+    until("an empty node", || {
+        (!node_keeps(&arena, "first output") && !arena.watch().all().iter().any(|it| it.is_guest()))
+            .then_some(())
+    });
+    job.wait().expect_exit(125);
+    arena.expect_clean();
+}
+
+#[test]
+fn the_spool_survives_a_restart_of_home() {
+    recovers_after(|arena, job| kill_agent(arena, job, true));
+}
+
+#[test]
+fn the_spool_survives_the_agent() {
+    recovers_after(|arena, job| kill_agent(arena, job, false));
+}
+
+#[test]
+fn the_spool_survives_a_crash_of_the_node() {
+    recovers_after(|arena, job| {
+        kill_process(Pid::from_raw(arena.node_pid().unwrap()).unwrap(), Signal::KILL).unwrap();
+        kill_agent(arena, job, false);
+        arena.restart_node();
+    });
+}
+
+#[test]
+fn writes_outlast_the_grace_period() {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("8");
+    arena.start_node();
+    arena.start_relay(&[]);
+    fs::write(arena.work().join("work.py"), script!("spooling/work.py")).unwrap();
+    let job = start(&arena, r#""$@" python3 work.py prints"#);
+    leave(&mut arena, &["prints"]);
+    job.wait().expect_exit(125);
+
+    arena.start_relay(&[]);
+    until_recovered(&arena, r#""$@" true && grep -q '^0*$' copies/*/*"#);
+    arena.expect_clean();
+}
+
+/// Checks that a job with these `options`, on a node with these `limits`, spools nothing.
+fn writer_waits(limits: &str, options: &str) {
+    let mut arena = arena(limits);
+    let script = format!(
+        r#"mkdir there; "${{@:1:$#-1}}" {options} -- sh -c 'cd there; exec python3 ../work.py logs' 2> said"#
+    );
+    let job = start(&arena, &script);
+    leave(&mut arena, &["logs"]);
+    until_reported(&arena);
+    until_guest(&arena, "(logs ready)");
+    assert!(!node_keeps(&arena, &"0".repeat(90)));
+
+    arena.start_relay(&[]);
+    job.wait().expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn plaintext_stays_off_the_nodes_disk() {
+    writer_waits("", "--encrypt there --password-command 'echo secret'");
+}
+
+#[test]
+fn writers_wait_where_the_lender_keeps_nothing() {
+    writer_waits(",spool=0", "");
+}
+
+#[test]
+fn an_orphan_is_shown_until_it_is_ended_or_needs_home() {
+    let mut arena = arena(",volumes=yes");
+    fs::write(arena.work().join("train.py"), script!("spooling/train.py")).unwrap();
+    let run = r#""${@:1:$#-1}" --node-volume volume --"#;
+    let jobs = start(
+        &arena,
+        &format!("mkdir volume; {run} python3 train.py first & {run} python3 train.py other; wait $!"),
+    );
+    let [first, other] = ["(first ready)", "(other ready)"].map(|name| until_guest(&arena, name));
+    kill_agent(&arena, &jobs, true);
+    until("the jobs on disk", || {
+        (node_keeps(&arena, "train.py first") && node_keeps(&arena, "train.py other")).then_some(())
+    });
+
+    let check = format!(
+        r#"{run} true 2>&1 | grep 'train.py first.*can write to' && [ $("$1" ps | grep -c orphaned) = 2 ]"#
+    );
+    start(&arena, &check).wait().expect_exit(0);
+    kill_process(other, Signal::USR1).unwrap();
+    let check = r#"set -e; "$@" true
+        while "$1" ps | grep other; do sleep 0.2; done
+        "$1" recover --end $("$1" ps | awk '/first/ { print $1 }')
+        [ "$("$1" ps --json)" = '[]' ]"#;
+    start(&arena, check).wait().expect_exit(0);
+
+    until("the job's end", || {
+        rustix::process::test_kill_process(first).err()
+    });
+    jobs.wait().expect_exit(125);
     arena.expect_clean();
 }
 

@@ -430,6 +430,7 @@ fn home_of_another_version() {
         boottime_ns: 0,
         home: 1,
         epoch: 1,
+        origin: Default::default(),
         mounts: vec![],
         interfaces: Vec::new(),
         devices: Default::default(),

@@ -29,6 +29,7 @@ fn hello() -> Hello {
         boottime_ns: 7_000_000_000,
         home: 77,
         epoch: 3,
+        origin: Default::default(),
         mounts: vec![MountPoint {
             id: 7,
             path: b"/proc".to_vec(),

@@ -8,7 +8,9 @@ use super::Cli;
 const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run and watch programs",
-        &["run", "ps", "top", "explain", "log", "queue", "changes"],
+        &[
+            "run", "ps", "top", "explain", "log", "queue", "changes", "recover",
+        ],
     ),
     (
         "Add and lend machines",

@@ -39,6 +39,7 @@ mod programs;
 mod project;
 mod ps;
 mod queue;
+mod recover;
 mod registries;
 mod resources;
 mod retry;
@@ -220,6 +221,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 None => programs::programs(&settings, choice.json),
             }
         }
+        Command::Recover(choice) => recover::recover(&choice, &options),
         Command::Changes(choice) => changes::changes(&choice, &Settings::load(&options)?),
         Command::Lock(choice) => lock::lock(choice, &options),
         Command::Locks(choice) => lock::locks(&choice, &options),

@@ -101,7 +101,7 @@ enum Purged {
     Done {
         kept: Vec<(String, Reason)>,
     },
-    /// Nothing was removed, because the user must be asked first.
+    /// Nothing was removed, because the user must be asked first about volumes or undelivered writes.
     HasVolumes {},
 }
 
@@ -157,6 +157,7 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
         };
         let mut report = attempt()?;
         if !matches!(report, Some(Purged::Done { .. })) {
+            super::recover::purge(settings, node, options)?;
             node_volumes::purge(&runtime, node, options)?;
             node_list::disconnect(settings, nodes)?;
             report = attempt()?;
@@ -164,7 +165,9 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
 
         let kept = match report {
             Some(Purged::Done { kept }) => kept,
-            Some(Purged::HasVolumes {}) => return Err(failed("it still has volumes".to_owned())),
+            Some(Purged::HasVolumes {}) => {
+                return Err(failed("it still has volumes or undelivered writes".to_owned()));
+            }
             // The program and its keys belong to the owner of a node by invitation.
             None => {
                 clear_one(&runtime, node, options)?;
@@ -190,6 +193,14 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
         let text = serde_json::to_string_pretty(&purged).map_err(Failure::internal)?;
         output(&(text + "\n")).map(|()| 0)
     };
+    let undelivered = afield_undelivered::directory::Directory::new(&settings.volumes_directory.value, home);
+    if !undelivered
+        .list()
+        .map_err(|error| failure(undelivered.path(), &error))?
+        .is_empty()
+    {
+        return report(Purged::HasVolumes {});
+    }
     if !Volumes::new(&settings.volumes_directory.value, Some(home))
         .is_empty()
         .map_err(Failure::internal)?

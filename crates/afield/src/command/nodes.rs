@@ -63,6 +63,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
         table(&states, &caches(), &inventories())
     };
     output(&text)?;
+    super::recover::announce(&settings);
     Ok(0)
 }
 

@@ -10,13 +10,14 @@ use serde_json::json;
 
 use super::agent::{clock, since};
 use super::explain::key;
-use super::output;
+use super::{output, recover};
 use crate::config::Settings;
 use crate::failure::Failure;
 
 /// Lists the processes that run on nodes.
 pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let processes = agents::processes(&settings.runtime())?;
+    let mut processes = agents::processes(&settings.runtime())?;
+    processes.extend(recover::orphans(settings));
     let text = if as_json {
         format!(
             "{:#}\n",
@@ -33,6 +34,13 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
         table(&processes, columns)
     };
     output(&text)?;
+
+    recover::announce(settings);
+    if !as_json && processes.iter().any(|process| process.state == State::Orphaned) {
+        afield_proto::print_notice(
+            "an orphaned job has no process here, so do not `kill` its pid: use `afield recover --end PID`",
+        );
+    }
     Ok(0)
 }
 
@@ -44,6 +52,7 @@ fn state(state: State) -> &'static str {
         State::Frozen => "frozen",
         State::OnDisk => "on disk",
         State::WithoutContact => "no link",
+        State::Orphaned => "orphaned",
     }
 }
 

@@ -56,8 +56,12 @@ impl Deputy {
         };
 
         match number {
-            nr::SETRLIMIT if call.register(0) == libc::RLIMIT_NPROC.into() => self.workers.reserve_worker(),
-            nr::PRLIMIT64 if call.register(1) == libc::RLIMIT_NPROC.into() => self.workers.reserve_worker(),
+            nr::SETRLIMIT if call.register(0) == u64::from(libc::RLIMIT_NPROC) => {
+                self.workers.reserve_worker()
+            }
+            nr::PRLIMIT64 if call.register(1) == u64::from(libc::RLIMIT_NPROC) => {
+                self.workers.reserve_worker()
+            }
             _ => {}
         }
 

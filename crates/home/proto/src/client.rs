@@ -235,6 +235,25 @@ pub fn volumes(
     }
 }
 
+/// Fetches the writes that a node has kept. Call right after [`nodes`] has connected to the node.
+pub fn recover(
+    runtime: &RuntimeDir,
+    node: &(Place, String),
+    request: crate::messages::Recovery,
+) -> Result<afield_link::undelivered::Leftovers, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    // The agent bounds each step of the transfer.
+    let unlimited = conversation.socket.set_read_timeout(None);
+    unlimited.map_err(|source| conversation.io(source))?;
+
+    match conversation.ask(&Request::Recover(node.clone(), request))? {
+        Answer::Leftovers(left) => left.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Queues a job, and blocks until it may start or is removed or refused. Calls `waits` whenever the job's
 /// position or the queue's length changes. The agent must be running.
 ///

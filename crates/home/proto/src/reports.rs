@@ -74,6 +74,8 @@ pub enum State {
     Stopped,
     /// The process's node is unreachable.
     WithoutContact,
+    /// The job has outlived its agent, and has no process at home.
+    Orphaned,
     /// The process is paused by `afield freeze` or by the job queue.
     Frozen,
     /// The process is paused, and its memory is on home's disk.

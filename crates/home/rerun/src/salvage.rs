@@ -1,12 +1,11 @@
-//! Saves what a job has written after one of its [deferred requests](afield_link::deferred) or spooled writes has failed.
+//! Saves what a job has written after one of its [deferred requests](afield_link::deferred) has failed.
 //!
 //! The node has reported those writes as successful, but home executes none of them, since they may depend on the
 //! failed request. They go to the [store](Store) instead.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -32,8 +31,6 @@ pub struct Salvage {
     paths: HashMap<u64, PathBuf>,
     /// The copies in the store, by inode ID.
     saved: HashMap<u64, PathBuf>,
-    /// The same for inherited descriptors, by handle.
-    outputs: HashMap<u64, PathBuf>,
     bytes: usize,
 }
 
@@ -43,20 +40,14 @@ impl Salvage {
     /// # Errors
     /// Fails if that cannot be created.
     pub fn new(root: PathBuf) -> io::Result<Self> {
-        let mut salvage = Self::on_demand(root);
-        salvage.store.open()?;
-        Ok(salvage)
-    }
-
-    /// Like [`new`](Self::new), but makes the directory only when there is something to save.
-    pub fn on_demand(root: PathBuf) -> Self {
-        Self {
-            store: Store::new(root),
+        let mut store = Store::new(root);
+        store.open()?;
+        Ok(Self {
+            store,
             paths: HashMap::new(),
             saved: HashMap::new(),
-            outputs: HashMap::new(),
             bytes: 0,
-        }
+        })
     }
 
     /// Returns that directory.
@@ -98,27 +89,8 @@ impl Salvage {
         }
     }
 
-    /// Takes data that home has not written to the inherited descriptor `handle`, which is called `path`.
-    ///
-    /// # Errors
-    /// Fails if it cannot be saved.
-    pub fn add_output(&mut self, handle: u64, path: &Path, data: &[u8]) -> io::Result<()> {
-        self.check_room()?;
-        self.bytes += data.len();
-        let saved = match self.outputs.entry(handle) {
-            Entry::Occupied(saved) => saved.into_mut(),
-            Entry::Vacant(slot) => slot.insert(self.store.reserve(path, None)?),
-        };
-        File::options()
-            .append(true)
-            .create(true)
-            .open(saved)?
-            .write_all(data)
-    }
-
     fn check_room(&self) -> io::Result<()> {
-        match self.bytes > BYTES_MAX || self.paths.len() + self.saved.len() + self.outputs.len() > INODES_MAX
-        {
+        match self.bytes > BYTES_MAX || self.paths.len() + self.saved.len() > INODES_MAX {
             true => Err(io::ErrorKind::QuotaExceeded.into()),
             false => Ok(()),
         }

@@ -4,6 +4,7 @@
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_export::chain::Extent;
@@ -62,6 +63,8 @@ pub struct Output {
     pub(crate) has_failed: bool,
     /// Whether the guests have opened another inode, so that the status of this one is of no use.
     pub(crate) is_substitute: bool,
+    /// The bytes that have arrived for it and are not written. Shared with the table, for receipts.
+    pub(crate) unwritten: Arc<AtomicUsize>,
     /// Records the data that guests write to this file, so that the output is not repeated if the program is
     /// restarted after losing its node.
     pub(crate) tap: Tap,
@@ -107,6 +110,7 @@ impl Output {
             slow_since: None,
             has_failed: false,
             is_substitute: false,
+            unwritten: Arc::default(),
             tap: Tap::default(),
             recorder: None,
         };
@@ -199,6 +203,7 @@ impl Output {
         if began.is_some_and(|began| began.was_slow()) {
             (self.slow_since, self.file_bytes) = (Some(Instant::now()), SLOW_FILE_BYTES);
         }
+        self.unwritten.fetch_sub(written, Ordering::Relaxed);
         Ok(written)
     }
 }

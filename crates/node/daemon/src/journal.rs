@@ -135,12 +135,12 @@ impl Process {
         Self::of(self.pid) == Some(self)
     }
 
-    /// Kills the process and waits for it to exit. Returns false if it does not.
-    fn end(self) -> bool {
+    /// Signals the process and waits for it to exit. Returns false if it does not.
+    fn end(self, signal: Signal) -> bool {
         let Some(descriptor) = self.open() else {
             return true;
         };
-        if pidfd_send_signal(&descriptor, Signal::KILL).is_err() {
+        if pidfd_send_signal(&descriptor, signal).is_err() {
             return !self.is_alive();
         }
         let deadline = Instant::now() + END_TIME_MAX;
@@ -264,8 +264,13 @@ impl Entry {
     }
 
     fn end(&self) -> Result<(), JournalError> {
+        // Only a session that has a sandbox can have writes to save.
+        let can_save = self.init.is_some() && !proc::is_stopped(self.session.pid);
+        if can_save && !self.session.end(crate::keeper::END_SIGNAL) {
+            warn!(pid = %self.session.pid, "killing a session that has not saved its writes in time");
+        }
         for process in [Some(self.session), self.init].into_iter().flatten() {
-            if !process.end() {
+            if !process.end(Signal::KILL) {
                 return Err(JournalError::Unkillable(process.pid));
             }
         }

@@ -13,6 +13,7 @@
 //! * `delivery`: dispatches frames from home in order.
 //! * `sandbox`: the sandbox (namespaces, mounts and init) in which a session's guests run.
 //! * [`journal`]: records sessions for cleanup after a crash.
+//! * `keeper`: keeps undelivered writes on disk.
 //! * `migration`: moves guests to and from other nodes.
 //!
 //! # Lock order
@@ -32,6 +33,7 @@ mod file_users;
 mod home_clocks;
 mod hub;
 pub mod journal;
+mod keeper;
 pub mod listener;
 mod load;
 mod loan;

@@ -58,6 +58,9 @@ const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 /// How often the daemon checks that the keys of connected homes are still authorized.
 const ADMISSION_CHECK_PERIOD_NS: i64 = 500_000_000;
 
+/// How often the daemon removes the undelivered writes that homes have not fetched in time.
+const EXPIRY_PERIOD: Duration = Duration::from_secs(3600);
+
 /// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;
 
@@ -130,8 +133,15 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
         stopping: false,
     };
     ready(listener.local_addr()?);
+    let mut expiry = Instant::now();
     loop {
         daemon.wait(&listener)?;
+        if Instant::now() >= expiry {
+            expiry = Instant::now() + EXPIRY_PERIOD;
+            if let Err(error) = afield_undelivered::directory::expire(&options.volumes) {
+                debug!("removing expired writes: {error}");
+            }
+        }
         if daemon.handle_signals() {
             break;
         }
@@ -668,6 +678,7 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
         outage: afield_link::outage::OutageTerms {
             grace: Some(carrier.grace()),
             home_address,
+            ..Default::default()
         },
         cache_policy: Some(options.cache_policy.clone()),
         arrivals: Some(Box::new(move || {

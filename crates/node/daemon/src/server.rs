@@ -13,6 +13,7 @@ use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
+use afield_link::undelivered::{Action, Chunk, Leftovers};
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
 use afield_linux::{Pid, lock};
 use afield_mount::fs::handles::ReadinessSample;
@@ -25,6 +26,7 @@ use crate::cache::HomeCache;
 use crate::dying::Dying;
 use crate::file_users;
 use crate::home_clocks::HomeClocks;
+use crate::keeper::Keeper;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
@@ -50,6 +52,8 @@ pub struct Server {
     pub thaws: file_users::Thaws,
     /// Not set for the embedded node.
     pub cache: Option<HomeCache>,
+    /// Likewise.
+    pub keeper: Option<Arc<Keeper>>,
     /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
     /// Home's latest mount table, if it has not yet been applied to the sandbox.
@@ -82,6 +86,7 @@ impl Node for Server {
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
+        afield_mount::fs::receipts::name_job(&self.supervisor.mount, spawn.pid, &spawn.arguments.join(&b' '));
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
 
@@ -136,6 +141,44 @@ impl Node for Server {
         self.reply_from_thread(answer, move || {
             let usage = cache.map_or(Ok(CacheUsage::default()), |cache| cache.usage(clears));
             usage.map_err(|error| error.to_string())
+        })
+    }
+
+    fn keep_writes(&self) -> Result<(), SessionError> {
+        if self.keeper.is_some() {
+            self.supervisor.mount.files.receipts.enable();
+        }
+        Ok(())
+    }
+
+    fn leftovers(
+        &self,
+        actions: Vec<Action>,
+        answer: Answer<Result<Leftovers, String>>,
+    ) -> Result<(), SessionError> {
+        let keeper = self.keeper.clone();
+        self.reply_from_thread(answer, move || {
+            let Some(keeper) = keeper else {
+                return Ok(Leftovers::default());
+            };
+            let listed = keeper.directory.apply(&actions).and_then(|()| keeper.leftovers());
+            listed.map_err(|error| format!("{}: {error}", keeper.directory.path().display()))
+        })
+    }
+
+    fn read_kept(
+        &self,
+        name: String,
+        offset: u64,
+        answer: Answer<Result<Chunk, String>>,
+    ) -> Result<(), SessionError> {
+        let keeper = self.keeper.clone();
+        self.reply_from_thread(answer, move || {
+            let keeper = keeper.ok_or("the embedded node keeps no writes")?;
+            keeper
+                .directory
+                .read(&name, offset)
+                .map_err(|error| error.to_string())
         })
     }
 

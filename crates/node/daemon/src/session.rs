@@ -12,6 +12,7 @@
 //! | load | measures the machine's load on request |
 //! | starvation, dying | with `priority=idle`: report guests that get no CPU time, and let signalled ones end |
 //! | outages | keeps guests running while home is away |
+//! | keeper, receipts | keep writes until home has confirmed them |
 //! | titles | polls guests' command lines and open files |
 //! | spawner | asks the sandbox's init process to start each job's first guest |
 //! | notifier | sends cache invalidations to the kernel |
@@ -47,6 +48,7 @@ pub use afield_mount::session::start;
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
 use afield_trace::{Handle, Order, Orders, Tracer};
+use afield_undelivered::directory::Directory;
 use rustix::process::{Signal, pidfd_send_signal};
 use thiserror::Error;
 use tracing::{debug, warn};
@@ -56,6 +58,7 @@ use crate::cache::HomeCache;
 use crate::delivery;
 use crate::dying::Dying;
 use crate::journal::{self, JournalError};
+use crate::keeper::{self, Keeper};
 use crate::loan::LoanState;
 use crate::migration::Moves;
 use crate::sandbox::{Sandbox, SandboxError};
@@ -167,6 +170,11 @@ impl SessionOptions {
         })
     }
 
+    /// Returns `None` for the embedded node, which does not outlive its home.
+    pub(crate) fn undelivered(&self) -> Option<Directory> {
+        Some(Directory::new(&self.volumes, self.key?))
+    }
+
     fn lender(&self) -> Lender {
         Lender {
             grant: self.limits.devices.clone(),
@@ -217,7 +225,7 @@ fn serve_until_end(
     mut reader: Reader,
     writer: Writer,
     name: &str,
-    terms: SessionOptions,
+    mut terms: SessionOptions,
 ) -> Result<(), SessionError> {
     afield_guests::sys::signals::block_all()?;
     afield_linux::process::keep_freed_memory();
@@ -254,6 +262,10 @@ fn serve_until_end(
             return Err(error.into());
         }
     };
+    if let Some(directory) = terms.undelivered() {
+        terms.outage.keeps_writes = terms.limits.spool_bytes != Some(0);
+        terms.outage.has_leftovers = keeper::greet(&directory, &hello);
+    }
     let loan = match terms.lender().lend(&hello) {
         Ok(loan) => loan,
         Err(why) => {
@@ -304,7 +316,7 @@ fn serve_sandbox(
     )?;
     let orders = Orders::new()?;
     let files = Files::new(connections, sandbox.ids, (hello.uid, hello.gid), store);
-    let (limits, quota) = (terms.limits, terms.quota);
+    let (limits, quota) = (terms.limits.clone(), terms.quota.clone());
     let make_mount = |session| Shared {
         writer: writer.clone(),
         home: HomeClient::new(endpoint.remote(0)),
@@ -336,6 +348,7 @@ fn serve_sandbox(
     writer.start_maintenance()?;
     writer.start_holding()?;
     let lease_holders = crate::outage::watch(&supervisor.mount, &supervisor.tracer, limits.memory_bytes)?;
+    let keeper = Keeper::start(&mount, hello, &terms, sandbox.init)?;
     let keeps = (
         mount.files.contents.as_ref().map(|cache| &cache.store),
         &limits.direct[..],
@@ -438,11 +451,15 @@ fn serve_sandbox(
         dying,
         lease_holders,
         thaws: Default::default(),
+        keeper: keeper.clone(),
         cache,
         lender,
         mounts: Arc::default(),
     };
     let ended = delivery::read(reader, &endpoint, server, notices);
+    if let Some(keeper) = keeper {
+        keeper.finish();
+    }
     if let (Some(contents), Some(init)) = (&mount.files.contents, init)
         && contents.is_busy()
     {

@@ -263,6 +263,11 @@ impl WriteBehind {
         }
     }
 
+    /// Returns the inodes that guests have open for writing.
+    pub fn inodes(&self) -> impl Iterator<Item = u64> {
+        self.inodes.keys().copied()
+    }
+
     /// Returns the number of open files that were created without waiting for home.
     pub fn deferred_count(&self) -> usize {
         self.deferred

@@ -217,6 +217,10 @@ pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
     mount
         .writer
         .holding(|| afield_mount::fs::home::report_opened(mount));
+    if ended.parent.is_none() {
+        // Otherwise a session that ends with its job would keep writes that have arrived.
+        mount.writer.holding(|| afield_mount::fs::receipts::ask(mount));
+    }
     let report = || mount.home.exit(pid, status, usage);
     let reported = match ended.parent {
         Some(_) => mount.writer.holding(report),

@@ -20,6 +20,7 @@ use crate::resources::{Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
+use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
@@ -239,6 +240,17 @@ pub trait Node {
     #[at_least_once(timeout = "15s")]
     #[later]
     fn cache(&self, clears: bool) -> Result<CacheUsage, String>;
+    /// Lets the node keep the session's undelivered writes on its disk. Without this, writers wait during an outage.
+    #[maybe]
+    fn keep_writes(&self);
+    /// Carries out `actions`, and lists the kept writes and the other sessions without contact that have home's key.
+    #[at_most_once(timeout = "60s")]
+    #[later]
+    fn leftovers(&self, actions: Vec<Action>) -> Result<Leftovers, String>;
+    /// Reads from a file of kept writes.
+    #[at_most_once(timeout = "60s")]
+    #[later]
+    fn read_kept(&self, name: String, offset: u64) -> Result<Chunk, String>;
     /// Switches shortcuts off. Home calls this before it starts a guest.
     #[maybe]
     fn disable_shortcuts(&self, shortcuts: Shortcuts);
@@ -360,6 +372,13 @@ pub trait Home {
     /// Marks the beginning or the end of the frames that the node has spooled during an outage.
     #[maybe]
     fn spooling(&self, begins: bool);
+    /// Asks what has become of the writes to `targets` that precede this call. Home answers such calls in order.
+    #[at_most_once]
+    #[later]
+    fn receipts(&self, targets: Vec<Target>) -> Vec<Receipt>;
+    /// Reports that [`Node::leftovers`] would give another result.
+    #[maybe]
+    fn leftovers_changed(&self);
     /// Reports a call that cannot complete during an outage. The report arrives afterwards, just behind the call.
     #[maybe]
     fn waits(&self, call: WaitingCall);

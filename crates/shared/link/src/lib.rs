@@ -71,6 +71,7 @@ pub mod sharing;
 pub mod shortcuts;
 pub mod stream;
 pub mod streams;
+pub mod undelivered;
 pub mod upgrade;
 pub mod window;
 pub mod wire;

@@ -24,6 +24,10 @@ pub struct OutageTerms {
     pub grace: Option<Duration>,
     /// The address from which the node sees home connect. A tunnel or proxy changes it.
     pub home_address: Option<SocketAddr>,
+    /// Whether the node may keep undelivered writes on its disk.
+    pub keeps_writes: bool,
+    /// Whether it has any [leftovers](crate::undelivered::Leftovers) for home's key.
+    pub has_leftovers: bool,
 }
 
 /// A call that waits for home during an outage.

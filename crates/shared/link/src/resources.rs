@@ -82,6 +82,15 @@ impl NodeResources {
             .any(|directory| path.starts_with(&directory.target))
     }
 
+    /// Returns the option that names each directory which jobs can change.
+    pub fn writable_directories(&self) -> Vec<String> {
+        self.directories
+            .iter()
+            .filter(|it| it.is_writable)
+            .map(ToString::to_string)
+            .collect()
+    }
+
     /// Returns whether `self` has everything that `other` asks for.
     pub fn includes(&self, other: &Self) -> bool {
         (self.network || !other.network) && other.directories.iter().all(|it| self.directories.contains(it))

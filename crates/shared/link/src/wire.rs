@@ -77,6 +77,8 @@ pub struct Hello {
     /// A counter that increases each time the agent restarts. The node kills any guests that this
     /// home started under a lower value.
     pub epoch: u64,
+    /// Identifies the agent across restarts of its machine.
+    pub origin: crate::undelivered::Origin,
     /// Home's mount points, with parents listed before their children. The exception is `/`, which comes
     /// last. At most [`MOUNT_POINTS_MAX`] mount points below `/` are listed.
     pub mounts: Vec<MountPoint>,

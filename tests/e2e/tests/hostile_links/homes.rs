@@ -33,6 +33,7 @@ fn hello(home: u64, epoch: u64) -> Hello {
         boottime_ns: 1,
         home,
         epoch,
+        origin: Default::default(),
         mounts: vec![],
         interfaces: vec![HOME_INTERFACE.offer()],
         devices: Default::default(),

@@ -131,7 +131,7 @@ impl Sampler {
                 machine: guest.node,
                 condition: match guest.state {
                     State::Stopped => Some("stop"),
-                    State::WithoutContact => Some("lost"),
+                    State::WithoutContact | State::Orphaned => Some("lost"),
                     _ => None,
                 },
                 cpu: uses.get(&guest.pid).map(|used| Duration::from_nanos(used.cpu_ns)),

@@ -8,13 +8,16 @@ use afield_dial::nodes::NodeError;
 use afield_link::control::CacheUsage;
 use afield_link::devices::Inventory;
 use afield_link::resources::{Volume, VolumeRequest};
+use afield_link::undelivered::Leftovers;
 use afield_link::wire::presentable;
+use afield_proto::messages::Recovery;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::text::strip_os_error_codes;
 
 use super::Connections;
 use crate::session::Session;
+use crate::session::leftovers;
 use crate::threads::small_thread;
 
 /// Maximum number of nodes queried concurrently.
@@ -35,6 +38,8 @@ pub(crate) enum QueryError {
     Connect(#[from] NodeError),
     #[error(transparent)]
     Call(#[from] afield_rpc::CallError),
+    #[error(transparent)]
+    Fetch(#[from] leftovers::FetchError),
     /// The node's own reason, made safe to print.
     #[error("{0}")]
     Refused(String),
@@ -153,6 +158,18 @@ impl Connections {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
         let volumes = self.session(place, name, &[], None)?.node.volumes(request)?;
         volumes.map_err(|why| QueryError::Refused(presentable(&why)))
+    }
+
+    pub(crate) fn recover(
+        &self,
+        (place, name): &(Place, String),
+        request: Recovery,
+    ) -> Result<Leftovers, QueryError> {
+        let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
+        Ok(leftovers::recover(
+            &*self.session(place, name, &[], None)?,
+            request,
+        )?)
     }
 
     /// Measures this home's part of a node's cache, after emptying it if `clears` is set.

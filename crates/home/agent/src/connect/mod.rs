@@ -41,7 +41,7 @@ use crate::options::{Loader, Options};
 use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
 use crate::session::table::Sessions;
-use crate::session::{Session, SessionError, drains, fencing, readers};
+use crate::session::{Session, SessionError, drains, fencing, leftovers, readers};
 
 /// A message to the main thread of the agent.
 pub(crate) enum MainRequest {
@@ -302,7 +302,6 @@ impl Connections {
             .map_err(io::Error::other)?,
         );
 
-        session.spool.store.get_or_init(|| self.options.store.clone());
         crate::session::mappings::set_table(&session, &self.configuration.current().mapped_files);
         drains::start(&session)?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
@@ -310,6 +309,7 @@ impl Connections {
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
         session.confinement.attach(&session);
+        leftovers::begin(&session, &self.options.store);
         if !view.is_plain() {
             self.tell_main_thread(MainRequest::ViewInUse);
         }

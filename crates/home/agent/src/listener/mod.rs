@@ -287,6 +287,10 @@ impl Listener {
                 &socket,
                 Answer::Cache(as_text(self.connections.cache(&node, clears))),
             ),
+            Request::Recover(node, request) => reply(
+                &socket,
+                Answer::Leftovers(as_text(self.connections.recover(&node, request))),
+            ),
             Request::Queue(queue_request) => {
                 self.queue.submit(pid, *queue_request, socket);
                 Ok(())

@@ -6,7 +6,7 @@
 //! follows them takes effect. Lost stores to a mapping end the job at once, as `SIGBUS` would, and so does a
 //! [deferred request](afield_link::deferred) that fails.
 //!
-//! A spooled write may hold the work of a night. If home does not execute it, its data goes to the store of saved bytes.
+//! The data is not lost: the [receipt](super::receipts) makes the node keep it.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
@@ -21,7 +21,6 @@ use afield_abi::fuse::{
 use afield_coordination::events::Kind;
 use afield_export::files::FileService;
 use afield_home_sys::thread::lock;
-use afield_hub::Journal;
 use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{Holdings, RunRequest};
@@ -60,13 +59,12 @@ pub(crate) struct LostWrites {
     undelivered: Mutex<HashMap<(Pid, Target), (Errno, String)>>,
     /// The job and request id of each writeback of mapped pages that a deputy may still be executing.
     writebacks: Mutex<Vec<(Pid, u64)>>,
-    /// The data of the jobs whose deferred request or spooled write has failed, each with the job's guests.
+    /// The data of the jobs whose deferred request has failed, each with the job's guests.
     salvages: Mutex<VecDeque<(HashSet<Pid>, Salvage)>>,
     deputies: Arc<DeputyTable>,
     pending: Arc<PendingRequests>,
     recovery: Arc<Recovery>,
     notices: Arc<Notices>,
-    journal: Arc<Journal>,
     ending: Arc<Ending>,
 }
 
@@ -76,7 +74,6 @@ impl LostWrites {
         pending: &Arc<PendingRequests>,
         recovery: &Arc<Recovery>,
         notices: &Arc<Notices>,
-        journal: &Arc<Journal>,
         ending: &Arc<Ending>,
     ) -> Self {
         Self {
@@ -87,7 +84,6 @@ impl LostWrites {
             pending: Arc::clone(pending),
             recovery: Arc::clone(recovery),
             notices: Arc::clone(notices),
-            journal: Arc::clone(journal),
             ending: Arc::clone(ending),
         }
     }
@@ -127,39 +123,27 @@ impl LostWrites {
         all.push_front((guests.map(|deputy| deputy.pid).chain([job]).collect(), salvage));
     }
 
-    /// Saves the data in a request that home has not executed, if the writes of guest `pid` are being saved.
-    fn salvage(&self, files: &FileService, pid: Pid, request: &[u8]) {
-        self.save(pid, |salvage| salvage.add(&files.tree, request));
-    }
-
-    fn save(&self, pid: Pid, add: impl FnOnce(&mut Salvage) -> io::Result<()>) {
+    /// Saves the data in a request that home has not executed, if the writes of guest `pid` are being saved. Returns
+    /// whether it has.
+    fn salvage(&self, files: &FileService, pid: Pid, request: &[u8]) -> bool {
         let mut all = lock(&self.salvages);
         // A child that was forked after the failure is in no list.
         let is_late_child = || self.recovery.is_fenced(pid) && self.deputies.get(pid).is_none();
         let index = all.iter().position(|(guests, _)| guests.contains(&pid));
         let index = index.or_else(|| (!all.is_empty() && is_late_child()).then_some(0));
         let Some((_, salvage)) = index.and_then(|index| all.get_mut(index)) else {
-            return;
+            return false;
         };
 
-        let is_first = salvage.directory().is_none();
-        let text = match (add(salvage), salvage.directory()) {
-            (Err(error), _) => {
-                tracing::warn!("a write of process {pid} is not saved: {error}");
-                strip_os_error_codes(&format!(
-                    "a write that home could not execute is not saved: {error}"
-                ))
-            }
-            (Ok(()), Some(directory)) if is_first => {
-                let text =
-                    format!("the spooled writes that home does not execute are saved in {directory:?}");
-                self.journal.record(Kind::Link, pid, text.clone());
-                text
-            }
-            (Ok(()), _) => return,
+        let Err(error) = salvage.add(&files.tree, request) else {
+            return true;
         };
         drop(all);
-        self.ending.end_on_error(self.notices.notice_once(pid, text));
+        let text =
+            format!("a write that home could not execute is not saved there: {error}; see `afield recover`");
+        self.ending
+            .end_on_error(self.notices.notice_once(pid, strip_os_error_codes(&text)));
+        false
     }
 
     /// Records that request `id` makes a deputy of `job` write back mapped pages.
@@ -269,23 +253,25 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
 
     let errno = ReplyHeader::read_from_prefix(reply)
         .map_or(Errno::SUCCESS, |(reply, _)| Errno::from_raw(-reply.error));
-    if let Some(text) = session.files.deferral.failure(request, reply) {
-        deferred_request_failed(session, header.pid, &text);
-        session
+    let failure = session.files.deferral.failure(request, reply);
+    if let Some(text) = &failure {
+        deferred_request_failed(session, header.pid, text);
+    }
+    let is_lost = (failure.is_some() || errno != Errno::SUCCESS)
+        && !session
             .guests
             .lost_writes
             .salvage(&session.files, header.pid, request);
+    if opcode == Opcode::Write {
+        session.receipts.note_change(&session.files.tree, header.inode);
+        if is_lost && is_behind(opcode, request) {
+            session.receipts.note_loss(header.inode);
+        }
+    }
+    if failure.is_some() {
         return Ok(());
     }
-    if errno != Errno::SUCCESS {
-        if is_behind(opcode, request) {
-            salvage_if_spooled(session, header.pid);
-        }
-        session
-            .guests
-            .lost_writes
-            .salvage(&session.files, header.pid, request);
-    }
+
     let (target, path) = (Target::Inode(header.inode), || {
         session.files.tree.shown_path(header.inode, None)
     });
@@ -331,37 +317,6 @@ fn deferred_request_failed(session: &Session, pid: Pid, text: &str) {
         ". What it has written since {saved}. If other processes change that directory, do not name it in `--own` or the setting `own`"
     );
     end_job_with(session, pid, text, &advice);
-}
-
-/// During and just after an outage, begins to save the writes of a guest's job that home does not execute.
-pub(super) fn salvage_if_spooled(session: &Session, pid: Pid) {
-    // The writes of unknown processes join the latest salvage.
-    let is_gone = session.deputy(pid).is_none();
-    let is_saving = lock(&session.guests.lost_writes.salvages)
-        .iter()
-        .any(|(guests, _)| is_gone || guests.contains(&pid));
-    let is_spooled = session.spool.is_arriving() || session.contact.was_just_lost();
-    // The store is not encrypted.
-    if is_spooled
-        && !is_saving
-        && session.confinement.view().encrypt.is_empty()
-        && let Some(store) = session.spool.store.get()
-    {
-        // `SIGKILL` leaves no deputy.
-        let job = session.deputy(pid).map_or(pid, |deputy| deputy.job);
-        session
-            .guests
-            .lost_writes
-            .add_salvage(job, Salvage::on_demand(store.clone()));
-    }
-}
-
-/// Does the same for a write to an inherited descriptor.
-pub(super) fn salvage_output(session: &Session, pid: Pid, handle: u64, path: Option<&Path>, data: &[u8]) {
-    salvage_if_spooled(session, pid);
-    session.guests.lost_writes.save(pid, |salvage| {
-        salvage.add_output(handle, path.unwrap_or(Path::new("output")), data)
-    });
 }
 
 /// Records that a write of guest `pid` has failed.

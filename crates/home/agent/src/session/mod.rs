@@ -28,6 +28,7 @@
 //! | `FileLocks` | takes and releases locks | `Channels`, `Replies`, `Ending`, the file service |
 //! | `Recovery`, `Drains` | fence lost guests, and drain killed ones | `DeputyTable`, `Peers` |
 //! | `LostWrites` | holds the errors and data of failed writes | `Recovery`, `Notices`, `Ending` |
+//! | `Receipts`, `Fetcher` | confirm writes, and fetch those that the node has kept | the file service, the link |
 //! | `Reachability` | reports outages | `Recovery`, `Channels`, the link |
 //!
 //! A handler is a method of its part, or takes the parts that it uses. The whole [`Session`] goes to code that coordinates
@@ -58,6 +59,7 @@ pub(crate) mod from_deputies;
 mod group_signals;
 mod guest_tables;
 pub(crate) mod home_calls;
+pub(crate) mod leftovers;
 mod life_cycle;
 mod load_cache;
 pub(crate) mod lost_writes;
@@ -73,6 +75,7 @@ mod prefetch;
 mod queued_replies;
 pub(crate) mod reachability;
 pub(crate) mod readers;
+mod receipts;
 mod record_locks;
 mod replies;
 pub(crate) mod requests;
@@ -101,6 +104,7 @@ use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
 use afield_link::shared_reader::SharedReader;
+use afield_link::shortcuts::Shortcut;
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::Welcome;
 use afield_linux::Pid;
@@ -298,6 +302,8 @@ pub struct Session {
     /// Tracks whether the node is reachable.
     pub(crate) contact: Reachability,
     pub(crate) spool: spool::Spool,
+    receipts: receipts::Receipts,
+    fetcher: leftovers::Fetcher,
     /// State for recovering from a node failure. It logs guests' file changes so that they can be undone, and
     /// rejects further changes once home considers a guest lost.
     pub(crate) recovery: Arc<Recovery>,
@@ -327,7 +333,7 @@ impl Session {
         runtime: RuntimeDir,
         connection: Connection,
         embedded_pid: Option<Pid>,
-        (coherence, budget): (Option<&Arc<Coherence>>, PrefetchBudget),
+        (coherence, mut budget): (Option<&Arc<Coherence>>, PrefetchBudget),
         (journal, table): (Arc<Journal>, Weak<Sessions>),
         confinement: Confinement,
     ) -> Result<Self, SessionError> {
@@ -360,16 +366,27 @@ impl Session {
             is_cache_warm: welcome.is_cache_warm,
             direct: welcome.direct.clone(),
             speculates: budget.answers_max > 0 && embedded_pid.is_none(),
-            kernel_files: !budget
-                .disabled
-                .contains(afield_link::shortcuts::Shortcut::KernelFiles),
+            kernel_files: !budget.disabled.contains(Shortcut::KernelFiles),
         };
         let recovery = Arc::new(Recovery::new(&deputies, &peers, &runtime));
         let chain = recovery.record(afield_layers::chain(&confinement.guard)?);
         let files = Arc::new(FileService::new(Path::new("/"), coherence, chain, options)?);
         let mounts = Mounts::new(reported, welcome.file_systems, &files);
 
-        let streams = Arc::new(Streams::new()?.buffering_inherited(embedded_pid.is_none()));
+        // The node's disk is not encrypted.
+        let keeps_writes = welcome.outage.keeps_writes && confinement.view().encrypt.is_empty();
+        let changes_node = !confinement.view().resources.writable_directories().is_empty();
+        // A job could otherwise remove its source while the only copy is in the node's memory.
+        let writers_wait = changes_node && !keeps_writes && embedded_pid.is_none();
+        if writers_wait {
+            let is_off = |it: &Shortcut| *it == Shortcut::WriteBehind || budget.disabled.contains(*it);
+            budget.disabled = Shortcut::ALL.iter().copied().filter(is_off).collect();
+        }
+        if keeps_writes {
+            node.keep_writes()?;
+        }
+
+        let streams = Arc::new(Streams::new()?.buffering_inherited(embedded_pid.is_none() && !writers_wait));
         for source in streams.event_fds() {
             poller.add_streams(source)?;
         }
@@ -388,7 +405,7 @@ impl Session {
 
         let guests = GuestTables {
             locks: FileLocks::new(&pending, &replies, &channels, &unlocks, &files, &ending),
-            lost_writes: LostWrites::new(&deputies, &pending, &recovery, &notices, &journal, &ending),
+            lost_writes: LostWrites::new(&deputies, &pending, &recovery, &notices, &ending),
             shared,
             exiting,
             unlocks,
@@ -452,6 +469,8 @@ impl Session {
             wal_readers: Default::default(),
             load_cache: LoadCache::default(),
             spool: spool::Spool::new(),
+            receipts: receipts::Receipts::new(keeps_writes && changes_node)?,
+            fetcher: Default::default(),
             recovery,
             peers,
             events,

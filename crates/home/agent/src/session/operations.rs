@@ -46,7 +46,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
     match op {
         Some(op) if session.recovery.refuses(&session.streams, op, header) => {
             if op == HandleOp::Append {
-                lost_writes::salvage_output(session, pid, handle, None, data);
+                session.streams.refuse(handle, data.len());
             }
             return match op.is_answered() {
                 true => session.replies.fail_operation(frame.id, Errno::EIO),
@@ -85,7 +85,6 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
             };
             if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
                 if let Some((path, errno)) = session.streams.take_lost_write(handle) {
-                    lost_writes::salvage_output(session, pid, handle, Some(&path), data);
                     lost_writes::record(session, pid, target, &path, errno)?;
                 }
                 session.buffering.send_stream_updates()?;

@@ -23,7 +23,7 @@ use afield_proto::messages::ToDeputy;
 use super::channels::Channels;
 use super::deputy_table::DeputyTable;
 use super::fencing::Recovery;
-use super::{Session, SessionError, lost_writes};
+use super::{Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 
@@ -79,8 +79,6 @@ struct Times {
     heard: Duration,
     /// When home woke up, unless the node has been in contact since.
     woke: Option<Duration>,
-    /// When the last outage or sleep was last observed.
-    lost: Option<Duration>,
 }
 
 impl Times {
@@ -98,9 +96,8 @@ impl Times {
         // Data from before the sleep may still have been in a buffer.
         let heard = now.saturating_sub(silent);
         self.woke.take_if(|woke| !is_lost && heard > *woke + SILENCE_MAX);
-        match is_lost || self.woke.is_some() {
-            true => self.lost = Some(now),
-            false => self.heard = heard,
+        if !is_lost && self.woke.is_none() {
+            self.heard = heard;
         }
         away
     }
@@ -139,13 +136,6 @@ impl Reachability {
     /// Returns whether a lack of contact is probably due to home's own sleep.
     pub fn is_waking(&self) -> bool {
         self.time_awake().is_some_and(|awake| awake < WAKING_TIME)
-    }
-
-    /// Returns whether the frames that arrive now may have been sent at the start of an outage.
-    pub fn was_just_lost(&self) -> bool {
-        lock(&self.times)
-            .lost
-            .is_some_and(|lost| uptime().saturating_sub(lost) < LONG_SILENCE)
     }
 
     /// Returns whether the node has been reported to users as unreachable.
@@ -351,7 +341,6 @@ pub(crate) fn handle_signal_if_unreachable(
 /// Applies a signal's default action (terminate or stop) to a deputy.
 fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
     if signal != libc::SIGTSTP {
-        lost_writes::salvage_if_spooled(session, deputy.pid);
         lock(&deputy.status).sent.fatal_signal.get_or_insert(signal);
         // The guest is killed when the node learns of the deputy's exit.
         return session.channels.tell(deputy, &ToDeputy::Exit { status: signal });

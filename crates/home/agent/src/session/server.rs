@@ -9,6 +9,7 @@ use afield_link::control::{
     NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
 use afield_link::outage::WaitingCall;
+use afield_link::undelivered::{Receipt, Target};
 use afield_link::wire::{self, Usage};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::ToDeputy;
@@ -237,6 +238,15 @@ impl Home for Server<'_> {
 
     fn spooling(&self, begins: bool) -> Result<(), SessionError> {
         self.session.spool.set_arriving(begins);
+        Ok(())
+    }
+
+    fn receipts(&self, targets: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), SessionError> {
+        super::receipts::issue(self.session, &targets, answer)
+    }
+
+    fn leftovers_changed(&self) -> Result<(), SessionError> {
+        super::leftovers::fetch_later(self.session);
         Ok(())
     }
 

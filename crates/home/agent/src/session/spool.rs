@@ -3,11 +3,10 @@
 //! Spooled writes are ordinary asynchronous ones, except for those that were waiting for home when the node noticed the
 //! outage. Home may have executed any part of these, so it completes each before it handles the next frame.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::ffi::CString;
-use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader, WriteReply, WriteRequest, write_flag};
@@ -33,13 +32,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(crate) struct Spool {
-    /// The root of the store of saved bytes.
-    pub store: OnceLock<PathBuf>,
     /// The [`uptime`] at the start of the session.
     began: Duration,
     is_arriving: AtomicBool,
-    /// The IDs of the synchronous writes to files that are being executed.
-    executing: Mutex<HashSet<u64>>,
+    /// The inode and size of the synchronous writes to files that are being executed, by ID.
+    executing: Mutex<HashMap<u64, (u64, u32)>>,
     /// The latest of those that were incomplete, newest first. Each has an asynchronous request for its rest.
     failed: Mutex<VecDeque<(u64, Errno, Vec<u8>)>>,
 }
@@ -53,7 +50,6 @@ fn parse_write(request: &[u8]) -> Option<(RequestHeader, WriteRequest, &[u8])> {
 impl Spool {
     pub(super) fn new() -> Self {
         Self {
-            store: OnceLock::new(),
             began: uptime(),
             is_arriving: AtomicBool::new(false),
             executing: Mutex::default(),
@@ -72,9 +68,17 @@ impl Spool {
 
     /// Records that a FUSE request is about to run concurrently with later ones.
     pub(super) fn begin(&self, request: &[u8]) {
-        if let Some((header, ..)) = parse_write(request) {
-            lock(&self.executing).insert(header.unique);
+        if let Some((header, write, _)) = parse_write(request) {
+            lock(&self.executing).insert(header.unique, (header.inode, write.size));
         }
+    }
+
+    pub(super) fn executing_bytes(&self, inode: u64) -> u64 {
+        lock(&self.executing)
+            .values()
+            .filter(|(of, _)| *of == inode)
+            .map(|(_, size)| u64::from(*size))
+            .sum()
     }
 
     /// Records that such a request has been executed.
@@ -121,7 +125,7 @@ pub(super) fn settle_answered(session: &Session, request: &[u8]) -> Result<(), S
         Some((_, write, _)) if write.write_flags & write_flag::ANSWERED != 0 => write.lock_owner,
         _ => return Ok(()),
     };
-    while lock(&session.spool.executing).contains(&unique) && !session.is_over() {
+    while lock(&session.spool.executing).contains_key(&unique) && !session.is_over() {
         std::thread::sleep(POLL_PERIOD);
     }
 
@@ -151,6 +155,7 @@ pub(super) fn settle_repeated<'a>(
         }
         // A write that is killed may be incomplete.
         if session.is_over() || session.deputy(header.pid.get()).is_none() {
+            session.streams.refuse(header.handle.get(), data.len());
             return Ok(&[]);
         }
         std::thread::sleep(POLL_PERIOD);

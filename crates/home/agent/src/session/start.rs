@@ -162,6 +162,13 @@ pub fn start_job(
         Err(error) => session.ending.end(&error),
     }
     entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
+    session.receipts.note_inherited(&request.spawn);
+    // A program's standard error in a spread job may go to its parent.
+    if request.supervisor.is_none() {
+        for text in super::leftovers::notices(session) {
+            entry.send_message(0, &ToDeputy::Notice(text), None)?;
+        }
+    }
     if let Some(why) = session.register(&entry)? {
         session.files.names.starts.end_start(pid);
         entry.turn_away(&ToDeputy::SessionEnded(LossCause::Node.with(session.gone(&why))));

@@ -161,6 +161,9 @@ impl Asked for RecordedCalls {
         pause(u64, Vec<Pid>);
         unpause(u64);
         leased(Pid);
+        keep_writes();
+        leftovers(Vec<afield_link::undelivered::Action>, Answer<Result<afield_link::undelivered::Leftovers, String>>);
+        read_kept(String, u64, Answer<Result<afield_link::undelivered::Chunk, String>>);
         round(Pid, Answer<Result<(), String>>);
         depart(Pid, bool, Answer<Result<MovedGuest, Refusal>>);
         pages(Pid, Answer<Result<u32, String>>);

@@ -12,7 +12,7 @@ mod supervisor;
 use serde::{Deserialize, Serialize};
 
 pub use self::deputy::{FromDeputy, LockRecord, LockRequest, LossCause, Lost, RestoreSpec, ToDeputy};
-pub use self::requests::{Answer, Holdings, Remedies, Request, RunRequest, SANDBOXES_MAX};
+pub use self::requests::{Answer, Holdings, Recovery, Remedies, Request, RunRequest, SANDBOXES_MAX};
 pub use self::supervisor::{Capacity, FromSupervisor, RemoteProgress, RemoteUsage, ToSupervisor};
 
 /// Version of the protocol between the agent and its local clients.

@@ -126,6 +126,17 @@ pub enum Request {
     ShortcutHits,
     /// List or remove this home's volumes on a connected node. Answered by [`Answer::Volumes`].
     Volumes((Place, String), afield_link::resources::VolumeRequest),
+    /// Fetch the writes that a connected node has kept. Answered by [`Answer::Leftovers`].
+    Recover((Place, String), Recovery),
+}
+
+/// Which undelivered writes to fetch from a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Recovery {
+    /// Those for this machine.
+    FetchOwn,
+    /// All for home's key, after killing the job that `ends` names.
+    Fetch { ends: Option<Pid> },
 }
 
 /// Maximum number of sandboxes tried on one node when starting a job. If the job's pid is already in use in
@@ -230,6 +241,8 @@ pub enum Answer {
     ShortcutHits(Vec<(String, Vec<u64>)>),
     /// The volumes that were listed or removed.
     Volumes(Result<Vec<afield_link::resources::Volume>, String>),
+    /// The writes and jobs that remain on a node after a fetch.
+    Leftovers(Result<afield_link::undelivered::Leftovers, String>),
 }
 
 /// The options that could be added to a job's command line, and so may be suggested.

@@ -50,6 +50,10 @@ impl Flow {
         }
     }
 
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        self.backlog.len()
+    }
+
     /// Records that a deputy has written `count` bytes for request `id`.
     pub(crate) fn note_written(&mut self, id: u64, count: usize) {
         if self.output.is_some() {

@@ -39,6 +39,7 @@ mod confirmation;
 mod holders;
 mod local;
 mod passing;
+mod receipts;
 mod recovery;
 mod spool;
 mod start;
@@ -183,6 +184,8 @@ struct StreamTable {
     /// The ID of the deferred I/O request now being forwarded to a deputy. Requests are deferred until
     /// buffered writes have drained. The flag is set if the guest cancels the request during forwarding.
     passing: Option<(u64, bool)>,
+    /// By handle, the bytes that an output has not taken since its last receipt.
+    unwritten: HashMap<u64, Arc<AtomicUsize>>,
     scratch: Vec<u8>,
 }
 

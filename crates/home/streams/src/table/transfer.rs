@@ -74,6 +74,7 @@ impl Streams {
         writer: Option<Pid>,
         data: &[u8],
     ) -> Result<bool, CreditExceeded> {
+        known.expect_output(handle, data.len());
         let queue = known.queue_of(handle);
         if queue != handle
             && let [Some(own), Some(other)] = known.entries.get_disjoint_mut([&handle, &queue])

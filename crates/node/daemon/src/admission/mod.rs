@@ -9,6 +9,8 @@
 //! | `memory=SIZE` | limit on the guests' total non-file memory; `K`, `M`, `G` and `T` are powers of 1024 |
 //! | `guests=N` | at most N guests (processes) at a time |
 //! | `cache=SIZE` | limit on the home's part of the content cache |
+//! | `spool=SIZE` | limit on the home's undelivered writes on disk |
+//! | `keep=DAYS` | time after which those are removed |
 //! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
 //! | `dirs=DIRECTORY[:ro]` | a tree that jobs may ask for with `--node-dir`; repeatable |
 //! | `volumes=yes` | jobs may store data with `--node-volume` |
@@ -46,8 +48,8 @@ const KEY_PREFIX: &str = "SHA256:";
 
 /// The names of the limits in `authorized_homes`.
 const OPTION_NAMES: &[&str] = &[
-    "cpus", "memory", "guests", "cache", "priority", "hours", "devices", "direct", "dirs", "volumes",
-    "network",
+    "cpus", "memory", "guests", "cache", "spool", "keep", "priority", "hours", "devices", "direct", "dirs",
+    "volumes", "network",
 ];
 
 /// Minimum for a `memory=` limit in `authorized_homes` that has no unit. No program runs in fewer bytes, so a
@@ -65,6 +67,9 @@ pub struct Limits {
     pub guests: Option<u32>,
     /// Maximum size of the home's files in the content cache, in bytes.
     pub cache_bytes: Option<u64>,
+    /// Maximum size and age of the home's undelivered writes on disk.
+    pub spool_bytes: Option<u64>,
+    pub keep_days: Option<u32>,
     /// Whether guests compete for CPUs with local programs, instead of running at idle priority.
     pub competes: bool,
     /// Time windows in which the home may connect and start jobs. Empty means always.
@@ -290,7 +295,7 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
     for option in options_in(options) {
         let (name, value) = option
             .split_once('=')
-            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, cache=, priority=, hours=, devices=, direct=, dirs=, volumes=, network="))?;
+            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, cache=, priority=, hours=, devices=, direct=, dirs=, volumes=, network=, spool=, keep="))?;
         let value = value.trim_matches('"');
         match name {
             "cpus" => set(&mut limits.cpus, name, count(name, value)?)?,
@@ -304,6 +309,12 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
                     size.map_err(|why| format!("`cache`: {why}"))?,
                 )?;
             }
+            "spool" => {
+                let size = afield_text::size::parse(value, BARE_MEMORY_MIN)
+                    .map_err(|why| format!("`spool`: {why}"))?;
+                set(&mut limits.spool_bytes, name, size)?;
+            }
+            "keep" => set(&mut limits.keep_days, name, count(name, value)?)?,
             "dirs" if limits.directories.add(value) => {}
             "dirs" => {
                 return Err(format!(

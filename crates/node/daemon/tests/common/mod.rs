@@ -30,6 +30,7 @@ pub fn hello() -> Hello {
         boottime_ns: 7_000_000_000,
         home: 1,
         epoch: 1,
+        origin: Default::default(),
         mounts: vec![],
         interfaces: vec![HOME_INTERFACE.offer()],
         devices: Default::default(),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use afield_abi::fuse::{Opcode, RequestHeader, WriteReply, WriteRequest, write_flag};
+use afield_abi::fuse::{Opcode, ROOT_INODE, RequestHeader, WriteReply, WriteRequest, write_flag};
 use afield_linux::Pid;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -30,6 +30,22 @@ impl Client {
     pub fn set_away(&mut self, is_away: bool) {
         self.outage.is_away = is_away;
         self.caches.attributes.is_ageless = is_away;
+    }
+
+    pub fn writable_inodes(&self) -> impl Iterator<Item = u64> {
+        self.write_behind.inodes()
+    }
+
+    /// Returns as much of the end of a file's path as is cached. Only a complete path is absolute.
+    pub fn path_of(&self, mut inode: u64) -> Vec<u8> {
+        let mut path = Vec::new();
+        while inode != ROOT_INODE
+            && path.len() < libc::PATH_MAX as usize
+            && let Some((parent, name)) = self.caches.kernel_cache.entry_of(inode)
+        {
+            (inode, path) = (parent, [&b"/"[..], &name[..], &path[..]].concat());
+        }
+        path.into_iter().skip(usize::from(inode != ROOT_INODE)).collect()
     }
 
     /// Returns whether `request` asks for a file's capabilities, and the answer is not cached.

@@ -43,6 +43,7 @@ pub mod pacing;
 pub mod path_walk;
 pub mod proc;
 mod readers;
+pub mod receipts;
 mod revalidate;
 mod snapshot_file;
 pub mod spool;
@@ -167,6 +168,7 @@ pub struct Files {
     expiry: expiry::Expiry,
     /// Admits writes while home is away.
     pub spool: spool::Spool,
+    pub receipts: receipts::Receipts,
     revalidation: revalidate::Revalidation,
 }
 
@@ -191,6 +193,7 @@ impl Files {
             mapped: mapped::MappingBarrier::default(),
             expiry: expiry::Expiry::new(),
             spool: spool::Spool::default(),
+            receipts: receipts::Receipts::default(),
             contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
             fdinfo: handles::fdinfo::Snapshots::default(),

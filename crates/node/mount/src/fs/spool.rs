@@ -1,7 +1,7 @@
 //! The spool: lets writes succeed while home is away.
 //!
 //! A spooled write is an ordinary asynchronous one that exceeds its lease or credit. It waits in the link's send queue, so it
-//! reaches home once, and in order with everything else. That queue is in memory, so no data touches the node's disk.
+//! reaches home once, and in order with everything else. A [copy](super::receipts) goes to the node's disk.
 //! This module only counts the capacity that is left.
 //!
 //! Other jobs wait while the spool arrives. So it is [allowed](Spool::allow) to grow only as fast as the link can carry it,
@@ -58,12 +58,14 @@ pub struct Spool {
     is_open: AtomicBool,
     budget: Mutex<Budget>,
     has_refused: AtomicBool,
+    /// How much more the disk can keep, and whether a write has needed more since that last grew.
+    disk_room: Mutex<(usize, bool)>,
     closed_at: Mutex<Option<Instant>>,
 }
 
 impl Spool {
     /// Returns whether home is away.
-    pub(super) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.is_open.load(Ordering::Acquire)
     }
 
@@ -74,10 +76,20 @@ impl Spool {
         self.has_refused.store(false, Ordering::Relaxed);
     }
 
+    pub fn set_disk_room(&self, bytes: usize) {
+        let mut room = lock(&self.disk_room);
+        *room = (bytes, room.1 && bytes <= room.0);
+    }
+
+    /// Returns whether writes wait because the disk cannot keep them.
+    pub fn lacks_disk(&self) -> bool {
+        lock(&self.disk_room).1
+    }
+
     /// Returns whether writes wait for an allowance that is still to come.
     pub fn is_pacing(&self) -> bool {
         let budget = lock(&self.budget);
-        self.is_full() && budget.allowed_bytes < budget.capacity_bytes
+        self.is_full() && !self.lacks_disk() && budget.allowed_bytes < budget.capacity_bytes
     }
 
     /// Claims capacity for a write. Fails unless home is away.
@@ -86,7 +98,10 @@ impl Spool {
             return false;
         }
 
-        let fits = lock(&self.budget).take(bytes);
+        let (mut budget, mut room) = (lock(&self.budget), lock(&self.disk_room));
+        let cost = if bytes == 0 { 0 } else { bytes + OVERHEAD_BYTES };
+        let fits = cost <= room.0 && budget.take(bytes);
+        *room = (room.0 - if fits { cost } else { 0 }, room.1 || cost > room.0);
         self.has_refused.fetch_or(!fits, Ordering::Relaxed);
         fits
     }
@@ -127,16 +142,20 @@ pub fn open(shared: &Shared, bytes: usize) {
 pub fn close(shared: &Shared) {
     *lock(&shared.files.spool.closed_at) = Some(Instant::now());
     shared.files.spool.is_open.store(false, Ordering::Release);
+    shared.files.spool.set_disk_room(0);
     shared.files.home.client().set_away(false);
 }
 
 /// Spools the writes, and answers the queries, that already wait for home.
 pub fn take_waiting_calls(shared: &Arc<Shared>) {
+    shared.files.receipts.doubt();
     let reserve = |bytes| shared.files.spool.reserve(bytes);
     step(shared, Sending::Now, |client| {
         client.spool_waiting_writes(reserve)
     });
     handles::spool_waiting_writes(shared);
+    // Another thread may have asked for receipts meanwhile.
+    shared.files.receipts.doubt();
     handles::answer_waiting_queries(shared);
 }
 

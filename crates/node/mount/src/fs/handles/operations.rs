@@ -4,15 +4,18 @@
 use afield_abi::fuse::WriteRequest;
 use afield_guests::descriptors::{current_call, look_up};
 use afield_link::frame::Kind;
+use afield_link::undelivered::Target;
 use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
+use afield_undelivered::format::Position;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
 use super::streams::BlockedRead;
 use crate::fs::home::annotate::{appends, write_flags};
+use crate::fs::receipts::{self, Change};
 use crate::session::Shared;
 
 /// Returns whether a thread is in a transfer with `SPLICE_F_NONBLOCK`, which FUSE does not pass on. A non-blocking pipe
@@ -83,17 +86,56 @@ impl Operation<'_> {
         [self.header(pid).as_bytes(), self.data].concat()
     }
 
+    /// Returns what the node must hold until home has sent a receipt.
+    fn change(&self, shared: &Shared, pid: Pid) -> Option<Change> {
+        let (handles, is_write) = (
+            &shared.files.handles,
+            matches!(self.op, HandleOp::Write | HandleOp::Append),
+        );
+        if !is_write || self.data.is_empty() || !shared.files.receipts.is_enabled() {
+            return None;
+        }
+
+        // A file's write is recorded when it is first sent, and a stream's only if the guest does not wait for it.
+        let target = match handles.is_seekable(self.handle) {
+            true if self.variant != Variant::Repeated => Target::File(self.handle),
+            false if self.op == HandleOp::Append && handles.streams.is_output(self.handle) => {
+                Target::Stream(self.handle)
+            }
+            _ => return None,
+        };
+        if self.variant == Variant::WriteBack {
+            let ranges = afield_link::write_ranges::decode_at(self.offset as u64, self.data).ok()?;
+            let parts = ranges
+                .into_iter()
+                .map(|(offset, data)| (Position::At(offset), data.into()))
+                .collect();
+            return Some(Change { target, pid, parts });
+        }
+
+        let position = match u64::try_from(self.offset) {
+            Ok(offset) if self.op == HandleOp::Write && !appends(self.flags, self.argument as _) => {
+                Position::At(offset)
+            }
+            _ => Position::Next(None),
+        };
+        Some(Change {
+            target,
+            pid,
+            parts: vec![(position, self.data.into())],
+        })
+    }
+
     pub(super) fn send(self, shared: &Shared, pid: Pid, id: u64) -> Result<(), Errno> {
         let header = self.header(pid);
         let send = || -> Result<(), Errno> {
             let parts = [header.as_bytes(), self.data];
             let (writer, overtakes) = (&shared.writer, shared.files.handles.editors.admit(pid, &self));
-            writer
-                .overtaking(overtakes, || writer.write_frame(Kind::Handle, id, &parts))
-                .map_err(|error| {
-                    debug!("{:?}: {error}", self.op);
-                    Errno::EIO
-                })?;
+            let write = || writer.overtaking(overtakes, || writer.write_frame(Kind::Handle, id, &parts));
+            receipts::send(shared, self.change(shared, pid), overtakes, write).map_err(|error| {
+                debug!("{:?}: {error}", self.op);
+                Errno::EIO
+            })?;
             super::terminals::note_sent(shared, self.op, self.handle);
             Ok(())
         };

@@ -436,6 +436,21 @@ impl Streams {
         Ok(true)
     }
 
+    /// Returns whether `handle` is an inherited output.
+    pub(super) fn is_output(&self, handle: u64) -> bool {
+        self.flow(handle).is_some_and(|flow| {
+            let state = lock(&flow.state);
+            state.output && state.reader == 0
+        })
+    }
+
+    /// Returns the handles whose writes may be spooled.
+    pub(in crate::fs) fn spoolable(&self) -> Vec<u64> {
+        let mut handles: Vec<u64> = lock(&self.flows).keys().copied().collect();
+        handles.retain(|handle| self.can_spool(*handle));
+        handles
+    }
+
     /// Returns whether home lets writes to `handle` be spooled.
     pub(super) fn can_spool(&self, handle: u64) -> bool {
         self.flow(handle)

@@ -18,7 +18,7 @@ use tracing::debug;
 use zerocopy::FromBytes;
 
 use super::Home;
-use crate::fs::{Outcome, Request, error_reply, header_of, lock, serve_again};
+use crate::fs::{Outcome, Request, error_reply, header_of, lock, receipts, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
@@ -185,7 +185,8 @@ fn flush(shared: &Arc<Shared>) {
     let requests = home.client().poll_transmit();
     for request in requests {
         let unique = header_of(&request).map_or(0, |header| header.unique);
-        if let Err(error) = send(shared, request) {
+        let change = receipts::change_of(shared, &request);
+        if let Err(error) = receipts::send(shared, change, false, || send(shared, request)) {
             debug!("sending a file request: {error}");
             home.sender.failures.fetch_add(1, Ordering::Relaxed);
             step(shared, Sending::Later, |client| client.handle_unsent(unique));

@@ -1,0 +1,31 @@
+//! The options of `afield recover`.
+
+use std::path::PathBuf;
+
+use afield_linux::Pid;
+use clap::Args;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A node keeps the writes that it could not deliver, and afield fetches them at the next contact.\n\
+                        Your own files are never changed."
+)]
+pub struct Recover {
+    /// Only the writes of the job that had this pid
+    pub job: Option<Pid>,
+    /// First fetch all that NODE has kept for your key, also for other machines
+    #[arg(long, value_name = "NODE")]
+    pub on: Option<String>,
+    /// Write a completed copy of each file to DIR/JOB
+    #[arg(long, value_name = "DIR", group = "action")]
+    pub to: Option<PathBuf>,
+    /// Delete the saved writes
+    #[arg(long, group = "action")]
+    pub discard: bool,
+    /// Kill a job that still runs on a node although its home has restarted
+    #[arg(long, value_name = "PID", group = "action", conflicts_with = "job")]
+    pub end: Option<Pid>,
+    /// Print a JSON array
+    #[arg(long, group = "action")]
+    pub json: bool,
+}

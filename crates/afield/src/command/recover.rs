@@ -1,0 +1,324 @@
+//! `afield recover`, and what other commands show of undelivered writes and orphaned jobs.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use afield_link::undelivered::{Leftovers, Target};
+use afield_linux::Pid;
+use afield_proto::messages::Recovery;
+use afield_proto::place::Place;
+use afield_proto::reports::{Process, State};
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::{client, print_notice};
+use afield_text::printable;
+use afield_undelivered::copy::complete;
+use afield_undelivered::store::{Saved, Store};
+use serde_json::json;
+
+use super::agent::{clock, since};
+use super::links::bytes;
+use super::preflight::{self, Need};
+use super::{nodes, output};
+use crate::cli::Recover;
+use crate::config::{Options, Settings};
+use crate::failure::{EXIT_INTERNAL, Failure, error_text};
+
+/// Leaves room for a number within `NAME_MAX`.
+const NAME_BYTES_MAX: usize = 240;
+
+fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        Failure::internal(format!(
+            "{}: {}",
+            printable(&path.to_string_lossy()),
+            error_text(&error)
+        ))
+    }
+}
+
+pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
+    let mut settings = Settings::load(options)?;
+    contact(choice, &mut settings, options)?;
+    if let Some(pid) = choice.end {
+        announce(&settings);
+        return output(&format!("ended job {pid}\n")).map(|()| 0);
+    }
+
+    let store = Store::new(&settings.store());
+    store.take_announcements();
+    let contents = store.contents().map_err(at(store.path()))?;
+    for (path, error) in contents.problems {
+        print_notice(at(&path)(error));
+    }
+    let (mut chosen, others): (Vec<_>, Vec<_>) = contents
+        .saved
+        .into_values()
+        .partition(|it| choice.job.is_none_or(|job| job == it.description.job.pid));
+    chosen.sort_by_cached_key(|it| (it.description.job.clone(), it.description.path.clone()));
+
+    match (&choice.to, choice.job) {
+        (_, Some(job)) if chosen.is_empty() => {
+            return Err(Failure::internal(format!(
+                "no writes of job {job} are saved: see `afield recover`"
+            )));
+        }
+        _ if choice.json => output(&format!(
+            "{:#}\n",
+            chosen.iter().map(object).collect::<serde_json::Value>()
+        ))?,
+        _ if choice.discard => discard(&contents.files, &chosen, &others)?,
+        _ if chosen.is_empty() => {
+            output("no undelivered writes are saved; `afield recover --on NODE` asks a node\n")?
+        }
+        (Some(directory), _) => {
+            let failures = chosen
+                .iter()
+                .filter_map(|saved| write_copy(saved, directory).err());
+            return Ok(if failures.inspect(|failure| print_notice(failure)).count() > 0 {
+                EXIT_INTERNAL
+            } else {
+                0
+            });
+        }
+        (None, _) => output(&listing(&chosen))?,
+    }
+    Ok(0)
+}
+
+/// Fetches from the node that `choice` names or implies, after ending a job there.
+fn contact(choice: &Recover, settings: &mut Settings, options: &Options) -> Result<(), Failure> {
+    let name = match (&choice.on, choice.end) {
+        (Some(name), _) => name.clone(),
+        (None, None) => return Ok(()),
+        (None, Some(pid)) => {
+            match &Vec::from_iter(orphans(settings).into_iter().filter(|it| it.pid == pid))[..] {
+                [orphan] => orphan.node.clone(),
+                _ => {
+                    return Err(Failure::internal(format!(
+                        "{pid} does not identify an orphaned job (see `afield ps`): name its node with --on"
+                    )));
+                }
+            }
+        }
+    };
+
+    for node in nodes::places(settings, &[name])? {
+        let left = ask(
+            &settings.runtime(),
+            &node,
+            Recovery::Fetch { ends: choice.end },
+            options,
+        )?;
+        for session in &left.sessions {
+            for job in &session.jobs {
+                print_notice(format!(
+                    "job {} ({}) still runs on node {} without its home",
+                    job.pid,
+                    printable(&job.command),
+                    node.1
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn ask(
+    runtime: &RuntimeDir,
+    node: &(Place, String),
+    request: Recovery,
+    options: &Options,
+) -> Result<Leftovers, Failure> {
+    let failed = |why: String| Failure::internal(format!("node {}: {why}", node.1));
+    preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
+    for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
+        state.load.map_err(failed)?;
+    }
+    client::recover(runtime, node, request).map_err(|error| failed(error.to_string()))
+}
+
+/// Moves a node's undelivered writes here before it is purged. Asks about those of other machines.
+pub fn purge(settings: &Settings, node: &(Place, String), options: &Options) -> Result<(), Failure> {
+    let (runtime, name) = (settings.runtime(), &node.1);
+    let mut left = ask(&runtime, node, Recovery::FetchOwn, options)?;
+
+    if !left.files.is_empty() && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        let (size, mut answer) = (
+            left.files
+                .iter()
+                .fold(0, |sum, file| file.bytes.saturating_add(sum)),
+            String::new(),
+        );
+        write!(io::stderr(), "Node {name} has {} of undelivered writes for another machine with your key. Move them here? (yes/no) ", bytes(size))
+            .and_then(|()| io::stdin().read_line(&mut answer))
+            .map_err(at(Path::new("terminal")))?;
+        if matches!(answer.trim(), "yes" | "y") {
+            left = ask(&runtime, node, Recovery::Fetch { ends: None }, options)?;
+        }
+    }
+
+    announce(settings);
+    match left.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::internal(format!(
+            "node {name} has undelivered writes, or jobs without a home: see `afield recover --on {name}`"
+        ))),
+    }
+}
+
+/// Tells the user of writes that have been fetched since the last such message.
+pub fn announce(settings: &Settings) {
+    Store::new(&settings.store())
+        .take_announcements()
+        .into_iter()
+        .for_each(print_notice);
+}
+
+/// Returns the jobs that have outlived an agent of this machine, as of the last contact with their nodes.
+pub fn orphans(settings: &Settings) -> Vec<Process> {
+    let store = Store::new(&settings.store());
+    let sessions = store.orphans().unwrap_or_else(|error| {
+        // The agent cannot have recorded any there either.
+        if error.kind() != ErrorKind::PermissionDenied {
+            print_notice(at(store.path())(error));
+        }
+        Vec::new()
+    });
+
+    let mut all = Vec::new();
+    for (node, session) in sessions {
+        all.extend(session.jobs.into_iter().map(|job| Process {
+            pid: job.pid,
+            job: job.pid,
+            command: job.command,
+            node: node.clone(),
+            state: State::Orphaned,
+            trips: Default::default(),
+            started_ms: job.started_ms,
+            transfer: None,
+        }));
+    }
+    all
+}
+
+fn discard(files: &[PathBuf], chosen: &[Saved], others: &[Saved]) -> Result<(), Failure> {
+    let user = |all: &[Saved], file: &Path| -> Option<Pid> {
+        let saved = all
+            .iter()
+            .find(|saved| saved.pieces.values().any(|piece| *piece.source == *file))?;
+        Some(saved.description.job.pid)
+    };
+    if let Some((job, other)) = files
+        .iter()
+        .find_map(|file| user(chosen, file).zip(user(others, file)))
+    {
+        return Err(Failure::internal(format!(
+            "the writes of jobs {job} and {other} are stored together: copy what you need, and discard all"
+        )));
+    }
+
+    for file in files.iter().filter(|file| user(others, file).is_none()) {
+        fs::remove_file(file).map_err(at(file))?;
+    }
+    output(&format!(
+        "discarded {}\n",
+        bytes(chosen.iter().map(Saved::bytes).sum())
+    ))
+}
+
+fn kind(saved: &Saved) -> &'static str {
+    match (saved.description.target, &saved.description.path[..]) {
+        (Target::Stream(_), []) => "output",
+        (Target::Stream(_), path) if path.starts_with(b"/dev/") => "terminal",
+        (Target::Stream(_), _) => "pipe",
+        _ => "file",
+    }
+}
+
+fn path(saved: &Saved) -> Option<&Path> {
+    let path = &saved.description.path;
+    (kind(saved) == "file" && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
+}
+
+fn label(saved: &Saved) -> String {
+    path(saved).map_or_else(
+        || format!("({})", kind(saved)),
+        |path| printable(&path.to_string_lossy()),
+    )
+}
+
+fn write_copy(saved: &Saved, directory: &Path) -> Result<(), Failure> {
+    let folder = directory.join(saved.description.job.pid.to_string());
+    fs::create_dir_all(&folder).map_err(at(&folder))?;
+
+    // The node chooses the name, so it must not be one that tools read unasked.
+    let name = path(saved)
+        .and_then(Path::file_name)
+        .map_or(kind(saved).into(), OsStr::to_string_lossy);
+    let mut name = printable(&name);
+    if name.starts_with('.') {
+        name.insert(0, '_');
+    }
+    while name.len() > NAME_BYTES_MAX {
+        name.pop();
+    }
+
+    let (mut copy, mut count) = (folder.join(&name), 1);
+    let file = loop {
+        match File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&copy)
+        {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => count += 1,
+            result => break result.map_err(at(&copy))?,
+        }
+        copy = folder.join(format!("{count}-{name}"));
+    };
+
+    let caveat = complete(saved, &file)
+        .or_else(|error| fs::remove_file(&copy).and(Err(error)))
+        .map_err(at(&copy))?;
+    let caveat = caveat.map(|caveat| format!(": {caveat}")).unwrap_or_default();
+    output(&format!("{} -> {}{caveat}\n", label(saved), copy.display()))
+}
+
+fn object(saved: &Saved) -> serde_json::Value {
+    let job = &saved.description.job;
+    json!({
+        "job": job.pid,
+        "command": job.command,
+        "started_ms": job.started_ms,
+        "node": saved.node,
+        "kind": kind(saved),
+        "path": path(saved).map(Path::to_string_lossy),
+        "bytes": saved.bytes(),
+    })
+}
+
+fn listing(all: &[Saved]) -> String {
+    let mut text = String::new();
+    for files in all.chunk_by(|one, other| one.description.job == other.description.job) {
+        let (node, job) = (&files[0].node, &files[0].description.job);
+        text += &match job.pid {
+            Pid::NONE => format!("stores to mapped files on {node}\n"),
+            pid => format!(
+                "job {pid} on {node}, started {} ago: {}\n",
+                clock(since(job.started_ms)),
+                printable(&job.command)
+            ),
+        };
+        text.extend(
+            files
+                .iter()
+                .map(|saved| format!("{:>12}  {}\n", bytes(saved.bytes()), label(saved))),
+        );
+    }
+    text + "`afield recover --to DIR` writes completed copies\n"
+}

@@ -1,0 +1,405 @@
+//! Puts a session's undelivered writes on the node's disk, and ends or shows the jobs of a home that has restarted.
+//!
+//! While home answers, nothing touches the disk. During an outage, the ledger goes there within a [`STEP`], and is synced
+//! within a [`SYNC_PERIOD`]. The spool accepts only as much as fits on the disk.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_guests::sys::signals;
+use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
+use afield_link::wire::Hello;
+use afield_linux::{Pid, lock, pidfd};
+use afield_mount::fs::receipts;
+use afield_mount::fs::spool::SILENCE_MAX;
+use afield_mount::session::{Shared, start};
+use afield_undelivered::directory::{Claim, Directory};
+use afield_undelivered::format::Header;
+use afield_undelivered::ledger::Batch;
+use afield_undelivered::now_ms;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Signal, pidfd_send_signal};
+use tracing::{debug, info, warn};
+
+use crate::outage;
+use crate::session::SessionOptions;
+
+/// Makes a session save its writes and die.
+pub const END_SIGNAL: Signal = Signal::USR2;
+
+const STEP: Duration = Duration::from_millis(200);
+const SYNC_PERIOD: Duration = Duration::from_secs(1);
+
+/// The silence after which unconfirmed writes are worth a message to the user.
+const LONG_SILENCE: Duration = Duration::from_secs(6);
+
+/// The number of steps between two listings of the directory: while it has something or the session is new, and otherwise.
+const WATCH_STEPS: u64 = 5;
+const IDLE_STEPS: u64 = 150;
+
+/// The defaults of `spool=` and, on a lent node, `keep=`.
+const BYTES_DEFAULT: u64 = 1 << 30;
+const DAYS_DEFAULT: u32 = 30;
+
+/// The free space that the spool leaves on the disk.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+
+/// Maximum size of the lost writes that wait in memory for disk space.
+const LOST_BYTES_MAX: u64 = 512 << 20;
+
+/// Returns whether the home has anything in `directory`. First tells the sessions from before its boot, whose devices the
+/// new one may need.
+pub fn greet(directory: &Directory, hello: &Hello) -> bool {
+    let greeted = directory.list().and_then(|all| {
+        let uptime = Duration::from_nanos(hello.boottime_ns);
+        let old = all
+            .sessions
+            .iter()
+            .filter(|it| it.precedes_boot_of(&hello.origin, uptime, all.now_ms));
+        directory.apply(&Vec::from_iter(old.map(|it| Action::Orphan(it.id.clone()))))?;
+        Ok(!all.is_empty())
+    });
+    greeted
+        .inspect_err(|error| debug!("{}: {error}", directory.path().display()))
+        .unwrap_or(false)
+}
+
+#[derive(Default)]
+struct State {
+    claim: Option<Claim>,
+    lost: Vec<Batch>,
+    /// The paths of files that home has not described, by inode.
+    paths: HashMap<u64, Vec<u8>>,
+    /// The time of the last contact, during an outage.
+    contact_ms: Option<u64>,
+    synced: Option<Instant>,
+    is_orphan: bool,
+    /// The jobs that have been killed. Their threads stay for as long as they wait for home.
+    ended: HashSet<Pid>,
+    survey: outage::Survey,
+    last_error: Option<io::ErrorKind>,
+    is_finished: bool,
+}
+
+pub struct Keeper {
+    pub directory: Directory,
+    mount: Arc<Shared>,
+    init: OwnedFd,
+    header: Header,
+    /// The session's description, without times and jobs.
+    description: Detached,
+    /// Whether jobs have effects that do not pass through home.
+    acts_alone: bool,
+    grace: Duration,
+    bytes_max: u64,
+    /// Whether home has yet to be notified of a new file.
+    has_news: AtomicBool,
+    state: Mutex<State>,
+}
+
+impl Keeper {
+    /// Returns `None` for the embedded node.
+    pub fn start(
+        mount: &Arc<Shared>,
+        hello: &Hello,
+        terms: &SessionOptions,
+        init: Pid,
+    ) -> io::Result<Option<Arc<Self>>> {
+        let Some(directory) = terms.undelivered() else {
+            return Ok(None);
+        };
+        let mut random = [0; 8];
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
+        let id = format!("{:016x}", u64::from_ne_bytes(random));
+        let days = terms
+            .limits
+            .keep_days
+            .or((!terms.has_account).then_some(DAYS_DEFAULT));
+        let directories = hello.resources.writable_directories();
+
+        let keeper = Arc::new(Self {
+            directory,
+            mount: Arc::clone(mount),
+            init: pidfd::open(init)?,
+            header: Header {
+                session: id.clone(),
+                machine: format!("{:.64}", hello.origin.machine),
+                keep_seconds: days.map(|days| u64::from(days) * 86_400),
+            },
+            acts_alone: !directories.is_empty() || hello.resources.network,
+            description: Detached {
+                id,
+                origin: hello.origin.clone(),
+                directories,
+                ..Detached::default()
+            },
+            grace: terms.outage.grace.unwrap_or_default(),
+            bytes_max: terms.limits.spool_bytes.unwrap_or(BYTES_DEFAULT),
+            has_news: AtomicBool::new(false),
+            state: Mutex::default(),
+        });
+
+        let (keeping, asking) = (Arc::clone(&keeper), Arc::clone(&keeper));
+        let requests = signals::block_and_watch(&[END_SIGNAL.as_raw()])?;
+        start("keeper", move || keeping.run(&requests))?;
+        // A full link blocks this one.
+        start("receipts", move || asking.talk_to_home())?;
+        Ok(Some(keeper))
+    }
+
+    /// Lists what the home has on this node besides this session.
+    pub fn leftovers(&self) -> io::Result<Leftovers> {
+        let mut all = self.directory.list()?;
+        all.sessions.retain(|session| session.id != self.description.id);
+        Ok(all)
+    }
+
+    fn talk_to_home(&self) {
+        let mut last = Leftovers::default();
+        for step in 1.. {
+            std::thread::sleep(STEP);
+            receipts::refresh(&self.mount);
+
+            let period = if last.is_empty() && step > IDLE_STEPS {
+                IDLE_STEPS
+            } else {
+                WATCH_STEPS
+            };
+            if self.silence().is_some() || !self.has_news.swap(false, Ordering::Relaxed) && step % period != 0
+            {
+                continue;
+            }
+            // An unusable directory is reported when it is needed.
+            let now = Leftovers {
+                now_ms: 0,
+                ..self.leftovers().unwrap_or_default()
+            };
+            if now != last
+                && let Err(error) = self.mount.home.leftovers_changed()
+            {
+                return debug!("notifying home: {error}");
+            }
+            last = now;
+        }
+    }
+
+    /// Returns the time since the last contact, if home is away.
+    fn silence(&self) -> Option<Duration> {
+        let status = self.mount.writer.status()?;
+        (status.down.is_some() || status.silent >= SILENCE_MAX).then_some(status.silent)
+    }
+
+    fn run(&self, requests: &OwnedFd) {
+        let timeout = Timespec {
+            tv_sec: 0,
+            tv_nsec: STEP.subsec_nanos().into(),
+        };
+        while rustix::event::poll(&mut [PollFd::new(requests, PollFlags::IN)], Some(&timeout)) != Ok(1) {
+            let state = &mut *lock(&self.state);
+            if state.is_finished {
+                return;
+            }
+
+            let result = self.step(state);
+            if let Err(error) = &result {
+                self.mount.files.spool.set_disk_room(0);
+                if state.last_error != Some(error.kind()) {
+                    warn!(
+                        "cannot keep writes in {}: {error}",
+                        self.directory.path().display()
+                    );
+                }
+            }
+            state.last_error = result.err().map(|error| error.kind());
+            if state.is_orphan && (!self.acts_alone || self.jobs(state).is_empty()) {
+                info!("home has restarted, and no job can continue");
+                break;
+            }
+        }
+
+        self.finish();
+        afield_linux::process::exit(0);
+    }
+
+    fn step(&self, state: &mut State) -> io::Result<()> {
+        let silence = self.silence();
+        let is_due = state.synced.is_none_or(|time| time.elapsed() >= SYNC_PERIOD);
+        state.contact_ms = silence.map(|silence| {
+            state
+                .contact_ms
+                .unwrap_or(now_ms().saturating_sub(silence.as_millis() as u64))
+        });
+        let requests = state
+            .claim
+            .as_ref()
+            .map(Claim::requests)
+            .transpose()?
+            .unwrap_or_default();
+
+        // A session that has contact belongs to its agent.
+        state.is_orphan = silence.is_some() && (state.is_orphan || requests.0);
+        if let Some(silence) = silence {
+            self.mount
+                .files
+                .receipts
+                .ledger()
+                .note_outage(silence >= LONG_SILENCE || state.is_orphan);
+            state.ended.extend(&requests.1);
+            if state.is_orphan && is_due {
+                state
+                    .ended
+                    .extend(outage::stuck_jobs(&self.mount, &mut state.survey));
+            }
+            outage::kill_jobs(&self.mount, &state.ended);
+        } else {
+            state.ended.clear();
+        }
+
+        let jobs = silence.map(|_| self.jobs(state)).unwrap_or_default();
+        if state.is_orphan && (!self.acts_alone || jobs.is_empty()) {
+            return Ok(());
+        }
+        if !jobs.is_empty() {
+            self.claim(&mut state.claim)?;
+        }
+        let saved = self.save(state, silence.is_some());
+        let Some(claim) = &mut state.claim else {
+            return saved;
+        };
+
+        if silence.is_some() && saved.is_ok() && self.mount.files.receipts.is_enabled() {
+            let (used, free) = self.directory.usage()?;
+            // Half, because writes have been accepted since the save, and other sessions have the same room.
+            let room = self
+                .bytes_max
+                .saturating_sub(used)
+                .min(free.saturating_sub(FREE_BYTES_MIN))
+                / 2;
+            self.mount.files.spool.set_disk_room(room as usize);
+        }
+        if state.is_orphan && requests != Default::default() {
+            let ends = claim.finish()?;
+            self.mount
+                .files
+                .receipts
+                .ledger()
+                .forget(|target| ends.get(&target).copied().unwrap_or(0));
+        }
+
+        claim.publish(state.contact_ms.map(|contact_ms| Detached {
+            contact_ms,
+            expiry_ms: contact_ms.saturating_add(self.grace.as_millis() as u64),
+            is_orphan: state.is_orphan,
+            jobs,
+            ..self.description.clone()
+        }))?;
+        claim.acknowledge(&requests)?;
+        if is_due {
+            state.synced = Some(Instant::now());
+            claim.sync()?;
+        }
+        saved
+    }
+
+    fn jobs(&self, state: &State) -> Vec<Job> {
+        let pids = self.mount.guests.lock().pids();
+        let jobs: BTreeSet<_> = pids
+            .into_iter()
+            .filter_map(|pid| receipts::job_of(&self.mount, pid))
+            .collect();
+        jobs.into_iter()
+            .filter(|job| !state.ended.contains(&job.pid))
+            .take(LISTED_MAX)
+            .map(Arc::unwrap_or_clone)
+            .collect()
+    }
+
+    fn claim<'a>(&self, slot: &'a mut Option<Claim>) -> io::Result<&'a mut Claim> {
+        let claim = slot
+            .take()
+            .map_or_else(|| self.directory.claim(self.header.clone()), Ok)?;
+        Ok(slot.insert(claim))
+    }
+
+    /// Saves the lost writes, and the unconfirmed ones if home `is_away` or is still catching up.
+    fn save(&self, state: &mut State, is_away: bool) -> io::Result<()> {
+        let mut ledger = self.mount.files.receipts.ledger();
+        state.lost.extend(ledger.take_lost());
+        let mut unconfirmed = match &state.claim {
+            Some(claim) if claim.open_bytes() > 0 => ledger.unconfirmed(|target| claim.end_of(target)),
+            _ if is_away => ledger.unconfirmed(|_| 0),
+            _ => Vec::new(),
+        };
+        drop(ledger);
+
+        if !is_away {
+            unconfirmed.iter_mut().for_each(|batch| batch.writes.clear());
+            if !state
+                .claim
+                .as_ref()
+                .is_some_and(|claim| claim.is_needed(&unconfirmed))
+            {
+                unconfirmed.clear();
+            }
+            state.paths.clear();
+        }
+        if state.claim.is_none() && state.lost.is_empty() && unconfirmed.is_empty() {
+            return Ok(());
+        }
+        for Batch { description, .. } in state.lost.iter_mut().chain(&mut unconfirmed) {
+            if let (Target::Inode(inode), []) = (description.target, &description.path[..]) {
+                let cached = || self.mount.files.home.cached().path_of(inode);
+                description
+                    .path
+                    .clone_from(state.paths.entry(inode).or_insert_with(cached));
+            }
+        }
+
+        let bytes = |batches: &[Batch]| batches.iter().map(Batch::bytes).sum::<u64>();
+        while bytes(&state.lost) > LOST_BYTES_MAX
+            && let Some(batch) = state.lost.pop()
+        {
+            warn!(
+                "dropping writes of job {}, for which there is no space",
+                batch.description.job.pid
+            );
+        }
+        let claim = self.claim(&mut state.claim)?;
+        // Until this has succeeded, the open file must not mark these writes as delivered.
+        if !state.lost.is_empty() {
+            claim.check_room(
+                bytes(&state.lost),
+                self.bytes_max.saturating_add(claim.open_bytes()),
+            )?;
+            claim.keep(&mut state.lost)?;
+            state.lost.clear();
+            self.has_news.store(true, Ordering::Relaxed);
+        }
+        claim.check_room(bytes(&unconfirmed), self.bytes_max)?;
+        claim.update(unconfirmed)
+    }
+
+    /// Kills the guests, and leaves their undelivered writes for home's next contact.
+    pub fn finish(&self) {
+        if let Err(errno) = pidfd_send_signal(&self.init, Signal::KILL) {
+            debug!("killing init: {errno}");
+        }
+        self.mount.files.receipts.close();
+
+        let state = &mut *lock(&self.state);
+        if std::mem::replace(&mut state.is_finished, true) {
+            return;
+        }
+        let saved = self.save(state, true);
+        if let Err(error) = saved.and(state.claim.take().map_or(Ok(()), Claim::release)) {
+            warn!(
+                "undelivered writes are lost: {}: {error}",
+                self.directory.path().display()
+            );
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Holds a copy of each write to a file, pipe or terminal until home has sent a receipt for it.
+//!
+//! No guest waits for a receipt. A request for one follows the writes on the link, so home knows which ones it covers.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
+use afield_guests::status::name_of;
+use afield_link::deferred::{assigned_id, is_deferred};
+use afield_link::stream::LinkError;
+use afield_link::undelivered::{Job, TARGETS_MAX, Target};
+use afield_link::write_ranges;
+use afield_linux::{Pid, lock};
+use afield_undelivered::format::Position;
+use afield_undelivered::ledger::Ledger;
+use afield_undelivered::now_ms;
+use tracing::debug;
+use zerocopy::FromBytes;
+
+use crate::session::Shared;
+
+/// A writer asks for receipts after this many bytes. Home leaves few requests unanswered, which bounds the ledger.
+const INTERVAL_BYTES: usize = 4 << 20;
+
+/// The number of jobs at which those that have ended are forgotten.
+const JOBS_MAX: usize = 4096;
+const COMMAND_CHARACTERS_MAX: usize = 200;
+
+/// The change that one frame makes to a target.
+pub(super) struct Change {
+    pub target: Target,
+    pub pid: Pid,
+    pub parts: Vec<(Position, Arc<[u8]>)>,
+}
+
+#[derive(Debug, Default)]
+pub struct Receipts {
+    is_enabled: AtomicBool,
+    is_closed: AtomicBool,
+    /// Held while a write or a request is recorded and sent. Taken before `ledger`.
+    order: Mutex<()>,
+    ledger: Arc<Mutex<Ledger>>,
+    unanswered: Arc<AtomicUsize>,
+    /// Counts the calls of [`Receipts::doubt`].
+    doubts: Arc<AtomicUsize>,
+    jobs: Mutex<HashMap<Pid, Arc<Job>>>,
+}
+
+impl Receipts {
+    pub fn enable(&self) {
+        self.is_enabled.store(true, Ordering::SeqCst);
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::SeqCst)
+    }
+
+    /// Makes all further writes fail, so that none succeeds after the ledger has been saved for the last time.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    /// Makes the receipts that are on their way confirm no write to a file. Home takes a failed synchronous write for
+    /// settled, until it learns that the node has reported its success.
+    pub(super) fn doubt(&self) {
+        self.doubts.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.ledger)
+    }
+}
+
+/// Records the command of a job that is starting. Reading it from the guest's memory could block during an outage.
+pub fn name_job(shared: &Shared, pid: Pid, command: &[u8]) -> Arc<Job> {
+    let jobs = &shared.files.receipts.jobs;
+    if lock(jobs).len() >= JOBS_MAX {
+        let register = shared.guests.lock();
+        let running: HashSet<Pid> = register
+            .pids()
+            .into_iter()
+            .filter_map(|pid| Some(register.process(pid)?.deferral.0))
+            .collect();
+        drop(register);
+        lock(jobs).retain(|pid, _| running.contains(pid));
+    }
+
+    let command = String::from_utf8_lossy(command)
+        .chars()
+        .take(COMMAND_CHARACTERS_MAX)
+        .collect();
+    let job = Arc::new(Job {
+        started_ms: now_ms(),
+        pid,
+        command,
+    });
+    lock(jobs).insert(pid, Arc::clone(&job));
+    job
+}
+
+/// Returns the job of guest `pid`. One that has moved here gets that guest's name.
+pub fn job_of(shared: &Shared, pid: Pid) -> Option<Arc<Job>> {
+    let (job, leader) = shared
+        .guests
+        .lock()
+        .process(pid)
+        .map(|it| (it.deferral.0, it.leader))?;
+    let known = lock(&shared.files.receipts.jobs).get(&job).cloned();
+    Some(known.unwrap_or_else(|| name_job(shared, job, &name_of(leader).unwrap_or_default())))
+}
+
+/// Returns how a FUSE request for home changes a file's data.
+pub(super) fn change_of(shared: &Shared, request: &[u8]) -> Option<Change> {
+    let (header, body) = RequestHeader::read_from_prefix(request)
+        .ok()
+        .filter(|_| shared.files.receipts.is_enabled())?;
+    let truncation = |size| vec![(Position::Truncate(size), Arc::default())];
+
+    let (inode, parts) = match Opcode::from_wire(header.opcode)? {
+        Opcode::Write if !shared.files.home.retained.has(header.inode) => {
+            let (write, data) = WriteRequest::read_from_prefix(body).ok()?;
+            let position = |offset| match write.flags & libc::O_APPEND as u32 {
+                0 => Position::At(offset),
+                _ => Position::Next(None),
+            };
+            let ranges = write_ranges::decode(&write, data)
+                .ok()?
+                .into_iter()
+                .filter(|(_, data)| !data.is_empty());
+            (
+                header.inode,
+                ranges
+                    .map(|(offset, data)| (position(offset), data.into()))
+                    .collect(),
+            )
+        }
+        Opcode::SetAttributes => {
+            let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+            (set.valid & set_flag::SIZE != 0).then(|| (header.inode, truncation(set.size)))?
+        }
+        Opcode::Open => {
+            let (open, _) = OpenRequest::read_from_prefix(body).ok()?;
+            (open.flags & libc::O_TRUNC as u32 != 0).then(|| (header.inode, truncation(0)))?
+        }
+        Opcode::Create if is_deferred(&header) => (assigned_id(&header), truncation(0)),
+        _ => return None,
+    };
+    Some(Change {
+        target: Target::Inode(inode),
+        pid: header.pid,
+        parts,
+    })
+}
+
+/// Records a change, and sends its frame with `write`. The echo of a key `overtakes` other writers.
+pub(super) fn send(
+    shared: &Shared,
+    change: Option<Change>,
+    overtakes: bool,
+    write: impl FnOnce() -> Result<(), LinkError>,
+) -> Result<(), LinkError> {
+    let Some(Change { target, pid, parts }) = change else {
+        return write();
+    };
+    let (receipts, job) = (&shared.files.receipts, job_of(shared, pid));
+
+    let order = (!overtakes).then(|| lock(&receipts.order));
+    let mut ledger = receipts.ledger();
+    if receipts.is_closed.load(Ordering::SeqCst) {
+        return Err(LinkError::Unsendable);
+    }
+    for (position, data) in parts {
+        ledger.record(target, job.clone(), position, data);
+    }
+    if shared.files.spool.is_open() {
+        ledger.note_outage(false);
+    }
+    let is_due = ledger.unasked_bytes() >= INTERVAL_BYTES;
+    drop(ledger);
+
+    write()?;
+    drop(order);
+    if is_due && !overtakes {
+        ask(shared);
+    }
+    Ok(())
+}
+
+/// Asks home for the receipts that are due.
+pub fn ask(shared: &Shared) {
+    let receipts = &shared.files.receipts;
+    let _order = lock(&receipts.order);
+    let (targets, through) = receipts.ledger().ask();
+
+    for targets in targets.chunks(TARGETS_MAX).map(<[_]>::to_vec) {
+        let (ledger, unanswered) = (Arc::clone(&receipts.ledger), Arc::clone(&receipts.unanswered));
+        let (doubts, before) = (
+            Arc::clone(&receipts.doubts),
+            receipts.doubts.load(Ordering::SeqCst),
+        );
+        unanswered.fetch_add(1, Ordering::Relaxed);
+        let asked = shared.home.receipts_then(targets.clone(), move |answer| {
+            // Without an answer the session is ending, and keeps the writes.
+            for (target, mut receipt) in targets.into_iter().zip(answer.unwrap_or_default()) {
+                receipt.path.truncate(libc::PATH_MAX as usize);
+                if doubts.load(Ordering::SeqCst) != before && !matches!(target, Target::Stream(_)) {
+                    receipt.pending_bytes = u64::MAX;
+                }
+                lock(&ledger).settle(target, through, receipt);
+            }
+            unanswered.fetch_sub(1, Ordering::Relaxed);
+        });
+        if let Err(error) = asked {
+            return debug!("asking for receipts: {error}");
+        }
+    }
+}
+
+/// Like [`ask`], unless a request is on its way. Also covers targets that are only open. Call periodically.
+pub fn refresh(shared: &Shared) {
+    let files = &shared.files;
+    if !files.receipts.is_enabled() {
+        return;
+    }
+
+    let mut open: BTreeSet<Target> = files.home.cached().writable_inodes().map(Target::Inode).collect();
+    open.extend(files.handles.streams.spoolable().into_iter().map(|handle| {
+        match files.handles.is_seekable(handle) {
+            true => Target::File(handle),
+            false => Target::Stream(handle),
+        }
+    }));
+    files.receipts.ledger().set_open(&open);
+
+    if files.receipts.unanswered.load(Ordering::Relaxed) == 0 {
+        ask(shared);
+    }
+}

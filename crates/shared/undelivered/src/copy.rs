@@ -1,0 +1,111 @@
+//! Makes a copy of a file, and adds its undelivered writes to the copy.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use afield_link::undelivered::Target;
+
+use crate::format::Position;
+use crate::store::Saved;
+
+/// Why a copy may differ from the file that the job would have left.
+#[derive(Debug)]
+pub enum Caveat {
+    NoOriginal(io::Error),
+    /// The first write goes this many bytes beyond the end of the original.
+    Gap(u64),
+    Appended,
+}
+
+impl fmt::Display for Caveat {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoOriginal(error) => write!(
+                formatter,
+                "it has only the saved writes, because the original is unreadable: {}",
+                error.kind()
+            ),
+            Self::Gap(bytes) => write!(
+                formatter,
+                "the original lacks {bytes} bytes before the saved writes, which read as zeros"
+            ),
+            Self::Appended => write!(
+                formatter,
+                "the original does not end as expected, so the saved writes follow it, and may repeat some of it"
+            ),
+        }
+    }
+}
+
+fn open_original(path: &[u8]) -> io::Result<File> {
+    let path = Path::new(OsStr::from_bytes(path));
+    // Opening a device or a FIFO has effects.
+    match path.symlink_metadata()?.is_file() && path.is_absolute() {
+        true => File::open(path),
+        false => Err(io::ErrorKind::InvalidFilename.into()),
+    }
+}
+
+/// Returns whether writing `data` at `offset` would destroy nothing. A power failure can leave zeros in place of data.
+fn agrees(copy: &File, size: u64, offset: u64, data: &[u8]) -> io::Result<bool> {
+    let mut present = vec![0; size.saturating_sub(offset).min(data.len() as u64) as usize];
+    copy.read_exact_at(&mut present, offset)?;
+    Ok(present.iter().zip(data).all(|(old, new)| old == new || *old == 0))
+}
+
+/// Fills the empty file `copy`, which must be open for reading and writing.
+pub fn complete(saved: &Saved, mut copy: &File) -> io::Result<Option<Caveat>> {
+    let mut caveat = None;
+    if !matches!(saved.description.target, Target::Stream(_)) {
+        match open_original(&saved.description.path) {
+            Ok(original) => {
+                // Files of `/proc` have the size 0, and some have no end.
+                let size = original.metadata()?.len();
+                io::copy(&mut io::Read::take(original, size), &mut copy)?;
+            }
+            Err(error) => caveat = Some(Caveat::NoOriginal(error)),
+        }
+    }
+
+    // A last truncation may still have been waiting for home, and would only hide data.
+    let count = saved
+        .pieces
+        .values()
+        .rposition(|piece| piece.bytes > 0)
+        .map_or(0, |last| last + 1);
+    let (mut appends, mut end, mut data) = (caveat.is_some(), None, Vec::new());
+    for piece in saved.pieces.values().take(count) {
+        data.resize(piece.bytes as usize, 0);
+        File::open(&piece.source)?.read_exact_at(&mut data, piece.start)?;
+        let size = copy.metadata()?.len();
+
+        let offset = match piece.position {
+            Position::Truncate(size) => {
+                copy.set_len(size)?;
+                size
+            }
+            Position::At(offset) => offset,
+            Position::Next(_) if appends => size,
+            Position::Next(expected) => {
+                let offset = expected.or(end).unwrap_or(0);
+                appends = !agrees(copy, size, offset, &data)?;
+                if appends {
+                    caveat = Some(Caveat::Appended);
+                }
+                if appends { size } else { offset }
+            }
+        };
+        if offset > size && end.is_none() && !data.is_empty() {
+            caveat.get_or_insert(Caveat::Gap(offset - size));
+        }
+
+        copy.write_all_at(&data, offset)?;
+        end = offset.checked_add(piece.bytes);
+    }
+    copy.sync_all().map(|()| caveat)
+}

@@ -1,0 +1,143 @@
+//! The file of undelivered writes, which `docs/internals/formats.md` specifies.
+//!
+//! It is only appended to, and each record has a checksum, so a crash costs at most its unfinished end.
+
+use std::io::{self, BufRead, ErrorKind, Read, Write};
+
+use afield_link::undelivered::{Job, Target};
+use serde::{Deserialize, Serialize};
+
+const MAGIC: &[u8] = b"afield-writes 1\n";
+const LINE_BYTES_MAX: u64 = 64 << 10;
+const DATA_BYTES_MAX: u64 = 64 << 20;
+
+/// Upper bound on what the record of a write adds to its data, on disk or in memory.
+pub const OVERHEAD_BYTES: usize = 192;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    pub session: String,
+    pub machine: String,
+    /// How long the node keeps the file after its last change.
+    pub keep_seconds: Option<u64>,
+}
+
+/// Describes a target. It replaces earlier descriptions in the same file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    pub target: Target,
+    pub job: Job,
+    pub path: Vec<u8>,
+    /// This file's writes with lower sequence numbers have been delivered since.
+    pub first: u64,
+    /// Whether the writes have waited through a long outage. Others have often arrived, and only lack a receipt.
+    pub is_overdue: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Position {
+    At(u64),
+    /// After the previous write. That is at the given offset, unless another process has written too.
+    Next(Option<u64>),
+    /// There is no data: the file gets this size.
+    Truncate(u64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Record {
+    Header(Header),
+    Description(Description),
+    Write {
+        target: Target,
+        sequence: u64,
+        position: Position,
+        bytes: u64,
+    },
+}
+
+fn trailer(line: &[u8], data: &[u8]) -> String {
+    format!(
+        "\n{}\n",
+        &blake3::Hasher::new()
+            .update(line)
+            .update(data)
+            .finalize()
+            .to_hex()[..16]
+    )
+}
+
+pub fn begin(file: &mut impl Write, header: &Header) -> io::Result<()> {
+    file.write_all(MAGIC)?;
+    append(file, &Record::Header(header.clone()), &[])
+}
+
+pub fn append(file: &mut impl Write, record: &Record, data: &[u8]) -> io::Result<()> {
+    let mut line = serde_json::to_vec(record)?;
+    line.push(b'\n');
+    [&line[..], data, trailer(&line, data).as_bytes()]
+        .iter()
+        .try_for_each(|part| file.write_all(part))
+}
+
+#[derive(Debug)]
+pub struct Reader<R> {
+    source: R,
+    offset: u64,
+    data: Vec<u8>,
+    /// Whether reading has stopped at an unfinished or damaged record.
+    pub is_cut: bool,
+}
+
+impl<R: BufRead> Reader<R> {
+    pub fn open(mut source: R) -> io::Result<(Header, Self)> {
+        let mut magic = Vec::new();
+        let offset = (&mut source).take(MAGIC.len() as u64).read_to_end(&mut magic)? as u64;
+        let mut reader = Self {
+            source,
+            offset,
+            data: Vec::new(),
+            is_cut: false,
+        };
+
+        match reader.read()? {
+            Some((Record::Header(header), _)) if magic == MAGIC => Ok((header, reader)),
+            _ => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "it is damaged, or from a newer afield",
+            )),
+        }
+    }
+
+    /// Returns the next intact record, and the offset of its data.
+    pub fn read(&mut self) -> io::Result<Option<(Record, u64)>> {
+        let mut line = Vec::new();
+        self.is_cut = (&mut self.source)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)?
+            > 0;
+        let (record, bytes) = match serde_json::from_slice(&line) {
+            Ok(
+                record @ Record::Write {
+                    bytes: bytes @ ..=DATA_BYTES_MAX,
+                    ..
+                },
+            ) => (record, bytes),
+            Ok(Record::Write { .. }) | Err(_) => return Ok(None),
+            Ok(record) => (record, 0),
+        };
+
+        self.data.clear();
+        (&mut self.source).take(bytes).read_to_end(&mut self.data)?;
+        let (expected, mut found) = (trailer(&line, &self.data), Vec::new());
+        (&mut self.source)
+            .take(expected.len() as u64)
+            .read_to_end(&mut found)?;
+        self.is_cut = found != expected.as_bytes();
+
+        let start = self.offset + line.len() as u64;
+        self.offset = start + bytes + found.len() as u64;
+        Ok((!self.is_cut).then_some((record, start)))
+    }
+}

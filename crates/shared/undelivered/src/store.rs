@@ -1,0 +1,258 @@
+//! The part of home's store of saved bytes that holds the files fetched from nodes. Only the user removes them.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_link::undelivered::{Detached, KeptFile, Target};
+use tracing::warn;
+
+use crate::format::{Description, Position, Reader, Record};
+use crate::{
+    checked, existing, make_directory, names, now_ms, origin, remove, replace, sync_directory, used_bytes,
+};
+
+/// No node can fill home's disk beyond this. Further files stay on that node.
+const NODE_BYTES_MAX: u64 = 4 << 30;
+
+/// An unfinished copy that has not grown for this long belongs to an agent that is gone.
+const ABANDONED_AGE: Duration = Duration::from_secs(600);
+
+/// One write in a fetched file.
+#[derive(Debug, Clone)]
+pub struct Piece {
+    pub source: Arc<Path>,
+    pub start: u64,
+    pub bytes: u64,
+    pub position: Position,
+}
+
+/// The writes of one session to one target.
+#[derive(Debug)]
+pub struct Saved {
+    pub node: String,
+    pub description: Description,
+    /// By sequence number.
+    pub pieces: BTreeMap<u64, Piece>,
+}
+
+impl Saved {
+    pub fn bytes(&self) -> u64 {
+        self.pieces.values().map(|piece| piece.bytes).sum()
+    }
+}
+
+/// The writes in some fetched files.
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// By node, session and target.
+    pub saved: BTreeMap<(String, String, Target), Saved>,
+    /// The files that could be read.
+    pub files: Vec<PathBuf>,
+    pub problems: Vec<(PathBuf, io::Error)>,
+}
+
+impl Contents {
+    pub fn add(&mut self, node: &str, path: PathBuf) {
+        match self.read(node, &path) {
+            Ok(()) => self.files.push(path),
+            Err(error) => self.problems.push((path, error)),
+        }
+    }
+
+    fn read(&mut self, node: &str, path: &Path) -> io::Result<()> {
+        let (header, mut reader) = Reader::open(BufReader::new(File::open(path)?))?;
+        let (source, mut descriptions) = (Arc::from(path), BTreeMap::new());
+        let mut writes: BTreeMap<Target, BTreeMap<u64, Piece>> = BTreeMap::new();
+        while let Some((record, start)) = reader.read()? {
+            match record {
+                Record::Header(_) => {}
+                Record::Description(description) => {
+                    drop(descriptions.insert(description.target, description))
+                }
+                Record::Write {
+                    target,
+                    sequence,
+                    position,
+                    bytes,
+                } => {
+                    let piece = Piece {
+                        source: Arc::clone(&source),
+                        start,
+                        bytes,
+                        position,
+                    };
+                    writes.entry(target).or_default().insert(sequence, piece);
+                }
+            }
+        }
+        if reader.is_cut {
+            let error =
+                io::Error::other("it ends with an unfinished or damaged write, as after a crash of the node");
+            self.problems.push((path.to_owned(), error));
+        }
+
+        for (target, description) in descriptions {
+            let pieces = writes
+                .remove(&target)
+                .unwrap_or_default()
+                .split_off(&description.first);
+            if pieces.values().any(|piece| piece.bytes > 0) {
+                let saved = self
+                    .saved
+                    .entry((node.to_owned(), header.session.clone(), target));
+                let saved = saved.or_insert(Saved {
+                    node: node.to_owned(),
+                    description,
+                    pieces: BTreeMap::new(),
+                });
+                saved.pieces.extend(pieces);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Store(PathBuf);
+
+impl Store {
+    /// `root` is the store of saved bytes.
+    pub fn new(root: &Path) -> Self {
+        Self(root.join("undelivered"))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    fn folder(&self, node: &str) -> PathBuf {
+        self.0.join(format!(
+            "{:.200}.node",
+            node.replace('%', "%25").replace('/', "%2F")
+        ))
+    }
+
+    fn nodes(&self) -> io::Result<Vec<String>> {
+        Ok(names(&self.0, ".node")?
+            .iter()
+            .map(|name| name.replace("%2F", "/").replace("%25", "%"))
+            .collect())
+    }
+
+    /// Copies a node's file durably. `read` returns some bytes from an offset.
+    pub fn fetch(
+        &self,
+        node: &str,
+        kept: &KeptFile,
+        mut read: impl FnMut(u64) -> io::Result<Vec<u8>>,
+    ) -> io::Result<PathBuf> {
+        let folder = self.folder(node);
+        let path = folder.join(format!("{}.writes", checked(&kept.name)?));
+        make_directory(&folder)?;
+        for name in names(&folder, ".part")? {
+            let draft = folder.join(name + ".part");
+            let changed = existing(draft.metadata().and_then(|draft| draft.modified()))?;
+            if changed.is_some_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AGE)) {
+                remove(&draft)?;
+            }
+        }
+        if used_bytes(&folder)?.saturating_add(kept.bytes) > NODE_BYTES_MAX {
+            return Err(io::Error::other(
+                "it holds too much from this node; see `afield recover --discard`",
+            ));
+        }
+
+        let draft = path.with_extension(format!("{}.part", std::process::id()));
+        let mut copy = || {
+            let (mut file, mut offset) = (File::create(&draft)?, 0);
+            while offset < kept.bytes {
+                let data = read(offset)?;
+                offset += data.len() as u64;
+                if data.is_empty() || offset > kept.bytes {
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        "the node's file has changed",
+                    ));
+                }
+                file.write_all(&data)?;
+            }
+            file.sync_all()?;
+            fs::rename(&draft, &path)
+        };
+        copy().and(remove(&draft))?;
+
+        folder.ancestors().take(3).try_for_each(sync_directory)?;
+        Ok(path)
+    }
+
+    pub fn contents(&self) -> io::Result<Contents> {
+        let mut contents = Contents::default();
+        for node in self.nodes()? {
+            let folder = self.folder(&node);
+            for name in names(&folder, ".writes")? {
+                contents.add(&node, folder.join(name + ".writes"));
+            }
+        }
+        Ok(contents)
+    }
+
+    /// Several machines may share the store.
+    fn own_file(&self, node: &str, extension: &str) -> PathBuf {
+        self.folder(node)
+            .join(format!("{}.{extension}", origin::OURS.machine))
+    }
+
+    /// Records the sessions on `node` that have outlived an agent of this machine.
+    pub fn set_orphans(&self, node: &str, sessions: &[Detached]) -> io::Result<()> {
+        if sessions.is_empty() {
+            return remove(&self.own_file(node, "jobs"));
+        }
+        make_directory(&self.folder(node))?;
+        replace(&self.own_file(node, "jobs"), &serde_json::to_vec(sessions)?)
+    }
+
+    /// Returns those sessions as of the last contact with their nodes, unless their grace period is over.
+    pub fn orphans(&self) -> io::Result<Vec<(String, Detached)>> {
+        let mut all: Vec<(String, Detached)> = Vec::new();
+        for node in self.nodes()? {
+            if let Some(text) = existing(fs::read(self.own_file(&node, "jobs")))? {
+                let sessions: Vec<Detached> = serde_json::from_slice(&text)?;
+                all.extend(
+                    sessions
+                        .into_iter()
+                        .filter(|it| it.expiry_ms > now_ms())
+                        .map(|it| (node.clone(), it)),
+                );
+            }
+        }
+
+        // Nodes with a shared home directory list each other's sessions.
+        all.sort_by(|one, other| one.1.id.cmp(&other.1.id));
+        all.dedup_by(|one, other| one.1.id == other.1.id);
+        Ok(all)
+    }
+
+    /// Records that the user has yet to be notified of writes from `node`.
+    pub fn announce(&self, node: &str) -> io::Result<()> {
+        File::create(self.own_file(node, "new")).map(drop)
+    }
+
+    /// Returns the messages for that, each only once.
+    pub fn take_announcements(&self) -> Vec<String> {
+        let nodes = self
+            .nodes()
+            .inspect_err(|error| warn!("{}: {error}", self.0.display()))
+            .unwrap_or_default();
+        let new = nodes
+            .into_iter()
+            .filter(|node| fs::remove_file(self.own_file(node, "new")).is_ok());
+        new.map(|node| {
+            format!("saved undelivered writes of earlier jobs on node {node}: see `afield recover`")
+        })
+        .collect()
+    }
+}
