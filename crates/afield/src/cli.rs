@@ -9,6 +9,7 @@ use afield_linux::Pid;
 use clap::{Args, Parser, Subcommand};
 
 pub mod checkpoint;
+mod contain;
 mod coordination;
 mod devices;
 pub mod guesses;
@@ -20,6 +21,7 @@ pub mod resources;
 mod slips;
 mod storage;
 mod view;
+pub use contain::ContainArguments;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
 pub use overview::{definition, groups};
 pub use recover::Recover;
@@ -231,6 +233,8 @@ pub struct Run {
     /// Report system calls unsupported on a node, once each
     #[arg(short, long)]
     pub verbose: bool,
+    #[command(flatten)]
+    pub contain: ContainArguments,
     #[command(flatten)]
     pub view: ViewOptions,
     #[command(flatten)]

@@ -38,6 +38,7 @@ fn spawn() -> Spawn {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        containment: None,
         deferral: Default::default(),
         python_module: None,
         devices: None,

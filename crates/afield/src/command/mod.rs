@@ -6,6 +6,7 @@ mod bench;
 mod changes;
 mod checkpoint;
 mod completion;
+mod contain;
 mod coordination;
 mod devices;
 mod doctor;
@@ -178,6 +179,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             }
             options.on = run.on;
             options.view = run.view;
+            options.contain = run.contain;
             options.verbose = run.verbose;
             options.spread = run.spread;
             options.jobs = run.jobs;
@@ -187,6 +189,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.retry = run.retry.unwrap_or(0);
             options.allows_lost_workers = run.allow_lost_workers;
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
+            contain::check(&options.contain)?;
             resources::fix_node(queue.is_some(), &mut options)?;
             fallback::apply(run.reports.quiet, &mut options)?;
             preflight::before_job(queue.is_some(), &options)?;

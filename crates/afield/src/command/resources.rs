@@ -49,12 +49,14 @@ pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeReso
     Ok(NodeResources {
         directories,
         network: options.node_network,
+        is_contained: false,
     })
 }
 
 /// Makes sure that afield does not choose the machine whose directories the options name.
 pub fn fix_node(is_queued: bool, options: &mut Options) -> Result<(), Failure> {
-    let resources = requested(&options.view.resources, &[])?;
+    let mut resources = requested(&options.view.resources, &[])?;
+    resources.is_contained = options.contain.contain;
     if resources.is_empty() || super::view::is_nested(options)? {
         return Ok(());
     }
@@ -95,6 +97,7 @@ pub fn is_node_open(
 /// Adds the resources of a job that starts on the node `name` to its view.
 pub fn add(view: &mut View, name: &str, settings: &Settings, options: &Options) -> Result<(), Failure> {
     view.resources = requested(&options.view.resources, settings.saved_directories(name))?;
+    view.resources.is_contained = options.contain.contain;
     check_options(&view.resources, settings, options)?;
 
     view.resources
@@ -123,7 +126,7 @@ fn check_options(resources: &NodeResources, settings: &Settings, options: &Optio
         return Ok(());
     };
 
-    let other = match options.view.resources == ResourceOptions::default() {
+    let other = match options.view.resources == ResourceOptions::default() && !resources.is_contained {
         true => ", or omit the node's saved directories with `--node-dir none`",
         false => "",
     };

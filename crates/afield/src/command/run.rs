@@ -58,7 +58,7 @@ pub fn run(
         return Err(natively(&command));
     }
     let settings = Settings::load(options)?;
-    let stay = stay || !settings.scheduling.compute_at_home.value;
+    let stay = stay || options.contain.contain || !settings.scheduling.compute_at_home.value;
     let mut view = view::of_job(&options.view, &settings)?;
     let agent_arguments = agent_arguments(options);
     let mut reporting = reports.check(settings.spread.value)?;
@@ -108,6 +108,7 @@ pub fn run(
     };
     view::share_temporary(&settings, std::iter::once(&place))?;
     let job = Job {
+        containment: super::contain::settings(&options.contain, &mut view),
         remedies: remedies(&view, &place, stay, &settings, options),
         view,
         program: None,
@@ -161,7 +162,7 @@ fn remedies(
     let runs_once = !options.has_checkpoints && options.retry == 0 && !options.fallback;
     let owns = matches!(settings.own.source, Source::Option(_));
     Remedies {
-        contain: runs_once,
+        contain: runs_once && !options.contain.contain,
         // Any other node needs its owner's grant, or may be another machine next time.
         node_volume: runs_once && matches!(place, Place::Ssh(..)) && !view.has_layers(),
         spread: view.is_plain() && !stay && !owns && !options.has_checkpoints,

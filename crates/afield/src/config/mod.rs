@@ -171,6 +171,7 @@ pub struct Options {
     /// job from the beginning.
     pub has_checkpoints: bool,
     pub view: crate::cli::ViewOptions,
+    pub contain: crate::cli::ContainArguments,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,
     pub readers: Option<u64>,

@@ -153,6 +153,7 @@ impl Checkpoint {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
+                containment: None,
                 deferral: Default::default(),
                 python_module: None,
                 devices: Some(process.devices.clone()),

@@ -60,6 +60,7 @@ mod operations;
 mod pending_stop;
 mod promotion;
 mod readiness;
+mod relayed_terminal;
 pub mod rerun;
 mod resolved;
 pub mod restore;

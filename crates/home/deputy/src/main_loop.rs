@@ -21,6 +21,7 @@ use rustix::fs::Mode;
 
 use crate::mirror::Mirror;
 use crate::operations::open;
+use crate::relayed_terminal::{self, Modes};
 use crate::rerun::{self, effects};
 use crate::restore::{self, Restore};
 use crate::{Deputy, Loss, confinement, exit_gate, forks, semaphores, terminal, waits};
@@ -249,6 +250,7 @@ impl MainLoop {
                 }
             }
             ToDeputy::Exit { status } => {
+                relayed_terminal::set(Modes::Original);
                 deputy.user.fail_if_diverged(status);
                 deputy.die(status)
             }
@@ -258,6 +260,7 @@ impl MainLoop {
                 agent,
             } => {
                 signals::allow_tracer(agent);
+                relayed_terminal::suspend(!is_relayed && signal == libc::SIGTSTP as u32);
                 deputy.stop(signal, is_relayed);
             }
             ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
@@ -424,7 +427,10 @@ impl MainLoop {
             ToDeputy::Outage(text) => deputy.user.print_outage(&text),
             ToDeputy::CloseRetained => deputy.retained.release(),
             ToDeputy::Notice(text) => deputy.user.print_to_user(&text),
-            ToDeputy::TerminalNotice(text) => terminal::print(&text),
+            ToDeputy::TerminalNotice(text) => {
+                relayed_terminal::set(Modes::Interruptible);
+                terminal::print(&text);
+            }
             ToDeputy::SessionEnded(lost) => {
                 std::mem::take(&mut self.restore).end_trial();
                 return Ok(Next::Lost(lost));
@@ -513,6 +519,7 @@ impl Deputy {
         if !(is_copied && self.signals.deliver_stop()) {
             self.raise_stop(signal, is_relayed);
         }
+        relayed_terminal::set(Modes::Raw);
         self.channel.send_message(0, &FromDeputy::Continued);
     }
 

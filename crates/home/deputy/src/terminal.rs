@@ -12,13 +12,11 @@ use std::path::{Path, PathBuf};
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::object;
 use afield_home_sys::signals::only;
+use afield_link::contain::MODES_BYTES;
 use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags};
 
 use crate::signals::Signals;
-
-/// Size of the kernel's `struct termios2`.
-const MODES_BYTES: usize = 44;
 
 /// A terminal's modes as saved at the start of the job.
 #[derive(Debug)]
@@ -29,7 +27,7 @@ pub struct Terminal {
 }
 
 /// Opens the caller's controlling terminal.
-fn open_controlling() -> Option<OwnedFd> {
+pub(crate) fn open_controlling() -> Option<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::open("/dev/tty", flags, Mode::empty()).ok()
 }
@@ -81,6 +79,10 @@ impl Terminal {
             device: device_of(&terminal)?,
             modes,
         })
+    }
+
+    pub(crate) fn modes(&self) -> &[u8] {
+        &self.modes
     }
 
     /// Enables canonical mode and echo in these saved terminal settings, which afield restores after a

@@ -96,7 +96,8 @@ impl User {
         let open = self.open_files.get(stderr).map(|handle| handle.file);
         let closed = || lock(&self.closed_stderr).take().map(|(_, file)| file);
         if let Some(file) = open.or_else(closed) {
-            let line = format!("afield: {text}\n");
+            let is_raw = crate::relayed_terminal::is_taken() && rustix::termios::isatty(&*file);
+            let line = format!("afield: {text}{}", if is_raw { "\r\n" } else { "\n" });
             let _ = rustix::io::write(&*file, line.as_bytes());
         }
     }

@@ -114,6 +114,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
 
     let back = order.fallback_token;
     let job = Job {
+        containment: None,
         program: Some(program.clone()),
         command: words.collect(),
         place: order.place,

@@ -38,10 +38,22 @@ impl Thaws {
     }
 }
 
+/// Lists the node's processes, each after the guest for which it acts.
+fn processes(mount: &Shared) -> Vec<(Pid, Pid)> {
+    let of_guest = |(pid, _)| {
+        mount
+            .guests
+            .processes_of(pid)
+            .into_iter()
+            .map(move |process| (pid, process))
+    };
+    mount.guests.leaders().into_iter().flat_map(of_guest).collect()
+}
+
 /// Returns the guests that map `file` for writing.
 pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>> {
     let mut found = Vec::new();
-    for (pid, leader) in mount.guests.leaders() {
+    for (pid, leader) in processes(mount) {
         let maps = empty_if_gone(Maps::of(leader))?;
         if maps
             .iter()
@@ -50,6 +62,7 @@ pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>>
             found.push(pid);
         }
     }
+    found.dedup();
     Ok(found)
 }
 
@@ -85,7 +98,7 @@ pub(crate) fn freeze(
     let mut is_settled = false;
     loop {
         let mut new = Vec::new();
-        for guest in mount.guests.leaders() {
+        for guest in processes(mount) {
             if !frozen.contains(&guest) && uses(mount, guest.1, file)? {
                 new.push(guest);
             }
@@ -105,6 +118,10 @@ pub(crate) fn freeze(
         drop(current);
 
         supervisor.tracer.run(|_| ())?;
+        // The init of a contained job stops its processes in its own time.
+        new.iter()
+            .filter_map(|(pid, _)| mount.guests.job(*pid))
+            .try_for_each(|job| job.await_hold(deadline))?;
         new.iter()
             .try_for_each(|(_, leader)| await_stop(*leader, deadline))?;
         frozen.extend(new);

@@ -26,6 +26,7 @@
 pub mod admission;
 pub mod bridge;
 pub mod cache;
+mod contained;
 mod delivery;
 pub mod drain;
 mod dying;

@@ -114,16 +114,28 @@ pub fn serve(
     }
 }
 
+/// The processes of a contained job reap their own children.
+fn cpu_time_ns(guests: &Guests, pid: Pid) -> Option<i128> {
+    let processes = guests.processes_of(pid);
+    let (leader, members) = processes.split_first()?;
+    let of_member =
+        |member: &Pid| Some(process::processor_time_ns(*member)? + children_time(*member).as_nanos() as i128);
+    Some(process::processor_time_ns(*leader)? + members.iter().filter_map(of_member).sum::<i128>())
+}
+
 fn uses(guests: &Guests) -> Vec<GuestUsage> {
-    let leaders = guests.leaders().into_iter();
-    leaders
-        .filter_map(|(pid, leader)| {
+    let is_runnable =
+        |process: &Pid| Status::of(process).is_ok_and(|status| status.text("State") == Some("R (running)"));
+    guests
+        .leaders()
+        .into_iter()
+        .filter_map(|(pid, _)| {
+            let processes = guests.processes_of(pid);
             Some(GuestUsage {
                 pid,
-                cpu_ns: process::processor_time_ns(leader)? as u64,
-                resident: resident_bytes(leader),
-                is_runnable: Status::of(leader)
-                    .is_ok_and(|status| status.text("State") == Some("R (running)")),
+                cpu_ns: cpu_time_ns(guests, pid)? as u64,
+                is_runnable: processes.iter().any(is_runnable),
+                resident: processes.into_iter().map(resident_bytes).sum(),
             })
         })
         .collect()
@@ -131,9 +143,7 @@ fn uses(guests: &Guests) -> Vec<GuestUsage> {
 
 pub fn sample(guests: &Guests, init: Pid) -> Option<CpuSample> {
     let running = guests.leaders();
-    let running = running
-        .iter()
-        .filter_map(|(_, leader)| process::processor_time_ns(*leader));
+    let running = running.iter().filter_map(|(pid, _)| cpu_time_ns(guests, *pid));
     let nanoseconds: i128 = running.sum();
     // Count this session process too, since it works for the guests.
     let own = clock_gettime(ClockId::ProcessCPUTime);
@@ -162,7 +172,8 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuS
         let resident = guests
             .leaders()
             .into_iter()
-            .map(|(_, leader)| bytes_at_most(leader));
+            .flat_map(|(pid, _)| guests.processes_of(pid))
+            .map(bytes_at_most);
         memory_total = memory_total.min(most);
         memory_free = memory_free.min(most.saturating_sub(resident.sum()));
     }

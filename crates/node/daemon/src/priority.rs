@@ -120,10 +120,12 @@ impl Booster {
             debug!("CPU weight for {pid}: {error}");
         }
 
-        let Some(leader) = guests.leader_of(pid) else {
-            return;
-        };
-        for thread in proc::threads(leader).unwrap_or_default() {
+        for thread in guests
+            .processes_of(pid)
+            .into_iter()
+            .flat_map(proc::threads)
+            .flatten()
+        {
             let set = match hurries {
                 true => process::set_normal_policy(thread),
                 false => process::set_idle_policy(thread),

@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::MappedFiles;
+use afield_guests::contained::ToInit;
 use afield_image::Clocks;
 use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
@@ -33,6 +34,8 @@ use crate::outage::LeaseHolders;
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
 
+const CONTAINED: &str = "its job runs with --contain";
+
 /// The server for the `Node` RPC interface, through which home controls this node.
 pub struct Server {
     /// State shared by the threads that handle guests' FUSE requests and intercepted system calls. It
@@ -56,6 +59,8 @@ pub struct Server {
     pub keeper: Option<Arc<Keeper>>,
     /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
+    /// Whether the guests are the relays of contained jobs. Their memory is the session's, and must not be read.
+    pub is_contained: bool,
     /// Home's latest mount table, if it has not yet been applied to the sandbox.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
@@ -200,10 +205,19 @@ impl Node for Server {
         let info = <[u8; 128]>::try_from(info)
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
         let is_new = || self.supervisor.record_signal(pid, &info);
-        self.supervisor.tracer.deliver(pid, &info, is_new);
+        let [signal, _, code, ..]: [i32; 32] = zerocopy::transmute!(info);
+        match self.supervisor.mount.guests.job(pid) {
+            Some(job) => job.tell(&ToInit::Signal {
+                signal,
+                is_from_terminal: code == libc::SI_KERNEL,
+            }),
+            // A relay that has passed its job on is about to end.
+            None if self.supervisor.mount.guests.are_contained() => {}
+            None => self.supervisor.tracer.deliver(pid, &info, is_new),
+        }
+
         if let Some(dying) = &self.dying {
-            let [a, b, c, d, ..] = info;
-            dying.note_signal(pid, i32::from_ne_bytes([a, b, c, d]));
+            dying.note_signal(pid, signal);
         }
         Ok(())
     }
@@ -341,6 +355,9 @@ impl Node for Server {
         pid: Pid,
         answer: Answer<Result<(MovedGuest, u64), Refusal>>,
     ) -> Result<(), SessionError> {
+        if self.is_contained {
+            return self.reply_from_thread(answer, || Err(CONTAINED.into()));
+        }
         self.moves.precopy(pid, answer);
         Ok(())
     }
@@ -383,6 +400,9 @@ impl Node for Server {
         follows: bool,
         answer: Answer<Result<MovedGuest, Refusal>>,
     ) -> Result<(), SessionError> {
+        if self.is_contained {
+            return self.reply_from_thread(answer, || Err(CONTAINED.into()));
+        }
         match follows {
             true => self.moves.step(pid, Step::Depart(answer)),
             false => self.moves.depart(pid, answer),

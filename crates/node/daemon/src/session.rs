@@ -15,6 +15,7 @@
 //! | keeper, receipts | keep writes until home has confirmed them |
 //! | titles | polls guests' command lines and open files |
 //! | spawner | asks the sandbox's init process to start each job's first guest |
+//! | contained, members (per contained job) | serve its init, and receive its seccomp notifications |
 //! | notifier | sends cache invalidations to the kernel |
 //! | gate | delivers messages from home that were queued behind invalidations |
 
@@ -420,6 +421,7 @@ fn serve_sandbox(
     start("spawner", move || {
         let ready = sandbox.wait_until_mounted(&spawning.mount.files);
         let ready = ready.map(|made| spawning.mount.files.mount_points.end(Some(made)));
+        let ready = ready.and_then(|()| sandbox.start_translator(&spawning.mount.guests));
         if ready.is_ok() {
             watch_init(&spawning.tracer, sandbox.init);
             if let Err(error) = install_through_init(&spawning.descriptors.installer, &sandbox) {
@@ -454,6 +456,7 @@ fn serve_sandbox(
         keeper: keeper.clone(),
         cache,
         lender,
+        is_contained: hello.resources.is_contained,
         mounts: Arc::default(),
     };
     let ended = delivery::read(reader, &endpoint, server, notices);

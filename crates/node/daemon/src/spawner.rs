@@ -240,6 +240,7 @@ impl Spawner {
     /// against the home's limit on guests.
     fn admit(&self, spawn: &Spawn) -> Result<QuotaPermit, SpawnError> {
         self.check_grant()?;
+        self.check_containment(spawn)?;
         self.check_descriptors(&spawn.descriptors)?;
         if !self.loan.is_held() {
             return Err(failure(
@@ -255,6 +256,22 @@ impl Spawner {
         }
         let seat = self.quota.take();
         seat.map_err(|most| failure(admission::limit_message(most), Errno::EAGAIN))
+    }
+
+    fn check_containment(&self, spawn: &Spawn) -> Result<(), SpawnError> {
+        // Any other guest could reach the relays, and a move would inject calls into one.
+        let is_contained = self.supervisor.mount.guests.are_contained();
+        if spawn.containment.is_some() != is_contained || is_contained && spawn.program.is_empty() {
+            return Err(failure(
+                "contained jobs need a session of their own",
+                Errno::EINVAL,
+            ));
+        }
+        if is_contained && self.supervisor.descriptors.directories.are_lent() {
+            let why = "a contained job could connect to the owner's sockets in a lent --node-dir: use a volume, or omit --contain";
+            return Err(failure(why, Errno::EPERM));
+        }
+        Ok(())
     }
 
     fn check_grant(&self) -> Result<(), SpawnError> {
@@ -349,12 +366,15 @@ impl Spawner {
         }
         self.pin(spawn, tid)?;
         self.note_inherited(spawn);
-        match channel {
+        let contained = spawn.containment.as_ref().map(|_| crate::contained::channel());
+        let (contained, for_init) = contained.transpose().map_err(step("socketpair"))?.unzip();
+        match for_init.as_ref().or(channel) {
             Some(channel) => sockets::send_with(&ours, b"s", channel.as_fd()),
             None => ours.write_all(b"s"),
         }
         .map_err(step("start of the guest"))?;
 
+        drop(for_init);
         ours.read_exact(&mut tag).map_err(step("preparing the guest"))?;
         if tag[0] != b'F' {
             return Err(read_failure(&mut ours, tag[0] == b'E'));
@@ -371,6 +391,11 @@ impl Spawner {
         // A successful `execve` closes the channel.
         match ours.read(&mut tag) {
             Ok(0) => {
+                if let Some(channel) = contained {
+                    let job = (spawn, handles_of(&spawn.descriptors));
+                    crate::contained::start(&self.supervisor, job, channel, (&self.limits, &self.quota))
+                        .map_err(step("starting the contained job"))?;
+                }
                 // EOF can also mean that the process died.
                 self.supervisor.tracer.send(Order::Executing { pid: spawn.pid });
                 Ok(())
@@ -443,7 +468,11 @@ impl Spawner {
         let owners = self.supervisor.mount.files.home.owners();
         let stops = owners.is_some_and(|owners| owners.needs_correction())
             && self.supervisor.descriptors.directories.is_empty();
-        process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
+        process.devices = spawn
+            .devices
+            .clone()
+            .or_else(|| stops.then(Vec::new))
+            .filter(|_| spawn.containment.is_none());
         process.python_module.clone_from(&spawn.python_module);
         process.sigchld.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
         let here = spawn.childless && process.sigchld.keeps_zombies();

@@ -53,6 +53,11 @@ pub fn watch(shared: &Arc<Shared>) {
     loop {
         std::thread::sleep(PERIOD);
         afield_mount::fs::home::tick(shared);
+        // A relay has the name and the files of no program.
+        if shared.guests.are_contained() {
+            continue;
+        }
+
         let guests = executed(shared);
         seen.retain(|serial, _| guests.iter().any(|guest| guest.serial == *serial));
         for guest in guests {

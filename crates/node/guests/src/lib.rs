@@ -3,6 +3,7 @@
 //! This crate never knows about the FUSE server or uses a link.
 //!
 //! * [`Guests`]: the table of guest processes and threads.
+//! * [`contained`]: the jobs with `--contain`, and their untraced processes.
 //! * [`descriptors`]: descriptor information and a thread's current system call.
 //! * [`status`]: command names, arguments and resource limits.
 //! * [`quota`]: the limit on a home's guests across all its connections.
@@ -17,6 +18,7 @@
 //! * Each seccomp listener has a lock that delays answers to its notifications. The holder must not answer
 //!   one itself, or pin a call.
 
+pub mod contained;
 pub mod descriptors;
 pub mod pid_max;
 pub mod quota;

@@ -53,6 +53,22 @@ fn kernel_default(possible: &str) -> u32 {
     ((u32::from(last.unwrap_or(0)) + 1) * 1024).clamp(32_768, LIMIT)
 }
 
+/// Makes the caller's pid namespace allocate IDs from a `random` place in a range that home's pids rarely reach. `proc` is the path of
+/// its procfs. Where the kernel does not allow that, IDs merely coincide more often.
+pub fn start_high(proc: &str, random: u64) {
+    let file = |name: &str| format!("{proc}/sys/kernel/{name}");
+
+    // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.
+    let _ = std::fs::write(file("pid_max"), LIMIT.to_string());
+    let pids = std::fs::read_to_string(file("pid_max"))
+        .ok()
+        .and_then(|text| text.trim().parse::<u32>().ok());
+    if let Some(pids) = pids {
+        let first = pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32;
+        let _ = std::fs::write(file("ns_last_pid"), first.to_string());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

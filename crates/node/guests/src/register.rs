@@ -221,6 +221,7 @@ const DESCRIPTORS_MAX: usize = 65536;
 #[derive(Debug, Default)]
 pub struct Guests {
     register: Mutex<Registry>,
+    pub(crate) members: crate::contained::Members,
 }
 
 impl Guests {
@@ -231,7 +232,8 @@ impl Guests {
 
     /// Returns the home pid of a thread's process.
     pub fn pid_of(&self, tid: Pid) -> Option<Pid> {
-        self.lock().threads.get(&tid).map(|thread| thread.pid)
+        let traced = self.lock().threads.get(&tid).map(|thread| thread.pid);
+        traced.or_else(|| Some(self.member(tid)?.guest))
     }
 
     /// Returns the tid of a guest's thread group leader.
@@ -365,7 +367,12 @@ impl Guests {
                 }
             }
         }
-        self.lock().find_inner(inner)
+
+        let traced = self.lock().find_inner(inner);
+        traced.or_else(|| {
+            self.find_inner_member(inner)
+                .map(|member| (member.tids[0], member.guest))
+        })
     }
 }
 

@@ -98,7 +98,7 @@ impl Descriptors {
         }
 
         // The open files on one inode can differ in everything, as the ends of a FIFO do.
-        let pid = mount.guests.pid_of(tid)?;
+        let pid = mount.guests.process_in_sandbox(tid, mount.guests.pid_of(tid)?);
         let own = own_handle(&self.mount, &self.installer, (pid, number), named, &descriptor);
         let own = own.inspect_err(|errno| debug!("identifying descriptor {number} of {pid}: {errno}"));
         Some((own.unwrap_or(named), descriptor))

@@ -299,6 +299,13 @@ impl Calls {
         self.interrupt_calls(|call| call.pid == pid);
     }
 
+    /// Makes the calls of `listener` that may block in the deputy of `pid` start again. Returns whether any of its calls is left there.
+    pub fn restart_calls(&self, pid: Pid, listener: &Arc<Listener>) -> bool {
+        let is_wanted = |call: &Call| call.pid == pid && Arc::ptr_eq(&call.listener, listener);
+        self.interrupt_calls(|call| is_wanted(call) && call.restart != Restart::Always);
+        !self.ids_of_calls(is_wanted).is_empty()
+    }
+
     /// Interrupts the pending calls that match `is_wanted`.
     pub fn interrupt_calls(&self, is_wanted: impl Fn(&Call) -> bool) {
         for id in self.ids_of_calls(|call| is_wanted(call) && !call.cancelled) {

@@ -78,7 +78,12 @@ impl Inquiry {
 
     /// Gives the node's kernel the recorded size of descriptor `number`. It raises `SIGBUS` for pages beyond the size.
     pub fn refresh_size(&self, number: u32) {
-        if let Err(error) = self.calls.installer.set_direct(self.call.pid, number, true) {
+        let process = self
+            .calls
+            .mount
+            .guests
+            .process_in_sandbox(self.call.tid, self.call.pid);
+        if let Err(error) = self.calls.installer.set_direct(process, number, true) {
             tracing::debug!("the size of descriptor {number} of {}: {error}", self.call.pid);
         }
     }

@@ -4,6 +4,7 @@
 //!
 //! * [`notify`]: receives the calls (`intercepted`, `receivers`); `handlers` dispatches them. A handler is a function that takes
 //!   the call and the parts that it uses, and never calls back into these two modules.
+//! * [`members`]: receives the calls of contained jobs instead.
 //! * `descriptors` and `locate`: find the file at home behind a guest's descriptor or path.
 //! * `calls`, `forward` and `forwarded`: calls executed at home, and their replies.
 //! * [`waits`] and [`process_tree`]: the process tree, and waiting for children.
@@ -93,6 +94,7 @@ mod limits;
 mod locate;
 pub mod lock_memory;
 mod locked_memory;
+pub mod members;
 mod mounted;
 pub mod node_directories;
 pub mod notify;

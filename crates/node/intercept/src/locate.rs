@@ -153,7 +153,15 @@ pub(super) fn locate(
         location.is_local = whole
             .as_ref()
             .is_some_and(|whole| is_local(&descriptors.mount, tid, whole, follows));
-        if followed == 0 && !path.is_empty() && !matches!(link, MagicLink::Descriptor(_)) {
+
+        // The deputy of a contained job has none of its processes' working directories.
+        let guests = &descriptors.mount.guests;
+        let job = guests.member(tid).and_then(|member| guests.job(member.guest));
+        location.is_local |= job
+            .as_ref()
+            .zip(whole.as_ref())
+            .is_some_and(|(job, whole)| job.is_on_node(std::ffi::OsString::from_vec(whole.clone()).as_ref()));
+        if followed == 0 && job.is_none() && !path.is_empty() && !matches!(link, MagicLink::Descriptor(_)) {
             (location.named, location.is_current) = (Some(path.to_vec()), true);
         } else {
             location.named = whole;

@@ -501,7 +501,7 @@ pub(super) fn working_directory(
 ///
 /// On success, returns `path` with a NUL appended. This requires every component to be cached on the node
 /// and watched for changes by home.
-fn cached_working_directory(mount: &Shared, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn cached_working_directory(mount: &Shared, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
     let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
     let (mount_id, node) = fuse_inode(&place("cwd")?)?;
     // After `chroot`, only home can resolve the path.

@@ -22,7 +22,7 @@ use zerocopy::IntoBytes;
 
 use crate::forward::homecoming_header;
 use crate::inquiries::Inquiry;
-use crate::installer::Installer;
+
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::{Calls, Descriptors};
 
@@ -66,7 +66,7 @@ pub(crate) fn splice(
 
     let Some((handle, source)) = descriptors.open_file(call.tid, number) else {
         if is_synthetic(call.tid, number) {
-            bypass_page_cache(&calls.installer, call.pid, number, false)?;
+            bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
         }
         let target = (may_wait && !waits(third)).then(|| descriptors.open_file(call.tid, third));
         return target
@@ -83,7 +83,7 @@ pub(crate) fn splice(
         calls.mount.files.handles.transfers.begin(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
-        bypass_page_cache(&calls.installer, call.pid, number, false)?;
+        bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
     }
 
     // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
@@ -254,7 +254,7 @@ impl RangeCopy {
             let transfer = Transfer::new(call.pid, (source.number, source.file), handle);
             let transfer = transfer.limited(source.start.unwrap_or(source.file.offset), rest);
             calls.mount.files.handles.transfers.begin(call.tid, transfer);
-            bypass_page_cache(&calls.installer, call.pid, source.number, true)
+            bypass_page_cache(calls, (call.tid, call.pid), source.number, true)
         });
         inquiry.execute_unless(prepared);
     }
@@ -289,11 +289,19 @@ fn check_target(
 }
 
 /// Prepares the source, or returns the error after which programs fall back to `read`.
-fn bypass_page_cache(installer: &Installer, pid: Pid, number: u32, refreshes: bool) -> Result<(), Errno> {
-    installer.set_direct(pid, number, refreshes).map_err(|error| {
-        debug!("descriptor {number} of {pid}: {error}");
-        Errno::EINVAL
-    })
+fn bypass_page_cache(
+    calls: &Calls,
+    (tid, pid): (Pid, Pid),
+    number: u32,
+    refreshes: bool,
+) -> Result<(), Errno> {
+    calls
+        .installer
+        .set_direct(calls.mount.guests.process_in_sandbox(tid, pid), number, refreshes)
+        .map_err(|error| {
+            debug!("descriptor {number} of {pid}: {error}");
+            Errno::EINVAL
+        })
 }
 
 /// Returns whether a descriptor refers to a file in home's `/proc` or `/sys`, whose size says nothing.

@@ -180,6 +180,7 @@ pub(crate) fn kill(calls: &Calls, pid: Pid) -> bool {
         families.defer_all_to_home()
     };
     forward_later(calls, left);
+    calls.mount.guests.job(pid).inspect(|job| job.kill());
     let leader = calls.mount.guests.leader_of(pid);
     if let Some(leader) = leader
         && let Err(error) = signals::kill(leader, libc::SIGKILL)

@@ -82,3 +82,24 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments
 }
+
+/// Reports the command of a contained job as the program of its relay.
+pub(crate) fn report_command(mount: &Shared, pid: Pid, program: &[u8], arguments: &[Vec<u8>]) {
+    const NAME_BYTES_MAX: usize = 15;
+    const TITLE_BYTES_MAX: usize = 4096;
+
+    let name = program
+        .rsplit(|byte| *byte == b'/')
+        .take(1)
+        .flatten()
+        .take(NAME_BYTES_MAX);
+    let title = arguments
+        .iter()
+        .flat_map(|argument| argument.iter().chain(&[0]))
+        .take(TITLE_BYTES_MAX);
+    log_send_error(
+        mount
+            .home
+            .exec(pid, 0, name.copied().collect(), title.copied().collect()),
+    );
+}

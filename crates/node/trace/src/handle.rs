@@ -16,6 +16,7 @@ use super::orders::{Order, Orders, Task};
 use super::siginfo::SignalInfos;
 use super::starts::StartWaiter;
 use crate::injected::PendingInjections;
+use crate::members::MemberStops;
 
 /// Timeout for a synchronous request to the node's ptrace thread, which may be busy.
 const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
@@ -37,12 +38,14 @@ pub struct Handle {
     pub(super) starting: Mutex<HashMap<Pid, StartWaiter>>,
     /// The number of [`Order::Hold`] commands that the tracer has yet to execute.
     pub(super) holds_queued: AtomicUsize,
+    members: Arc<MemberStops>,
 }
 
 impl Handle {
     /// Creates a handle that sends commands through `orders` to the thread that traces guests.
     pub fn new(mount: Arc<Shared>, orders: Orders) -> Self {
         Self {
+            members: MemberStops::new(&mount),
             mount,
             orders,
             siginfos: SignalInfos::default(),
@@ -57,7 +60,9 @@ impl Handle {
         if matches!(order, Order::Hold { .. }) {
             self.holds_queued.fetch_add(1, Ordering::SeqCst);
         }
-        self.orders.send(order);
+        if let Some(order) = self.members.take(order) {
+            self.orders.send(order);
+        }
     }
 
     /// Runs `answer`, which resumes guest `pid`, once the guests that home has stopped so far are held. The answer

@@ -15,6 +15,7 @@
 //! * Each part owns the state of one job: `fork`, `migration`, `usage`, `signals`, `result_fixup`, `attached`,
 //!   `quiesce`, `parent_death`, `limits`, `cpu`, `crash` and `stopped_calls`. None of them sees the [`Tracer`].
 //! * `tracees` lists the threads and decides whether a stopped one may run.
+//! * `contained` and `members` serve the jobs whose processes are not traced.
 //! * `reports` tells home of programs and exits, on a second thread.
 //! * `injection` runs a script of system calls in a guest, such as those of `filters`, `replacement`,
 //!   `partial_writes` and `open_retry`.
@@ -45,6 +46,7 @@
 mod attached;
 mod buffers;
 mod clone_arguments;
+mod contained;
 mod cpu;
 mod crash;
 mod exec;
@@ -59,6 +61,7 @@ mod injection;
 mod ipc_owner;
 mod limits;
 mod locks;
+mod members;
 mod migration;
 mod open_retry;
 mod orders;

@@ -9,7 +9,7 @@ use afield_mount::fs::home::renames;
 use afield_mount::session::{Correction, Shared};
 
 use crate::filters::{Filters, Watch};
-use crate::injection::Purpose;
+use crate::injection::{Injection, Purpose};
 use crate::open_retry::OpenRetry;
 use crate::partial_writes::PartialWrite;
 use crate::tracees::{Thread, Tracees, interrupt};
@@ -23,6 +23,41 @@ pub(crate) struct Fixup {
     pub correction: Option<Correction>,
     /// Drop `CAP_IPC_OWNER` if the call succeeds.
     pub drops_ipc_owner: bool,
+}
+
+impl Fixup {
+    /// Corrects the result of a stopped thread's call. Returns the calls that must still be injected for that.
+    pub fn apply(
+        &mut self,
+        mount: &Shared,
+        ids @ (tid, _): (Pid, Pid),
+    ) -> io::Result<Option<Box<Injection>>> {
+        if std::mem::take(&mut self.restart) {
+            restarts::allow_restart(tid)?;
+        }
+        let Some(correction) = self.correction.take() else {
+            return Ok(None);
+        };
+
+        let registers = ptrace::registers(tid)?;
+        match correction {
+            Correction::Status(status) => stat_result::correct(mount, ids, &registers, Some(*status))?,
+            Correction::Owners => stat_result::correct(mount, ids, &registers, None)?,
+            Correction::FileSystem { kind, flags } => {
+                stat_result::correct_file_system(tid, &registers, kind, flags)?
+            }
+            Correction::Link { former } => watches::repeat_link_call(tid, &registers, &former)?,
+            Correction::Usage(earlier) => usage::add_to_result(tid, &registers, &earlier)?,
+            Correction::ExecuteAtHome => exec::repeat_at_home(mount, tid, registers)?,
+            Correction::Rename => {
+                if renames::settle(mount, tid) && registers.result() == 0 {
+                    ptrace::set_registers(tid, &registers.before_call())?;
+                }
+            }
+            Correction::Opening => return Ok(OpenRetry::plan(tid, registers)),
+        }
+        Ok(None)
+    }
 }
 
 /// The pending fix-ups of all threads.
@@ -81,35 +116,12 @@ impl Fixups {
     }
 
     fn apply(&mut self, tid: Pid, thread: &mut Thread) -> io::Result<()> {
-        let Some(fixup) = self.threads.get_mut(&tid) else {
-            return Ok(());
-        };
-        if std::mem::take(&mut fixup.restart) {
-            restarts::allow_restart(tid)?;
+        if let Some(fixup) = self.threads.get_mut(&tid) {
+            thread.completion = fixup
+                .apply(&self.mount, (tid, thread.pid))?
+                .or(thread.completion.take());
         }
-        let Some(correction) = fixup.correction.take() else {
-            return Ok(());
-        };
-
-        let (ids, registers) = ((tid, thread.pid), ptrace::registers(tid)?);
-        match correction {
-            Correction::Status(status) => stat_result::correct(&self.mount, ids, &registers, Some(*status)),
-            Correction::Owners => stat_result::correct(&self.mount, ids, &registers, None),
-            Correction::FileSystem { kind, flags } => {
-                stat_result::correct_file_system(tid, &registers, kind, flags)
-            }
-            Correction::Link { former } => watches::repeat_link_call(tid, &registers, &former),
-            Correction::Usage(earlier) => usage::add_to_result(tid, &registers, &earlier),
-            Correction::ExecuteAtHome => exec::repeat_at_home(&self.mount, tid, registers),
-            Correction::Rename => match renames::settle(&self.mount, tid) && registers.result() == 0 {
-                true => ptrace::set_registers(tid, &registers.before_call()),
-                false => Ok(()),
-            },
-            Correction::Opening => {
-                thread.completion = OpenRetry::plan(tid, registers).or(thread.completion.take());
-                Ok(())
-            }
-        }
+        Ok(())
     }
 
     /// Hides a ptrace stop from the guest. If the stop made a system call fail with `EINTR`, the call is

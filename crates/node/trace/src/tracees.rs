@@ -299,6 +299,7 @@ impl Tracees {
     }
 
     pub(crate) fn add_thread(&mut self, pid: Pid, tid: Pid) {
+        self.handle.mount.guests.forget_member(tid);
         self.threads.insert(
             tid,
             Thread {

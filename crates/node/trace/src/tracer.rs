@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use afield_abi::syscalls::CLONE3_AT_HOME;
+use afield_abi::usage::Usage;
+use afield_guests::contained::{Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit};
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::{self, State, bit};
@@ -25,6 +27,7 @@ use afield_rpc::stages::{ServerTimings, Stage, mark};
 use tracing::{debug, warn};
 
 use crate::attached::Debuggers;
+use crate::contained::Relays;
 use crate::cpu::CpuRequests;
 use crate::crash::Crashes;
 use crate::filters::Watch;
@@ -62,6 +65,7 @@ pub struct Tracer {
     pub tracees: Tracees,
     pub debuggers: Debuggers,
     pub migrations: Migrations,
+    pub relays: Relays,
     forks: Forks,
     signals: Signals,
     fixups: Fixups,
@@ -89,6 +93,7 @@ impl Tracer {
             migrations: Migrations::new(Arc::clone(&handle), priorities),
             forks: Forks::new(Arc::clone(&handle), quota),
             signals: Signals::new(Arc::clone(&handle), Arc::clone(&session)),
+            relays: Relays::new(Arc::clone(&mount)),
             fixups: Fixups::new(Arc::clone(&mount)),
             quiescence: Quiescence::new(Arc::clone(&handle), Arc::clone(&session)),
             parents: ParentThreads::new(Arc::clone(&mount)),
@@ -123,12 +128,16 @@ impl Tracer {
                     return;
                 }
                 self.handle_order(order);
+                self.relays.report_holds(&self.tracees);
             }
 
             self.signals.poll();
             self.stopped_calls.poll(&self.signals);
             self.migrations.usage.poll(&self.tracees, &mut self.signals);
             self.tracees.poll();
+            for (pid, event) in self.relays.poll() {
+                self.process_ended(pid, &event);
+            }
             self.quiescence.poll(&self.tracees);
             self.debuggers.poll(&self.tracees, &*self.session);
 
@@ -154,6 +163,26 @@ impl Tracer {
         Ok(())
     }
 
+    /// Reports that guest `pid`, which executes no program itself, has become the relay of a contained job.
+    pub fn begin_job(&mut self, pid: Pid, job: Arc<Job>, program: &[u8], arguments: &[Vec<u8>]) {
+        if self.tracees.process(pid).is_none() {
+            return job.kill();
+        }
+        self.mount.guests.add_job(pid, Arc::clone(&job));
+        self.relays.add(pid);
+
+        self.tracees.apply(pid, Event::Executed);
+        exec::begin_program(&self.mount, pid);
+        exec::report_command(&self.mount, pid, program, arguments);
+        job.tell(&ToInit::Start);
+    }
+
+    /// Ends a relay, and reports this wait status and usage for it. Its own exit would wait for home to cancel its read of the terminal.
+    pub fn end_relay(&mut self, pid: Pid, outcome: (i32, Usage)) {
+        self.relays.set_outcome(pid, outcome);
+        self.tracees.kill(pid);
+    }
+
     /// Returns how long the tracer may sleep before it must look for changes that raise no event.
     fn poll_interval(&self) -> Option<Duration> {
         let intervals = [
@@ -162,6 +191,7 @@ impl Tracer {
             self.migrations.usage.poll_interval(),
             self.quiescence.poll_interval(),
             self.debuggers.poll_interval(),
+            self.relays.poll_interval(),
         ];
         intervals.into_iter().flatten().min()
     }
@@ -489,7 +519,7 @@ impl Tracer {
     }
 
     /// Holds a guest that has received a stop signal, and asks home to stop its deputy.
-    fn stop_guest(&mut self, pid: Pid, signal: i32, is_relayed: bool) {
+    pub fn stop_guest(&mut self, pid: Pid, signal: i32, is_relayed: bool) {
         let signal = signal as u32;
         self.tracees
             .apply(pid, Event::StopSignal(Stop { signal, is_relayed }));
@@ -644,7 +674,9 @@ impl Tracer {
         self.forget_thread(event.tid, pid, call);
 
         if self.mount.guests.leader_of(pid) == Some(event.tid) {
-            self.process_ended(pid, event);
+            if !self.relays.defer_end(pid, event) {
+                self.process_ended(pid, event);
+            }
         } else {
             // Children with a parent-death signal were already notified at the exit stop.
             self.parents.reparent_children(pid, event.tid);
@@ -658,6 +690,7 @@ impl Tracer {
         self.migrations.forget_process(pid);
         self.file_limits.forget_process(pid);
         self.crashes.forget_process(pid);
+        let outcome = self.relays.remove(pid);
         self.mount.guests.lock().remove_process(pid);
         self.handle.siginfos.forget(pid);
         self.mount.facts.forget(pid);
@@ -669,7 +702,7 @@ impl Tracer {
         match end {
             Some(Effect::ReportExit) => {
                 let (mount, session) = (Arc::clone(&self.mount), Arc::clone(&self.session));
-                let (status, usage) = (event.status, usage_of(&event.usage));
+                let (status, usage) = outcome.unwrap_or((event.status, usage_of(&event.usage)));
                 self.reports.add(move || {
                     flush_closes(&mount);
                     session.ended(pid, status, usage);

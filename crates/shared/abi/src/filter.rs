@@ -136,7 +136,7 @@ pub fn always_notifies(number: u32, arguments: &[u64; 6]) -> bool {
     action_for(FilterOptions::default().class_of(number, arguments)) == Action::Notify
 }
 
-fn action_for(class: Class) -> Action {
+pub(crate) fn action_for(class: Class) -> Action {
     match class {
         Class::Node | Class::File => Action::Allow,
         Class::Home | Class::Both | Class::Never(_) | Class::Event(Interception::Notify) => Action::Notify,
@@ -209,20 +209,24 @@ fn fragment(leaf: Leaf, options: &FilterOptions) -> Filter {
             }
             filter.otherwise(Action::Notify)
         }
-        Leaf::Rules(row, default) => {
-            for rule in row.rules {
-                let argument = Word::argument(rule.argument.into());
-                let mut add = |test| filter.rule(&[test], action_for(rule.class));
-                match rule.test {
-                    Test::Equal(value) => add(argument.is(value)),
-                    Test::Any(values) => values.iter().for_each(|&value| add(argument.is(value))),
-                    Test::MaskSet(mask) => add(argument.has_any(mask)),
-                    Test::MaskClear(mask) => add(!argument.has_any(mask)),
-                }
-            }
-            filter.otherwise(default)
+        Leaf::Rules(row, default) => by_rules(row, default, action_for),
+    }
+}
+
+/// Tests the arguments of a call as its row does.
+pub(crate) fn by_rules(row: &Row, default: Action, action_for: fn(Class) -> Action) -> Filter {
+    let mut filter = Filter::default();
+    for rule in row.rules {
+        let argument = Word::argument(rule.argument.into());
+        let mut add = |test| filter.rule(&[test], action_for(rule.class));
+        match rule.test {
+            Test::Equal(value) => add(argument.is(value)),
+            Test::Any(values) => values.iter().for_each(|&value| add(argument.is(value))),
+            Test::MaskSet(mask) => add(argument.has_any(mask)),
+            Test::MaskClear(mask) => add(!argument.has_any(mask)),
         }
     }
+    filter.otherwise(default)
 }
 
 #[cfg(test)]

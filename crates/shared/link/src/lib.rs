@@ -45,6 +45,7 @@
 pub mod byte_stream;
 pub mod carrier;
 mod coalesce;
+pub mod contain;
 pub mod contents;
 pub mod control;
 pub mod deferred;
@@ -78,4 +79,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 49;
+pub const PROTOCOL: u32 = 50;

@@ -16,6 +16,8 @@ pub struct NodeResources {
     pub directories: Vec<NodeDirectory>,
     /// Whether outgoing connections leave from the node.
     pub network: bool,
+    /// Whether processes, loopback and temporary files are the node's.
+    pub is_contained: bool,
 }
 
 /// A directory of the node that a job sees in place of home's.
@@ -93,7 +95,9 @@ impl NodeResources {
 
     /// Returns whether `self` has everything that `other` asks for.
     pub fn includes(&self, other: &Self) -> bool {
-        (self.network || !other.network) && other.directories.iter().all(|it| self.directories.contains(it))
+        (self.is_contained || !other.is_contained)
+            && (self.network || !other.network)
+            && other.directories.iter().all(|it| self.directories.contains(it))
     }
 }
 
@@ -125,6 +129,7 @@ impl fmt::Display for NodeResources {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut options: Vec<String> = self.directories.iter().map(ToString::to_string).collect();
         options.extend(self.network.then(|| "--node-network".to_owned()));
+        options.extend(self.is_contained.then(|| "--contain".to_owned()));
         formatter.write_str(&options.join(", "))
     }
 }

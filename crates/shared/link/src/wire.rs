@@ -284,6 +284,8 @@ pub struct Spawn {
     /// The directory of the module that the Python interpreters among the process and its descendants are to load. Set by
     /// the agent.
     pub python_module: Option<Vec<u8>>,
+    /// Set for a job with `--contain`.
+    pub containment: Option<Box<crate::contain::Containment>>,
     /// Maps home's `st_dev` values to those that `stat` reports in the guest. Unlisted values are reported
     /// unchanged. With `None`, the guest may see the node's values instead of home's.
     pub devices: Option<DeviceNumbers>,

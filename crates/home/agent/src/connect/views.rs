@@ -173,7 +173,7 @@ impl Connections {
             environment.retain(|variable| !variable.starts_with(b"TMPDIR="));
             environment.push(b"TMPDIR=/tmp".to_vec());
         }
-        if request.view.confines() {
+        if request.view.confines() || request.view.resources.is_contained {
             request
                 .spawn
                 .environment

@@ -333,11 +333,12 @@ pub(crate) fn record(
     }
 
     let mut all = lock(&session.guests.lost_writes.undelivered);
-    let is_full = all.len() >= UNDELIVERED_MAX;
-    let is_new = !is_full && all.insert((pid, target), (errno, text.clone())).is_none();
+    // Home does not see the writer's exit in a contained job.
+    let ends_job = all.len() >= UNDELIVERED_MAX || session.confinement.view().resources.is_contained;
+    let is_new = !ends_job && all.insert((pid, target), (errno, text.clone())).is_none();
     drop(all);
 
-    if is_full {
+    if ends_job {
         end_job(session, pid, &text);
     } else if is_new && !session.recovery.is_fenced(pid) {
         session.journal.record(Kind::Link, pid, text.clone());

@@ -103,6 +103,9 @@ pub fn start_job(
     if jail_of(&entry).is_none() && session.files.callers.job_begins(pid) {
         session.node.rights_differ()?;
     }
+    if request.view.resources.is_contained {
+        session.files.open_files.owner_locks.enable();
+    }
     request.spawn.pid = pid;
 
     let handle_first = new_handles(DESCRIPTORS_MAX as u64);

@@ -192,6 +192,7 @@ fn request(program: &str) -> RunRequest {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        containment: None,
         deferral: Default::default(),
         python_module: None,
         devices: None,

@@ -12,6 +12,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 
 use super::{Operation, Outcome, is_nonblocking};
 use crate::handles::FileKind;
+use crate::relayed_terminal::{self, Modes};
 use crate::workers::{Worker, Workers};
 
 pub(super) fn begin_read(workers: &Arc<Workers>, operation: Operation) {
@@ -96,6 +97,9 @@ fn may_stop_early(operation: &Operation) -> bool {
 
 /// Executes a guest's read from a terminal. The read runs on a worker thread, because it may block.
 fn read_terminal(workers: &Arc<Workers>, operation: Operation) {
+    // A request from the node also shows that the link works.
+    relayed_terminal::set(Modes::Raw);
+
     operation.in_worker(workers, move |worker, operation| {
         if operation.nonblocking
             && !is_nonblocking(operation.file())

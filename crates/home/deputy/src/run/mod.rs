@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use afield_dial::login::ssh::connect_on_terminal;
 use afield_home_sys::{interrupt, process, signals};
+use afield_link::contain::Containment;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
 use afield_linux::{Errno, Pid};
@@ -57,6 +58,8 @@ pub struct Job {
     /// The job's isolation settings, from options such as `--hide`, `--no-network`, `--scratch` and
     /// `--encrypt`.
     pub view: afield_view::View,
+    /// Set for a job with `--contain`. Its descriptors are described later.
+    pub containment: Option<Containment>,
     /// Report each unsupported system call to the user once.
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
@@ -198,6 +201,10 @@ pub fn attempt(job: &Job) -> Stopped {
 /// Starts the job and becomes its deputy. Returns only on error.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     let mut snapshot = Snapshot::take()?;
+    let describe = |it| {
+        crate::relayed_terminal::describe(it, snapshot.inventory.descriptors(), snapshot.terminal.as_ref())
+    };
+    snapshot.containment = job.containment.clone().map(describe).map(Box::new);
 
     let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
     let name = command.first().cloned().unwrap_or_default();
@@ -268,6 +275,7 @@ struct Snapshot {
     environment: Vec<CString>,
     inventory: Inventory,
     terminal: Option<Terminal>,
+    containment: Option<Box<Containment>>,
 }
 
 impl Snapshot {
@@ -287,6 +295,7 @@ impl Snapshot {
             environment: process::environment(),
             inventory,
             terminal: Terminal::of_this_process(),
+            containment: None,
         })
     }
 
@@ -318,6 +327,7 @@ impl Snapshot {
             clocks_ns: [0; 2],
             cpus: Vec::new(),
             is_spread: false,
+            containment: self.containment.clone(),
             deferral: Default::default(),
             python_module: None,
             devices: None,
@@ -525,6 +535,7 @@ impl Attempt<'_> {
         title: Title,
     ) -> Result<std::convert::Infallible, RunError> {
         snapshot.directory_fd = None;
+        crate::relayed_terminal::set(crate::relayed_terminal::Modes::Raw);
         snapshot.environment = Vec::new();
         let initial = InitialState {
             spawn: snapshot.spawn(Vec::new(), Vec::new()),

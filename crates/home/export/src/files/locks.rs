@@ -21,6 +21,7 @@ use zerocopy::IntoBytes;
 use super::decode::{Reply, Request};
 use super::inodes::stat_descriptor;
 use super::open::{Open, OpenFile};
+use super::owner_locks::Owner;
 use super::{FileService, Outcome, Result, Tree, sys};
 pub use afield_abi::fuse::LOCK_OFD;
 
@@ -90,6 +91,7 @@ impl Creator {
 enum PendingLock {
     Flock(FlockOperation),
     Description(libc::flock),
+    Owned(Arc<Owner>, libc::flock),
 }
 
 impl LockWait {
@@ -110,6 +112,7 @@ impl LockWait {
     pub fn run(mut self, reply: &mut Vec<u8>) {
         let result = self.open.lockable().and_then(|file| match &mut self.what {
             PendingLock::Flock(operation) => rustix::fs::flock(file, *operation),
+            PendingLock::Owned(owner, lock) => owner.wait(*lock),
             PendingLock::Description(lock) => sys::ofd_lock(file, libc::F_OFD_SETLKW, lock),
         });
         Reply::new(reply, self.unique).finish(result);
@@ -174,6 +177,24 @@ fn lock_now(
 
     let file = open_files.open_file(record.handle, inode)?;
     let mut lock = to_home(&record.lock)?;
+    if record.flags & LOCK_OFD == 0 && open_files.owner_locks.is_enabled() {
+        let owner = open_files.owner_locks.owner(&file, record.owner)?;
+        if opcode == Opcode::GetLock {
+            reply.record(&LockReply {
+                lock: from_home(&owner.test(lock)?),
+            });
+            return Ok(Outcome::Reply);
+        }
+        return match owner.set(lock) {
+            Err(Errno::AGAIN | Errno::ACCESS) if wait => Ok(Outcome::Wait(LockWait {
+                unique: request.header.unique,
+                open: Open::File(file),
+                what: PendingLock::Owned(owner, lock),
+                creator: None,
+            })),
+            result => result.map(|()| Outcome::Reply),
+        };
+    }
     if record.flags & LOCK_OFD == 0 {
         return Ok(Outcome::RecordLock {
             unique: request.header.unique,

@@ -57,6 +57,7 @@ mod names;
 mod open;
 mod overlaps;
 mod overlay_links;
+mod owner_locks;
 mod places;
 mod post_op;
 pub mod prefetch;

@@ -248,7 +248,7 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
 
 fn measure(guests: &Guests, bytes_of: fn(Pid) -> u64) -> Vec<Usage> {
     let usage = |(pid, leader)| Usage {
-        bytes: bytes_of(leader),
+        bytes: guests.processes_of(pid).into_iter().map(bytes_of).sum(),
         pid,
         leader,
     };

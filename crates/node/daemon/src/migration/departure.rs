@@ -200,6 +200,7 @@ impl DepartingGuest {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
+                containment: None,
                 deferral: Default::default(),
                 python_module: None,
                 devices: Some(self.devices.clone()),

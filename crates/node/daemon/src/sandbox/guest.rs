@@ -55,7 +55,15 @@ fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
 /// `answers` and exits.
 pub(super) fn become_program(guest: &GuestCommand, hidden: &OwnedFd, answers: UnixStream) -> ! {
     // A successful `execve` frees this process's memory and closes `answers`.
-    if let Err(error) = prepare_and_execute(guest, hidden, answers) {
+    if let Some((containment, terms)) = guest.spawn.containment.as_ref().zip(guest.contained.as_ref()) {
+        match super::contained::prepare(guest, containment, terms, &answers) {
+            Ok(relay) => {
+                drop(answers);
+                relay.run()
+            }
+            Err(error) => report(&answers, &error),
+        }
+    } else if let Err(error) = prepare_and_execute(guest, hidden, answers) {
         let (answers, error) = *error;
         report(&answers, &error);
     }
@@ -94,7 +102,7 @@ fn prepare_and_execute(guest: &GuestCommand, hidden: &OwnedFd, answers: UnixStre
 }
 
 /// Executes a program as `execvp` does. Home cannot search the node's directories.
-fn search_and_execute(spawn: &Spawn) -> io::Error {
+pub(super) fn search_and_execute(spawn: &Spawn) -> io::Error {
     let path = spawn.environment.iter().find_map(|it| it.strip_prefix(b"PATH="));
     let mut failure = Errno::ENOENT;
     for directory in path.unwrap_or(b"/bin:/usr/bin").split(|&byte| byte == b':') {
@@ -122,7 +130,7 @@ fn fail(answers: UnixStream, step: impl Into<SpawnStep>, error: &io::Error) -> F
 }
 
 /// Returns the lowest descriptor number above all of `descriptors`, but at least 3.
-fn first_free(descriptors: &[Descriptor]) -> RawFd {
+pub(super) fn first_free(descriptors: &[Descriptor]) -> RawFd {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest
         .map_or(3, |number| number.saturating_add(1).max(3))
@@ -155,20 +163,44 @@ fn prepare(
     let GuestCommand { spawn, seekable, .. } = guest;
     "hello".clone_into(step);
     let given = send_and_receive(answers, b"H")?;
+    inherit(spawn, hidden, given, step)?;
+
+    "the system-call filter".clone_into(step);
+    let options = FilterOptions {
+        seekable: match seekable.is_empty() {
+            true => Vec::new(),
+            false => [&seekable[..], &filter::REDIRECTED].concat(),
+        },
+        correct_owners: guest.correct_owners,
+        limit_files: spawn
+            .limits
+            .get(libc::RLIMIT_FSIZE as usize)
+            .is_some_and(|(soft, _)| *soft != credentials::UNLIMITED),
+        notify_ipc: spawn.is_spread,
+    };
+    install_filter(guest, &options, answers)?;
+    process::set_blocked(spawn.blocked)
+}
+
+/// Gives the calling process what the program of `spawn` inherits, except for its signal mask.
+pub(super) fn inherit(
+    spawn: &Spawn,
+    hidden: &OwnedFd,
+    given: Option<OwnedFd>,
+    step: &mut String,
+) -> io::Result<()> {
     open_all(&spawn.descriptors, hidden, given, step)?;
     *step = format!("chdir {}", String::from_utf8_lossy(&spawn.directory));
     namespaces::change_directory(std::path::Path::new(std::ffi::OsStr::from_bytes(
         &spawn.directory,
     )))?;
     rustix::process::umask(Mode::from_raw_mode(spawn.umask));
-    let mut limit_files = false;
     for (resource, &(soft, hard)) in spawn.limits.iter().enumerate() {
         // `RLIMIT_NPROC` is enforced at home, where the deputies are.
         *step = format!("setrlimit {resource}");
         match resource as u32 {
             libc::RLIMIT_NPROC => {}
             libc::RLIMIT_FSIZE => {
-                limit_files = soft != credentials::UNLIMITED;
                 credentials::set_file_limit(Pid::NONE, soft)?;
             }
             resource => credentials::set_limit(resource, soft, hard)?,
@@ -177,17 +209,16 @@ fn prepare(
     "credentials".clone_into(step);
     credentials::set_ids_if_changed(spawn.ids)?;
     process::set_dispositions(spawn.ignored);
+    Ok(())
+}
 
-    "the system-call filter".clone_into(step);
-    let mut program = filter::build(&FilterOptions {
-        seekable: match seekable.is_empty() {
-            true => Vec::new(),
-            false => [&seekable[..], &filter::REDIRECTED].concat(),
-        },
-        correct_owners: guest.correct_owners,
-        limit_files,
-        notify_ipc: spawn.is_spread,
-    });
+/// Installs the guests' seccomp filter, and waits until the session has taken its listener.
+pub(super) fn install_filter(
+    guest: &GuestCommand,
+    options: &FilterOptions,
+    answers: &UnixStream,
+) -> io::Result<()> {
+    let (spawn, mut program) = (&guest.spawn, filter::build(options));
     if !afield_linux::seccomp::has_killable_wait() {
         program = program.stopping_first();
     }
@@ -199,9 +230,7 @@ fn prepare(
     let listener = afield_linux::seccomp::listen(&program)?;
     let mut message = vec![b'F'];
     message.extend_from_slice(&listener.as_raw_fd().to_le_bytes());
-    send_and_wait(answers, &message)?;
-    drop(listener);
-    process::set_blocked(spawn.blocked)
+    send_and_wait(answers, &message)
 }
 
 /// Opens a new guest's descriptors, each at the number that the guest expects. In a pre-copy migration, the
@@ -349,7 +378,7 @@ fn send_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
 
 /// Sends `message` out of the sandbox to the node's server process, and awaits an answer. Returns the
 /// descriptor attached to the answer, if any.
-fn send_and_receive(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
+pub(super) fn send_and_receive(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
     write_all(answers, message)?;
     let received = sockets::receive_with(answers, &mut [0])?;
     match received.count {

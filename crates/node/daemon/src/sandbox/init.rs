@@ -4,7 +4,9 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use afield_contain::storage::Sweeper;
 use afield_devices::{Loan, Sources};
+use afield_guests::contained::translator;
 use afield_guests::sys::process;
 use afield_guests::sys::{namespaces, signals, sockets};
 use afield_image::Clocks;
@@ -19,6 +21,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::process::{WaitId, WaitIdOptions};
 
 use super::clocks::ChildClocks;
+use super::contained::Terms;
 use super::ending::SessionEnd;
 use super::mounts::{self, SandboxDirectories};
 use super::{
@@ -44,9 +47,9 @@ pub(super) fn stage(
     session: Pid,
     channel: UnixStream,
     session_end: SessionEnd,
-    has_account: bool,
+    (has_account, contained): (bool, Option<&Terms>),
 ) -> Result<(), SandboxError> {
-    match enter(hello, loan, session, &channel, has_account) {
+    match enter(hello, loan, session, &channel, (has_account, contained)) {
         Ok((devices, mut errors)) => {
             drop(channel);
             // The name is only informational.
@@ -75,7 +78,7 @@ fn enter(
     loan: &Loan,
     session: Pid,
     mut channel: &UnixStream,
-    has_account: bool,
+    (has_account, contained): (bool, Option<&Terms>),
 ) -> Result<(Vec<OwnedFd>, UnixStream), SandboxError> {
     // The session writes the id maps first.
     let mut go = [0; 1];
@@ -125,7 +128,9 @@ fn enter(
     if init == Pid::NONE {
         let placed = process::place(&stderr, libc::STDERR_FILENO).step("dup2");
         let ready = placed.and(isolated.step(NO_NETWORK_NAMESPACE));
-        if let Err(error) = ready.and_then(|()| run_init(hello, loan, session, ids, devices, channel)) {
+        if let Err(error) =
+            ready.and_then(|()| run_init(hello, loan, session, ids, devices, channel, contained))
+        {
             write_failure(channel, &error);
         }
         exit(1);
@@ -142,6 +147,7 @@ fn run_init(
     ids: Ids,
     devices: Vec<Device>,
     mut channel: &UnixStream,
+    contained: Option<&Terms>,
 ) -> Result<(), SandboxError> {
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
     // The parent is outside our pid namespace, so its pid reads as 0. If the session died before the line
@@ -152,6 +158,9 @@ fn run_init(
     let clocks = ChildClocks::open().step("timens_offsets")?;
     let queues = queue_access::open_directory();
     let sources = Sources::open(loan)?;
+    let storage = contained
+        .map_or(Ok(None), Terms::open_storage)
+        .step("opening the directory for temporary files")?;
     become_home_user(hello, ids, loan.has_groups())?;
     mounts::prepare(
         devices.iter().map(|device| &device.mounted),
@@ -172,7 +181,12 @@ fn run_init(
     // Changing IDs cleared the parent-death signal. (Guests cannot inspect init or its children before
     // `execve`, which have capabilities that guests lack.)
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
-    let places = mounts::complete(hello)?;
+    let places = mounts::complete(hello, contained)?;
+    if let Some(terms) = contained {
+        terms
+            .mount(storage)
+            .step("mounting the directory for temporary files")?;
+    }
     process::close_all_but(
         places
             .numbers()
@@ -199,6 +213,7 @@ fn serve(
     let mut helper: Option<Helper> = None;
     let mut late: Vec<DeferredGuest> = Vec::new();
     let mut revalidator = None;
+    let mut contained: Option<(Pid, Sweeper)> = None;
     loop {
         let mut polls = vec![
             PollFd::new(channel, PollFlags::IN),
@@ -227,7 +242,16 @@ fn serve(
                 // Without the revalidation helper, file sizes would go stale, so end the sandbox.
                 return Ok(());
             }
+            match &mut contained {
+                Some((translator, _)) if *translator == ended => return Ok(()),
+                Some((_, sweeper)) => sweeper.handle_exit(ended),
+                None => {}
+            }
         }
+        if let Some((_, sweeper)) = &mut contained {
+            sweeper.poll();
+        }
+
         for DeferredGuest { guest, answers } in std::mem::take(&mut late) {
             late.extend(make_guest(guest, &places.hidden, answers));
         }
@@ -272,6 +296,12 @@ fn serve(
             Ok(Command::StartRevalidator) => {
                 let started = revalidator::start(answers.into(), &places.roots);
                 revalidator = Some(started.step("start of the revalidation helper")?);
+            }
+            Ok(Command::StartTranslator) => {
+                contained = Some((
+                    translator::start(answers).step("start of the translator")?,
+                    Sweeper::default(),
+                ));
             }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,

@@ -12,6 +12,7 @@
 //! node maps its user's subordinate IDs, or else a single user and group.
 
 pub(crate) mod clocks;
+mod contained;
 mod devices;
 pub mod ending;
 mod filesystems;
@@ -132,6 +133,8 @@ pub struct Sandbox {
     pub loan: Loan,
     /// Set if guests run at idle priority.
     pub weights: Option<Weights>,
+    /// Set if the sandbox is for contained jobs.
+    contained: Option<contained::Terms>,
 }
 
 impl Sandbox {
@@ -153,6 +156,7 @@ impl Sandbox {
     fn start_init(hello: &Hello, loan: Loan, terms: &SessionOptions) -> Result<Self, SandboxError> {
         let is_idle = !terms.limits.competes;
         let session = Pid::current();
+        let contained = hello.resources.is_contained.then(|| contained::Terms::new(terms));
         let (ours, theirs) = UnixStream::pair().step("socketpair")?;
         sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
         let (session_end, life, telling) = SessionEnd::new()?;
@@ -164,7 +168,14 @@ impl Sandbox {
             if is_idle && rustix::process::setsid().is_err() {
                 exit(1);
             }
-            let code = match init::stage(hello, &loan, session, theirs, session_end, terms.has_account) {
+            let code = match init::stage(
+                hello,
+                &loan,
+                session,
+                theirs,
+                session_end,
+                (terms.has_account, contained.as_ref()),
+            ) {
                 Ok(()) => 0,
                 Err(_) => 1,
             };
@@ -233,6 +244,7 @@ impl Sandbox {
             ids,
             loan,
             weights,
+            contained,
         })
     }
 
@@ -253,6 +265,17 @@ impl Sandbox {
         }
         if tag[0] != b'R' {
             return Err(read_failure(&mut self.commands).with_advice());
+        }
+        for path in afield_contain::MOUNT_POINTS
+            .iter()
+            .filter(|_| self.contained.is_some())
+        {
+            // The last entry would count as replaced, but most jobs use home's `/tmp`.
+            let entries = files
+                .home
+                .client()
+                .pin_path(&Path::new(path).join(afield_guests::descriptors::HIDDEN_DIRECTORY));
+            files.grafts.pin(entries);
         }
         mounts::read_report(&mut self.commands).map_err(|_| SandboxError::Died)
     }
@@ -289,6 +312,7 @@ impl Sandbox {
             seekable: seekable.to_vec(),
             // Device numbers are corrected at the same stop.
             correct_owners: self.ids == Ids::Single || spawn.devices.is_some(),
+            contained: self.contained.clone(),
             has_directories: self.loan.directories().len() > 0,
         };
         self.command(&Command::Spawn(Box::new(guest)), channel)
@@ -313,6 +337,18 @@ impl Sandbox {
             Some(channel) => self.command(&Command::StartRevalidator, &channel),
             None => Ok(()),
         }
+    }
+
+    /// Lets `guests` identify the processes of contained jobs, if the sandbox is for those.
+    pub fn start_translator(&self, guests: &afield_guests::Guests) -> Result<(), SandboxError> {
+        if self.contained.is_some() {
+            let (ours, theirs) = UnixStream::pair().step("socketpair")?;
+            sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
+            self.command(&Command::StartTranslator, &theirs)
+                .step("asking the sandbox's init")?;
+            guests.contain(ours);
+        }
+        Ok(())
     }
 
     fn command(&self, command: &Command, channel: &UnixStream) -> io::Result<()> {
@@ -345,6 +381,8 @@ enum Command {
     /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
     /// sent with this command.
     StartRevalidator,
+    /// Tells init to start the [translator](afield_guests::contained::translator) on the socket sent with this command.
+    StartTranslator,
     /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
     /// with the sandbox's mount IDs on the socket sent with this command.
     Mount(Vec<MountPoint>),
@@ -358,6 +396,7 @@ struct GuestCommand {
     correct_owners: bool,
     /// Whether the sandbox has directories of the node.
     has_directories: bool,
+    contained: Option<contained::Terms>,
 }
 
 /// Reads the setup error reported by the sandbox's init or by the helper process that forks it.

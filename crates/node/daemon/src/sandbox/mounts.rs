@@ -18,6 +18,7 @@ use afield_mount::fs::mount_points::MountIds;
 use afield_mount::fs::proc::NODE_FACTS;
 use rustix::fs::{CWD, Mode, OFlags};
 
+use super::contained::Terms;
 use super::{SandboxError, Step, filesystems};
 
 /// The directory in which the sandbox's root is assembled before `pivot_root`. A private tmpfs is mounted
@@ -139,7 +140,7 @@ pub(super) fn prepare<'a>(
 
 /// Finishes the sandbox's file tree and makes it the root with `pivot_root`. Home's root file system is
 /// already mounted. This adds home's other file systems and the node's own files, such as `/dev/null`.
-pub(super) fn complete(hello: &Hello) -> Result<SandboxDirectories, SandboxError> {
+pub(super) fn complete(hello: &Hello, contained: Option<&Terms>) -> Result<SandboxDirectories, SandboxError> {
     let strict = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     let open = |path: &str| {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -161,7 +162,8 @@ pub(super) fn complete(hello: &Hello) -> Result<SandboxDirectories, SandboxError
     }
     let own = format!("{ROOT}/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
     mount(c"proc", &c_string(own.clone())?, c"proc", strict, c"").step("mount /proc")?;
-    keep_pids_apart(&own);
+    // A new guest cannot start while a thread has its pid, and moved guests keep their thread IDs.
+    afield_guests::pid_max::start_high(&own, RandomState::new().build_hasher().finish());
     let facts = NODE_FACTS.map(|name| (format!("{own}/{name}"), format!("proc/{name}")));
     let directories = NODE_DIRECTORIES.map(|path| {
         // These contents depend on the namespaces, so use the sandbox's own `/proc`.
@@ -172,10 +174,28 @@ pub(super) fn complete(hello: &Hello) -> Result<SandboxDirectories, SandboxError
         (source, path[1..].to_owned())
     });
     let devices = OWN_DEVICES.map(|name| (format!("/dev/{name}"), format!("dev/{name}")));
-    let places = facts.into_iter().chain(directories).chain(devices);
+    let for_jobs = contained.iter().flat_map(|terms| {
+        ["dev/tty"]
+            .into_iter()
+            .chain(terms.has_account.then_some(CGROUPS))
+    });
+    let for_jobs = for_jobs.map(|path| (format!("/{path}"), path.to_owned()));
+    let places = facts
+        .into_iter()
+        .chain(directories)
+        .chain(devices)
+        .chain(for_jobs);
     let (sources, targets): (Vec<String>, Vec<String>) = places.unzip();
     filesystems::mount_all(&hello.mounts, &root, &roots, MOUNTERS_MAX)?;
-    let paths: Vec<&str> = targets.iter().map(String::as_str).chain([CGROUPS]).collect();
+    let covered = contained
+        .iter()
+        .flat_map(|_| afield_contain::MOUNT_POINTS.map(|path| &path[1..]));
+    let paths: Vec<&str> = targets
+        .iter()
+        .map(String::as_str)
+        .chain([CGROUPS])
+        .chain(covered)
+        .collect();
     filesystems::for_each(&paths, paths.len(), |path| {
         filesystems::warm_dentries(path, &root)
     });
@@ -200,24 +220,6 @@ fn numbers(list: &[u8]) -> Vec<u64> {
     let own =
         mountinfo::parse(list).filter(|mount| mount.kind == "fuse" && mount.source == SOURCE.to_bytes());
     own.map(|mount| mount.id.into()).collect()
-}
-
-/// Makes the kernel allocate guests' thread IDs from a range that home's pids rarely reach. A new guest needs
-/// the same pid as at home, and cannot start while a thread has that ID. `proc` is the path of the sandbox's
-/// procfs.
-fn keep_pids_apart(proc: &str) {
-    let file = |name: &str| format!("{proc}/sys/kernel/{name}");
-    // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.
-    let _ = fs::write(file("pid_max"), afield_guests::pid_max::LIMIT.to_string());
-    let pids = fs::read_to_string(file("pid_max"))
-        .ok()
-        .and_then(|text| text.trim().parse::<u32>().ok());
-    if let Some(pids) = pids {
-        // Start each sandbox at a random ID, because moved guests keep their thread IDs.
-        let random = RandomState::new().build_hasher().finish();
-        let first = pids / 2 + (random % u64::from(pids / 8 * 3).max(1)) as u32;
-        let _ = fs::write(file("ns_last_pid"), first.to_string());
-    }
 }
 
 /// Bind-mounts a file or directory of the node over home's, if both exist.

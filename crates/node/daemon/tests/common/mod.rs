@@ -142,6 +142,7 @@ pub fn spawn() -> Spawn {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        containment: None,
         deferral: Default::default(),
         python_module: None,
         devices: None,

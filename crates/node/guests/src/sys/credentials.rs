@@ -14,8 +14,10 @@ const CAP_DAC_OVERRIDE: u32 = 1;
 const CAP_DAC_READ_SEARCH: u32 = 2;
 const CAP_FOWNER: u32 = 3;
 const CAP_FSETID: u32 = 4;
+const CAP_KILL: u32 = 5;
 const CAP_SETGID: u32 = 6;
 const CAP_SETUID: u32 = 7;
+const CAP_NET_BIND_SERVICE: u32 = 10;
 const CAP_IPC_OWNER: u32 = 15;
 const CAP_SYS_CHROOT: u32 = 18;
 const CAP_SYS_ADMIN: u32 = 21;
@@ -120,6 +122,19 @@ pub fn keep_guest_capabilities(ipc_owner: bool, obeys_modes: bool) -> io::Result
         kept &= !(1 << CAP_CHOWN | 1 << CAP_DAC_OVERRIDE | 1 << CAP_DAC_READ_SEARCH);
     }
 
+    keep_capabilities(kept)
+}
+
+/// Like [`keep_guest_capabilities`] for a process of a contained job, which sees its capabilities and chooses no pids.
+pub fn keep_member_capabilities(is_root: bool) -> io::Result<()> {
+    let of_root = GUEST_CAPABILITIES & !(1 << CAP_CHECKPOINT_RESTORE)
+        | 1 << CAP_KILL
+        | 1 << CAP_NET_BIND_SERVICE
+        | 1 << CAP_IPC_OWNER;
+    keep_capabilities(if is_root { of_root } else { 0 })
+}
+
+fn keep_capabilities(kept: u64) -> io::Result<()> {
     for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) == 0) {
         // Numbers above the kernel's last capability fail; there is nothing to drop then.
         // SAFETY: integers only.

@@ -50,6 +50,8 @@ pub struct MountPoints {
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
+    /// The IDs that those mounts have in the namespaces of contained jobs.
+    copies: Mutex<Vec<u64>>,
     /// Whether the latest attempt to mount home's file systems has finished, successfully or not. While this
     /// flag is set, the mount IDs in `made` are current.
     is_made: AtomicBool,
@@ -90,7 +92,22 @@ impl MountPoints {
 
     /// Returns whether a mount ID belongs to one of home's file systems.
     pub fn is_mount(&self, number: u64) -> bool {
-        lock(&self.made).mounts.contains(&number)
+        lock(&self.made).mounts.contains(&number) || lock(&self.copies).contains(&number)
+    }
+
+    /// Records the IDs of a contained job's mounts of home's file systems.
+    pub fn add_copies(&self, ids: &[u64]) {
+        lock(&self.copies).extend(ids);
+    }
+
+    /// Undoes [`Self::add_copies`]. A newer job may already have the same IDs.
+    pub fn remove_copies(&self, ids: &[u64]) {
+        let mut copies = lock(&self.copies);
+        for id in ids {
+            if let Some(index) = copies.iter().position(|other| other == id) {
+                copies.swap_remove(index);
+            }
+        }
     }
 
     /// Returns whether a device number of this node belongs to one of home's file systems.

@@ -7,6 +7,7 @@
 //! Where a call's handling depends on an argument, only the low 32 bits are compared. The kernel ignores the
 //! upper bits of all such arguments.
 
+mod contained;
 mod descriptors;
 mod files;
 mod handler;
@@ -24,6 +25,7 @@ use afield_linux::Errno;
 
 use afield_linux::arch::CALLS;
 pub use afield_linux::arch::nr;
+pub use contained::{Contained, ContainedFilter};
 pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER};
 pub use handler::Handler;
 pub use process::{HOME_LIMITS, TRACERS_FILTER};
@@ -555,10 +557,11 @@ pub fn markdown() -> String {
         // Writing to a string cannot fail.
         let _ = writeln!(
             text,
-            "| {} | `{}` | {} | {} | {} |",
+            "| {} | `{}` | {} | {} | {} | {} |",
             row.number,
             row.name,
             row.class_text(),
+            row.contained(),
             row.restart,
             row.note
         );
@@ -589,8 +592,17 @@ Calls that are not listed fail with `ENOSYS`, as on a kernel without them.
 | by handlers | ends it with `EINTR` if it has a handler |
 | `EINTR` | ends it with `EINTR` |
 
-| number | call | class | interrupted | note |
-|---|---|---|---|---|
+| contained | in a [contained job](contained-jobs.md), the call is |
+|---|---|
+| node | executed by the node's kernel |
+| same | handled as its class says |
+| inherited | handled as its class says on descriptors from home, and otherwise by the node's kernel |
+| init | answered by the job's init if it concerns home |
+| own account | executed by the node's kernel, unless the node is lent |
+| never | refused |
+
+| number | call | class | contained | interrupted | note |
+|---|---|---|---|---|---|
 ";
 
 #[cfg(test)]

@@ -386,6 +386,11 @@ pub fn poll_any() -> io::Result<Option<WaitEvent>> {
     wait_with(Pid::from_raw(-1), libc::__WNOTHREAD | libc::WNOHANG)
 }
 
+/// Waits for a stop or exit of any tracee of the calling thread.
+pub fn wait_any() -> io::Result<WaitEvent> {
+    Ok(wait_with(Pid::from_raw(-1), libc::__WNOTHREAD)?.ok_or(Errno::CHILD)?)
+}
+
 fn wait_with(tid: Pid, flags: i32) -> io::Result<Option<WaitEvent>> {
     let mut status = 0;
     // SAFETY: plain integers, for which zeros are valid.

@@ -140,6 +140,7 @@ impl Captured {
                 clocks_ns: Default::default(),
                 cpus: Default::default(),
                 is_spread: afield_home_sys::proc::has_added_filter(pid),
+                containment: None,
                 deferral: Default::default(),
                 python_module: None,
                 devices: Some(Vec::new()),

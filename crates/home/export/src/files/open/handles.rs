@@ -39,6 +39,8 @@ pub struct OpenFile {
     pub transferred: AtomicBool,
     /// Set for lock memory, whose handles share an open file description.
     pub description: Mutex<Option<Arc<Description>>>,
+    /// The processes of contained jobs that have taken record locks through this handle.
+    pub(in crate::files) owners: Mutex<std::collections::HashMap<u64, Arc<crate::files::owner_locks::Owner>>>,
     /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
     pub inode: Pin,
 }

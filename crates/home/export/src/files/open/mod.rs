@@ -58,6 +58,7 @@ pub(super) enum Tenure {
 /// The files and directories that a node has open.
 #[derive(Debug)]
 pub struct OpenFiles {
+    pub owner_locks: super::owner_locks::OwnerLocks,
     /// Dropped first, so that the files are closed before their layers.
     handles: Handles,
     offers: Mutex<Vec<offers::OfferedFile>>,
@@ -78,6 +79,7 @@ impl OpenFiles {
             cache: Arc::clone(cache),
             contents: ContentHashes::new(tree, cache, options.clone()),
             handles: Handles::new(),
+            owner_locks: Default::default(),
             lock_memory: LockMemory::default(),
             offers: Mutex::default(),
             has_shared_files: AtomicBool::new(false),
@@ -190,6 +192,7 @@ impl OpenFiles {
         }
 
         let file = Arc::new(OpenFile {
+            owners: Default::default(),
             handle: self
                 .cache
                 .open_past_probes(flags, || layers.open(&reached.file, flags))?,
@@ -304,6 +307,7 @@ impl OpenFiles {
         open_flags |= self.revalidate(&pin.0, descriptor.as_fd());
 
         let file = Arc::new(OpenFile {
+            owners: Default::default(),
             handle: descriptor,
             reads: !flags.contains(OFlags::WRONLY),
             cached,
@@ -633,7 +637,14 @@ impl OpenFiles {
 
     pub(super) fn flush(&self, request: &mut Request<'_>) -> Result<Outcome> {
         let record: FlushRequest = request.record()?;
-        if let Ok(Open::File(file)) = self.handles.find(record.handle, request.header.inode)? {
+        let file = match self.handles.find(record.handle, request.header.inode)? {
+            Ok(Open::File(file)) => Some(file),
+            _ => None,
+        };
+        self.owner_locks
+            .close(request.header.inode, record.lock_owner, file.as_deref())?;
+
+        if let Some(file) = file {
             // Network file systems report failed writes when a descriptor is closed.
             let copy = rustix::io::fcntl_dupfd_cloexec(file.as_fd(), 0)?;
             sys::close(copy)?;

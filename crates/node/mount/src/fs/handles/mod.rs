@@ -11,6 +11,7 @@ pub mod fdinfo;
 mod hidden;
 mod keys;
 mod mapped;
+pub mod members;
 pub mod offsets;
 mod open;
 mod operations;

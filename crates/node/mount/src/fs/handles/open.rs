@@ -55,7 +55,21 @@ pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outc
         known.stream
     });
     let stream = opened.ok_or(Errno::ENOENT)?;
-    Ok(Outcome::Reply(open_reply(header.unique, handle, stream)))
+
+    // Each fork and exit of a member would otherwise make a request for each inherited descriptor.
+    let is_members = shared.guests.are_contained()
+        && shared
+            .files
+            .handles
+            .get(handle)
+            .is_some_and(|known| known.opener != Pid::NONE);
+    let flags = if is_members { open_reply_flag::NO_FLUSH } else { 0 };
+    Ok(Outcome::Reply(open_reply_with(
+        header.unique,
+        handle,
+        stream,
+        flags,
+    )))
 }
 
 /// Handles FUSE `RELEASE` of a socket, pipe or file that is open at home. The last release drops its state.
@@ -65,7 +79,17 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     };
     let handles = &shared.files.handles;
     if header.inode & HANDLE == 0 {
-        for pid in shared.files.special.released(header.inode, release.handle) {
+        let opener = handles
+            .get(release.handle)
+            .map(|known| known.opener)
+            .filter(|pid| *pid != Pid::NONE);
+        for pid in shared
+            .files
+            .special
+            .released(header.inode, release.handle)
+            .into_iter()
+            .chain(opener)
+        {
             if let Err(errno) = Operation::new(HandleOp::Close, release.handle).send(shared, pid, 0) {
                 debug!("closing object {}: {errno}", release.handle);
             }
@@ -122,10 +146,14 @@ fn release_handle(shared: &Shared, handle: u64) {
 }
 
 pub(super) fn open_reply(unique: u64, handle: u64, stream: bool) -> Vec<u8> {
+    open_reply_with(unique, handle, stream, 0)
+}
+
+fn open_reply_with(unique: u64, handle: u64, stream: bool, flags: u32) -> Vec<u8> {
     let kind = if stream { open_reply_flag::STREAM } else { 0 };
     let reply = OpenReply {
         handle,
-        open_flags: open_reply_flag::DIRECT_IO | open_reply_flag::PARALLEL_DIRECT_WRITES | kind,
+        open_flags: open_reply_flag::DIRECT_IO | open_reply_flag::PARALLEL_DIRECT_WRITES | kind | flags,
         backing: 0,
     };
     data_reply(unique, &[reply.as_bytes()])

@@ -387,7 +387,8 @@ pub fn raise_signals(shared: &Shared, (pid, tid): (Pid, Pid), notes: u32) {
         if notes & note == 0 {
             continue;
         }
-        let leader = shared.guests.leader_of(pid);
+        let member = shared.guests.member(tid).map(|member| member.pids[0]);
+        let leader = member.or_else(|| shared.guests.leader_of(pid));
         if let Some(leader) = leader
             && let Err(error) = signals::kill_thread(leader, tid, signal)
         {

@@ -50,6 +50,11 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>) -> Result<Outco
     if caller.is_some() {
         shared.files.handles.transfers.settle_requester(shared, tid);
     }
+    if shared.guests.member(tid).is_some()
+        && let Some(outcome) = super::members::answer(shared, request, pid)?
+    {
+        return Ok(outcome);
+    }
     let call = Call {
         shared,
         request,

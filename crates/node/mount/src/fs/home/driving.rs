@@ -135,7 +135,9 @@ pub fn serve(
     }
     match reply {
         Some(_) if has_failed => Ok(Outcome::Reply(error_reply(unique, Errno::EIO))),
-        Some(Event::Reply { bytes, .. }) => Ok(Outcome::Reply(bytes)),
+        Some(Event::Reply { bytes, .. }) => {
+            Ok(correct_owners(shared, bytes, Treatment::Plain).map_or(Outcome::Later, Outcome::Reply))
+        }
         _ => question.map_or(Ok(Outcome::Later), Err),
     }
 }
@@ -233,8 +235,29 @@ fn carry_out(shared: &Arc<Shared>, event: Event, has_failed: bool) {
     }
 }
 
+/// Returns a reply, unless it is for a contained job's `stat` of another user's file.
+fn correct_owners(shared: &Shared, mut reply: Vec<u8>, treatment: Treatment) -> Option<Vec<u8>> {
+    let Some(tid) = shared.files.home.owner_requests.edit(shared, &mut reply) else {
+        return Some(reply);
+    };
+
+    if treatment != Treatment::Plain {
+        shared.session.order(TracerCommand::HoldStopped);
+    }
+    shared.session.order(TracerCommand::Correct {
+        tid,
+        correction: Correction::Owners,
+        reply,
+    });
+    None
+}
+
 /// Gives the kernel a reply, through the tracer if the calling thread needs more than that.
 fn reply(shared: &Shared, reply: Vec<u8>, treatment: Treatment) {
+    let Some(reply) = correct_owners(shared, reply, treatment) else {
+        return;
+    };
+
     let inner = match treatment {
         Treatment::Plain => Pid::NONE,
         Treatment::Stop(thread)

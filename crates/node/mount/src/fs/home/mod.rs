@@ -6,6 +6,7 @@
 
 pub(super) mod annotate;
 mod cgroup;
+mod contained;
 mod driving;
 mod forgets;
 pub mod renames;
@@ -62,6 +63,7 @@ pub struct Home {
     replacing: Mutex<Vec<Pid>>,
     /// The threads whose current call may override `O_APPEND`.
     overriding: Mutex<HashSet<Pid>>,
+    owner_requests: contained::OwnerRequests,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
 }
@@ -83,6 +85,7 @@ impl Home {
             polled: Mutex::default(),
             replacing: Mutex::default(),
             overriding: Mutex::default(),
+            owner_requests: Default::default(),
             limit_files: cgroup::LimitFiles::default(),
             retained: retained::RetainedFiles::default(),
         }
@@ -188,6 +191,13 @@ impl Home {
         }
 
         let caller = tid.zip(context.caller.map(|caller| caller.pid));
+        let is_contained = shared.guests.are_contained();
+        if let Some((_, pid)) = caller.filter(|_| is_contained)
+            && let Some(outcome) = contained::answer(shared, request, pid)?
+        {
+            return Ok(Some(outcome));
+        }
+
         match (request.opcode, found, tid) {
             (Opcode::Lookup, ..) => {
                 if dev::has_no_terminal(shared, request, caller) {
@@ -217,6 +227,9 @@ impl Home {
                     return Err(Errno::ENODATA);
                 }
             }
+            // The processes of a contained job have one deputy, which follows none of them.
+            (Opcode::Access, ..)
+                if is_contained && context.caller.is_some_and(|caller| caller.has_started) => {}
             (Opcode::Access, _, Some(tid)) => mark_directory(shared, tid, request),
             (Opcode::Rename | Opcode::Rename2, _, Some(tid)) => drop(renames::settle(shared, tid)),
             (Opcode::Poll, ..) => self.note_poll(request.record()?),
@@ -267,6 +280,7 @@ impl Driver for Home {
             return Ok(outcome);
         }
         self.retained.describe(&request, &mut context);
+        self.owner_requests.note(shared, &request, tid);
 
         let outcome = loop {
             match driving::serve(shared, &mut request, &mut context) {
@@ -361,8 +375,12 @@ pub fn disconnect(shared: &Arc<Shared>) {
 
 /// Returns whether any guest is executing the given home inode.
 fn is_executed(shared: &Shared, inode: u64) -> bool {
-    let mut leaders = shared.guests.leaders().into_iter();
-    leaders.any(|(_, thread)| super::path_walk::inode_of(shared, thread, "exe") == Some(inode))
+    let mut leaders = shared
+        .guests
+        .leaders()
+        .into_iter()
+        .flat_map(|(pid, _)| shared.guests.processes_of(pid));
+    leaders.any(|thread| super::path_walk::inode_of(shared, thread, "exe") == Some(inode))
 }
 
 /// Postpones a request whose answer requires inspecting guests, which the FUSE thread must not do.

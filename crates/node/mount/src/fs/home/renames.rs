@@ -13,18 +13,11 @@ use crate::session::Shared;
 pub(super) fn doubt(shared: &Shared, tid: Pid) -> bool {
     let renames = current_call(tid)
         .is_some_and(|call| matches!(call.number, nr::RENAME | nr::RENAMEAT | nr::RENAMEAT2));
-    replace(shared, tid, renames);
+    shared.guests.replace_stale_rename(tid, renames);
     renames
 }
 
 /// Ends the doubt, when the kernel sends the request after all or the call returns. Returns whether there was one.
 pub fn settle(shared: &Shared, tid: Pid) -> bool {
-    replace(shared, tid, false)
-}
-
-fn replace(shared: &Shared, tid: Pid, is_stale: bool) -> bool {
-    let mut guests = shared.guests.lock();
-    guests
-        .thread_mut(tid)
-        .is_some_and(|thread| std::mem::replace(&mut thread.has_stale_rename, is_stale))
+    shared.guests.replace_stale_rename(tid, false)
 }

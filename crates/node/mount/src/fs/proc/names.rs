@@ -24,6 +24,12 @@ pub struct UncertainName {
 }
 
 impl UncertainName {
+    /// Takes the target that the kernel shows for `inode`.
+    pub fn new(inode: u64, shown: &[u8]) -> Self {
+        let path = shown.strip_suffix(DELETED).unwrap_or(shown).to_vec();
+        Self { inode, path }
+    }
+
     /// Examines `/proc/{tid}/{entry}`. Returns `None` if the kernel's answer stands. Inspects the guest.
     pub fn of(shared: &Shared, tid: Pid, entry: &str) -> Option<Self> {
         let (inode, home) = (inode_of(shared, tid, entry)?, &shared.files.home);
@@ -32,8 +38,7 @@ impl UncertainName {
         }
 
         let shown = proc::link(&format!("{tid}/{entry}")).ok()?;
-        let path = shown.strip_suffix(DELETED).unwrap_or(&shown).to_vec();
-        (!home.cached().leads_to(&shown, inode)).then_some(Self { inode, path })
+        (!home.cached().leads_to(&shown, inode)).then(|| Self::new(inode, &shown))
     }
 
     /// Waits for home to tell whether the name exists.

@@ -1,0 +1,115 @@
+//! Keeps home's terminal raw while a contained job has a terminal on its node.
+//!
+//! A job takes the terminal only if nothing else seems to use it. In a pipeline or in the background, it uses home's terminal like any
+//! other guest.
+
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Mutex;
+
+use afield_home_sys::process;
+use afield_link::contain::{Containment, TerminalSettings};
+use afield_link::wire::{Descriptor, Inherited};
+use afield_linux::{Pid, lock};
+use rustix::termios::{self, LocalModes, OptionalActions, Termios};
+
+use crate::terminal::{self, Terminal};
+
+/// The deputy that has taken the terminal, and the modes that it found. An heir inherits this, but not the terminal.
+static TAKEN: Mutex<Option<(Pid, Termios)>> = Mutex::new(None);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Modes {
+    Raw,
+    /// Raw, but Ctrl-C and Ctrl-Z work at home. This is the way out while the link is down.
+    Interruptible,
+    Original,
+}
+
+/// Adds what the node must know about the job's `descriptors`.
+pub(crate) fn describe(
+    mut containment: Containment,
+    descriptors: &[Descriptor],
+    saved: Option<&Terminal>,
+) -> Containment {
+    let select = |is_wanted: fn(BorrowedFd<'_>) -> bool| -> Vec<u32> {
+        let at_home = descriptors
+            .iter()
+            .filter(|it| matches!(it.object, Inherited::Handle { .. }));
+        at_home
+            .map(|it| it.number)
+            .filter(|number| is_wanted(process::borrow(*number as i32)))
+            .collect()
+    };
+    containment.sockets = select(|file| rustix::net::sockopt::socket_type(file).is_ok());
+    containment.terminals = select(|file| {
+        termios::tcgetsid(file).is_ok_and(|session| Ok(session) == rustix::process::getsid(None))
+    });
+
+    let is_interactive = [0, 1].iter().all(|number| containment.terminals.contains(number));
+    containment.relayed_terminal = saved.filter(|_| is_interactive).and_then(settings);
+    containment
+}
+
+fn settings(saved: &Terminal) -> Option<TerminalSettings> {
+    // Whoever has changed the modes will change them back, at a time of its own.
+    let terminal = open_in_foreground()?;
+    let modes = termios::tcgetattr(&terminal)
+        .ok()
+        .filter(|modes| modes.local_modes.contains(LocalModes::ICANON))?;
+    let size = termios::tcgetwinsize(&terminal).ok()?;
+
+    *lock(&TAKEN) = Some((Pid::current(), modes));
+    Some(TerminalSettings {
+        modes: saved.modes().to_vec(),
+        size: [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel],
+    })
+}
+
+fn open_in_foreground() -> Option<OwnedFd> {
+    let terminal = terminal::open_controlling()?;
+    (termios::tcgetpgrp(&terminal).ok() == process::group(Pid::NONE)).then_some(terminal)
+}
+
+pub(crate) fn is_taken() -> bool {
+    lock(&TAKEN)
+        .as_ref()
+        .is_some_and(|(deputy, _)| *deputy == Pid::current())
+}
+
+/// Sets the terminal's modes, if this deputy has taken it and is in the foreground. Only the main thread may call this.
+pub(crate) fn set(wanted: Modes) {
+    let taken = lock(&TAKEN)
+        .clone()
+        .filter(|(deputy, _)| *deputy == Pid::current());
+    let Some((mut modes, terminal)) = taken.and_then(|(_, modes)| Some((modes, open_in_foreground()?)))
+    else {
+        return;
+    };
+
+    if wanted != Modes::Original {
+        let control = modes.control_modes;
+        modes.make_raw();
+        modes.control_modes = control;
+        modes
+            .local_modes
+            .set(LocalModes::ISIG, wanted == Modes::Interruptible);
+    }
+    // This fails only after a hangup, when the modes no longer matter.
+    let _ = termios::tcsetattr(terminal, OptionalActions::Now, &modes);
+}
+
+/// Gives the terminal back before the deputy stops. `is_typed` is true for a Ctrl-Z that only the node's terminal has seen.
+pub(crate) fn suspend(is_typed: bool) {
+    set(Modes::Original);
+
+    // The shell waits for the whole group, which may include a script or `time`.
+    if is_typed && is_taken() {
+        let (own, group) = (Pid::current(), process::group(Pid::NONE));
+        let others = afield_linux::proc::processes()
+            .into_iter()
+            .flatten()
+            .filter(|pid| *pid != own && process::group(*pid) == group);
+        // One may have exited, or belong to another user.
+        others.for_each(|pid| _ = afield_linux::process::kill(pid, libc::SIGTSTP));
+    }
+}

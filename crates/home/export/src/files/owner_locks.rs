@@ -1,0 +1,257 @@
+//! The record locks of contained jobs, whose processes have no deputies.
+//!
+//! One process could not hold them: they would not exclude each other, and one `close` would release all. Each lock owner gets an
+//! open file description of its own instead, and holds OFD locks on it. Those conflict with the record locks of processes at home.
+//!
+//! [Lock memory](super::lock_memory) may have only one description. Its owners get theirs for a memfd, on which they exclude each
+//! other, and the file's description holds the union of their locks.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_linux::lock;
+use afield_linux::proc::FdInfo;
+use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_getfl};
+use rustix::io::Errno;
+use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
+
+use super::open::OpenFile;
+use super::sys::ofd_lock;
+use super::{Result, proc_path};
+
+/// How often an owner that waits for a lock on lock memory tries again.
+const RETRY_INTERVAL: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 2_000_000,
+};
+
+/// One session's lock owners. Each lives as long as a handle through which it has locked, so no lock outlasts a killed job.
+#[derive(Debug, Default)]
+pub struct OwnerLocks {
+    is_enabled: AtomicBool,
+    /// By inode and owner.
+    owners: Mutex<HashMap<(u64, u64), Weak<Owner>>>,
+}
+
+/// One process's locks on one file.
+#[derive(Debug)]
+pub(super) struct Owner {
+    /// Replaced if a reader begins to take write locks.
+    description: Mutex<Arc<OwnedFd>>,
+    union: Option<Arc<Mutex<Union>>>,
+}
+
+/// The locks of all owners on one file of lock memory.
+#[derive(Debug)]
+struct Union {
+    file: OwnedFd,
+    /// A description of the memfd that holds no lock.
+    memfd: OwnedFd,
+}
+
+impl OwnerLocks {
+    /// Declares that the session's jobs are contained.
+    pub fn enable(&self) {
+        self.is_enabled.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::SeqCst)
+    }
+
+    /// Returns the owner `id`, ready for any lock that `file` permits.
+    pub(super) fn owner(&self, file: &OpenFile, id: u64) -> Result<Arc<Owner>> {
+        let (inode, mut owners) = (file.inode.0.id, lock(&self.owners));
+        if owners.len() == owners.capacity() {
+            owners.retain(|_, owner| owner.strong_count() > 0);
+        }
+
+        let owner = match owners.get(&(inode, id)).and_then(Weak::upgrade) {
+            Some(owner) => owner,
+            None => {
+                let others = owners.iter().filter(|((other, _), _)| *other == inode);
+                Arc::new(Owner::new(
+                    file,
+                    others.filter_map(|(_, owner)| owner.upgrade()).collect(),
+                )?)
+            }
+        };
+        owners.insert((inode, id), Arc::downgrade(&owner));
+        lock(&file.owners).insert(id, Arc::clone(&owner));
+
+        owner.allow_writing(file)?;
+        Ok(owner)
+    }
+
+    /// Releases the locks of an owner that has closed a descriptor of `inode`.
+    pub(super) fn close(&self, inode: u64, id: u64, file: Option<&OpenFile>) -> Result<()> {
+        let Some(owner) = lock(&self.owners).get(&(inode, id)).and_then(Weak::upgrade) else {
+            return Ok(());
+        };
+
+        // Another thread of the owner may be waiting for a lock through a duplicate of the descriptor.
+        if let Some(file) = file.filter(|_| Arc::strong_count(&owner) <= 2) {
+            lock(&file.owners).remove(&id);
+        }
+        owner.set(range(libc::F_UNLCK, 0, 0))
+    }
+}
+
+impl Owner {
+    fn new(file: &OpenFile, others: Vec<Arc<Self>>) -> Result<Self> {
+        let real = file.handle.lockable()?;
+        let mut union = others.iter().find_map(|other| other.union.clone());
+        if union.is_none() && file.description().is_some() {
+            let memfd = rustix::fs::memfd_create(c"afield-locks", MemfdFlags::CLOEXEC)?;
+            union = Some(Arc::new(Mutex::new(Union {
+                file: rustix::io::fcntl_dupfd_cloexec(real, 0)?,
+                memfd,
+            })));
+        }
+
+        let description = match &union {
+            Some(union) => reopen(lock(union).memfd.as_fd())?,
+            None => {
+                file.locks.store(true, Ordering::Relaxed);
+                match reopen(real) {
+                    // Its creator can lock a file that nobody may open.
+                    Err(Errno::ACCESS) if others.is_empty() => rustix::io::fcntl_dupfd_cloexec(real, 0)?,
+                    // The program would take this error for a conflict.
+                    Err(Errno::ACCESS | Errno::AGAIN) => return Err(Errno::NOLCK),
+                    reopened => reopened?,
+                }
+            }
+        };
+        Ok(Self {
+            description: Mutex::new(Arc::new(description)),
+            union,
+        })
+    }
+
+    /// Moves a reader's locks, which cannot conflict with their copies, to a description that has the access of `file`.
+    fn allow_writing(&self, file: &OpenFile) -> Result<()> {
+        let (mut own, real) = (lock(&self.description), file.handle.lockable()?);
+        if !is_read_only(own.as_fd())? || is_read_only(real)? {
+            return Ok(());
+        }
+
+        let writable = reopen(real).map_err(|_| Errno::NOLCK)?;
+        for held in FdInfo::own(&**own).map_err(|_| Errno::NOLCK)?.locks() {
+            ofd_lock(
+                writable.as_fd(),
+                libc::F_OFD_SETLK,
+                &mut range(libc::F_RDLCK, held.start, held.length),
+            )?;
+        }
+        ofd_lock(own.as_fd(), libc::F_OFD_SETLK, &mut range(libc::F_UNLCK, 0, 0))?;
+        *own = Arc::new(writable);
+        Ok(())
+    }
+
+    /// Like `F_GETLK`.
+    pub fn test(&self, wanted: libc::flock) -> Result<libc::flock> {
+        let mut found = conflict(lock(&self.description).as_fd(), wanted)?;
+        if let (None, Some(union)) = (found, &self.union) {
+            found = conflict(lock(union).file.as_fd(), wanted)?;
+        }
+        // A pid of home would be taken for one of the job.
+        Ok(libc::flock {
+            l_pid: 0,
+            ..found.unwrap_or(range(libc::F_UNLCK, 0, 0))
+        })
+    }
+
+    /// Like `F_SETLK`.
+    pub fn set(&self, mut wanted: libc::flock) -> Result<()> {
+        let own = lock(&self.description);
+        let union = self.union.as_ref().map(|union| lock(union));
+        let unlocks = i32::from(wanted.l_type) == libc::F_UNLCK;
+
+        if let Some(union) = union.as_ref().filter(|_| !unlocks) {
+            conflict(own.as_fd(), wanted)?.map_or(Ok(()), |_| Err(Errno::AGAIN))?;
+            ofd_lock(union.file.as_fd(), libc::F_OFD_SETLK, &mut wanted)?;
+        }
+        ofd_lock(own.as_fd(), libc::F_OFD_SETLK, &mut wanted)?;
+        union
+            .filter(|_| unlocks)
+            .map_or(Ok(()), |union| union.release_unused())
+    }
+
+    /// Like `F_SETLKW`.
+    pub fn wait(&self, mut wanted: libc::flock) -> Result<()> {
+        // Another thread of the owner may replace the description meanwhile.
+        while self.union.is_none() {
+            let own = Arc::clone(&lock(&self.description));
+            ofd_lock(own.as_fd(), libc::F_OFD_SETLKW, &mut wanted)?;
+            if Arc::ptr_eq(&own, &lock(&self.description)) {
+                return Ok(());
+            }
+        }
+
+        loop {
+            match self.set(wanted) {
+                Err(Errno::AGAIN) if matches!(nanosleep(&RETRY_INTERVAL), NanosleepRelativeResult::Ok) => {}
+                Err(Errno::AGAIN) => return Err(Errno::INTR),
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Union {
+    /// Unlocks each range of the file that no owner holds.
+    fn release_unused(&self) -> Result<()> {
+        let mut ranges = vec![(0, i64::MAX)];
+        while let Some((first, last)) = ranges.pop() {
+            let length = if last == i64::MAX { 0 } else { last - first + 1 };
+            let Some(held) = conflict(self.memfd.as_fd(), range(libc::F_WRLCK, first, length))? else {
+                ofd_lock(
+                    self.file.as_fd(),
+                    libc::F_OFD_SETLK,
+                    &mut range(libc::F_UNLCK, first, length),
+                )?;
+                continue;
+            };
+
+            let held_last = if held.l_len == 0 {
+                i64::MAX
+            } else {
+                held.l_start + (held.l_len - 1)
+            };
+            ranges.extend((first < held.l_start).then(|| (first, held.l_start - 1)));
+            ranges.extend((held_last < last).then(|| (held_last + 1, last)));
+        }
+        Ok(())
+    }
+}
+
+fn range(kind: i32, l_start: i64, l_len: i64) -> libc::flock {
+    libc::flock {
+        l_type: kind as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start,
+        l_len,
+        l_pid: 0,
+    }
+}
+
+fn conflict(description: BorrowedFd<'_>, mut wanted: libc::flock) -> Result<Option<libc::flock>> {
+    ofd_lock(description, libc::F_OFD_GETLK, &mut wanted)?;
+    Ok((i32::from(wanted.l_type) != libc::F_UNLCK).then_some(wanted))
+}
+
+fn is_read_only(file: BorrowedFd<'_>) -> Result<bool> {
+    Ok(fcntl_getfl(file)? & OFlags::RWMODE == OFlags::RDONLY)
+}
+
+/// A needless write access would keep the file from being executed, and tell watchers of a change.
+fn reopen(file: BorrowedFd<'_>) -> Result<OwnedFd> {
+    let access = if is_read_only(file)? {
+        OFlags::RDONLY
+    } else {
+        OFlags::RDWR
+    };
+    rustix::fs::open(&*proc_path(file), access | OFlags::CLOEXEC, Mode::empty())
+}

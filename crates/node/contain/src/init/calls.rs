@@ -1,0 +1,141 @@
+//! Answers the members' calls that the session passes to init.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_abi::syscalls::nr;
+use afield_guests::contained::{FromInit, MemberCall};
+use afield_guests::sys::memory;
+use afield_guests::sys::signals::State;
+use afield_link::wire::INHERITED_DIRECTORY;
+use afield_linux::seccomp::Answer;
+use afield_linux::{Errno, Pid, pidfd, proc};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::{Init, connections, watches};
+
+/// How often a member that waits for a directory's lock tries again.
+const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// `None` if the handler has answered, or will do so.
+pub(super) type Verdict = Result<Option<Answer>, Errno>;
+
+/// Lets the node's kernel execute the call.
+pub(super) const EXECUTE: Verdict = Ok(Some(Answer::Continue));
+pub(super) const SUCCESS: Verdict = Ok(Some(Answer::Result(0)));
+
+/// Handles a call on a new thread, since even its arguments may be in a file that has yet to arrive.
+pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
+    let handler: fn(&Arc<Init>, &MemberCall) -> Verdict = match call.number {
+        nr::CONNECT | nr::SENDTO => connections::use_address,
+        nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => watches::create,
+        nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH => watches::change,
+        nr::FLOCK => lock_directory,
+        nr::SCHED_SETAFFINITY => set_affinity,
+        _ => |_, _| Err(Errno::ENOSYS),
+    };
+
+    let started = init.spawn(move |init| answer(init, &call, handler(init, &call)));
+    started.or_else(|_| answer(init, &call, Err(Errno::ENOMEM)))
+}
+
+pub(super) fn answer(init: &Init, call: &MemberCall, verdict: Verdict) -> io::Result<()> {
+    match verdict.unwrap_or_else(|errno| Some(Answer::Result(errno.negated()))) {
+        Some(answer) => init.listener.answer(call.id, answer).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Returns a duplicate of the descriptor in the call's first argument.
+pub(super) fn descriptor(call: &MemberCall) -> Result<OwnedFd, Errno> {
+    Ok(pidfd::descriptor_of(call.pid, call.arguments[0] as i32)?)
+}
+
+/// Opens the caller's `path` with `O_PATH`. The links of `/proc/self` would lead to init's own files.
+pub(super) fn resolve(call: &MemberCall, path: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {
+    let by_descriptor = [&b"/proc/self/fd/"[..], b"/dev/fd/"].iter().find_map(|prefix| {
+        let rest = path.strip_prefix(*prefix)?;
+        let (digits, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len()));
+        Some((str::from_utf8(digits).ok()?.parse::<u32>().ok()?, rest))
+    });
+
+    let open =
+        |link: &str| rustix::fs::open(format!("/proc/{}/{link}", call.tid), OFlags::PATH, Mode::empty());
+    let (start, rest, how) = match (by_descriptor, path) {
+        (Some((number, [])), _) => return Ok(open(&format!("fd/{number}"))?),
+        (Some((number, rest)), _) => (
+            open(&format!("fd/{number}"))?,
+            [b".", rest].concat(),
+            ResolveFlags::empty(),
+        ),
+        (None, [b'/', ..]) => (open("root")?, path.to_vec(), ResolveFlags::IN_ROOT),
+        (None, _) => (open("cwd")?, path.to_vec(), ResolveFlags::empty()),
+    };
+    Ok(rustix::fs::openat2(
+        start,
+        rest,
+        flags | OFlags::PATH,
+        Mode::empty(),
+        how | ResolveFlags::NO_MAGICLINKS,
+    )?)
+}
+
+/// Returns a path by which init reaches an open file.
+pub(super) fn link_to(file: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+/// Returns the absolute path by which one of home's files has just been opened.
+pub(super) fn path_of(file: &OwnedFd) -> Result<Vec<u8>, Errno> {
+    // The kernel also adds this if it has merely dropped the directory entry.
+    let path = proc::link(&format!("self/fd/{}", file.as_raw_fd()))?;
+    Ok(path.strip_suffix(b" (deleted)").unwrap_or(&path).to_vec())
+}
+
+/// Handles `flock` on a directory, which the kernel would not pass to the FUSE server.
+fn lock_directory(init: &Arc<Init>, call: &MemberCall) -> Verdict {
+    let (directory, operation) = (descriptor(call)?, call.arguments[1] as i32);
+    if init.mounts.type_at_home(&directory)? != Some(FileType::Directory) {
+        return EXECUTE;
+    }
+    if rustix::fs::fcntl_getfl(&directory)?.bits() & INHERITED_DIRECTORY != 0 {
+        return Err(Errno::ENOLCK);
+    }
+
+    // The caller's signals could not interrupt a wait at home.
+    while init.listener.is_waiting(call.id) {
+        match crate::sys::lock_directory(&directory, operation | libc::LOCK_NB).map_err(Errno::from) {
+            Err(Errno::EAGAIN) if operation & libc::LOCK_NB == 0 => std::thread::sleep(LOCK_INTERVAL),
+            locked => return locked.and(SUCCESS),
+        }
+        if State::of(call.tid).is_ok_and(|state| state.interrupting(state.pending) != 0) {
+            init.report(&FromInit::Interrupted(*call));
+            break;
+        }
+    }
+    Ok(None)
+}
+
+/// Keeps members on the CPUs that the node lends, which are init's.
+fn set_affinity(_: &Arc<Init>, call: &MemberCall) -> Verdict {
+    let [target, length, address, ..] = call.arguments;
+    let mut mask = [0; CpuSet::MAX_CPU / 8];
+    let length = (length as u32 as usize).min(mask.len());
+    memory::read(call.tid, address, &mut mask[..length])?;
+
+    let mut cpus = sched_getaffinity(None)?;
+    (0..CpuSet::MAX_CPU)
+        .filter(|cpu| mask[cpu / 8] & 1 << (cpu % 8) == 0)
+        .for_each(|cpu| cpus.unset(cpu));
+
+    let target = if target as u32 == 0 {
+        call.tid
+    } else {
+        Pid::new(target as u32)
+    };
+    sched_setaffinity(Some(target.to_rustix().ok_or(Errno::ESRCH)?), &cpus)?;
+    SUCCESS
+}

@@ -1,0 +1,244 @@
+//! Joins a member's socket to one that the relay has connected or accepted at home.
+//!
+//! Home connects first, so that the member gets the real error. Init then listens at the same address in the job's network, connects
+//! the member's socket to it, and passes the accepted socket to the relay.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_abi::syscalls::nr;
+use afield_guests::contained::{Channel, MemberCall};
+use afield_guests::sys::memory;
+use afield_link::wire::plain_error;
+use afield_linux::{Errno, lock, routes};
+use rustix::event::{PollFd, PollFlags};
+use rustix::fs::{FileType, OFlags};
+use rustix::io::ioctl_fionbio;
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+
+use super::calls::{self, EXECUTE, SUCCESS, Verdict};
+use super::{Init, network};
+use crate::messages::{Address, Outcome, ToRelay};
+use crate::{is_readable, sys};
+
+/// How long a `connect` waits for home's result. After that it is in progress, so that the program's timeouts and signals apply.
+const PROMPT_TIME: Duration = Duration::from_secs(1);
+/// More than the longest interval at which TCP repeats a `SYN`.
+const RETRANSMISSION_TIME_MAX: Duration = Duration::from_secs(70);
+const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+
+pub(super) struct Connections {
+    home_ports: Vec<u16>,
+    /// The listeners that keep members from binding those ports. Held while a connection is made, so that each listener has only one.
+    reserved: Mutex<HashMap<SocketAddr, OwnedFd>>,
+}
+
+impl Connections {
+    pub fn new(home_ports: &[u16]) -> Result<Self, Errno> {
+        let mut reserved = HashMap::new();
+        for address in home_ports
+            .iter()
+            .flat_map(|&port| LOOPBACKS.map(|ip| SocketAddr::new(ip, port)))
+        {
+            match listen(address, true) {
+                Err(Errno::EAFNOSUPPORT) => {}
+                listener => _ = reserved.insert(address, listener?),
+            }
+        }
+        Ok(Self {
+            home_ports: home_ports.to_vec(),
+            reserved: Mutex::new(reserved),
+        })
+    }
+}
+
+/// Handles `connect`, and `sendto` with an address.
+pub(super) fn use_address(init: &Arc<Init>, call: &MemberCall) -> Verdict {
+    let connects = call.number == nr::CONNECT;
+    let index = if connects { 1 } else { 4 };
+    let mut address =
+        vec![0; (call.arguments[index + 1] as u32 as usize).min(size_of::<libc::sockaddr_storage>())];
+    memory::read(call.tid, call.arguments[index], &mut address)?;
+
+    let socket = calls::descriptor(call)?;
+    let (family, kind) = (sockopt::socket_domain(&socket)?, sockopt::socket_type(&socket)?);
+    if let (AddressFamily::UNIX, true, Some(path)) = (
+        family,
+        connects,
+        address.strip_prefix(&family.as_raw().to_ne_bytes()),
+    ) {
+        return connect_by_path(
+            init,
+            call,
+            (socket, kind),
+            path.split(|byte| *byte == 0).next().unwrap_or_default(),
+        );
+    }
+
+    let address = routes::socket_address(&address)
+        .filter(|address| network::leads_home(*address, &init.connections.home_ports));
+    match (address, kind) {
+        (Some(address), SocketType::DGRAM) => init
+            .datagrams
+            .open(init, network::canonical(address))
+            .and(EXECUTE),
+        (Some(address), SocketType::STREAM) if connects && is_unconnected(&socket)? => {
+            connect_tcp(init, call, socket, address)
+        }
+        _ => EXECUTE,
+    }
+}
+
+fn is_unconnected(socket: &OwnedFd) -> io::Result<bool> {
+    let events = crate::wait(vec![PollFd::new(socket, PollFlags::IN)], Some(Duration::ZERO))?;
+    Ok(events == [PollFlags::HUP])
+}
+
+fn ask_relay(init: &Init, request: &ToRelay) -> io::Result<Channel<(), Outcome>> {
+    let (channel, theirs) = Channel::pair()?;
+    init.relay.send_with(request, theirs)?;
+    Ok(channel)
+}
+
+fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAddr) -> Verdict {
+    let address = network::canonical(given);
+    let relay = ask_relay(
+        init,
+        &ToRelay::Connect(SocketType::STREAM.as_raw(), Address::Internet(address)),
+    )?;
+
+    if is_readable(&relay, PROMPT_TIME)? {
+        relay.receive()??;
+        let reserved = lock(&init.connections.reserved);
+        let listener = reserved
+            .get(&address)
+            .map_or_else(|| listen_near(address), |listener| Ok(listener.try_clone()?))?;
+        let verdict = begin_connect(&socket, given, &listener)?;
+        relay.send_with(&(), accept(&listener, PROMPT_TIME)?)?;
+        return verdict;
+    }
+
+    // The member's kernel repeats its `SYN` until the listener takes it, or is closed.
+    let listener = listen_near(address)?;
+    sys::set_discarding(&listener, true)?;
+    let verdict = begin_connect(&socket, given, &listener)?;
+    drop(socket);
+    calls::answer(init, call, verdict)?;
+
+    relay.receive()??;
+    sys::set_discarding(&listener, false)?;
+    relay.send_with(&(), accept(&listener, RETRANSMISSION_TIME_MAX)?)?;
+    Ok(None)
+}
+
+fn listen(address: SocketAddr, is_exclusive: bool) -> Result<OwnedFd, Errno> {
+    let listener = network::bind(address, SocketType::STREAM, is_exclusive)?;
+    sockopt::set_tcp_nodelay(&listener, true)?;
+    net::listen(&listener, 1)?;
+    Ok(listener)
+}
+
+/// Takes another port if that of `address` is in use. Only `getpeername` shows the difference.
+fn listen_near(address: SocketAddr) -> Result<OwnedFd, Errno> {
+    match listen(address, false) {
+        Err(Errno::EADDRINUSE) => listen(SocketAddr::new(address.ip(), 0), false),
+        listener => listener,
+    }
+}
+
+/// Starts to connect a member's socket to `listener`, and returns the verdict on its call.
+fn begin_connect(socket: &OwnedFd, mut address: SocketAddr, listener: &OwnedFd) -> Result<Verdict, Errno> {
+    address.set_port(SocketAddr::try_from(net::getsockname(listener)?)?.port());
+    let blocks = !rustix::fs::fcntl_getfl(socket)?.contains(OFlags::NONBLOCK);
+
+    ioctl_fionbio(socket, true)?;
+    let begun = net::connect(socket, &address).map_err(Errno::from);
+    ioctl_fionbio(socket, !blocks)?;
+
+    match begun {
+        // A blocking call waits for an attempt in progress, whatever its address.
+        Err(Errno::EINPROGRESS) if blocks => Ok(EXECUTE),
+        Err(Errno::EINPROGRESS) => Ok(Err(Errno::EINPROGRESS)),
+        begun => begun.map(|()| SUCCESS),
+    }
+}
+
+fn accept(listener: &OwnedFd, limit: Duration) -> Result<OwnedFd, Errno> {
+    match is_readable(listener, limit)? {
+        true => Ok(net::accept_with(listener, SocketFlags::NONBLOCK)?),
+        false => Err(Errno::ETIMEDOUT),
+    }
+}
+
+fn connect_by_path(
+    init: &Init,
+    call: &MemberCall,
+    (socket, kind): (OwnedFd, SocketType),
+    path: &[u8],
+) -> Verdict {
+    // The kernel reports what is wrong with the path.
+    let Ok(file) = calls::resolve(call, path, OFlags::empty()) else {
+        return EXECUTE;
+    };
+    if init.mounts.type_at_home(&file)? != Some(FileType::Socket) || is_bound_on_node(&file)? {
+        return EXECUTE;
+    }
+
+    let relay = ask_relay(
+        init,
+        &ToRelay::Connect(kind.as_raw(), Address::Path(calls::path_of(&file)?)),
+    )?;
+    relay.receive()??;
+
+    let mut peer = net::socket(AddressFamily::UNIX, kind, None)?;
+    net::bind(&peer, &SocketAddrUnix::new_unnamed())?;
+    if kind != SocketType::DGRAM {
+        net::listen(&peer, 1)?;
+    }
+    net::connect(&socket, &net::getsockname(&peer)?)?;
+    if kind != SocketType::DGRAM {
+        peer = accept(&peer, PROMPT_TIME)?;
+    }
+
+    relay.send_with(&(), peer)?;
+    SUCCESS
+}
+
+/// Returns whether a member has bound a socket to one of home's files. That socket does not notice the test.
+fn is_bound_on_node(file: &OwnedFd) -> Result<bool, Errno> {
+    let probe = net::socket(AddressFamily::UNIX, SocketType::DGRAM, None)?;
+    Ok(net::connect(probe, &SocketAddrUnix::new(calls::link_to(file))?)
+        != Err(rustix::io::Errno::CONNREFUSED))
+}
+
+/// Makes one of the job's ports reachable on home's loopback.
+pub(super) fn publish(init: &Arc<Init>, port: u16) -> io::Result<()> {
+    let relay = ask_relay(init, &ToRelay::Publish(port))?;
+    if let Err(errno) = relay.receive()? {
+        return Err(io::Error::other(format!(
+            "--publish {port}: {} at home; choose another port",
+            plain_error(errno)
+        )));
+    }
+
+    init.spawn(move |_| {
+        // The relay has told the user if it stops listening.
+        while relay.receive().is_ok() {
+            match LOOPBACKS.iter().find_map(|ip| {
+                TcpStream::connect_timeout(&SocketAddr::new(*ip, port), RETRANSMISSION_TIME_MAX).ok()
+            }) {
+                Some(socket) => {
+                    socket.set_nodelay(true)?;
+                    socket.set_nonblocking(true)?;
+                    relay.send_with(&(), socket)?;
+                }
+                None => relay.send(&())?,
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,123 @@
+//! Creates a job's first process and its terminal.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use afield_guests::contained::Channel;
+use afield_guests::sys::process::place;
+use afield_link::contain::TerminalSettings;
+use afield_link::wire::SpawnError;
+use afield_linux::{Errno, Pid, clone, process};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::fcntl_dupfd_cloexec;
+use rustix::pty::{self, OpenptFlags};
+use rustix::termios::{self, Winsize};
+
+use crate::{OWN_FAILURE, Program, Settings, Step, sys};
+
+/// A first process that waits just before its `execve`.
+pub(super) struct First {
+    pub pid: Pid,
+    channel: Channel<(), Result<(), SpawnError>>,
+}
+
+impl First {
+    /// Also returns the listener of its seccomp filter.
+    pub fn prepare(
+        settings: &Settings,
+        hidden: OwnedFd,
+        terminal: Option<&OwnedFd>,
+        program: &dyn Program,
+    ) -> Result<(Self, OwnedFd), SpawnError> {
+        // The process closes all lower descriptors.
+        let relocate =
+            |file: &OwnedFd| fcntl_dupfd_cloexec(file, settings.first_free).step("moving descriptors");
+        let (channel, theirs) = Channel::<(), Result<(), SpawnError>>::pair().step("socketpair")?;
+        let (init, terminal) = (
+            Channel::<_, ()>::from(relocate(&theirs)?),
+            terminal.map(relocate).transpose()?,
+        );
+
+        // Two jobs would otherwise choose the same names for files such as `out.$$`.
+        afield_guests::pid_max::start_high("/proc", crate::storage::random());
+        let pid = clone::fork_with(0, libc::SIGCHLD, None).step("clone3")?;
+        if pid == Pid::NONE {
+            let is_released = match set_up(settings, &hidden, terminal, program) {
+                Ok(listener) => init
+                    .send_with(&Ok(()), listener)
+                    .and_then(|()| init.receive())
+                    .is_ok(),
+                Err(error) => process::exit(init.send(&Err(error)).map_or(OWN_FAILURE, |()| 0)),
+            };
+            if is_released {
+                program.execute()
+            } else {
+                process::exit(OWN_FAILURE)
+            }
+        }
+
+        drop((init, theirs));
+        let (outcome, received) = channel.receive_with().step("preparing the first process")?;
+        outcome?;
+        Ok((
+            Self { pid, channel },
+            received
+                .descriptor
+                .ok_or(Errno::EMFILE)
+                .step("taking the filter's listener")?,
+        ))
+    }
+
+    /// Lets the process execute its program.
+    pub fn release(self) -> io::Result<()> {
+        self.channel.send(&())
+    }
+}
+
+fn set_up(
+    settings: &Settings,
+    hidden: &OwnedFd,
+    terminal: Option<OwnedFd>,
+    program: &dyn Program,
+) -> Result<OwnedFd, SpawnError> {
+    // With init in another group of the same session, this one is not orphaned, and so can stop.
+    rustix::process::setpgid(None, None).step("setpgid")?;
+    let listener = program.prepare(hidden)?;
+
+    if let Some(terminal) = terminal {
+        termios::tcsetpgrp(&terminal, rustix::process::getpid()).step("tcsetpgrp")?;
+        for &number in &settings.containment.terminals {
+            place(&terminal, number as i32).step("dup2")?;
+        }
+    }
+    Ok(listener)
+}
+
+/// Returns the master and the slave of a new controlling terminal.
+pub(super) fn open_terminal(settings: &TerminalSettings) -> io::Result<(OwnedFd, OwnedFd)> {
+    let master = rustix::fs::open(
+        "/dev/pts/ptmx",
+        OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    pty::unlockpt(&master)?;
+    let slave = pty::ioctl_tiocgptpeer(
+        &master,
+        OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC,
+    )?;
+
+    let [ws_row, ws_col, ws_xpixel, ws_ypixel] = settings.size;
+    termios::tcsetwinsize(
+        &slave,
+        Winsize {
+            ws_row,
+            ws_col,
+            ws_xpixel,
+            ws_ypixel,
+        },
+    )?;
+    sys::set_terminal_modes(&slave, settings.modes.first_chunk().ok_or(Errno::EINVAL)?)?;
+
+    rustix::process::ioctl_tiocsctty(&slave)?;
+    Ok((master, slave))
+}

@@ -1,0 +1,297 @@
+//! The init of a contained job: its setup and its main loop.
+//!
+//! The main thread never waits for home, so that signals always reach the job.
+
+mod calls;
+mod connections;
+mod datagrams;
+mod first;
+mod leftovers;
+pub(crate) mod mounts;
+mod names;
+pub(crate) mod network;
+mod processes;
+mod watches;
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_guests::contained::{Channel, FromInit, ToInit};
+use afield_guests::sys::process::close_all_but;
+use afield_guests::sys::{credentials, signals};
+use afield_link::wire::SpawnError;
+use afield_linux::Pid;
+use afield_linux::process::exit;
+use afield_linux::seccomp::Listener;
+use rustix::event::{PollFd, PollFlags};
+
+use self::connections::Connections;
+use self::datagrams::Datagrams;
+use self::first::First;
+use self::mounts::Mounts;
+use self::processes::Processes;
+use self::watches::Watches;
+use crate::messages::{FromRelay, ToRelay};
+use crate::{OWN_FAILURE, Program, Settings, Step, sys};
+
+/// How long other members may outlast the first process without an heir. Helpers often exit as soon as it closes their pipe.
+const GRACE_TIME: Duration = Duration::from_millis(20);
+
+/// What init's threads share.
+struct Init {
+    session: Channel<FromInit, ToInit>,
+    relay: Arc<Channel<ToRelay, FromRelay>>,
+    listener: Listener,
+    mounts: Mounts,
+    connections: Connections,
+    datagrams: Datagrams,
+    watches: Watches,
+}
+
+impl Init {
+    fn report(&self, message: &FromInit) {
+        // Without the session, the job has no files.
+        if self.session.send(message).is_err() {
+            exit(OWN_FAILURE);
+        }
+    }
+
+    fn tell_user(&self, text: String) {
+        self.report(&FromInit::Notice(text));
+    }
+
+    /// Runs `work` on a new thread. If it fails, the job ends.
+    fn spawn(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<()> {
+        let init = Arc::clone(self);
+        crate::spawn(move || work(&init).unwrap_or_else(|error| init.fail(&error)))
+    }
+
+    fn fail(&self, error: &io::Error) -> ! {
+        // A closed channel means that the job is being killed.
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        if !matches!(error.kind(), UnexpectedEof | BrokenPipe | ConnectionReset) {
+            self.tell_user(format!("the contained job cannot continue: {error}"));
+        }
+        exit(OWN_FAILURE)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The first process has not ended.
+    Running,
+    /// It has, and the relay will be told when the others have too, or at this time.
+    Waiting(Option<Instant>),
+    /// The relay has been told.
+    Ending,
+    Finished,
+}
+
+struct MainLoop {
+    init: Arc<Init>,
+    processes: Processes,
+    /// Set until the job starts.
+    first: Option<First>,
+    published_ports: Vec<u16>,
+    phase: Phase,
+}
+
+pub(crate) fn run(settings: &Settings, session: OwnedFd, relay: OwnedFd, program: &dyn Program) -> ! {
+    close_all_but(vec![session.as_raw_fd(), relay.as_raw_fd()]);
+    let relay = Arc::new(Channel::from(relay));
+
+    match MainLoop::new(settings, session.into(), &relay, program) {
+        Ok(mut main) => {
+            let Err(error) = main.run();
+            main.init.fail(&error)
+        }
+        Err(error) => exit(
+            relay
+                .send(&ToRelay::Prepared(Err(error)))
+                .map_or(OWN_FAILURE, |()| 0),
+        ),
+    }
+}
+
+impl MainLoop {
+    fn new(
+        settings: &Settings,
+        session: Channel<FromInit, ToInit>,
+        relay: &Arc<Channel<ToRelay, FromRelay>>,
+        program: &dyn Program,
+    ) -> Result<Self, SpawnError> {
+        rustix::thread::set_name(c"afield-init").step("naming init")?;
+        rustix::process::setsid().step("setsid")?;
+        let (mounts, hidden) = Mounts::create(settings)?;
+        let host = names::set_host_name(settings.pid).step("sethostname")?;
+        network::configure().step("configuring the job's network")?;
+
+        let terminal = settings
+            .containment
+            .relayed_terminal
+            .as_ref()
+            .map(first::open_terminal)
+            .transpose();
+        let (master, slave) = terminal.step("creating the job's terminal")?.unzip();
+        let (first, listener) = First::prepare(settings, hidden, slave.as_ref(), program)?;
+        credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
+
+        let init = Arc::new(Init {
+            connections: Connections::new(&settings.containment.home_ports)
+                .step("reserving the ports of --home-port")?,
+            datagrams: Datagrams::new(host).step("eventfd")?,
+            watches: Watches::default(),
+            session,
+            relay: Arc::clone(relay),
+            listener: Listener(listener),
+            mounts,
+        });
+
+        init.session
+            .send_with(&FromInit::Ready, &init.listener.0)
+            .step("reporting to the session")?;
+        let prepared = ToRelay::Prepared(Ok(()));
+        master
+            .map_or_else(
+                || relay.send(&prepared),
+                |master| relay.send_with(&prepared, master),
+            )
+            .step("reporting to the relay")?;
+
+        Ok(Self {
+            init,
+            processes: Processes::new(first.pid, slave),
+            first: Some(first),
+            published_ports: settings.containment.published_ports.clone(),
+            phase: Phase::Running,
+        })
+    }
+
+    fn run(&mut self) -> io::Result<Infallible> {
+        let (init, children) = (Arc::clone(&self.init), signals::child_descriptor()?);
+        loop {
+            let limit = match self.phase {
+                Phase::Waiting(Some(deadline)) => Some(deadline.saturating_duration_since(Instant::now())),
+                _ => None,
+            };
+            let files = [init.session.as_fd(), init.relay.as_fd(), children.as_fd()];
+            let events = crate::wait(
+                files
+                    .map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN))
+                    .into(),
+                limit,
+            )?;
+
+            if !events[0].is_empty() {
+                self.handle_session(init.session.receive()?)?;
+            }
+            if !events[1].is_empty() {
+                self.handle_relay(init.relay.receive()?)?;
+            }
+            if !events[2].is_empty() {
+                signals::read_signalfd(&children);
+                self.processes.reap(|message| init.report(&message))?;
+            }
+            self.advance()?;
+        }
+    }
+
+    fn handle_session(&mut self, message: ToInit) -> io::Result<()> {
+        let resize = || self.init.relay.send(&ToRelay::Resize);
+        match message {
+            ToInit::Start => self.start(),
+            ToInit::Call(call) => calls::dispatch(&self.init, call),
+            ToInit::Signal {
+                signal: libc::SIGWINCH,
+                ..
+            } if self.processes.has_terminal() => resize(),
+            // The relay is waiting for a peer to accept the rest of the job's data.
+            ToInit::Signal {
+                signal: signal @ (libc::SIGINT | libc::SIGTERM | libc::SIGQUIT),
+                ..
+            } if self.phase == Phase::Ending && self.processes.are_gone() => self.finish(signal, None),
+            ToInit::Signal {
+                signal,
+                is_from_terminal,
+            } => self.processes.signal(signal, is_from_terminal),
+            ToInit::Hold(hold) => {
+                // A stopped job does not hear of a new size.
+                if hold == Default::default() {
+                    resize()?;
+                }
+                self.processes
+                    .hold(hold)
+                    .map(|()| self.init.report(&FromInit::Held))
+            }
+        }
+    }
+
+    fn start(&mut self) -> io::Result<()> {
+        let (first, ports) = (self.first.take(), std::mem::take(&mut self.published_ports));
+        self.init.relay.send(&ToRelay::Start)?;
+
+        self.init.spawn(move |init| {
+            ports
+                .into_iter()
+                .try_for_each(|port| connections::publish(init, port))?;
+            first.map_or(Ok(()), First::release)
+        })
+    }
+
+    fn handle_relay(&mut self, message: FromRelay) -> io::Result<()> {
+        match message {
+            FromRelay::Notice(text) => self.init.tell_user(text),
+            FromRelay::Ended(_) if self.phase == Phase::Finished => {}
+            FromRelay::Ended(Ok(heir)) => {
+                // Nobody waits for an heir's status.
+                let status = self.processes.status.replace(0).unwrap_or_default();
+                self.finish(status, heir)?;
+            }
+            FromRelay::Ended(Err(errno)) => {
+                self.init.tell_user(format!(
+                    "waiting for the job's other processes, which cannot get a deputy: {errno}"
+                ));
+                self.phase = Phase::Waiting(None);
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, status: i32, heir: Option<Pid>) -> io::Result<()> {
+        self.init.report(&FromInit::Finished {
+            status,
+            usage: sys::usage_of_children()?,
+            heir,
+        });
+        self.phase = heir.map_or(Phase::Finished, |_| Phase::Waiting(None));
+        Ok(())
+    }
+
+    fn advance(&mut self) -> io::Result<()> {
+        if self.phase == Phase::Running && self.processes.status.is_some() {
+            self.phase = Phase::Waiting(Some(Instant::now() + GRACE_TIME));
+        }
+
+        let has_members = !self.processes.are_gone();
+        match self.phase {
+            Phase::Waiting(deadline)
+                if !has_members || deadline.is_some_and(|deadline| Instant::now() >= deadline) => {}
+            _ => return Ok(()),
+        }
+
+        self.phase = Phase::Ending;
+        self.init.spawn(move |init| {
+            if !has_members {
+                init.datagrams.flush(init)?;
+                leftovers::keep(init)?;
+            }
+            init.relay.send(&ToRelay::End { has_members })
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! The file systems of the node that a contained job has in place of home's.
+
+use std::ffi::{CString, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use afield_link::contain::Containment;
+use afield_link::wire::SpawnError;
+use afield_linux::proc::mountinfo::{self, Mount};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
+use rustix::io::Errno;
+use rustix::mount::{self, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
+
+use crate::{Settings, Step, storage, sys};
+
+/// The paths of home on which jobs mount something. The sandbox keeps their directory entries, whose removal would detach the mounts.
+pub const MOUNT_POINTS: [&str; 7] = [
+    "/proc",
+    SHARED_MEMORY,
+    "/dev/pts",
+    "/dev/ptmx",
+    "/dev/tty",
+    CGROUPS,
+    "/tmp",
+];
+
+pub(super) const SHARED_MEMORY: &str = "/dev/shm";
+/// Where jobs see the files that earlier ones have left.
+pub(super) const KEPT: &str = "/.afield/kept";
+const CGROUPS: &str = "/sys/fs/cgroup";
+const HIDDEN: &str = "/.afield";
+const QUEUES: &str = "/dev/mqueue";
+
+const GUARDED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
+const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
+
+/// Returns a job's `TMPDIR`, which is short enough for the paths of sockets.
+pub fn temporary_directory(containment: &Containment) -> &'static str {
+    match containment.private_tmp {
+        Some(_) => "/tmp",
+        None => "/.afield/tmp",
+    }
+}
+
+/// Lists the mounts in a `mountinfo` file that show home's files.
+pub fn homes_mounts(list: &[u8]) -> impl Iterator<Item = Mount<'_>> {
+    mountinfo::parse(list).filter(|mount| mount.kind == "fuse" && mount.source == b"afield")
+}
+
+pub(super) struct Mounts {
+    /// The device numbers of home's file systems.
+    devices: Vec<(u32, u32)>,
+    /// A writable mount of [`KEPT`], or why this job cannot keep files.
+    pub kept: io::Result<OwnedFd>,
+    /// Whether `/dev/shm` exists, and so is the job's own.
+    pub has_shared_memory: bool,
+    /// Keeps the temporary directory from being removed.
+    _owner: Option<File>,
+    /// Keeps home's terminal open for `/dev/tty`.
+    _terminal: Option<File>,
+}
+
+impl Mounts {
+    /// Sets up the caller's new mount namespace. Also returns the directory of proxy files, to which no path leads afterwards.
+    pub fn create(settings: &Settings) -> Result<(Self, OwnedFd), SpawnError> {
+        let containment = settings.containment;
+        let size = settings
+            .memory_bytes
+            .map(|bytes| format!(",size={bytes}"))
+            .unwrap_or_default();
+        let in_memory = |path| mount_new(path, "tmpfs", GUARDED, &format!("mode=1777{size}"));
+
+        mount_new("/proc", "proc", STRICT, "").step("mounting /proc")?;
+        let list = fs::read("/proc/self/mountinfo").step("reading the list of mounts")?;
+        let has_shared_memory = if_present(in_memory(SHARED_MEMORY)).step("mounting /dev/shm")?;
+        if mountinfo::parse(&list).any(|mount| mount.point == QUEUES.as_bytes()) {
+            mount_new(QUEUES, "mqueue", STRICT, "").step("mounting message queues")?;
+        }
+        if !settings.has_account {
+            show_own_cgroup().step("mounting cgroups")?;
+        }
+        let terminal = mount_terminals(settings).step("mounting terminals")?;
+
+        // Someone may have cleaned the node's temporary directory, or filled its disk.
+        let on_disk = (!containment.has_secrets)
+            .then(storage::add_job)
+            .and_then(Result::ok);
+        let temporary = on_disk
+            .as_ref()
+            .map(|(path, _)| copy_of(path))
+            .transpose()
+            .step("opening TMPDIR")?;
+        let kept = Path::new(storage::PATH).join(storage::KEPT);
+        let open_kept = || Ok(fs::create_dir_all(&kept).map(|()| copy_of(&kept))??);
+        let (shown, kept): (io::Result<OwnedFd>, _) = match containment.has_secrets {
+            true => (open_kept(), Err(io::Error::other("the job uses --encrypt"))),
+            false => (open_kept(), open_kept()),
+        };
+
+        let hidden = hide_sandbox(shown.ok()).step("hiding the sandbox")?;
+        let path = temporary_directory(containment);
+        let mount_temporary =
+            || temporary.map_or_else(|| in_memory(path), |tree| attach(tree, path.as_ref()));
+        keeping_entries(
+            path.as_ref(),
+            containment.private_tmp.as_deref().unwrap_or_default(),
+            mount_temporary,
+        )
+        .step("mounting TMPDIR")?;
+
+        let devices = homes_mounts(&list).map(|mount| mount.device).collect();
+        Ok((
+            Self {
+                devices,
+                kept,
+                has_shared_memory,
+                _owner: on_disk.map(|(_, owner)| owner),
+                _terminal: terminal,
+            },
+            hidden,
+        ))
+    }
+
+    /// Returns the type of an open file, if it is one of home's.
+    pub fn type_at_home(&self, file: &OwnedFd) -> io::Result<Option<FileType>> {
+        let status = rustix::fs::statx(
+            file,
+            c"",
+            AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+            StatxFlags::TYPE,
+        )?;
+        let is_homes = self
+            .devices
+            .contains(&(status.stx_dev_major, status.stx_dev_minor));
+        Ok(is_homes.then(|| FileType::from_raw_mode(status.stx_mode.into())))
+    }
+}
+
+fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str) -> rustix::io::Result<()> {
+    let options = CString::new(options).map_err(|_| Errno::INVAL)?;
+    mount::mount(kind, path, kind, flags, Some(options.as_c_str()))
+}
+
+/// Returns false if a mount has failed because home lacks or hides the mount point.
+fn if_present(mounted: rustix::io::Result<()>) -> rustix::io::Result<bool> {
+    match mounted {
+        Err(Errno::NOENT | Errno::ACCESS) => Ok(false),
+        mounted => mounted.map(|()| true),
+    }
+}
+
+fn copy_of(path: &Path) -> rustix::io::Result<OwnedFd> {
+    let flags =
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    mount::open_tree(CWD, path, flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)
+}
+
+fn attach(tree: OwnedFd, path: &Path) -> rustix::io::Result<()> {
+    mount::move_mount(
+        tree,
+        c"",
+        CWD,
+        path,
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS,
+    )
+}
+
+/// A lender's other cgroups are none of the job's business. On one's own account, the sandbox shows them all.
+fn show_own_cgroup() -> io::Result<()> {
+    afield_linux::process::unshare(libc::CLONE_NEWCGROUP)?;
+    if_present(mount_new(CGROUPS, "cgroup2", STRICT | MountFlags::RDONLY, ""))?;
+    Ok(())
+}
+
+/// Returns home's terminal if that has become `/dev/tty`.
+fn mount_terminals(settings: &Settings) -> io::Result<Option<File>> {
+    let options = "newinstance,ptmxmode=666,mode=600";
+    if if_present(mount_new(
+        "/dev/pts",
+        "devpts",
+        MountFlags::NOSUID | MountFlags::NOEXEC,
+        options,
+    ))? {
+        if_present(mount::mount_bind("/dev/pts/ptmx", "/dev/ptmx"))?;
+    }
+
+    let Some(path) = settings
+        .terminal
+        .as_ref()
+        .filter(|_| settings.containment.relayed_terminal.is_none())
+    else {
+        return Ok(None);
+    };
+    if_present(mount::mount_bind(path, "/dev/tty"))?;
+    File::open(path).map(Some)
+}
+
+/// Covers the directory through which other jobs' processes and descriptors are reachable, and returns it.
+fn hide_sandbox(kept: Option<OwnedFd>) -> io::Result<OwnedFd> {
+    let hidden = rustix::fs::open(HIDDEN, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    for name in ["proc", "roots"] {
+        mount::unmount(Path::new(HIDDEN).join(name), UnmountFlags::DETACH)?;
+    }
+
+    mount_new(HIDDEN, "tmpfs", STRICT, "mode=755")?;
+    fs::create_dir(temporary_directory(&Containment::default()))?;
+    if let Some(kept) = kept {
+        fs::create_dir(KEPT)?;
+        attach(kept, KEPT.as_ref())?;
+    }
+    sys::make_read_only(&CString::new(HIDDEN)?)?;
+    Ok(hidden)
+}
+
+/// Runs `mount`, which covers `directory`, and then shows the former entries of these names again.
+fn keeping_entries(
+    directory: &Path,
+    names: &[OsString],
+    mount: impl FnOnce() -> rustix::io::Result<()>,
+) -> io::Result<()> {
+    let mut entries = Vec::new();
+    for name in names {
+        if Path::new(name).file_name() != Some(name) {
+            return Err(Errno::INVAL.into());
+        }
+        let path = directory.join(name);
+        match copy_of(&path) {
+            Err(Errno::NOENT) => {}
+            tree => entries.push((tree?, path)),
+        }
+    }
+
+    mount()?;
+    for (tree, path) in entries {
+        match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode) {
+            FileType::Directory => fs::create_dir(&path)?,
+            _ => drop(File::create_new(&path)?),
+        }
+        attach(tree, &path)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! Reaps, signals and stops a job's members.
+//!
+//! The deputy cannot tell whether a signal was sent to it or to its process group. Signals of a terminal and of job control go to the
+//! job's foreground group. Others go to the first process, and to its group if it dies of them.
+
+use std::collections::HashSet;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use afield_guests::contained::{FromInit, Hold};
+use afield_guests::sys::process::state;
+use afield_guests::sys::signals::{STOPS, bit};
+use afield_linux::{Pid, proc};
+use rustix::process::{WaitOptions, wait};
+
+use crate::sys::kill;
+
+/// The target of `kill` that stands for all other members.
+const ALL: i32 = -1;
+
+pub(super) struct Processes {
+    first: Pid,
+    /// The wait status of the first process, once it has ended.
+    pub status: Option<i32>,
+    /// The slave of a relayed terminal.
+    terminal: Option<OwnedFd>,
+    are_gone: bool,
+    /// The signals that only the first process has got from home.
+    withheld: u64,
+    /// Whether home has sent a stop signal since it last continued the job.
+    expects_stop: bool,
+    /// Whether the first process has stopped, and home has been told.
+    has_stopped: bool,
+    /// Set while init keeps all members stopped. Lists those that were stopped already.
+    frozen: Option<HashSet<Pid>>,
+}
+
+impl Processes {
+    pub fn new(first: Pid, terminal: Option<OwnedFd>) -> Self {
+        Self {
+            first,
+            status: None,
+            terminal,
+            are_gone: false,
+            withheld: 0,
+            expects_stop: false,
+            has_stopped: false,
+            frozen: None,
+        }
+    }
+
+    pub fn has_terminal(&self) -> bool {
+        self.terminal.is_some()
+    }
+
+    pub fn are_gone(&self) -> bool {
+        self.are_gone
+    }
+
+    pub fn reap(&mut self, report: impl Fn(FromInit)) -> io::Result<()> {
+        loop {
+            let status = match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+                Ok(Some((pid, status))) if Pid::from(pid) == self.first && self.status.is_none() => status,
+                Ok(Some(_)) => continue,
+                Ok(None) => return Ok(()),
+                Err(rustix::io::Errno::CHILD) => {
+                    self.are_gone = true;
+                    return Ok(());
+                }
+                Err(errno) => return Err(errno.into()),
+            };
+
+            match status.stopping_signal() {
+                Some(libc::SIGSTOP) if self.frozen.is_some() => {}
+                Some(signal) => {
+                    self.has_stopped = true;
+                    report(FromInit::Stopped {
+                        signal,
+                        is_relayed: std::mem::take(&mut self.expects_stop),
+                    });
+                }
+                None => self.status = Some(status.as_raw()),
+            }
+            if let Some(signal) = status
+                .terminating_signal()
+                .filter(|signal| self.withheld & bit(*signal) != 0)
+            {
+                kill(-self.first.as_raw(), signal)?;
+            }
+        }
+    }
+
+    pub fn signal(&mut self, signal: i32, is_from_terminal: bool) -> io::Result<()> {
+        // The deputy's only child is that of the heir. `hold` continues what init or home has stopped.
+        let is_stopped = self.has_stopped || self.frozen.is_some();
+        if !(1..=64).contains(&signal) || signal == libc::SIGCHLD || signal == libc::SIGCONT && is_stopped {
+            return Ok(());
+        }
+        if self.status.is_some() {
+            return kill(ALL, signal);
+        }
+
+        let controls_job = bit(signal) & (STOPS | bit(libc::SIGCONT)) != 0;
+        if controls_job {
+            self.expects_stop = signal != libc::SIGCONT;
+        }
+        if !controls_job && !is_from_terminal {
+            self.withheld |= bit(signal);
+            return kill(self.first.as_raw(), signal);
+        }
+
+        let terminal = self
+            .terminal
+            .as_ref()
+            .filter(|_| is_from_terminal && signal != libc::SIGHUP);
+        let foreground = terminal.and_then(|terminal| rustix::termios::tcgetpgrp(terminal).ok());
+        kill(-foreground.map_or(self.first, Pid::from).as_raw(), signal)
+    }
+
+    /// Makes the members follow the relay into a stop, or out of it.
+    pub fn hold(&mut self, hold: Hold) -> io::Result<()> {
+        if hold.by_afield || hold.by_job_control && !self.has_stopped {
+            if self.frozen.is_none() {
+                self.frozen = Some(
+                    proc::processes()?
+                        .into_iter()
+                        .filter(|pid| state(*pid) == Some(b'T'))
+                        .collect(),
+                );
+            }
+            return kill(ALL, libc::SIGSTOP);
+        }
+
+        // Children come first, so that their parents do not see them stopped.
+        if let Some(stopped) = self.frozen.take() {
+            let mut others = proc::processes()?
+                .into_iter()
+                .rev()
+                .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid));
+            others.try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?;
+        }
+        if !hold.by_job_control && std::mem::take(&mut self.has_stopped) {
+            kill(-self.first.as_raw(), libc::SIGCONT)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,297 @@
+//! Gives members `inotify` instances that cover the files of both machines.
+//!
+//! Only home's kernel sees an edit at home, and only the node's sees one in a volume. A member therefore gets a socket on which each
+//! message is an event. A thread of init merges the events of one real instance on each machine, and renumbers their watches.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+
+use afield_abi::syscalls::nr;
+use afield_guests::contained::{Channel, MemberCall};
+use afield_guests::sys::memory;
+use afield_linux::seccomp::Answer;
+use afield_linux::{Errno, lock};
+use rustix::event::{PollFd, PollFlags};
+use rustix::fs::OFlags;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
+
+use super::Init;
+use super::calls::{self, EXECUTE, SUCCESS, Verdict};
+use crate::messages::{ToRelay, WatchReport, WatchRequest};
+
+/// The default of `fs.inotify.max_queued_events`.
+const EVENTS_MAX: usize = 16384;
+const HEADER_BYTES: usize = size_of::<libc::inotify_event>();
+
+/// The channel to each instance's thread, by the inode of the members' socket.
+#[derive(Default)]
+pub(super) struct Watches(Mutex<HashMap<u64, Arc<Channel<MemberCall, ()>>>>);
+
+/// A watch descriptor of one of the real instances.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Watch {
+    Node(i32),
+    Home(i32),
+}
+
+struct Instance {
+    members: OwnedFd,
+    calls: Channel<(), MemberCall>,
+    node: OwnedFd,
+    home: Channel<WatchRequest, WatchReport>,
+    events: Events,
+}
+
+/// The events that members have yet to get, with their own watch descriptors.
+#[derive(Default)]
+struct Events {
+    numbers: HashMap<Watch, i32>,
+    last_number: i32,
+    queue: VecDeque<Vec<u8>>,
+}
+
+/// Handles `inotify_init`, and serves the instance until all of its descriptors are closed.
+pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
+    let flags = if call.number == nr::INOTIFY_INIT1 {
+        call.arguments[0] as u32
+    } else {
+        0
+    };
+    let flags = CreateFlags::from_bits_retain(flags);
+    let node = inotify::init(flags | CreateFlags::NONBLOCK)?;
+
+    let (members, given) = net::socketpair(
+        AddressFamily::UNIX,
+        SocketType::SEQPACKET,
+        SocketFlags::empty(),
+        None,
+    )?;
+    rustix::io::ioctl_fionbio(&given, flags.contains(CreateFlags::NONBLOCK))?;
+    let ((calls, callers), (home, relay)) = (Channel::pair()?, Channel::pair()?);
+    init.relay.send_with(&ToRelay::Watch, relay)?;
+
+    let inode = rustix::fs::fstat(&given)?.st_ino;
+    let number = init.listener.add_descriptor(
+        call.id,
+        given.as_fd(),
+        flags.contains(CreateFlags::CLOEXEC),
+        false,
+    )?;
+    drop(given);
+    lock(&init.watches.0).insert(inode, Arc::new(callers.into()));
+
+    // A program that silently missed changes would go on with old files.
+    let mut instance = Instance {
+        members,
+        calls,
+        node,
+        home,
+        events: Events::default(),
+    };
+    let answered = calls::answer(init, call, Ok(Some(Answer::Result(number.into()))));
+    if let Err(error) = answered.and_then(|()| instance.serve(init, inode)) {
+        init.fail(&error);
+    }
+    Ok(None)
+}
+
+/// Handles `inotify_add_watch` and `inotify_rm_watch`.
+pub(super) fn change(init: &Arc<Init>, call: &MemberCall) -> Verdict {
+    let socket = calls::descriptor(call)?;
+    let Some(instance) = lock(&init.watches.0)
+        .get(&rustix::fs::fstat(&socket)?.st_ino)
+        .cloned()
+    else {
+        return EXECUTE;
+    };
+
+    // The descriptor keeps the instance alive until it has answered.
+    instance.send_with(call, socket)?;
+    Ok(None)
+}
+
+impl Instance {
+    fn serve(&mut self, init: &Init, inode: u64) -> io::Result<()> {
+        loop {
+            self.deliver();
+            let has_room = if self.events.queue.is_empty() {
+                PollFlags::empty()
+            } else {
+                PollFlags::OUT
+            };
+            let sources = [self.node.as_fd(), self.home.as_fd(), self.calls.as_fd()];
+            let polls = sources
+                .into_iter()
+                .map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN));
+            let events = crate::wait(
+                polls.chain([PollFd::new(&self.members, has_room)]).collect(),
+                None,
+            )?;
+
+            if !events[0].is_empty() {
+                let mut bytes = [0; 8192];
+                let count = rustix::io::read(&self.node, &mut bytes)?;
+                self.events.add(Watch::Node, &bytes[..count]);
+            }
+            if !events[1].is_empty() {
+                self.receive_from_home()?;
+            }
+            if !events[2].is_empty() {
+                let (call, _socket) = self.calls.receive_with()?;
+                let verdict = if call.number == nr::INOTIFY_ADD_WATCH {
+                    self.add(init, &call)
+                } else {
+                    self.remove(&call)
+                };
+                self.deliver();
+                calls::answer(init, &call, verdict)?;
+            }
+            if events[3].contains(PollFlags::HUP) {
+                lock(&init.watches.0).remove(&inode);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sends events until the socket is full or closed.
+    fn deliver(&mut self) {
+        let send = |event: &Vec<u8>| {
+            net::send(&self.members, event, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
+        };
+        while self.events.queue.front().is_some_and(send) {
+            self.events.queue.pop_front();
+        }
+    }
+
+    /// Returns the result of adding a watch, if that is what has arrived.
+    fn receive_from_home(&mut self) -> io::Result<Option<Result<i32, Errno>>> {
+        match self.home.receive()? {
+            WatchReport::Added(result) => return Ok(Some(result)),
+            WatchReport::Events(bytes) => self.events.add(Watch::Home, &bytes),
+        }
+        Ok(None)
+    }
+
+    fn add(&mut self, init: &Init, call: &MemberCall) -> Verdict {
+        let (path, mask) = (
+            memory::read_string(call.tid, call.arguments[1], libc::PATH_MAX as usize - 1)?,
+            call.arguments[2] as u32,
+        );
+        let flags = if mask & libc::IN_DONT_FOLLOW != 0 {
+            OFlags::NOFOLLOW
+        } else {
+            OFlags::empty()
+        };
+        let file = calls::resolve(call, &path, flags)?;
+
+        let watch = if init.mounts.type_at_home(&file)?.is_some() {
+            self.home.send(&WatchRequest::Add {
+                path: calls::path_of(&file)?,
+                mask,
+            })?;
+            loop {
+                if let Some(result) = self.receive_from_home()? {
+                    break Watch::Home(result?);
+                }
+            }
+        } else {
+            let mask = WatchFlags::from_bits_retain(mask & !libc::IN_DONT_FOLLOW);
+            Watch::Node(inotify::add_watch(&self.node, calls::link_to(&file), mask)?)
+        };
+        Ok(Some(Answer::Result(self.events.number(watch).into())))
+    }
+
+    fn remove(&mut self, call: &MemberCall) -> Verdict {
+        let number = call.arguments[1] as i32;
+        let (watch, _) = self
+            .events
+            .numbers
+            .extract_if(|_, other| *other == number)
+            .next()
+            .ok_or(Errno::EINVAL)?;
+        self.events.push(event(number, libc::IN_IGNORED));
+
+        match watch {
+            Watch::Node(watch) => inotify::remove_watch(&self.node, watch)?,
+            Watch::Home(watch) => self.home.send(&WatchRequest::Remove(watch))?,
+        }
+        SUCCESS
+    }
+}
+
+impl Events {
+    fn number(&mut self, watch: Watch) -> i32 {
+        *self.numbers.entry(watch).or_insert_with(|| {
+            self.last_number = self.last_number.checked_add(1).unwrap_or(1);
+            self.last_number
+        })
+    }
+
+    /// Adds what was read from one of the real instances.
+    fn add(&mut self, side: fn(i32) -> Watch, mut bytes: &[u8]) {
+        while let [watch, mask, _, length, ..] = *bytes.as_chunks().0
+            && let Some((record, rest)) =
+                bytes.split_at_checked(HEADER_BYTES + u32::from_ne_bytes(length) as usize)
+        {
+            let (watch, mask) = (side(i32::from_ne_bytes(watch)), u32::from_ne_bytes(mask));
+            if mask & libc::IN_Q_OVERFLOW != 0 {
+                self.push(event(-1, mask));
+            } else if let Some(number) = self.numbers.get(&watch) {
+                self.push([&number.to_ne_bytes(), &record[4..]].concat());
+            }
+
+            if mask & libc::IN_IGNORED != 0 {
+                self.numbers.remove(&watch);
+            }
+            bytes = rest;
+        }
+    }
+
+    /// Like the kernel, merges equal events and reports an overflow.
+    fn push(&mut self, record: Vec<u8>) {
+        let record = if self.queue.len() < EVENTS_MAX {
+            record
+        } else {
+            event(-1, libc::IN_Q_OVERFLOW)
+        };
+        if self.queue.back() != Some(&record) {
+            self.queue.push_back(record);
+        }
+    }
+}
+
+fn event(number: i32, mask: u32) -> Vec<u8> {
+    [number.to_ne_bytes(), mask.to_ne_bytes(), [0; 4], [0; 4]].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_bytes_give_whole_events_of_known_watches_in_a_bounded_queue() {
+        let (mut random, mut events) = (fastrand::Rng::with_seed(1), Events::default());
+        assert_eq!(
+            [Watch::Node(1), Watch::Home(1), Watch::Node(1)].map(|watch| events.number(watch)),
+            [1, 2, 1]
+        );
+
+        for _ in 0..10 * EVENTS_MAX {
+            let words: Vec<u8> = (0..12).flat_map(|_| random.u32(..4).to_ne_bytes()).collect();
+            events.add(Watch::Home, &words[..random.usize(..words.len())]);
+        }
+
+        assert_eq!(events.queue.pop_back(), Some(event(-1, libc::IN_Q_OVERFLOW)));
+        assert_eq!(events.queue.len(), EVENTS_MAX);
+        for record in events.queue {
+            assert_eq!(record[..4], 2_i32.to_ne_bytes());
+            assert_eq!(
+                record[12..16],
+                ((record.len() - HEADER_BYTES) as u32).to_ne_bytes()
+            );
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The two processes that serve a job with `--contain` on its node.
+//!
+//! ```text
+//! sandbox's init ── relay ── job's init ── first process ── …
+//!                   a guest  └ members: own pids, mounts, network, IPC and host name ┘
+//! ```
+//!
+//! The *relay* is an ordinary guest with the deputy's pid. It copies data between home's terminal, sockets and `inotify` instances and
+//! their counterparts in the job. Ordering, spooling, restrictions and `--node-network` therefore apply as to any other guest.
+//!
+//! The job's *init* has no seccomp filter. It sets up the namespaces, reaps and signals the other members, and answers those of their
+//! calls that need the relay. Members use home's files and inherited descriptors directly, through the FUSE server.
+//!
+//! Both processes are forks of the session that never execute a program, so their memory must never reach home. This crate never
+//! uses the link.
+//!
+//! # The end of a job
+//!
+//! When the first process has ended, the relay sends what is left, and the session reports that process's status as the relay's. If other
+//! members remain, the relay forks first. Its child, the *heir*, takes them over, with a deputy of its own.
+
+mod init;
+mod messages;
+mod relay;
+pub mod storage;
+mod sys;
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+use afield_guests::contained::Channel;
+use afield_link::contain::Containment;
+use afield_link::wire::SpawnError;
+use afield_linux::{Errno, Pid, clone};
+use rustix::event::{PollFd, PollFlags, Timespec};
+
+pub use init::mounts::{MOUNT_POINTS, homes_mounts, temporary_directory};
+pub use init::network::leads_home;
+pub use relay::Relay;
+pub use sys::make_read_only;
+
+/// The status of a job that afield itself has ended.
+const OWN_FAILURE: i32 = 125;
+
+/// The settings of a job that is about to start.
+#[derive(Debug)]
+pub struct Settings<'a> {
+    pub containment: &'a Containment,
+    /// The deputy's pid.
+    pub pid: Pid,
+    /// The path in the sandbox of the proxy file for home's terminal.
+    pub terminal: Option<String>,
+    /// A number above all of the job's inherited descriptors.
+    pub first_free: RawFd,
+    /// The most that each of the job's file systems in memory may hold.
+    pub memory_bytes: Option<u64>,
+    /// Whether home can use the node's account anyway.
+    pub has_account: bool,
+}
+
+/// The steps by which a fork of the job's init becomes the first process.
+pub trait Program {
+    /// Sets up what the program inherits, and returns the listener of its seccomp filter. `hidden` is the directory of proxy files.
+    fn prepare(&self, hidden: &OwnedFd) -> Result<OwnedFd, SpawnError>;
+
+    fn execute(&self) -> !;
+}
+
+/// Starts a job's init and prepares its first process. The caller, which must be single-threaded and block all signals, then becomes
+/// the relay. `session` is init's channel to the session.
+pub fn start(settings: &Settings, session: OwnedFd, program: &dyn Program) -> Result<Relay, SpawnError> {
+    sys::use_one_arena();
+    let (channel, theirs) = Channel::pair().step("socketpair")?;
+
+    let namespaces =
+        libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
+    let init = clone::fork_with((namespaces | libc::CLONE_UNTRACED) as u64, libc::SIGCHLD, None)
+        .step("creating the namespaces for --contain (see the limits in /proc/sys/user there)")?;
+    if init == Pid::NONE {
+        init::run(settings, session, theirs, program);
+    }
+
+    drop((session, theirs));
+    Relay::new(settings, channel)
+}
+
+/// Names the step of a job's start that has failed.
+pub trait Step<T> {
+    fn step(self, step: &str) -> Result<T, SpawnError>;
+}
+
+impl<T, E: Into<Errno>> Step<T> for Result<T, E> {
+    fn step(self, step: &str) -> Result<T, SpawnError> {
+        self.map_err(|error| SpawnError {
+            step: step.into(),
+            errno: error.into(),
+        })
+    }
+}
+
+/// Calls `poll`, and returns the events of each descriptor.
+fn wait(mut polls: Vec<PollFd<'_>>, limit: Option<Duration>) -> io::Result<Vec<PollFlags>> {
+    let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
+    rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, limit.as_ref()))?;
+    Ok(polls.iter().map(PollFd::revents).collect())
+}
+
+/// Waits for up to `limit` until a read would not block, and returns whether that is so.
+fn is_readable(file: impl AsFd, limit: Duration) -> io::Result<bool> {
+    Ok(wait(vec![PollFd::new(&file, PollFlags::IN)], Some(limit))? != [PollFlags::empty()])
+}
+
+fn spawn(body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    std::thread::Builder::new()
+        .stack_size(256 << 10)
+        .spawn(body)
+        .map(drop)
+}

@@ -1,0 +1,61 @@
+//! The messages between a job's init and its relay.
+
+use std::net::SocketAddr;
+
+use afield_link::wire::SpawnError;
+use afield_linux::{Errno, Pid};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToRelay {
+    /// The first message. It carries the master of the job's terminal, if any.
+    Prepared(Result<(), SpawnError>),
+    /// The deputy accepts requests.
+    Start,
+    /// The size of home's terminal may have changed.
+    Resize,
+    /// Connect a socket of this type at home. The relay sends the [`Outcome`] on the attached channel, and then receives there the
+    /// socket with which it is to exchange the data.
+    Connect(u32, Address),
+    /// Exchange the messages of the attached socket with this UDP port.
+    Datagrams(SocketAddr),
+    /// Listen on this port of home's loopback. The relay sends the [`Outcome`] on the attached channel, and another for each
+    /// connection. Init answers those with a socket, if the job accepts the connection.
+    Publish(u16),
+    /// Serve [`WatchRequest`]s on the attached channel, with an `inotify` instance at home.
+    Watch,
+    /// Send what is left. Fork an heir if the job still has members.
+    End { has_members: bool },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum FromRelay {
+    /// A message for the user.
+    Notice(String),
+    /// Answers [`ToRelay::End`] with the heir's pid.
+    Ended(Result<Option<Pid>, Errno>),
+}
+
+pub(crate) type Outcome = Result<(), Errno>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Address {
+    Internet(SocketAddr),
+    Path(Vec<u8>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WatchRequest {
+    Add {
+        path: Vec<u8>,
+        mask: u32,
+    },
+    /// It has no answer.
+    Remove(i32),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WatchReport {
+    Added(Result<i32, Errno>),
+    Events(Vec<u8>),
+}

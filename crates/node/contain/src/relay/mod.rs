@@ -1,0 +1,118 @@
+//! The relay: the guest that uses home's terminal, network and `inotify` for a contained job.
+//!
+//! It blocks all signals. The session passes the deputy's to init.
+
+mod connections;
+mod pump;
+mod tasks;
+mod terminal;
+mod watches;
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+
+use afield_guests::contained::Channel;
+use afield_guests::sys::credentials;
+use afield_link::wire::SpawnError;
+use afield_linux::{Errno, Pid, process};
+
+use self::connections::{Connector, Publisher};
+use self::tasks::Tasks;
+use self::terminal::Terminal;
+use self::watches::Watcher;
+use crate::messages::{FromRelay, ToRelay};
+use crate::{OWN_FAILURE, Settings, Step};
+
+type Init = Arc<Channel<FromRelay, ToRelay>>;
+
+/// The relay of a job that is ready to start.
+#[derive(Debug)]
+pub struct Relay {
+    init: Init,
+    terminal: Option<Arc<Terminal>>,
+}
+
+impl Relay {
+    pub(crate) fn new(settings: &Settings, init: Channel<FromRelay, ToRelay>) -> Result<Self, SpawnError> {
+        credentials::set_limit(libc::RLIMIT_CORE, 0, 0).step("setrlimit")?;
+
+        let (message, received) = init.receive_with().step("starting the job's init")?;
+        if let ToRelay::Prepared(Err(error)) = message {
+            return Err(error);
+        }
+
+        let terminal = received.descriptor.zip(settings.terminal.as_ref());
+        let terminal = terminal
+            .map(|(master, path)| Terminal::open(master, path))
+            .transpose();
+        Ok(Self {
+            init: Arc::new(init),
+            terminal: terminal.step("opening the terminal")?,
+        })
+    }
+
+    /// Serves init until the session kills this process. The guests' seccomp filter must be in place.
+    pub fn run(self) -> ! {
+        let Err(error) = self.serve();
+        tell_user(&self.init, format!("the job's relay has failed: {error}"));
+        process::exit(OWN_FAILURE)
+    }
+
+    fn serve(&self) -> io::Result<Infallible> {
+        let mut tasks = Tasks::new(&self.init);
+        loop {
+            let (message, received) = self.init.receive_with()?;
+            match (message, received.descriptor, &self.terminal) {
+                (ToRelay::Start, _, Some(terminal)) => terminal.start(&tasks)?,
+                (ToRelay::Resize, _, Some(terminal)) => tasks.add(terminal.resizing()),
+                (ToRelay::Connect(kind, address), Some(channel), _) => {
+                    tasks.add(Connector::new(kind, address, channel))
+                }
+                (ToRelay::Datagrams(address), Some(socket), _) => {
+                    tasks.add(Connector::for_datagrams(address, socket))
+                }
+                (ToRelay::Publish(port), Some(channel), _) => tasks.add(Publisher::new(port, channel)),
+                (ToRelay::Watch, Some(channel), _) => tasks.add(Watcher::new(channel)),
+                (ToRelay::End { has_members }, ..) => tasks = self.end(tasks, has_members)?,
+                // If the descriptor table is full, init sees that its channel is closed.
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the tasks with which this process continues, which is the heir unless the fork has failed.
+    fn end(&self, tasks: Arc<Tasks>, has_members: bool) -> io::Result<Arc<Tasks>> {
+        if let Some(terminal) = &self.terminal {
+            terminal.copy_output()?;
+        }
+        if !has_members {
+            tasks.flush();
+            return self.finish(None);
+        }
+
+        let pause = tasks.pause();
+        match crate::sys::fork() {
+            Ok(Pid::NONE) => Ok(tasks.restart()),
+            Ok(heir) => self.finish(Some(heir)),
+            Err(error) => {
+                drop(pause);
+                self.init.send(&FromRelay::Ended(Err(Errno::from(error))))?;
+                Ok(tasks)
+            }
+        }
+    }
+
+    /// Reports the end, and waits to be killed. Further messages are for the heir.
+    fn finish<T>(&self, heir: Option<Pid>) -> io::Result<T> {
+        self.init.send(&FromRelay::Ended(Ok(heir)))?;
+        loop {
+            std::thread::park();
+        }
+    }
+}
+
+fn tell_user(init: &Init, text: String) {
+    // Without init, the job is over and nothing leads to the user.
+    let _ = init.send(&FromRelay::Notice(text));
+}

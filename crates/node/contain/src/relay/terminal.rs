@@ -1,0 +1,124 @@
+//! Copies between home's terminal, which the deputy has made raw, and the master of the job's.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_linux::lock;
+use rustix::event::{PollFd, PollFlags};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::{Errno, read, write};
+use rustix::termios::{tcgetwinsize, tcsetwinsize};
+
+use super::tasks::{Task, Tasks};
+
+/// More than a terminal can hold.
+const OUTPUT_BYTES_MAX: usize = 128 << 10;
+/// How often a job in the background tries to read. Nothing reports that it is back in the foreground.
+const BACKGROUND_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(super) struct Terminal {
+    /// It does not block.
+    master: OwnedFd,
+    home: OwnedFd,
+    /// Held until its contents are written, which keeps the output in order.
+    output: Mutex<Vec<u8>>,
+}
+
+impl Terminal {
+    pub fn open(master: OwnedFd, path: &str) -> io::Result<Arc<Self>> {
+        rustix::io::ioctl_fionbio(&master, true)?;
+        let home = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Arc::new(Self {
+            master,
+            home,
+            output: Mutex::new(vec![0; OUTPUT_BYTES_MAX]),
+        }))
+    }
+
+    /// Input is no task: it belongs to the user's shell again when an heir takes over.
+    pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) -> io::Result<()> {
+        tasks.add(Output(Arc::clone(self)));
+
+        let terminal = Arc::clone(self);
+        crate::spawn(move || while terminal.copy_input().is_ok() {})
+    }
+
+    pub fn resizing(self: &Arc<Self>) -> impl Task {
+        Resizing(Arc::clone(self))
+    }
+
+    /// A read is always waiting at home, so that a key needs no request. Fails once the terminal has hung up.
+    fn copy_input(&self) -> io::Result<()> {
+        let mut keys = [0; 4096];
+        match read(&self.home, &mut keys) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(count) => write_all(&self.master, &keys[..count])?,
+            Err(Errno::AGAIN) => drop(crate::wait(vec![PollFd::new(&self.home, PollFlags::IN)], None)?),
+            Err(Errno::IO | Errno::INTR) => std::thread::sleep(BACKGROUND_INTERVAL),
+            Err(errno) => return Err(errno.into()),
+        }
+        Ok(())
+    }
+
+    /// Sends all that the job has written so far.
+    pub fn copy_output(&self) -> io::Result<()> {
+        let (mut output, mut length) = (lock(&self.output), 0);
+        while length < output.len() {
+            match read(&self.master, &mut output[length..]) {
+                Ok(0) | Err(Errno::AGAIN) => break,
+                count => length += count?,
+            }
+        }
+
+        match write_all(&self.home, &output[..length]) {
+            // The terminal has hung up, and home has sent `SIGHUP` if that is due.
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(()),
+            written => written,
+        }
+    }
+}
+
+fn write_all(terminal: &OwnedFd, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match write(terminal, bytes) {
+            Err(Errno::AGAIN | Errno::INTR) => {
+                drop(crate::wait(vec![PollFd::new(terminal, PollFlags::OUT)], None)?)
+            }
+            count => bytes = &bytes[count?..],
+        }
+    }
+    Ok(())
+}
+
+struct Output(Arc<Terminal>);
+
+impl Task for Output {
+    fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
+        vec![(self.0.master.as_fd(), PollFlags::IN)]
+    }
+
+    fn step(&mut self, _: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
+        self.0.copy_output().map(|()| true)
+    }
+}
+
+struct Resizing(Arc<Terminal>);
+
+impl Task for Resizing {
+    fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
+        Vec::new()
+    }
+
+    fn step(&mut self, _: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
+        // An older size must not be set last.
+        let _order = lock(&self.0.output);
+        match tcgetwinsize(&self.0.home) {
+            Err(Errno::IO) => {}
+            size => tcsetwinsize(&self.0.master, size?)?,
+        }
+        Ok(false)
+    }
+}

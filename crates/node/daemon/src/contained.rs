@@ -1,0 +1,271 @@
+//! The session's thread for each contained job. It serves the job's init, and applies a lender's limits to processes whose
+//! creation nobody sees.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::usage::Usage;
+use afield_guests::contained::{Channel, FromInit, Job, ToInit};
+use afield_guests::quota::{Quota, QuotaPermit, limit_message};
+use afield_guests::sys::seccomp::Listener;
+use afield_intercept::SupervisorState;
+use afield_intercept::members::MemberCalls;
+use afield_link::wire::Spawn;
+use afield_linux::proc::{self, mountinfo};
+use afield_linux::{Errno, Pid};
+use afield_mount::fs::handles::members;
+use afield_trace::{Order, Tracer};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tracing::debug;
+
+use crate::admission::Limits;
+
+/// How often a lender's limits are applied. The kernel lets a user change one autogroup in this time.
+const LIMIT_INTERVAL: Duration = Duration::from_millis(200);
+const RESTART_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Returns the channel to a new job's init, and its other end.
+pub(crate) fn channel() -> io::Result<(Channel<ToInit, FromInit>, OwnedFd)> {
+    let (ours, theirs) = Channel::pair()?;
+    rustix::net::sockopt::set_socket_passcred(&ours, true)?;
+    Ok((ours, theirs))
+}
+
+struct Monitor {
+    supervisor: Arc<SupervisorState>,
+    job: Arc<Job>,
+    relay: Pid,
+    listener: Arc<Listener>,
+    /// The handles of the job's inherited descriptors.
+    inherited: HashSet<u64>,
+    /// The IDs of the job's own mounts of home's files.
+    mounts: Vec<u64>,
+    /// Set if the home's guests are limited. The relay's place is that of the first process.
+    quota: Option<(Quota, Vec<QuotaPermit>)>,
+    is_idle: bool,
+}
+
+/// Starts a job whose relay is ready.
+pub(crate) fn start(
+    supervisor: &Arc<SupervisorState>,
+    (spawn, inherited): (&Spawn, HashSet<u64>),
+    channel: Channel<ToInit, FromInit>,
+    (limits, quota): (&Limits, &Quota),
+) -> io::Result<()> {
+    let (_, received) = channel.receive_with()?;
+    let (init, listener) = received.sender.zip(received.descriptor).ok_or(Errno::EMFILE)?;
+
+    let list = proc::bytes(&format!("{init}/mountinfo"))?;
+    let mounts: Vec<u64> = afield_contain::homes_mounts(&list)
+        .map(|mount| mount.id.into())
+        .collect();
+    let points = visible_mounts(&list).into_iter().map(|mount| {
+        (
+            OsString::from_vec(mount.point).into(),
+            mounts.contains(&mount.id.into()),
+        )
+    });
+    let job = Arc::new(Job::new(init, channel, points.collect())?);
+
+    let number = supervisor
+        .descriptors
+        .installer
+        .add_listener(listener.try_clone()?)?;
+    let listener = Arc::new(Listener::new(listener, number, None));
+    supervisor.mount.files.mount_points.add_copies(&mounts);
+    supervisor.mount.files.handles.expect_missed_seeks();
+    let mut monitor = Monitor {
+        supervisor: Arc::clone(supervisor),
+        job: Arc::clone(&job),
+        relay: spawn.pid,
+        listener: Arc::clone(&listener),
+        inherited,
+        mounts,
+        quota: limits.guests.map(|_| (quota.clone(), Vec::new())),
+        is_idle: !limits.competes,
+    };
+
+    let home_ports = spawn
+        .containment
+        .as_ref()
+        .map(|it| it.home_ports.clone())
+        .unwrap_or_default();
+    MemberCalls {
+        supervisor: Arc::clone(supervisor),
+        listener,
+        job: Arc::clone(&job),
+        home_ports,
+    }
+    .start()?;
+    crate::session::start("contained", move || {
+        let Err(error) = monitor.run();
+        debug!("the init of job {} has ended: {error}", monitor.relay);
+    })?;
+
+    let (pid, program, arguments) = (spawn.pid, spawn.program.clone(), spawn.arguments.clone());
+    in_tracer(supervisor, move |tracer| {
+        tracer.begin_job(pid, job, &program, &arguments)
+    })
+}
+
+/// Lists the mounts so that each follows its parent, and one that covers its parent follows that one's other children.
+fn visible_mounts(list: &[u8]) -> Vec<mountinfo::Mount<'_>> {
+    let mut rest: Vec<_> = mountinfo::parse(list).collect();
+    rest.sort_by_key(|mount| mount.point.len());
+
+    let ids: HashSet<u32> = rest.iter().map(|mount| mount.id).collect();
+    let (mut pending, mut ordered) = (
+        Vec::from_iter(rest.extract_if(.., |mount| !ids.contains(&mount.parent))),
+        Vec::new(),
+    );
+    while let Some(mount) = pending.pop() {
+        pending.extend(rest.extract_if(.., |child| child.parent == mount.id));
+        ordered.push(mount);
+    }
+    ordered
+}
+
+fn in_tracer<T: Send + 'static>(
+    supervisor: &SupervisorState,
+    work: impl FnOnce(&mut Tracer) -> T + Send + 'static,
+) -> io::Result<T> {
+    supervisor
+        .tracer
+        .run(work)
+        .map_err(|refusal| io::Error::other(refusal.why))
+}
+
+impl Monitor {
+    fn run(&mut self) -> io::Result<std::convert::Infallible> {
+        let interval = Timespec::try_from(LIMIT_INTERVAL)
+            .ok()
+            .filter(|_| self.is_idle || self.quota.is_some());
+        let mut checked = Instant::now();
+        loop {
+            if rustix::io::retry_on_intr(|| {
+                poll(
+                    &mut [PollFd::new(&self.job.channel, PollFlags::IN)],
+                    interval.as_ref(),
+                )
+            })? > 0
+            {
+                self.handle(self.job.channel.receive()?)?;
+            }
+            if interval.is_some() && checked.elapsed() >= LIMIT_INTERVAL {
+                self.apply_limits()?;
+                checked = Instant::now();
+            }
+        }
+    }
+
+    fn handle(&mut self, message: FromInit) -> io::Result<()> {
+        let relay = self.relay;
+        match message {
+            FromInit::Ready => Err(Errno::EPROTO.into()),
+            FromInit::Held => {
+                self.job.confirm_hold();
+                Ok(())
+            }
+            FromInit::Notice(text) => self
+                .supervisor
+                .mount
+                .home
+                .notice(relay, text)
+                .map_err(io::Error::other),
+            FromInit::Stopped { signal, is_relayed } => in_tracer(&self.supervisor, move |tracer| {
+                tracer.stop_guest(relay, signal, is_relayed)
+            }),
+            FromInit::Finished { status, usage, heir } => self.finish((status, usage), heir),
+            FromInit::Interrupted(call) => {
+                self.supervisor.tracer.send(Order::AnswerInterrupted {
+                    tid: call.outer_tid,
+                    listener: Arc::clone(&self.listener),
+                    notification: call.id,
+                    error: afield_linux::arch::RESTART_SYS,
+                });
+                Ok(())
+            }
+        }
+    }
+
+    fn finish(&mut self, outcome: (i32, Usage), heir: Option<Pid>) -> io::Result<()> {
+        let (relay, mount) = (self.relay, &self.supervisor.mount);
+        if let Some(heir) = heir {
+            if !in_tracer(&self.supervisor, move |tracer| {
+                tracer.relays.transfer(relay, heir)
+            })? {
+                return Err(Errno::ESRCH.into());
+            }
+            self.relay = heir;
+
+            // Requests that have been attributed to the relay are then in the tables.
+            afield_mount::fs::drain_requests(mount)?;
+            members::transfer(mount, (relay, heir), &self.inherited)?;
+            while members::restart_operations(mount, relay)
+                | self.supervisor.calls.restart_calls(relay, &self.listener)
+            {
+                std::thread::sleep(RESTART_INTERVAL);
+            }
+        }
+        in_tracer(&self.supervisor, move |tracer| tracer.end_relay(relay, outcome))
+    }
+
+    fn apply_limits(&mut self) -> io::Result<()> {
+        let processes = self.job.processes();
+
+        // Each session has its own autogroup, which would compete with the owner's programs.
+        let groups = processes
+            .iter()
+            .filter(|_| self.is_idle)
+            .map(|pid| format!("{pid}/autogroup"));
+        if let Some(group) = groups
+            .into_iter()
+            .find(|group| proc::read(group).is_ok_and(|text| !text.trim_end().ends_with(" 19")))
+            && let Err(error) = proc::write(&group, b"19")
+        {
+            debug!("lowering the weight in {group}: {error}");
+        }
+
+        let Some((quota, seats)) = &mut self.quota else {
+            return Ok(());
+        };
+        let needed = processes.len().saturating_sub(2);
+        seats.truncate(needed);
+        while seats.len() < needed {
+            match quota.take() {
+                Ok(seat) => seats.push(seat),
+                Err(most) => {
+                    let text = format!(
+                        "ending a contained job of {} processes: {}",
+                        needed + 1,
+                        limit_message(most)
+                    );
+                    self.supervisor
+                        .mount
+                        .home
+                        .notice(self.relay, text)
+                        .map_err(io::Error::other)?;
+                    return Err(Errno::EAGAIN.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Monitor {
+    /// A relay whose init has died exits with status 125.
+    fn drop(&mut self) {
+        self.job.kill();
+        self.supervisor
+            .mount
+            .files
+            .mount_points
+            .remove_copies(&self.mounts);
+    }
+}

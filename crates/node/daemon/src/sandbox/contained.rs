@@ -1,0 +1,255 @@
+//! Prepares a sandbox for contained jobs, and turns a new guest into a job's [relay](afield_contain).
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use afield_abi::filter::FilterOptions;
+use afield_abi::syscalls::ContainedFilter;
+use afield_contain::{Program, Relay, Settings, Step as _, storage};
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::sys::{credentials, process};
+use afield_link::contain::Containment;
+use afield_link::wire::{Inherited, Spawn, SpawnError, plain_error};
+use afield_linux::Errno;
+use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::process::DumpableBehavior;
+use serde::{Deserialize, Serialize};
+
+use super::{GuestCommand, guest};
+use crate::session::SessionOptions;
+
+/// The threads that each process of a lender's limit may have. The session counts processes, but only at intervals.
+const THREADS_PER_GUEST: u64 = 256;
+
+/// What the node grants the contained jobs of a session.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Terms {
+    /// Whether home can use the node's account anyway.
+    pub has_account: bool,
+    has_cpu_limit: bool,
+    memory_bytes: Option<u64>,
+    guests: Option<u32>,
+    /// The directory for temporary files. Without one, they are in memory.
+    #[serde(skip)]
+    storage: Option<PathBuf>,
+}
+
+impl Terms {
+    pub(super) fn new(options: &SessionOptions) -> Self {
+        let limits = &options.limits;
+        let home = options.key.map_or("embedded".to_owned(), |key| {
+            key.bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+        });
+        let create = || {
+            storage::create(&home)
+                .inspect_err(|error| tracing::warn!("temporary files stay in memory: {error}"))
+                .ok()
+        };
+        Self {
+            has_account: options.has_account,
+            has_cpu_limit: limits.cpus.is_some(),
+            memory_bytes: limits.memory_bytes,
+            guests: limits.guests,
+            storage: (options.has_account || limits.directories.has_volumes)
+                .then(create)
+                .flatten(),
+        }
+    }
+
+    /// Init must do this before it changes its IDs.
+    pub(super) fn open_storage(&self) -> io::Result<Option<OwnedFd>> {
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        Ok(self
+            .storage
+            .as_ref()
+            .map(|path| rustix::mount::open_tree(rustix::fs::CWD, path, flags))
+            .transpose()?)
+    }
+
+    /// Completes the sandbox's mounts, once they are init's root.
+    pub(super) fn mount(&self, storage: Option<OwnedFd>) -> io::Result<()> {
+        std::fs::create_dir(storage::PATH)?;
+        let size = std::ffi::CString::new(
+            self.memory_bytes
+                .map(|bytes| format!("size={bytes}"))
+                .unwrap_or_default(),
+        )?;
+        match storage {
+            Some(tree) => rustix::mount::move_mount(
+                tree,
+                c"",
+                rustix::fs::CWD,
+                storage::PATH,
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )?,
+            None => rustix::mount::mount(
+                "tmpfs",
+                storage::PATH,
+                "tmpfs",
+                MountFlags::NOSUID | MountFlags::NODEV,
+                Some(size.as_c_str()),
+            )?,
+        }
+
+        // Home may lack that directory, or have no mount there.
+        match afield_contain::make_read_only(c"/sys/fs/cgroup").map_err(Errno::from) {
+            Ok(()) | Err(Errno::ENOENT | Errno::EACCES | Errno::EINVAL) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
+
+/// Starts a job's other processes, and installs the guests' filter in this one.
+pub(super) fn prepare(
+    guest: &GuestCommand,
+    containment: &Containment,
+    terms: &Terms,
+    answers: &UnixStream,
+) -> Result<Relay, SpawnError> {
+    let session = guest::send_and_receive(answers, b"H")
+        .step("hello")?
+        .ok_or(Errno::EPROTO)
+        .step("hello")?;
+    process::close_all_but(vec![answers.as_raw_fd(), session.as_raw_fd()]);
+
+    let first = FirstProcess::new(guest, containment, terms).step("descriptors")?;
+    let terminal = guest
+        .spawn
+        .descriptors
+        .iter()
+        .filter(|it| containment.terminals.contains(&it.number))
+        .filter_map(|it| match it.object {
+            Inherited::Handle { handle, flags, .. } => Some((flags as i32 & libc::O_ACCMODE, handle)),
+            _ => None,
+        });
+    let settings = Settings {
+        containment,
+        pid: guest.spawn.pid,
+        terminal: terminal
+            .max()
+            .map(|(_, handle)| format!("/{HIDDEN_DIRECTORY}/{handle}")),
+        first_free: guest::first_free(&guest.spawn.descriptors),
+        memory_bytes: terms.memory_bytes,
+        has_account: terms.has_account,
+    };
+    let relay = afield_contain::start(&settings, session, &first)?;
+
+    guest::install_filter(guest, &FilterOptions::default(), answers).step("the system-call filter")?;
+    Ok(relay)
+}
+
+struct FirstProcess {
+    spawn: Spawn,
+    filter: ContainedFilter,
+    threads_max: Option<u64>,
+}
+
+impl FirstProcess {
+    fn new(guest: &GuestCommand, containment: &Containment, terms: &Terms) -> Result<Self, Errno> {
+        let mut spawn = guest.spawn.clone();
+        spawn
+            .environment
+            .retain(|variable| !variable.starts_with(b"TMPDIR="));
+        spawn
+            .environment
+            .push(format!("TMPDIR={}", afield_contain::temporary_directory(containment)).into_bytes());
+
+        let mut filter = ContainedFilter {
+            has_account: terms.has_account,
+            has_cpu_limit: terms.has_cpu_limit,
+            has_single_owner: guest.correct_owners,
+            seekable: guest.seekable.clone(),
+            sockets: containment.sockets.clone(),
+            ..ContainedFilter::default()
+        };
+        for descriptor in &mut spawn.descriptors {
+            let is_replaced =
+                containment.relayed_terminal.is_some() && containment.terminals.contains(&descriptor.number);
+            match &mut descriptor.object {
+                object if is_replaced => {
+                    *object = Inherited::Device {
+                        name: "null".to_owned(),
+                        flags: 0,
+                    }
+                }
+                Inherited::Handle { stream: true, .. } => filter.streams.push(descriptor.number),
+                Inherited::Handle { flags, .. } => {
+                    filter.has_seekable_input |= *flags as i32 & libc::O_ACCMODE != libc::O_WRONLY
+                }
+                // The process still has init's capabilities when it opens this.
+                Inherited::Path { flags, .. } if *flags as i32 & libc::O_PATH == 0 => {
+                    *flags |= libc::O_DIRECTORY as u32
+                }
+                Inherited::Path { .. } | Inherited::Device { .. } | Inherited::Duplicate { .. } => {}
+                _ => return Err(Errno::EINVAL),
+            }
+        }
+        Ok(Self {
+            spawn,
+            filter,
+            threads_max: terms.guests.map(|guests| u64::from(guests) * THREADS_PER_GUEST),
+        })
+    }
+
+    fn restrict(&self) -> io::Result<OwnedFd> {
+        if let Some(most) = self.threads_max {
+            credentials::set_limit(libc::RLIMIT_NPROC, most, most)?;
+        }
+        credentials::keep_member_capabilities(self.spawn.ids[..3].contains(&0))?;
+        credentials::set_no_new_privs()?;
+
+        // Until `execve`, a core dump would hold the session's memory.
+        rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+        afield_linux::seccomp::listen(&self.filter.build())
+    }
+
+    /// Like `execvp`.
+    fn search_and_execute(&self) -> io::Error {
+        let Spawn {
+            program,
+            arguments,
+            environment,
+            ..
+        } = &self.spawn;
+        let error = match program.contains(&b'/') {
+            true => process::execute(program, arguments, environment),
+            false => guest::search_and_execute(&self.spawn),
+        };
+        if Errno::from(&error) != Errno::ENOEXEC {
+            return error;
+        }
+
+        let shell = [&b"/bin/sh"[..], b"-c", br#"exec "$0" "$@""#, program].map(<[u8]>::to_vec);
+        process::execute(
+            &shell[0],
+            &[&shell, arguments.get(1..).unwrap_or_default()].concat(),
+            environment,
+        )
+    }
+}
+
+impl Program for FirstProcess {
+    fn prepare(&self, hidden: &OwnedFd) -> Result<OwnedFd, SpawnError> {
+        let mut step = String::new();
+        guest::inherit(&self.spawn, hidden, None, &mut step).step(&step)?;
+        self.restrict().step("the system-call filter")
+    }
+
+    /// Home has been told that the job has started, so a failure is reported as by `env`.
+    fn execute(&self) -> ! {
+        let errno = Errno::from(
+            process::set_blocked(self.spawn.blocked)
+                .map_or_else(|error| error, |()| self.search_and_execute()),
+        );
+
+        let name = String::from_utf8_lossy(self.spawn.arguments.first().unwrap_or(&self.spawn.program));
+        // The status remains if standard error is closed.
+        let _ = rustix::io::write(
+            process::borrow(2),
+            format!("afield: {name}: {}\n", plain_error(errno)).as_bytes(),
+        );
+        afield_linux::process::exit(if errno == Errno::ENOENT { 127 } else { 126 })
+    }
+}

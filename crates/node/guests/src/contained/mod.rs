@@ -1,0 +1,172 @@
+//! The session's records of contained jobs.
+//!
+//! Such a job has one guest, its *relay*. The processes that run its programs are its *members*. They descend from the job's init, in
+//! a pid namespace of their own. Home takes each request of a member for one of the relay.
+
+mod channel;
+mod members;
+pub mod translator;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use afield_abi::usage::Usage;
+use afield_linux::{Pid, pidfd, proc};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Signal, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
+
+pub use channel::Channel;
+pub use members::Member;
+pub(crate) use members::Members;
+
+/// A message from the session to a job's init.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToInit {
+    /// Home knows that the job has started, so the deputy accepts requests.
+    Start,
+    /// A signal for the deputy. A terminal's signals are meant for a whole process group.
+    Signal { signal: i32, is_from_terminal: bool },
+    /// The relay has been stopped or resumed.
+    Hold(Hold),
+    /// Init is to answer this call.
+    Call(MemberCall),
+}
+
+/// The reasons for which a relay is stopped.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    pub by_job_control: bool,
+    pub by_afield: bool,
+}
+
+/// An intercepted call.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct MemberCall {
+    /// The ID of the seccomp notification.
+    pub id: u64,
+    /// The calling thread in the node's pid namespace.
+    pub outer_tid: Pid,
+    /// The calling thread and its process, in the job's.
+    pub tid: Pid,
+    pub pid: Pid,
+    pub number: u32,
+    pub arguments: [u64; 6],
+}
+
+/// A message from a job's init to the session.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum FromInit {
+    /// The first message, which carries the members' seccomp listener.
+    Ready,
+    /// A message for the user.
+    Notice(String),
+    /// Init has sent the signals for a [`ToInit::Hold`].
+    Held,
+    /// A signal has interrupted this call.
+    Interrupted(MemberCall),
+    /// The first process has stopped, possibly for a signal that came from home.
+    Stopped { signal: i32, is_relayed: bool },
+    /// The relay is to end with this wait status. Any remaining members pass to its child `heir`.
+    Finished {
+        status: i32,
+        usage: Usage,
+        heir: Option<Pid>,
+    },
+}
+
+/// A contained job that has started.
+#[derive(Debug)]
+pub struct Job {
+    /// In the node's pid namespace.
+    pub init: Pid,
+    init_descriptor: OwnedFd,
+    pub channel: Channel<ToInit, FromInit>,
+    /// The job's mount points in the order of mounting, and whether each shows home's files.
+    mounts: Vec<(PathBuf, bool)>,
+    /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
+    holds: AtomicUsize,
+}
+
+impl Job {
+    pub fn new(
+        init: Pid,
+        channel: Channel<ToInit, FromInit>,
+        mounts: Vec<(PathBuf, bool)>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            init,
+            init_descriptor: pidfd::open(init)?,
+            channel,
+            mounts,
+            holds: AtomicUsize::new(0),
+        })
+    }
+
+    /// Sends a message without blocking. In a flood of signals, those that do not fit are dropped.
+    pub fn tell(&self, message: &ToInit) {
+        self.holds
+            .fetch_add(matches!(message, ToInit::Hold(_)).into(), Ordering::SeqCst);
+        if let Err(error) = self.channel.try_send(message) {
+            tracing::debug!(
+                "the init {} of a contained job does not get {message:?}: {error}",
+                self.init
+            );
+            // A job that cannot be stopped must not run on.
+            if !matches!(message, ToInit::Signal { .. }) {
+                self.kill();
+            }
+        }
+    }
+
+    /// Handles [`FromInit::Held`].
+    pub fn confirm_hold(&self) {
+        self.holds.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Waits until the members have got the signals that stop them with their relay.
+    pub fn await_hold(&self, deadline: Instant) -> io::Result<()> {
+        while self.holds.load(Ordering::SeqCst) > 0 && !self.has_ended() {
+            if Instant::now() >= deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    /// Kills all members.
+    pub fn kill(&self) {
+        match pidfd_send_signal(&self.init_descriptor, Signal::KILL) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+            Err(errno) => tracing::warn!("cannot kill the init {} of a contained job: {errno}", self.init),
+        }
+    }
+
+    /// Returns whether all members are gone.
+    pub fn has_ended(&self) -> bool {
+        poll(
+            &mut [PollFd::new(&self.init_descriptor, PollFlags::IN)],
+            Some(&Timespec::default()),
+        ) == Ok(1)
+    }
+
+    /// Lists init and all other members.
+    pub fn processes(&self) -> Vec<Pid> {
+        let (mut all, mut visited) = (vec![self.init], 0);
+        while let Some(&parent) = all.get(visited) {
+            all.extend(proc::children(parent));
+            visited += 1;
+        }
+        all
+    }
+
+    /// Returns whether an absolute path without symbolic links leads to a file system of the node.
+    pub fn is_on_node(&self, path: &Path) -> bool {
+        let innermost = self.mounts.iter().rfind(|(point, _)| path.starts_with(point));
+        innermost.is_some_and(|(_, is_homes)| !is_homes)
+    }
+}

@@ -1,0 +1,257 @@
+//! Receives the calls of a contained job's members, according to their [column](Contained) of the table.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::ROOT_INODE;
+use afield_abi::syscalls::{self, Contained, Handler, nr};
+use afield_guests::contained::{Job, Member, MemberCall, ToInit};
+use afield_guests::descriptors::is_directory;
+use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::memory;
+use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
+use afield_link::wire::CallContext;
+use afield_linux::{Errno, proc, routes};
+use afield_mount::fs::mapped;
+use afield_mount::fs::path_walk::inode_of;
+use afield_mount::fs::proc::UncertainName;
+use afield_trace::Session;
+
+use crate::forward::Forwarder;
+use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
+use crate::{SupervisorState, handlers, paths};
+
+/// How often the calls that wait for home are checked, since nothing reports a member's signal or death.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the thread pauses while the job's init is behind.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The calls of one job.
+pub struct MemberCalls {
+    pub supervisor: Arc<SupervisorState>,
+    pub listener: Arc<Listener>,
+    pub job: Arc<Job>,
+    pub home_ports: Vec<u16>,
+}
+
+impl MemberCalls {
+    /// Starts the thread, which ends with the last member.
+    pub fn start(self) -> io::Result<()> {
+        let calls = Arc::new(self);
+        afield_mount::session::start("members", move || {
+            if let Err(error) = calls.serve() {
+                tracing::warn!("the calls of a contained job cannot be received: {error}");
+                calls.job.kill();
+            }
+            calls.check_pending();
+            calls
+                .supervisor
+                .descriptors
+                .installer
+                .remove_listener(calls.listener.number());
+        })
+    }
+
+    fn serve(self: &Arc<Self>) -> io::Result<()> {
+        let (mut forwarder, mut next_check) = (Forwarder::new(&self.supervisor), None::<Instant>);
+        loop {
+            match self.listener.receive(next_check.map(|_| CHECK_INTERVAL))? {
+                Received::Call(notification) => {
+                    self.handle(&mut forwarder, notification);
+                    next_check.get_or_insert_with(|| Instant::now() + CHECK_INTERVAL);
+                }
+                Received::TimedOut => {}
+                Received::End => return Ok(()),
+            }
+
+            if next_check.is_some_and(|time| Instant::now() >= time) {
+                next_check = self.check_pending().then(|| Instant::now() + CHECK_INTERVAL);
+            }
+        }
+    }
+
+    /// Returns whether any call waits for home.
+    fn check_pending(&self) -> bool {
+        let calls = &self.supervisor.calls;
+        let is_own = |listener| std::ptr::eq(listener, Arc::as_ptr(&self.listener));
+
+        for id in calls.ids_of_calls(|call| {
+            is_own(Arc::as_ptr(&call.listener)) && !call.listener.is_waiting(call.notification)
+        }) {
+            self.supervisor.abandon_call(id);
+        }
+        let waiting = calls.ids_of_calls(|call| {
+            is_own(Arc::as_ptr(&call.listener)) && call.restart != syscalls::Restart::Always
+        });
+        waiting.iter().for_each(|id| calls.check_signals(*id));
+        !waiting.is_empty()
+    }
+
+    fn handle(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
+        let mount = &self.supervisor.mount;
+        let member = mount.guests.find_member(notification.tid).ok_or(Errno::ESRCH);
+
+        match member.and_then(|member| self.decide(forwarder, &notification, &member)) {
+            Ok(Verdict::Answer(answer)) => respond(&self.listener, &notification, answer),
+            Err(errno) => respond(&self.listener, &notification, Answer::Result(errno.negated())),
+            Ok(Verdict::Later) => {}
+            Ok(Verdict::AwaitData { handle, size }) => {
+                let calls = Arc::clone(self);
+                let again = move |_: &Arc<_>| {
+                    if calls.listener.is_waiting(notification.id) {
+                        calls.handle(&mut Forwarder::new(&calls.supervisor), notification);
+                    }
+                };
+                mount
+                    .files
+                    .handles
+                    .streams
+                    .park(mount, handle, size, Box::new(again));
+            }
+        }
+    }
+
+    fn decide(
+        &self,
+        forwarder: &mut Forwarder,
+        notification: &Notification,
+        member: &Member,
+    ) -> Result<Verdict, Errno> {
+        let Notification { tid, arguments, .. } = *notification;
+        let row = syscalls::row(notification.number as u32).ok_or(Errno::ENOSYS)?;
+        let mut call = InterceptedCall {
+            listener: &self.listener,
+            notification,
+            tid,
+            pid: member.guest,
+            is_spread: false,
+            number: row.number,
+            arguments,
+            context: CallContext::None,
+        };
+
+        let mount = &self.supervisor.mount;
+        mount.files.handles.transfers.settle_thread(mount, tid);
+        let is_at_home = || {
+            self.supervisor
+                .descriptors
+                .home_handle(tid, arguments[0] as u32)
+                .is_some()
+        };
+
+        match (row.number, row.contained()) {
+            (nr::SENDTO, _) if is_at_home() => {}
+            (nr::SENDTO, _) if !self.may_lead_home(&call, 4) => return Ok(EXECUTE),
+            (nr::CONNECT, _) if !self.may_lead_home(&call, 1) => return Ok(EXECUTE),
+            (nr::FLOCK, _) if !is_directory(tid, arguments[0] as u32) => return Ok(EXECUTE),
+            (nr::SCHED_SETAFFINITY, _) | (_, Contained::Init) => return self.pass_to_init(&call, member),
+            (_, Contained::Inherited) if !is_at_home() => return Ok(EXECUTE),
+            (nr::SENDMSG, _) if has_control_data(&call)? => return Err(Errno::EOPNOTSUPP),
+            (nr::MMAP, _) if !maps_fuse_file(&call) => return Ok(EXECUTE),
+            (nr::GETCWD, _) => return self.working_directory(&call),
+            _ => {}
+        }
+
+        if mount.files.mapped.is_active()
+            && (matches!(row.handler, Handler::Send | Handler::Synchronisation) || row.number == nr::SYNC)
+        {
+            mapped::flush(mount, Some(call.pid));
+        }
+        handlers::handle(&self.supervisor, forwarder, &mut call)
+    }
+
+    /// Examines the address in argument `index`. Only speed depends on this, since the job's network leads nowhere by itself.
+    fn may_lead_home(&self, call: &InterceptedCall, index: usize) -> bool {
+        let mut address =
+            vec![0; (call.arguments[index + 1] as u32 as usize).min(size_of::<libc::sockaddr_in6>())];
+        if memory::read(call.tid, call.arguments[index], &mut address).is_err() {
+            return false;
+        }
+
+        match address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes()) {
+            Some(path) => call.number == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
+            None => routes::socket_address(&address)
+                .is_some_and(|address| afield_contain::leads_home(address, &self.home_ports)),
+        }
+    }
+
+    fn pass_to_init(&self, call: &InterceptedCall, member: &Member) -> Result<Verdict, Errno> {
+        // The rest of the channel's buffer is for signals.
+        while !self.job.channel.has_room() {
+            std::thread::sleep(BACKLOG_INTERVAL);
+        }
+
+        self.job.channel.send(&ToInit::Call(MemberCall {
+            id: call.notification.id,
+            outer_tid: call.tid,
+            tid: member.tids[2],
+            pid: member.pids[2],
+            number: call.number,
+            arguments: call.arguments,
+        }))?;
+        Ok(Verdict::Later)
+    }
+
+    /// The kernel fails `getcwd` if it has dropped the directory's entry, and the deputy is in another directory.
+    fn working_directory(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
+        let (mount, tid) = (&self.supervisor.mount, call.tid);
+        let shown = proc::link(&format!("{tid}/cwd"))
+            .ok()
+            .filter(|_| inode_of(mount, tid, "root") == Some(ROOT_INODE));
+        let Some((shown, inode)) = shown.zip(inode_of(mount, tid, "cwd")) else {
+            return Ok(EXECUTE);
+        };
+
+        let [buffer, size, ..] = call.arguments;
+        let answer = move |path: Vec<u8>| match path.len() as u64 {
+            length if length >= size => Err(Errno::ERANGE),
+            length => {
+                Ok(memory::write(tid, buffer, &[&path[..], b"\0"].concat()).map(|()| length as i64 + 1)?)
+            }
+        };
+        if crate::locate::is_lent(mount, tid, &shown)
+            || paths::cached_working_directory(mount, tid, &shown).is_some()
+        {
+            return Ok(Verdict::Answer(Answer::Result(answer(shown)?)));
+        }
+
+        let (own, listener, notification) =
+            (Arc::clone(mount), Arc::clone(call.listener), *call.notification);
+        UncertainName::new(inode, &shown).resolve(mount, move |path| {
+            own.with_memory(Box::new(move |_| {
+                if listener.is_waiting(notification.id) {
+                    let result = path.and_then(|path| {
+                        if path.ends_with(b" (deleted)") {
+                            Err(Errno::ENOENT)
+                        } else {
+                            answer(path)
+                        }
+                    });
+                    respond(
+                        &listener,
+                        &notification,
+                        Answer::Result(result.unwrap_or_else(Errno::negated)),
+                    );
+                }
+            }));
+        });
+        Ok(Verdict::Later)
+    }
+}
+
+/// Descriptors of untraced processes cannot be moved home.
+fn has_control_data(call: &InterceptedCall) -> io::Result<bool> {
+    let (mut length, offset) = ([0; 8], std::mem::offset_of!(libc::msghdr, msg_controllen) as u64);
+    memory::read(call.tid, call.arguments[1].wrapping_add(offset), &mut length)?;
+    Ok(length != [0; 8])
+}
+
+fn maps_fuse_file(call: &InterceptedCall) -> bool {
+    let [.., flags, number, _] = call.arguments.map(|argument| argument as i32);
+    let is_private_and_locked = flags & (libc::MAP_SHARED | libc::MAP_LOCKED) == libc::MAP_LOCKED;
+    let link = std::ffi::CString::new(format!("/proc/{}/fd/{number}", call.tid));
+    flags & libc::MAP_ANONYMOUS == 0
+        && !is_private_and_locked
+        && link.is_ok_and(|link| fuse_inode(&link).is_some())
+}

@@ -1,0 +1,93 @@
+//! Proxy files in contained jobs.
+//!
+//! One deputy holds a file for all members, whose forks and duplicates the node does not see. It therefore closes the file only when
+//! the kernel releases the proxy.
+
+use std::collections::HashSet;
+
+use afield_abi::fuse::{FlushRequest, IoctlRequest, LOCK_FLOCK, LockRequest, Opcode, PollRequest};
+use afield_link::frame::FILE_ID;
+use afield_link::wire::HandleOp;
+use afield_linux::{Errno, Pid, lock};
+
+use super::operations::Operation;
+use crate::fs::{HANDLE, Outcome, Request, error_reply};
+use crate::session::Shared;
+
+/// The commands that use home's process groups. Shells do without job control if these fail.
+const JOB_CONTROL: [libc::Ioctl; 5] = [
+    libc::TIOCGPGRP,
+    libc::TIOCSPGRP,
+    libc::TIOCGSID,
+    libc::TIOCSCTTY,
+    libc::TIOCNOTTY,
+];
+
+/// Answers a request of a member of guest `pid`, unless it is served like any other guest's.
+pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<Option<Outcome>, Errno> {
+    let (handles, header) = (&shared.files.handles, &request.header);
+    match request.opcode {
+        Opcode::Open if header.inode & HANDLE != 0 => {
+            _ = handles.change(header.inode & !HANDLE, |known| known.opener = pid)
+        }
+        Opcode::Flush => {
+            handles.change(request.record::<FlushRequest>()?.handle, |known| {
+                known.opener = pid
+            });
+            return Ok(Some(Outcome::Reply(error_reply(header.unique, Errno::SUCCESS))));
+        }
+        // `epoll_ctl` is not intercepted.
+        Opcode::Poll => handles.want_edges(request.record::<PollRequest>()?.handle),
+        Opcode::Ioctl if JOB_CONTROL.contains(&request.record::<IoctlRequest>()?.command.into()) => {
+            return Err(Errno::ENOTTY);
+        }
+        Opcode::SetLock | Opcode::SetLockWait if request.record::<LockRequest>()?.flags & LOCK_FLOCK == 0 => {
+            let text = "a contained job cannot take record locks on an inherited descriptor: let it open the file by name";
+            shared.home.notice(pid, text.to_owned()).map_err(|_| Errno::EIO)?;
+            return Err(Errno::ENOLCK);
+        }
+        _ => {}
+    }
+    Ok(None)
+}
+
+/// Makes the deputy of `heir` responsible for the members' files. It was forked with all of `inherited` that were open then.
+pub fn transfer(shared: &Shared, (relay, heir): (Pid, Pid), inherited: &HashSet<u64>) -> Result<(), Errno> {
+    let handles = &shared.files.handles;
+    let mut open = HashSet::new();
+    for (handle, known) in handles
+        .known()
+        .iter_mut()
+        .filter(|(_, known)| known.opens > 0 || known.opener == relay)
+    {
+        if known.opener == relay {
+            known.opener = heir;
+        }
+        open.insert(*handle);
+    }
+
+    inherited
+        .difference(&open)
+        .try_for_each(|handle| Operation::new(HandleOp::Close, *handle).send(shared, heir, 0))
+}
+
+/// Interrupts the members' calls that the deputy of `relay` is executing, so that they start again. Returns whether any is left.
+pub fn restart_operations(shared: &Shared, relay: Pid) -> bool {
+    let (mut cancelled, mut has_any) = (Vec::new(), false);
+    for (unique, operation) in lock(&shared.files.operations).iter_mut() {
+        if operation.pid == relay && shared.guests.member(operation.tid).is_some() {
+            has_any = true;
+            cancelled.extend(operation.interrupt().then_some(*unique));
+        }
+    }
+    cancelled
+        .into_iter()
+        .for_each(|unique| shared.cancel(unique | FILE_ID));
+
+    // Pollers must register with the new deputy.
+    if !has_any {
+        let handles: Vec<u64> = shared.files.handles.known().keys().copied().collect();
+        handles.into_iter().for_each(|handle| shared.files.wake(handle));
+    }
+    has_any
+}

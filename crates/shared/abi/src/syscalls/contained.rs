@@ -1,0 +1,180 @@
+//! The table's column for contained jobs, and their seccomp filter.
+//!
+//! Without a tracer, a signal handler that lacks `SA_RESTART` can make any intercepted call fail with `EINTR`. So this column
+//! intercepts little, and never a call such as `stat`, `dup` or `fork`, whose failure shells take for an answer.
+
+use afield_linux::Errno;
+use afield_linux::seccomp::{Action, Filter, Word};
+
+use super::{Class, Handler, NUMBERS, Row, nr, row};
+use crate::filter::{self, REDIRECTED, SEEKABLE_MAX};
+
+/// How a call of a contained job is handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contained {
+    /// The node's kernel executes it.
+    Node,
+    /// As for any other guest.
+    Same,
+    /// As for any other guest if its first argument is an inherited descriptor, and otherwise like `Node`.
+    Inherited,
+    /// The job's init takes part, because the call may concern home.
+    Init,
+    /// Like `Node` if home has the node's account anyway. Otherwise it fails with this error.
+    OwnAccount(Errno),
+    Never(Errno),
+}
+
+/// The socket families that a lent node offers.
+const FAMILIES: [i32; 4] = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK];
+
+impl Row {
+    /// Returns how the call is handled in a contained job. The filter makes exceptions for some arguments.
+    pub fn contained(&self) -> Contained {
+        use Handler::{
+            Append, Attribute, AttributeAt, Copy, Device, Ioctl, Mapping, MigrateHome, Offset, Receive, Send,
+            SocketOption, Splice, Synchronisation, Trace, WorkingDirectory,
+        };
+
+        match (self.number, self.handler, self.class) {
+            (nr::CONNECT | nr::SENDTO | nr::FLOCK, ..)
+            | (nr::INOTIFY_INIT | nr::INOTIFY_INIT1 | nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH, ..) => {
+                Contained::Init
+            }
+
+            (nr::GETGROUPS | nr::SYNC, ..)
+            | (_, Attribute | AttributeAt | Device | Synchronisation | WorkingDirectory, _)
+            | (_, Append | Copy | Splice | Mapping, _) => Contained::Same,
+
+            (nr::SOCKETPAIR | nr::SENDMMSG, ..) => Contained::Node,
+            (nr::SHUTDOWN | nr::GETSOCKNAME | nr::GETPEERNAME, ..)
+            | (_, Offset | Ioctl | Send | Receive | SocketOption, _) => Contained::Inherited,
+
+            // The filter cannot read its flags. The C library falls back to `clone`.
+            (nr::CLONE3, ..) => Contained::OwnAccount(Errno::ENOSYS),
+            (_, MigrateHome | Trace, Class::Never(errno))
+            | (
+                nr::KCMP | nr::OPEN_TREE | nr::LANDLOCK_CREATE_RULESET..=nr::LANDLOCK_RESTRICT_SELF,
+                _,
+                Class::Never(errno),
+            ) => Contained::OwnAccount(errno),
+
+            (.., Class::Never(errno)) => Contained::Never(errno),
+            _ => Contained::Node,
+        }
+    }
+}
+
+impl std::fmt::Display for Contained {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::Node => "node",
+            Self::Same => "same",
+            Self::Inherited => "inherited",
+            Self::Init => "init",
+            Self::OwnAccount(_) => "own account",
+            Self::Never(_) => "never",
+        })
+    }
+}
+
+/// What the filter of one contained job depends on.
+#[derive(Debug, Clone, Default)]
+pub struct ContainedFilter {
+    /// Whether home can use the node's account anyway.
+    pub has_account: bool,
+    pub has_cpu_limit: bool,
+    /// Whether the sandbox maps only one user and group.
+    pub has_single_owner: bool,
+    /// The inherited descriptors that are regular files.
+    pub seekable: Vec<u32>,
+    /// Whether one of those is readable. Readers seek on duplicates too.
+    pub has_seekable_input: bool,
+    /// All other descriptors that are open at home.
+    pub streams: Vec<u32>,
+    /// Those of `streams` that are sockets.
+    pub sockets: Vec<u32>,
+}
+
+impl ContainedFilter {
+    pub fn build(&self) -> Filter {
+        let unknown = Action::Fail(Errno::ENOSYS);
+        let mut ranges: Vec<_> = (0..=NUMBERS as u32)
+            .map(|number| {
+                (
+                    number,
+                    row(number).map_or(Filter::default().otherwise(unknown), |row| self.fragment(row)),
+                )
+            })
+            .collect();
+
+        ranges.dedup_by(|(_, one), (_, other)| one.to_bytes(0) == other.to_bytes(0));
+        Filter::new(unknown).search(&ranges)
+    }
+
+    fn fragment(&self, row: &'static Row) -> Filter {
+        let [first, second, .., sixth] = [0, 1, 2, 3, 4, 5].map(Word::argument);
+        let mut filter = Filter::default();
+
+        match (row.number, row.contained()) {
+            (nr::SOCKET | nr::SOCKETPAIR, _) if !self.has_account => {
+                filter.rule(
+                    &FAMILIES.map(|family| !first.is(family as u32)),
+                    Action::Fail(Errno::EAFNOSUPPORT),
+                );
+            }
+            (nr::CLONE, _) if self.has_account => {}
+            // The session could not inspect the process, which it must do to serve its files.
+            (nr::PRCTL, _) => filter.rule(
+                &[first.is(libc::PR_SET_DUMPABLE as u32), second.is(0)],
+                Action::Fail(Errno::EPERM),
+            ),
+            (nr::SCHED_SETAFFINITY, _) if self.has_cpu_limit => return filter.otherwise(Action::Notify),
+            _ if row.handler == Handler::Owner && self.has_single_owner => {
+                return filter.otherwise(Action::Notify);
+            }
+
+            (nr::LSEEK, _) if self.has_seekable_input => return filter.otherwise(Action::Notify),
+            (nr::LSEEK, _) if self.seekable.is_empty() => {}
+            (nr::LSEEK, _) => return notify_for(filter, &[&self.seekable[..], &REDIRECTED].concat()),
+            (nr::IOCTL, _) => {
+                filter.rule(&[!second.is(libc::FIONREAD as u32)], Action::Allow);
+                return notify_for(filter, &self.streams);
+            }
+            (nr::SENDTO, _) => {
+                filter.rule(&[!sixth.is(0)], Action::Notify);
+                return notify_for(filter, &self.sockets);
+            }
+
+            (_, Contained::Inherited) => return notify_for(filter, &self.sockets),
+            (_, Contained::Init) => return filter.otherwise(Action::Notify),
+            (_, Contained::Same) => {
+                return filter::by_rules(row, filter::action_for(row.class), filter::action_for);
+            }
+            (_, Contained::OwnAccount(_)) if self.has_account => {}
+            (_, Contained::OwnAccount(errno) | Contained::Never(errno)) => {
+                return filter.otherwise(Action::Fail(errno));
+            }
+            (_, Contained::Node) if row.rules.iter().any(|rule| matches!(rule.class, Class::Never(_))) => {
+                return filter::by_rules(row, Action::Allow, |class| match class {
+                    Class::Never(errno) => Action::Fail(errno),
+                    _ => Action::Allow,
+                });
+            }
+            (_, Contained::Node) => {}
+        }
+        filter.otherwise(Action::Allow)
+    }
+}
+
+/// Ends `filter` by intercepting the calls on these descriptors.
+fn notify_for(mut filter: Filter, descriptors: &[u32]) -> Filter {
+    if descriptors.len() > SEEKABLE_MAX {
+        return filter.otherwise(Action::Notify);
+    }
+
+    for &number in descriptors {
+        filter.rule(&[Word::argument(0).is(number)], Action::Notify);
+    }
+    filter.otherwise(Action::Allow)
+}

@@ -1,0 +1,36 @@
+//! The settings of a job with `--contain`.
+
+use std::ffi::OsString;
+
+use serde::{Deserialize, Serialize};
+
+/// Size of the kernel's `struct termios2`.
+pub const MODES_BYTES: usize = 44;
+
+/// What one contained job asks for. The jobs of a session may differ in all of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Containment {
+    /// The job's loopback ports that are reachable on home's loopback.
+    pub published_ports: Vec<u16>,
+    /// Home's loopback ports that are reachable on the job's loopback.
+    pub home_ports: Vec<u16>,
+    /// Set if the job has its own `/tmp`. Lists the entries of home's that stay visible.
+    pub private_tmp: Option<Vec<OsString>>,
+    /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.
+    pub has_secrets: bool,
+    /// The inherited descriptors that are sockets.
+    pub sockets: Vec<u32>,
+    /// The inherited descriptors that refer to the controlling terminal.
+    pub terminals: Vec<u32>,
+    /// Set if the job gets a terminal of the node in their place.
+    pub relayed_terminal: Option<TerminalSettings>,
+}
+
+/// The state of home's terminal when the job starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TerminalSettings {
+    /// A `struct termios2`.
+    pub modes: Vec<u8>,
+    /// Rows, columns, width and height.
+    pub size: [u16; 4],
+}
