@@ -23,7 +23,7 @@ use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 use super::rejections::{has_master, needs_login};
 use super::{Connections, MainRequest};
 
-/// After this many logins in a row to the wrong machine, each is followed by a pause. They may go on for days.
+/// After this many logins in a row to the wrong machine, each is followed by a pause. They may continue for days.
 const PROMPT_MISSES_MAX: u32 = 16;
 const MISS_PAUSE: Duration = Duration::from_secs(30);
 

@@ -76,7 +76,7 @@ pub(crate) fn start(session: &Session) -> io::Result<()> {
     small_thread("drains").spawn(watch).map(drop)
 }
 
-/// Asks the node whether it still has the guests that it was told to kill. It reports no exit for one that has never
+/// Asks the node whether it still has the guests that home has killed. It reports no exit for one that has never
 /// started. Call periodically.
 pub(super) fn confirm(session: &Arc<Session>) {
     let drains = &session.recovery.drains;

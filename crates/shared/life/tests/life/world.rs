@@ -339,7 +339,7 @@ impl World {
         }
     }
 
-    /// Home loses its processes and all that is in flight. The nodes end the old sessions, and the user starts anew.
+    /// Home loses its processes and all that is in flight. The nodes end the old sessions, and the user starts again.
     fn restart_home(&mut self) {
         (0..self.processes.len()).for_each(|pid| self.check_kept(pid));
         for node in self.nodes {

@@ -15,7 +15,7 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// The time that one frame takes on a slow link.
 const FRAME_TIME: Duration = Duration::from_secs(1);
 
-/// What has become of one process's writes and its lock.
+/// The state of one process's writes and its lock.
 #[derive(Debug, Default)]
 pub struct Ledger {
     /// The writes that have succeeded for the program, and that home has neither applied nor saved.
