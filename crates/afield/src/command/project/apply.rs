@@ -4,6 +4,7 @@
 
 use std::fmt::Display;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -91,6 +92,7 @@ impl Merger<'_> {
                 let project = self.file.parse()?;
                 self.add_volumes(&project, directory)?;
                 self.add_own(&project, directory);
+                self.add_containment(&project)?;
             }
         }
         Ok(())
@@ -231,6 +233,50 @@ impl Merger<'_> {
                 self.run.own.push(format!("{up}{}", entry.get_ref().display()));
             }
         }
+    }
+
+    fn add_containment(&mut self, project: &Project) -> Result<(), Failure> {
+        self.run.contain.contain |= project.contain;
+        if project.publish.is_empty() && project.home_ports.is_empty() {
+            return Ok(());
+        }
+        if !self.has_network()? {
+            self.note("the ports are left out: the job may not use home's network");
+            return Ok(());
+        }
+
+        for entry in project.publish.iter().chain(&project.home_ports) {
+            let (port, ports) = (entry.get_ref().get(), &mut self.run.contain);
+            if ports.publish.contains(&port) || ports.home_port.contains(&port) {
+                continue;
+            }
+
+            if project.home_ports.contains(entry) {
+                ports.home_port.push(port);
+            } else if TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+                .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+            {
+                // The project's tests must be able to run beside its server.
+                self.note(format!("port {port} is not published: it is in use at home"));
+            } else {
+                ports.publish.push(port);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the job may use home's network, on whichever node it starts.
+    fn has_network(&self) -> Result<bool, Failure> {
+        let settings = &self.settings;
+        let nodes = match settings.is_choice() || settings.on.source == Source::Default {
+            true => settings.spread_nodes()?,
+            false => settings.target()?.places(&settings.on.value),
+        };
+        let is_granted = nodes
+            .iter()
+            .filter_map(|(place, _)| settings.grant(place))
+            .all(|grant| grant.network);
+        Ok(is_granted && !self.run.view.no_network && !settings.layers.no_network)
     }
 }
 
