@@ -84,6 +84,10 @@ fn enter(
     let mut go = [0; 1];
     channel.read_exact(&mut go).map_err(|_| SandboxError::Died)?;
     let ids = if go[0] == 1 { Ids::Range } else { Ids::Single };
+    // The flags of `clone3` are in memory, where a guest can change them after the tracer's check.
+    if !has_account && let Err(error) = std::fs::write("/proc/sys/user/max_user_namespaces", "0") {
+        tracing::debug!("cannot forbid user namespaces in the sandbox: {error}");
+    }
     // The device must be opened in the user namespace that mounts it, and before the IDs change: on a node
     // run as root, /dev/fuse may be accessible only to root.
     let device = || -> Result<OwnedFd, SandboxError> {
