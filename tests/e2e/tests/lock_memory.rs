@@ -147,6 +147,23 @@ fn jobs_of_one_node_share_a_store_and_outlast_visitors() {
 }
 
 #[test]
+fn a_contained_job_has_its_store_to_itself() {
+    let mut scene = Scene::new("");
+    let script = "$store Lmdb 5 +opened @go 20 & $store Lmdb @opened +ready @go 20 && wait $!";
+    let job = scene.start_until(&format!("$run --contain sh -c '{script}'"), "ready");
+    says(
+        &scene.start("$run --contain $store Lmdb 1").wait(),
+        1,
+        &["lock.mdb", "another contained job"],
+    );
+    scene.run("$store Lmdb +go 20");
+
+    succeeds(job);
+    scene.expect_count("Lmdb", 65);
+    scene.0.expect_clean();
+}
+
+#[test]
 fn a_backup_misses_only_the_lock_file() {
     let mut scene = Scene::new("");
     let job = scene.start_until("$run --stay $store Lmdb 5 +ready @go 5", "ready");

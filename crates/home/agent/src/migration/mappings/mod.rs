@@ -106,6 +106,10 @@ impl Request<'_> {
         } = *self;
         let what = match subject {
             Subject::IpcObject(name) => format!("{name}, which exists at home"),
+            Subject::Locks(file) if self.is_in_other_container(file) => format!(
+                "the lock memory {}, which another contained job maps",
+                watchlist::name(session, file)
+            ),
             Subject::Locks(file) if self.claim(file)? => return Ok(Errno::SUCCESS),
             Subject::Locks(file) => format!(
                 "the lock memory {}, which is open on another machine",
@@ -133,6 +137,15 @@ impl Request<'_> {
             );
         }
         Ok(Errno::EBUSY)
+    }
+
+    /// Lock memory records pids and thread ids, so its users must also share a pid namespace.
+    fn is_in_other_container(&self, file: &MappedFile) -> bool {
+        let entry = Entry::new(self.session, self.guest, file, None);
+        self.session.confinement.view().resources.is_contained
+            && second_users::mappers(self.session, &entry)
+                .iter()
+                .any(|other| other.job != self.guest.job)
     }
 
     fn is_waiting(&self) -> bool {

@@ -5,10 +5,12 @@
 //! otherwise move home. If they can do neither, or the node does not confirm the flush in time, their jobs are fenced and ended.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_export::files::lock_memory::{Description, Tenure};
+use afield_export::files::ofd_lock;
 use afield_home_sys::thread::{lock, spawn};
 use afield_life::home::Phase;
 use afield_link::migration::FRAME_BYTES_MAX;
@@ -135,6 +137,7 @@ impl Recall {
             Err(_) if !self.session.is_over() && self.description.renew() => {}
             Err(why) => {
                 self.end_all(&why);
+                self.unlock();
                 self.description.yield_to_others();
             }
         }
@@ -221,6 +224,20 @@ impl Recall {
             if let Err(errno) = self.description.abandon_mutex(offset, owner) {
                 tracing::warn!(%owner, "its mutex in {} stays locked: {errno}", self.path);
             }
+        }
+    }
+
+    /// Releases the record locks of fenced contained jobs, which are on the description itself.
+    fn unlock(&self) {
+        let mut all = libc::flock {
+            l_type: libc::F_UNLCK as i16,
+            l_whence: libc::SEEK_SET as i16,
+            l_start: 0,
+            l_len: 0,
+            l_pid: 0,
+        };
+        if let Err(errno) = ofd_lock(self.description.as_fd(), libc::F_OFD_SETLK, &mut all) {
+            tracing::warn!("unlocking {}: {errno}", self.path);
         }
     }
 

@@ -171,7 +171,7 @@ fn is_settled(session: &Session, guest: &Arc<DeputyEntry>) -> bool {
 }
 
 /// Returns the guests that map the file for writing. If the node does not answer, they are all guests of the jobs that have mapped it.
-fn mappers(session: &Session, entry: &Entry) -> Vec<Arc<DeputyEntry>> {
+pub(super) fn mappers(session: &Session, entry: &Entry) -> Vec<Arc<DeputyEntry>> {
     let answer = session
         .contact
         .is_connected()
