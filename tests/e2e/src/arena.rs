@@ -363,6 +363,9 @@ impl Arena {
         if self.mode.place == Place::Tcp {
             words.extend(["--on".into(), self.node_address().into()]);
         }
+        if crate::is_contained() {
+            words.push("--contain".into());
+        }
         words.push("--".into());
         words
     }
@@ -798,7 +801,9 @@ impl Arena {
                 let is_log = kind.is_file() && entry.path().extension().is_some_and(|name| name == "log");
                 // A node's journal stays, as its log does.
                 let is_journal = folder == "node-run" && entry.file_name() == "sessions";
-                if is_journal {
+                // So do the files that contained jobs have left in `/dev/shm`.
+                let is_storage = entry.file_name().to_string_lossy().starts_with("afield-jobs-");
+                if is_journal || is_storage {
                     continue;
                 }
                 if kind.is_socket() || kind.is_fifo() || kind.is_dir() || (folder.ends_with("tmp") && !is_log)

@@ -72,6 +72,12 @@ pub fn runner() -> Runner {
     }
 }
 
+/// Returns whether [`Arena::prefix`] has `--contain` in the current test.
+pub fn is_contained() -> bool {
+    afield_runner::current_name()
+        .is_some_and(|name| name.starts_with(afield_runner::CONTAINED) || name.starts_with("contain::"))
+}
+
 /// Chooses a test's repeat count: `long` under `tests/long`, otherwise `short`.
 pub fn rounds<T>(short: T, long: T) -> T {
     if Suite::current() == Suite::Long {

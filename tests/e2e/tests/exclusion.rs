@@ -7,7 +7,7 @@ use afield_e2e::script;
 
 use crate::unpacking::arena;
 
-/// Runs a scenario of `rivals.py` with `--on` and `--spread`, in an old directory and in one that a job makes.
+/// Runs a scenario of `rivals.py` with `--on`, `--spread` and `--contain`, in an old directory and in one that a job makes.
 fn compete(scenario: &str) {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));

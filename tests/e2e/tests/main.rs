@@ -14,6 +14,7 @@ mod coherence;
 mod coherence_random;
 mod compilers;
 mod conformance;
+mod contain;
 mod contents;
 mod coordination;
 mod death;
@@ -99,5 +100,9 @@ mod workers;
 mod writes;
 
 fn main() -> std::process::ExitCode {
-    afield_e2e::runner().run()
+    afield_runner::Runner {
+        is_also_contained: contain::is_shared,
+        ..afield_e2e::runner()
+    }
+    .run()
 }

@@ -29,7 +29,7 @@ pub use afield_runner_macros::test;
 #[doc(hidden)]
 pub use inventory::submit;
 pub use needs::{PATH, find, missing, require, require_fuse, require_namespaces};
-pub use process::skip;
+pub use process::{current_name, skip};
 pub use runner::Runner;
 
 /// Runs the program's tests with the default settings.
@@ -73,9 +73,17 @@ pub struct Test {
 
 inventory::collect!(Test);
 
+/// Precedes the name of a test's second run, whose jobs have `--contain`.
+pub const CONTAINED: &str = "contained::";
+
 impl Test {
     fn name(&self) -> &'static str {
         self.path.split_once("::").map_or(self.path, |(_, name)| name)
+    }
+
+    fn contained(&self) -> Self {
+        let path = self.path.replacen("::", &format!("::{CONTAINED}"), 1).leak();
+        Self { path, ..*self }
     }
 }
 

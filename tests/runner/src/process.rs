@@ -13,7 +13,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use crate::{Suite, Test};
 
 /// Names the test that this process runs. A test that executes its own program thus runs again there.
-pub(crate) const TEST_VARIABLE: &str = "AFIELD_TEST_NAME";
+const TEST_VARIABLE: &str = "AFIELD_TEST_NAME";
 
 /// The exit status of a test that cannot run, as in Automake.
 const SKIP_STATUS: u8 = 77;
@@ -95,6 +95,11 @@ pub(crate) fn run_here(test: &Test) -> ExitCode {
         (None, Ok(())) => ExitCode::SUCCESS,
         (None, Err(_)) => ExitCode::FAILURE,
     }
+}
+
+/// Returns the name of the test that this process runs.
+pub fn current_name() -> Option<String> {
+    std::env::var(TEST_VARIABLE).ok()
 }
 
 /// Ends the current test, which is reported as ignored for this reason. Destructors run.

@@ -9,8 +9,8 @@ use std::time::Instant;
 use clap::Parser as _;
 
 use crate::options::Options;
-use crate::process::{self, TEST_VARIABLE, Verdict};
-use crate::{Suite, Test};
+use crate::process::{self, Verdict};
+use crate::{CONTAINED, Suite, Test};
 
 /// The settings of a test program.
 pub struct Runner {
@@ -18,6 +18,8 @@ pub struct Runner {
     pub is_serial: bool,
     /// Whether the test of this name belongs to [`Suite::Basic`].
     pub is_basic: fn(&str) -> bool,
+    /// Whether the test of this name has a [second run](CONTAINED).
+    pub is_also_contained: fn(&str) -> bool,
     /// Called once if any test is selected. Returns variables for the tests' environment.
     pub prepare: fn() -> Vec<(&'static str, OsString)>,
 }
@@ -27,6 +29,7 @@ impl Default for Runner {
         Self {
             is_serial: false,
             is_basic: |_| true,
+            is_also_contained: |_| false,
             prepare: Vec::new,
         }
     }
@@ -43,10 +46,15 @@ impl Runner {
     /// Does what the command line asks for.
     pub fn run(&self) -> ExitCode {
         let mut tests: Vec<&Test> = inventory::iter::<Test>().collect();
-        if let Ok(name) = std::env::var(TEST_VARIABLE) {
+        if let Some(name) = process::current_name() {
+            let name = name.strip_prefix(CONTAINED).unwrap_or(&name);
             let test = tests.iter().find(|test| test.name() == name);
             return process::run_here(test.expect("the parent has named a test"));
         }
+
+        let shared = tests.iter().filter(|test| (self.is_also_contained)(test.name()));
+        let contained = Vec::from_iter(shared.map(|test| test.contained()));
+        tests.extend(&contained);
 
         let (options, total) = (Options::parse(), tests.len());
         tests.retain(|test| options.selects(test));

@@ -1,0 +1,112 @@
+# What only a contained job does. Each function is a test, which runs at home with a node named $node.
+trap 'echo "line $LINENO: $BASH_COMMAND" >&2' ERR
+set -Eo pipefail
+
+run() { afield run --on "$node" --contain "$@"; }
+start() { afield run --on "$node" --contain "$@" & job=$!; }
+equal() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'" >&2; return 1; }; }
+await() { until "$@"; do sleep 0.02; done; }
+is_idle() { [ "$(afield ps --json)" = '[]' ]; }
+
+# fails STATUS TEXT COMMAND...
+fails() {
+    local status=0
+    "${@:3}" 2> message || status=$?
+    equal $status "$1" && grep -qe "$2" message || { cat message >&2; return 1; }
+}
+
+namespaces() {
+    equal "$(run sh -c 'exec cat /proc/[0-9]*/comm' | xargs)" 'afield-init cat'
+    equal "$(run grep TracerPid /proc/self/status)" $'TracerPid:\t0'
+    equal "$(run id)" "$(id)"
+    equal "$(run stat -c %U:%G /etc/passwd . | xargs)" "$(stat -c %U:%G /etc/passwd . | xargs)"
+    run sh -c 'echo 1 > $TMPDIR/file; ipcmk -Q' > /dev/null
+    equal "$(run sh -c 'ls -A $TMPDIR; ls -A /dev/shm; tail -n +2 /proc/sysvipc/msg')" ''
+}
+
+private_tmp() {
+    local name=/tmp/afield-private-$$
+    run --private-tmp sh -c "echo 1 > $name && test \$TMPDIR = /tmp && cp $name result"
+    test ! -e $name
+    equal "$(cat result)" 1
+}
+
+leftovers() {
+    run sh -c 'mkdir /dev/shm/results; echo 42 > /dev/shm/results/answer' 2> message
+    grep -q '"results"' message
+    equal "$(run cat "$(grep -o '/.afield/kept/[0-9a-f]*' message)/results/answer")" 42
+}
+
+pid_files() {
+    fails 1 'lock file postmaster.pid' run touch postmaster.pid
+    echo $$ > postmaster.pid
+    fails 1 'lock file postmaster.pid' run rm postmaster.pid
+    equal "$(cat postmaster.pid)" $$
+    run sh -c 'touch $TMPDIR/postmaster.pid'
+}
+
+outlasting() {
+    fails 3 '^first$' run sh -c '(until [ -e go ]; do sleep 0.02; done; echo late; echo file > file) & echo first >&2; exit 3' > output
+    afield ps | grep -q contained
+    touch go
+    await is_idle
+    equal "$(cat output file | xargs)" 'late file'
+
+    run sh -c 'setsid flock lock sh -c "touch locked; exec sleep 1000" & until [ -e locked ]; do sleep 0.02; done' > /dev/null
+    equal "$(flock -n lock echo free || echo held)" held
+    kill "$(afield ps --json | python3 -c 'import json, sys; print(json.load(sys.stdin)[0]["pid"])')"
+    flock lock true
+    await is_idle
+}
+
+reports() {
+    start sh -c 'sleep 1000 & touch ready; wait'
+    await test -e ready
+    equal "$(afield ps | grep -c contained)" 1
+    afield explain $job | grep -c contained > /dev/null
+    fails 125 --contain afield migrate $job home
+    fails 125 --contain afield checkpoint $job
+    kill $job
+    wait $job || equal $? 143
+    await is_idle
+
+    fails 125 --contain run --spread true
+    fails 125 --contain afield run --on "$node" --publish 8000 true
+    fails 127 absent run ./absent
+}
+
+network() { python3 -S network.py home afield run --on "$node" --contain; }
+
+watching() {
+    mkdir source build
+    start --node-volume build python3 -S watching.py
+    await test -e ready
+    echo 1 > source/edited
+    wait $job
+}
+
+debuggers() {
+    run strace -f -o trace sh -c 'cat /etc/passwd > copy'
+    grep -q 'openat.*/etc/passwd' trace
+    cmp copy /etc/passwd
+    run gdb -nx -batch -ex 'catch syscall exit_group' -ex run /bin/true > output
+    grep -q 'call to syscall exit_group' output
+}
+
+layers() {
+    echo old > file
+    equal "$(run --scratch sh -c 'echo new > file; cat file' 2> message)" new
+    equal "$(cat file)" old
+    mkdir own
+    run --own own sh -c 'echo 1 > own/a; mv own/a own/b'
+    equal "$(cat own/*)" 1
+}
+
+confinement() {
+    start sh -c 'echo secret > $TMPDIR/file; touch ready; exec sleep 1000'
+    await test -e ready
+    equal "$(run find /.afield -type f)" ''
+    run python3 -S confinement.py
+    kill $job
+    wait $job || equal $? 143
+}
