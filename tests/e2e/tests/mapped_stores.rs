@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Mode, require, script};
+use afield_e2e::{Arena, Case, Mode, cases, require, script};
 
 use crate::limits::output;
 
@@ -63,4 +63,12 @@ fn a_distant_reader_gets_answers() {
     run(script!("mapped_stores/busy_database.py"), false, |arena| {
         arena.start_delay(Duration::from_millis(5))
     });
+}
+
+cases! {
+    /// Each transaction finds a new header, because of the guest's own commit or one at home, but none has to start again.
+    a_reader_that_gets_answers_stays: Case::home("cat > turns.py; python3 turns.py && rm base*")
+        .stdin(script!("mapped_stores/turns.py"))
+        .tools(&["python3"])
+        .seconds(120);
 }

@@ -10,7 +10,7 @@ use crate::threads::small_thread;
 
 /// Starts the move of guest `pid`, or tells the user why its queries may fail. `index` is the inode of the WAL index.
 pub(crate) fn rescue(migrator: &Arc<Migrator>, session: &Arc<Session>, pid: Pid, index: u64) {
-    let Some(guest) = session.deputy(pid).filter(|_| session.embedded_pid.is_none()) else {
+    let Some(guest) = session.deputy(pid) else {
         return;
     };
 
@@ -19,22 +19,36 @@ pub(crate) fn rescue(migrator: &Arc<Migrator>, session: &Arc<Session>, pid: Pid,
         let path = session.files.tree.shown_path(index, None);
         let why = if session.confinement.view().is_restricted() {
             MoveError::RestrictedSource.to_string()
+        } else if session.embedded_pid.is_some() {
+            "it is on the embedded node".to_owned()
         } else if guest.stays() {
             "it has to stay".to_owned()
         } else {
             match migrator.bring_home(pid, ReturnReason::BusyDatabase, RetryPolicy::for_one()) {
-                Ok(_) => return,
+                Ok(_) => return announce(&migrator, &session, pid),
                 Err(why) => why.to_string(),
             }
         };
 
         let text = format!(
             "{path:?} changes faster than process {pid} can read it, so SQLite may fail with \"locking protocol\"; \
-             the process cannot move home ({why}): run it on the same machine as the database's writers"
+             the process cannot move home ({why}): run it where the database's writers run"
         );
         session.end_on_error(session.notices.notice_once(pid, text));
     };
     if let Err(error) = small_thread("starved reader").spawn(work) {
         tracing::warn!(%pid, "it cannot move to its database: {error}");
+    }
+}
+
+/// Tells the user of a move that has ended on the embedded node. Any other move home announces itself.
+fn announce(migrator: &Migrator, source: &Session, pid: Pid) {
+    if let Some((_, session)) = migrator.sessions.find_guest(pid) {
+        let why = ReturnReason::BusyDatabase.text();
+        let text = format!(
+            "process {pid} has moved from {} to {}{why}",
+            source.name, session.name
+        );
+        session.end_on_error(session.notices.notice_once(pid, text));
     }
 }

@@ -86,7 +86,8 @@ fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Re
     let job = session
         .transfers
         .count_file(&session.files, &request.payload, reply);
-    if let Some((pid, index)) = session.wal_readers.note(&request.payload, &outcome) {
+    session.wal_readers.note_lock(&outcome);
+    if let Some((pid, index)) = session.wal_readers.note_read(&request.payload, reply) {
         session.events.emit(Event::Starves(pid, index))?;
     }
     report_uncacheable(&session.notices, &session.files, &request.payload)?;
@@ -196,6 +197,7 @@ fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, S
             })?;
             session.serving.finish();
             lost_writes::check_file(session, &frame.payload, &reply)?;
+            session.wal_readers.note_lock(&outcome);
             count_file(&session.deputies, &session.files, &frame, &reply);
             session
                 .transfers

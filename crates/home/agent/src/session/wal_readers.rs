@@ -1,8 +1,8 @@
 //! Notices a guest that cannot begin a transaction in an SQLite database in WAL mode, because others commit too often.
 //!
 //! SQLite reads the header of the index, locks a read mark, and starts again if the header has changed. On a node that takes
-//! four round trips, and after a hundred attempts it fails with "locking protocol". An attempt that succeeds with a new header
-//! then always reads the database.
+//! four round trips, and after a hundred attempts it fails with "locking protocol". Home sees the locks, and the headers
+//! that the node reads.
 //!
 //! # References
 //! <https://sqlite.org/walformat.html>
@@ -11,85 +11,104 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-use afield_abi::fuse::{Opcode, RequestHeader};
+use afield_abi::fuse::{Opcode, ReadRequest, ReplyHeader, RequestHeader};
 use afield_export::files::{LockKind, Outcome};
 use afield_linux::{Pid, lock};
 use zerocopy::FromBytes;
 
 /// The bytes of the index whose locks protect the read marks.
 const READ_MARKS: RangeInclusive<i64> = 123..=127;
+const WRITE_LOCK: i64 = 120;
 
 /// The header begins with this number.
 const VERSION: [u8; 4] = 3_007_000u32.to_ne_bytes();
-const HEADER_BYTES: usize = 48;
 
-/// Number of failed attempts after which a guest counts as starved. SQLite's remaining ones take ten seconds.
+type Header = [u8; 48];
+
+/// Number of consecutive failed attempts after which a guest counts as starved. SQLite's remaining ones take ten seconds.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// A starved guest is always among this many latest ones.
+/// Beyond this, the oldest reader is forgotten until its next attempt.
 const READERS_MAX: usize = 1024;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Reader {
-    pid: Pid,
-    index: u64,
-    header: [u8; HEADER_BYTES],
-    attempts: u32,
+    /// The header that the node has read last, and the one with which the current attempt has begun.
+    latest: Option<Header>,
+    expected: Option<Header>,
+    /// Whether it has locked its mark, and is about to compare the header.
+    is_verifying: bool,
+    failures: u32,
 }
 
-/// The guests that have locked a read mark, and have read no other file since.
+impl Reader {
+    fn lock_mark(&mut self, kind: i32) {
+        if kind != libc::F_UNLCK {
+            self.expected = self.expected.or(self.latest);
+            self.is_verifying = kind == libc::F_RDLCK;
+        } else if self.is_verifying {
+            // The header has stayed in the node's cache.
+            *self = Self::default();
+        }
+    }
+
+    fn read(&mut self, header: Header) {
+        self.latest = Some(header);
+        if std::mem::take(&mut self.is_verifying) {
+            let has_failed = self.expected.take().is_some_and(|expected| expected != header);
+            self.failures = if has_failed { self.failures + 1 } else { 0 };
+        }
+    }
+}
+
+/// The guests that have locked a read mark, each with the inode of its index.
 #[derive(Debug, Default)]
-pub(super) struct WalReaders(Mutex<VecDeque<Reader>>);
+pub(super) struct WalReaders(Mutex<VecDeque<((Pid, u64), Reader)>>);
 
 impl WalReaders {
-    /// Follows a FUSE request. Returns the guest and the inode of the index if it shows that the guest is starved.
-    pub(super) fn note(&self, request: &[u8], outcome: &Outcome) -> Option<(Pid, u64)> {
-        let (
-            RequestHeader {
-                opcode, pid, inode, ..
-            },
-            _,
-        ) = RequestHeader::read_from_prefix(request).ok()?;
-        if opcode == Opcode::Read as u32 {
-            lock(&self.0).retain(|reader| reader.pid != pid || reader.index == inode);
-        }
-        let header = header_at_attempt(outcome)?;
+    /// Follows a FUSE request if it is for a record lock.
+    pub(super) fn note_lock(&self, outcome: &Outcome) {
+        let &Outcome::RecordLock {
+            pid,
+            inode,
+            kind: LockKind::Set | LockKind::Unlock,
+            lock: record,
+            ..
+        } = outcome
+        else {
+            return;
+        };
 
         let mut readers = lock(&self.0);
-        let place = readers.iter().position(|it| (it.pid, it.index) == (pid, inode));
-        let last = place.and_then(|place| readers.remove(place));
-        let attempts = last.map_or(0, |last| last.attempts + u32::from(last.header != header));
-        if attempts == ATTEMPTS_MAX {
-            return Some((pid, inode));
+        if record.l_start == WRITE_LOCK {
+            // The node changes the header itself.
+            readers.retain(|((_, index), _)| *index != inode);
+        } else if READ_MARKS.contains(&record.l_start) {
+            let place = readers.iter().position(|(key, _)| *key == (pid, inode));
+            let known = place.and_then(|place| readers.remove(place));
+            let mut reader = known.map_or_else(Reader::default, |(_, reader)| reader);
+            reader.lock_mark(record.l_type.into());
+            readers.truncate(READERS_MAX - 1);
+            readers.push_front(((pid, inode), reader));
+        }
+    }
+
+    /// Follows a FUSE request if it reads a header. Returns a guest that is starved, and its index.
+    pub(super) fn note_read(&self, request: &[u8], reply: &[u8]) -> Option<(Pid, u64)> {
+        let (request, body) = RequestHeader::read_from_prefix(request).ok()?;
+        let (read, _) = ReadRequest::read_from_prefix(body).ok()?;
+        let header: &Header = reply.get(size_of::<ReplyHeader>()..)?.first_chunk()?;
+        if request.opcode != Opcode::Read as u32 || read.offset != 0 || !header.starts_with(&VERSION) {
+            return None;
         }
 
-        readers.truncate(READERS_MAX - 1);
-        readers.push_front(Reader {
-            pid,
-            index: inode,
-            header,
-            attempts,
-        });
-        None
+        let mut readers = lock(&self.0);
+        for (_, reader) in readers.iter_mut().filter(|(key, _)| key.1 == request.inode) {
+            reader.read(*header);
+        }
+        let starved = readers
+            .iter()
+            .position(|(_, reader)| reader.failures >= ATTEMPTS_MAX)?;
+        readers.remove(starved).map(|(key, _)| key)
     }
-}
-
-/// Returns the header of the index in which a request locks a read mark.
-fn header_at_attempt(outcome: &Outcome) -> Option<[u8; HEADER_BYTES]> {
-    let Outcome::RecordLock {
-        descriptor,
-        kind: LockKind::Set,
-        lock,
-        ..
-    } = outcome
-    else {
-        return None;
-    };
-    if i32::from(lock.l_type) != libc::F_RDLCK || lock.l_len != 1 || !READ_MARKS.contains(&lock.l_start) {
-        return None;
-    }
-
-    let mut header = [0; HEADER_BYTES];
-    rustix::io::pread(descriptor, &mut header, 0).ok()?;
-    header.starts_with(&VERSION).then_some(header)
 }
