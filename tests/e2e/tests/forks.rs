@@ -17,7 +17,7 @@ const BOUND: Duration = Duration::from_secs(120);
 
 /// Creates a test fixture whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Arena {
-    require(&["python3", "pgrep"]);
+    require(&["python3"]);
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_delay(Duration::from_millis(10));
@@ -75,7 +75,7 @@ fn inheritance(mode: Mode) {
 
 /// A script whose children have all been reaped has none left, by any way of asking.
 const WAITS: &str = r#"
-import os, subprocess
+import os
 def child(status):
     if not (pid := os.fork()): os._exit(status)
     return pid
@@ -91,8 +91,7 @@ for kinds in os.WEXITED, os.WEXITED | os.WSTOPPED, os.WSTOPPED | os.WCONTINUED:
     except ChildProcessError: print("none")
     try: print(os.waitpid(0, 0))
     except ChildProcessError: print("none")
-for _ in range(3):
-    print(subprocess.run(["pgrep", "-cP", str(os.getpid())], stdout=subprocess.PIPE).stdout)
+print(repr(open("/proc/thread-self/children").read()))
 "#;
 
 fn waits(mode: Mode) {

@@ -36,7 +36,7 @@ a_job_stays_on_its_node() {
     for run in 1 2; do
         afield run --on node sh -ec 'for i in $(seq 15); do : > out/file; rm out/file; done'
     done
-    [ "$(afield log | grep -c ' start .*on node')" = 2 ]
+    [ "$(afield log | grep -c ' start .*on node: sh')" = 2 ]
     ! has_logged ' move '
 }
 
