@@ -137,7 +137,7 @@ impl Process {
 
     /// Returns whether this process is a guest on a node.
     pub fn is_guest(&self) -> bool {
-        self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_revalidator()
+        self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_revalidator() && self.comm != "afield-pids"
     }
 
     /// Returns whether this is the node's helper process that revalidates cached files.

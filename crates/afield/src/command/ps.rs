@@ -60,12 +60,12 @@ fn trips(process: &Process) -> u64 {
     process.trips.iter().map(|count| count.trips).sum()
 }
 
-/// Returns what precedes the command of a process during a long transfer.
-pub(super) fn transfer_label(process: &Process) -> String {
-    process
-        .transfer
-        .as_ref()
-        .map_or_else(String::new, |transfer| format!("[{transfer}] "))
+/// Returns what precedes the command of a contained job, or of a process during a long transfer.
+pub(super) fn labels(process: &Process) -> String {
+    let way = process.is_contained.then(|| "[contained] ".to_owned());
+    way.into_iter()
+        .chain(process.transfer.as_ref().map(|transfer| format!("[{transfer}] ")))
+        .collect()
 }
 
 fn by_cause(trips: &[Count; 4]) -> serde_json::Value {
@@ -84,6 +84,7 @@ fn object(process: &Process) -> serde_json::Value {
         "node": process.node,
         "state": state(process.state),
         "round_trips": by_cause(&process.trips),
+        "contained": process.is_contained,
         "started_ms": process.started_ms,
         "transfer": process.transfer.as_ref().map(|transfer| json!({
             "direction": if transfer.is_upload { "to_node" } else { "from_node" },
@@ -125,7 +126,7 @@ fn table(processes: &[Process], columns: Option<usize>) -> String {
             state(process.state),
             &self::trips(process).to_string(),
             &clock(since(process.started_ms)),
-            &(transfer_label(process) + &process.command),
+            &(labels(process) + &process.command),
         ]);
     }
     text
@@ -148,6 +149,7 @@ mod tests {
             trips: [3, 4, 5, 0].map(|trips| Count { trips, bytes: 0 }),
             started_ms: u64::MAX,
             transfer: None,
+            is_contained: false,
         };
         let text = table(std::slice::from_ref(&process), None);
         assert_eq!(

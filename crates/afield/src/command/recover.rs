@@ -200,6 +200,7 @@ pub fn orphans(settings: &Settings) -> Vec<Process> {
             trips: Default::default(),
             started_ms: job.started_ms,
             transfer: None,
+            is_contained: false,
         }));
     }
     all

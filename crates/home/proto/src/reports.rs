@@ -34,6 +34,8 @@ pub struct Process {
     pub started_ms: u64,
     /// Set for one process of a job that has been transferring data for a while.
     pub transfer: Option<Transfer>,
+    /// Whether this stands for all processes of a job with `--contain`.
+    pub is_contained: bool,
 }
 
 /// The progress of a job's long transfer between home and a node.

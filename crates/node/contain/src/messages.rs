@@ -24,6 +24,8 @@ pub(crate) enum ToRelay {
     Publish(u16),
     /// Serve [`WatchRequest`]s on the attached channel, with an `inotify` instance at home.
     Watch,
+    /// Send the terminal's output so far, and answer with the same stop.
+    Flush(Stop),
     /// Send what is left. Fork an heir if the job still has members.
     End { has_members: bool },
 }
@@ -32,8 +34,16 @@ pub(crate) enum ToRelay {
 pub(crate) enum FromRelay {
     /// A message for the user.
     Notice(String),
+    Flushed(Stop),
     /// Answers [`ToRelay::End`] with the heir's pid.
     Ended(Result<Option<Pid>, Errno>),
+}
+
+/// A stop of the first process, possibly for a signal that came from home.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Stop {
+    pub signal: i32,
+    pub is_relayed: bool,
 }
 
 pub(crate) type Outcome = Result<(), Errno>;

@@ -63,7 +63,7 @@ reports() {
     start sh -c 'sleep 1000 & touch ready; wait'
     await test -e ready
     equal "$(afield ps | grep -c contained)" 1
-    afield explain $job | grep -c contained > /dev/null
+    afield explain $job | grep -c contain > /dev/null
     fails 125 --contain afield migrate $job home
     fails 125 --contain afield checkpoint $job
     kill $job

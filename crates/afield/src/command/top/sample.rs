@@ -126,7 +126,7 @@ impl Sampler {
             .into_iter()
             .map(|guest| Process {
                 pid: guest.pid,
-                transfer: crate::command::ps::transfer_label(&guest),
+                transfer: crate::command::ps::labels(&guest),
                 parent: afield_supervisor::parent(guest.pid).unwrap_or(Pid::NONE),
                 machine: guest.node,
                 condition: match guest.state {

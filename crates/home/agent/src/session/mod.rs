@@ -629,6 +629,7 @@ impl Session {
                     trips: lock(&entry.tally).by_cause(),
                     started_ms: entry.started_ms(),
                     transfer: self.transfers.of(entry),
+                    is_contained: self.confinement.view().resources.is_contained,
                 })
             })
             .collect()

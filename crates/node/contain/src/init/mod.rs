@@ -34,7 +34,7 @@ use self::first::First;
 use self::mounts::Mounts;
 use self::processes::Processes;
 use self::watches::Watches;
-use crate::messages::{FromRelay, ToRelay};
+use crate::messages::{FromRelay, Stop, ToRelay};
 use crate::{OWN_FAILURE, Program, Settings, Step, sys};
 
 /// How long other members may outlast the first process without an heir. Helpers often exit as soon as it closes their pipe.
@@ -57,6 +57,10 @@ impl Init {
         if self.session.send(message).is_err() {
             exit(OWN_FAILURE);
         }
+    }
+
+    fn report_stop(&self, Stop { signal, is_relayed }: Stop) {
+        self.report(&FromInit::Stopped { signal, is_relayed });
     }
 
     fn tell_user(&self, text: String) {
@@ -196,7 +200,15 @@ impl MainLoop {
             }
             if !events[2].is_empty() {
                 signals::read_signalfd(&children);
-                self.processes.reap(|message| init.report(&message))?;
+                // An editor restores the screen just before it stops.
+                let has_terminal = self.processes.has_terminal();
+                self.processes.reap(|stop| {
+                    if has_terminal {
+                        return init.relay.send(&ToRelay::Flush(stop));
+                    }
+                    init.report_stop(stop);
+                    Ok(())
+                })?;
             }
             self.advance()?;
         }
@@ -247,6 +259,8 @@ impl MainLoop {
     fn handle_relay(&mut self, message: FromRelay) -> io::Result<()> {
         match message {
             FromRelay::Notice(text) => self.init.tell_user(text),
+            FromRelay::Flushed(stop) if self.processes.has_stopped => self.init.report_stop(stop),
+            FromRelay::Flushed(_) => {}
             FromRelay::Ended(_) if self.phase == Phase::Finished => {}
             FromRelay::Ended(Ok(heir)) => {
                 // Nobody waits for an heir's status.

@@ -7,12 +7,13 @@ use std::collections::HashSet;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use afield_guests::contained::{FromInit, Hold};
+use afield_guests::contained::Hold;
 use afield_guests::sys::process::state;
 use afield_guests::sys::signals::{STOPS, bit};
 use afield_linux::{Pid, proc};
 use rustix::process::{WaitOptions, wait};
 
+use crate::messages::Stop;
 use crate::sys::kill;
 
 /// The target of `kill` that stands for all other members.
@@ -30,7 +31,7 @@ pub(super) struct Processes {
     /// Whether home has sent a stop signal since it last continued the job.
     expects_stop: bool,
     /// Whether the first process has stopped, and home has been told.
-    has_stopped: bool,
+    pub has_stopped: bool,
     /// Set while init keeps all members stopped. Lists those that were stopped already.
     frozen: Option<HashSet<Pid>>,
 }
@@ -57,7 +58,7 @@ impl Processes {
         self.are_gone
     }
 
-    pub fn reap(&mut self, report: impl Fn(FromInit)) -> io::Result<()> {
+    pub fn reap(&mut self, report: impl Fn(Stop) -> io::Result<()>) -> io::Result<()> {
         loop {
             let status = match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
                 Ok(Some((pid, status))) if Pid::from(pid) == self.first && self.status.is_none() => status,
@@ -74,10 +75,10 @@ impl Processes {
                 Some(libc::SIGSTOP) if self.frozen.is_some() => {}
                 Some(signal) => {
                     self.has_stopped = true;
-                    report(FromInit::Stopped {
+                    report(Stop {
                         signal,
                         is_relayed: std::mem::take(&mut self.expects_stop),
-                    });
+                    })?;
                 }
                 None => self.status = Some(status.as_raw()),
             }

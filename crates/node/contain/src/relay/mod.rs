@@ -74,6 +74,10 @@ impl Relay {
                 }
                 (ToRelay::Publish(port), Some(channel), _) => tasks.add(Publisher::new(port, channel)),
                 (ToRelay::Watch, Some(channel), _) => tasks.add(Watcher::new(channel)),
+                (ToRelay::Flush(stop), _, Some(terminal)) => {
+                    terminal.copy_output()?;
+                    self.init.send(&FromRelay::Flushed(stop))?;
+                }
                 (ToRelay::End { has_members }, ..) => tasks = self.end(tasks, has_members)?,
                 // If the descriptor table is full, init sees that its channel is closed.
                 _ => {}

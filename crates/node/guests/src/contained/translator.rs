@@ -21,6 +21,8 @@ pub fn start(channel: UnixStream) -> io::Result<Pid> {
     let helper = clone::fork_with(0, libc::SIGCHLD, None)?;
     if helper == Pid::NONE {
         close_all_but(vec![channel.as_raw_fd()]);
+        // The name is only for diagnostics.
+        let _ = rustix::thread::set_name(c"afield-pids");
         while serve(&channel).is_ok() {}
         process::exit(0);
     }

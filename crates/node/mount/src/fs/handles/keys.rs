@@ -37,7 +37,9 @@ impl Wait {
     /// Reads the memory of the waiting thread `tid`.
     pub(super) fn is_in_readline(self, tid: Pid) -> bool {
         let mask = symbols::element::<u64>(tid, self.mask, 0);
-        mask.is_some_and(|mask| symbols::address_of(tid, b"_rl_orig_sigset", mask) == Some(mask))
+        mask.is_some_and(|mask| {
+            symbols::range_of(tid, b"_rl_orig_sigset", mask).is_some_and(|found| found.start == mask)
+        })
     }
 }
 

@@ -18,6 +18,7 @@ mod operations;
 mod outage;
 mod replies;
 mod requests;
+mod stdio;
 pub mod streams;
 mod symbols;
 mod table;

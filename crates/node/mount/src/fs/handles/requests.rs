@@ -24,7 +24,7 @@ use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, is_continuation, is_nonblocking_splice};
 use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
-use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies};
+use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies, stdio};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::home::annotate::{appends, mark_description_lock, write_flags};
 use crate::fs::terminal::{Transfer, legacy_transfer};
@@ -161,7 +161,32 @@ impl Call<'_> {
             true => OperationKind::Statx { inode, correct },
             false => OperationKind::Attributes { inode, correct },
         };
-        self.forward(kind, Operation::new(HandleOp::Stat, handle))
+        let operation = Operation::new(HandleOp::Stat, handle);
+        let block_size = shared
+            .files
+            .handles
+            .get(handle)
+            .and_then(|known| known.block_size);
+        let Some(block_size) = block_size
+            .filter(|size| size.is_power_of_two() && correct && !is_statx && shared.guests.are_contained())
+        else {
+            return self.forward(kind, operation);
+        };
+
+        let pending = self.pending(handle, kind);
+        shared.with_memory(Box::new(move |shared| {
+            if stdio::is_choosing_buffer(tid) {
+                let mut reply = AttributesReply {
+                    attributes: shared.files.handles.placeholder_attributes(inode),
+                    ..AttributesReply::default()
+                };
+                reply.attributes.block_size = block_size;
+                shared.files.reply(&data_reply(unique, &[reply.as_bytes()]));
+            } else if let Err(errno) = answer_or_send(shared, unique, pending, operation) {
+                shared.files.reply(&error_reply(unique, errno));
+            }
+        }));
+        Ok(Outcome::Later)
     }
 
     fn set_attributes(&self, change: SetAttributesRequest) -> Result<Outcome, Errno> {

@@ -1,4 +1,4 @@
-//! Finds exported variables in the ELF objects that a guest has loaded. This reads guest memory, which is not trusted.
+//! Finds exported symbols in the ELF objects that a guest has loaded. This reads guest memory, which is not trusted.
 
 use afield_guests::sys::memory;
 use afield_linux::Pid;
@@ -20,8 +20,8 @@ pub(super) fn element<T: FromBytes + IntoBytes>(tid: Pid, array: u64, index: u64
     Some(value)
 }
 
-/// Returns the address of the symbol `name` in the object that is mapped at or just below `near`.
-pub(super) fn address_of(tid: Pid, name: &[u8], near: u64) -> Option<u64> {
+/// Returns the addresses of the symbol `name` in the object that is mapped at or just below `near`.
+pub(super) fn range_of(tid: Pid, name: &[u8], near: u64) -> Option<std::ops::Range<u64>> {
     let maps = Maps::of(tid).ok()?;
     let starts = maps
         .iter()
@@ -60,14 +60,16 @@ pub(super) fn address_of(tid: Pid, name: &[u8], near: u64) -> Option<u64> {
     let first = u64::from(element::<u32>(tid, hashes, bucket)?);
 
     (first..first + ENTRIES_MAX).find_map(|index| {
-        let [name_offset, value, _] = element::<[u64; 3]>(tid, symbols, index)?;
+        let [name_offset, value, size] = element::<[u64; 3]>(tid, symbols, index)?;
         let own = memory::read_string(
             tid,
             strings.checked_add(name_offset & 0xffff_ffff)?,
             name.len() + 1,
         )
         .ok()?;
-        bias.checked_add(value)
-            .filter(|_| own.strip_suffix(b"\0").unwrap_or(&own) == name)
+        let start = bias
+            .checked_add(value)
+            .filter(|_| own.strip_suffix(b"\0").unwrap_or(&own) == name)?;
+        Some(start..start.checked_add(size)?)
     })
 }

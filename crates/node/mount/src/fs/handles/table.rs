@@ -43,6 +43,8 @@ pub(super) struct ObjectState {
     pub(super) is_aliased: bool,
     /// The inode number at home, once a `stat` has shown it.
     pub(super) home_inode: Option<u64>,
+    /// The block size of a regular file, once a `stat` has shown it.
+    pub(super) block_size: Option<u32>,
     /// The file position in the node's kernel after the last operation that moved it.
     pub(super) offset: i64,
     /// A guest's `lseek` may escape interception, so a read or write that starts at another position needs a seek at home.
@@ -314,8 +316,12 @@ impl Handles {
     pub fn record_status(&self, handle: u64, status: &[u8]) -> Option<u64> {
         let field = |offset: usize| Some(u64::from_ne_bytes(*status.get(offset..)?.first_chunk()?));
         let size = field(offset_of!(libc::stat, st_size))?;
+        let is_regular = field(offset_of!(libc::stat, st_mode))? as u32 & libc::S_IFMT == libc::S_IFREG;
         self.change(handle, |known| {
-            known.home_inode = field(offset_of!(libc::stat, st_ino))
+            known.home_inode = field(offset_of!(libc::stat, st_ino));
+            known.block_size = field(offset_of!(libc::stat, st_blksize))
+                .filter(|_| is_regular)
+                .map(|size| size as u32);
         });
         self.set_size(handle, size);
         Some(size)
