@@ -218,11 +218,11 @@ fn a_killed_holder_leaves_a_usable_store() {
     scene.0.expect_clean();
 }
 
-/// Starts a job for each store, and cuts the link. Returns them, each with a newcomer at home. The databases' jobs are in
-/// a transaction, which they would commit if they were not fenced.
+/// Starts a job for each store, and cuts the link. Returns them, each with a newcomer at home. LMDB's job is in a transaction.
+/// With the other stores, the newcomer would wait forever for a holder that has crashed, as it does natively.
 fn begin_outage(scene: &Scene) -> [(Running, Running); 3] {
     let jobs = STORES.map(|(kind, _)| {
-        let steps = if kind == "Semaphore" {
+        let steps = if kind != "Lmdb" {
             "+ready @go 1"
         } else {
             "begin +ready @go end"

@@ -137,7 +137,9 @@ impl Recall {
             Err(_) if !self.session.is_over() && self.description.renew() => {}
             Err(why) => {
                 self.end_all(&why);
-                self.unlock();
+                if let Err(error) = self.await_unlocks(begun + time * 7 / 4) {
+                    tracing::warn!("{} stays locked: {error}", self.path);
+                }
                 self.description.yield_to_others();
             }
         }
@@ -227,18 +229,28 @@ impl Recall {
         }
     }
 
-    /// Releases the record locks of fenced contained jobs, which are on the description itself.
-    fn unlock(&self) {
-        let mut all = libc::flock {
-            l_type: libc::F_UNLCK as i16,
-            l_whence: libc::SEEK_SET as i16,
-            l_start: 0,
-            l_len: 0,
-            l_pid: 0,
+    /// Waits until the record locks of the fenced jobs are gone. Only then does LMDB reset its mutexes.
+    fn await_unlocks(&self, deadline: Instant) -> io::Result<()> {
+        let whole = |command, kind: i32| {
+            let mut range = libc::flock {
+                l_type: kind as i16,
+                l_whence: libc::SEEK_SET as i16,
+                l_start: 0,
+                l_len: 0,
+                l_pid: 0,
+            };
+            ofd_lock(self.description.as_fd(), command, &mut range).map(|()| i32::from(range.l_type))
         };
-        if let Err(errno) = ofd_lock(self.description.as_fd(), libc::F_OFD_SETLK, &mut all) {
-            tracing::warn!("unlocking {}: {errno}", self.path);
+
+        // Those of a contained job are on the description itself.
+        whole(libc::F_OFD_SETLK, libc::F_UNLCK)?;
+        while whole(libc::F_OFD_GETLK, libc::F_WRLCK)? != libc::F_UNLCK {
+            if Instant::now() >= deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            std::thread::sleep(TICK);
         }
+        Ok(())
     }
 
     /// Ends every job that has mapped the file, since the node cannot say which still do.
@@ -259,11 +271,5 @@ impl Recall {
         );
         pids.iter()
             .for_each(|&pid| fencing::end_job_of(&self.session, pid, &text));
-
-        // LMDB resets its mutexes only if it finds no record lock of an earlier user.
-        let deadline = Instant::now() + flush_time() / 4;
-        while pids.iter().any(|&pid| proc::may_run(pid)) && Instant::now() < deadline {
-            std::thread::sleep(TICK);
-        }
     }
 }
