@@ -12,9 +12,11 @@ use afield_runner::register;
 const DOCKER: &str = "clone3 unshare setns mount umount2 pivot_root open_tree move_mount fsopen mount_setattr \
     quotactl_fd fanotify_init open_by_handle_at userfaultfd keyctl get_mempolicy set_mempolicy mbind";
 
-/// The calls that are denied one at a time. Those without which no program starts are left out.
-const AT_HOME: &str = "kcmp";
-const ON_NODE: &str = "kcmp";
+/// The calls that are denied one at a time.
+const AT_HOME: &str = "kcmp pidfd_getfd ptrace process_vm_readv process_vm_writev close_range pidfd_send_signal \
+    statx faccessat2 memfd_create prctl personality get_robust_list membarrier name_to_handle_at renameat2 tee \
+    splice fallocate flock fstatfs prlimit64";
+const ON_NODE: &str = "kcmp userfaultfd statx tee get_robust_list";
 
 fn rules(names: &str) -> String {
     let rule = |name| {
@@ -72,7 +74,7 @@ fn refused_steps(at_home: &str, on_node: &str, cause: &str) -> Vec<String> {
 #[test]
 fn docker_runs_and_restores_jobs() {
     let refused = refused_steps(&(rules(DOCKER) + &rules("kcmp pidfd_getfd")), "", "SYS_PTRACE");
-    assert_eq!(refused[..2], ["leave", "restore"]);
+    assert_eq!(refused, ["leave", "restore"]);
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn sweep(at_home: &str, on_node: &str) {
 
 #[test]
 fn some_calls_in_turn() {
-    sweep("ptrace close_range", "kcmp userfaultfd");
+    sweep("ptrace faccessat2 tee", "kcmp");
 }
 
 register!(all_calls_in_turn, Some("long run"), || sweep(AT_HOME, ON_NODE));

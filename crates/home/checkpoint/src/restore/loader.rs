@@ -107,7 +107,8 @@ impl Loader<'_> {
                 outer: ready[index].0,
                 inner: ready[index].0,
             };
-            ptrace::seize(id.outer, Restore::TRACE_OPTIONS)
+            afield_linux::features::check_restore()
+                .and_then(|()| ptrace::seize(id.outer, Restore::TRACE_OPTIONS))
                 .context("ptrace (restoring with --on NODE does not need it)")?;
             rustix::io::write(&self.channels[index], &[0]).context("starting its program")?;
             if !ptrace::run_until_exec(id.outer).context("starting its program")? {

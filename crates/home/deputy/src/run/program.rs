@@ -79,7 +79,11 @@ fn executable(path: &[u8]) -> Result<(), Errno> {
     if FileType::from_raw_mode(status.st_mode) != FileType::RegularFile {
         return Err(Errno::ACCESS);
     }
-    rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS)
+    match rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS) {
+        // A seccomp filter denies `faccessat2`, which says nothing about the file.
+        Err(Errno::PERM) => rustix::fs::access(path, Access::EXEC_OK),
+        result => result,
+    }
 }
 
 /// Returns whether a file is an ELF binary of any architecture, and hence not a shell script.

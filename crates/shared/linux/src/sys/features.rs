@@ -11,18 +11,28 @@ type Named = (&'static str, libc::c_long);
 const EVERYWHERE: &[Named] = &[
     ("pidfd_open", libc::SYS_pidfd_open),
     ("openat2", libc::SYS_openat2),
+    ("prlimit64", libc::SYS_prlimit64),
 ];
-
-/// The calls that inspect other processes.
-const INSPECTION: &[Named] = &[
-    ("kcmp", libc::SYS_kcmp),
-    ("pidfd_getfd", libc::SYS_pidfd_getfd),
+const HOME: &[Named] = &[
+    ("statx", libc::SYS_statx),
+    ("faccessat2", libc::SYS_faccessat2),
+    ("flock", libc::SYS_flock),
+];
+const NODE: &[Named] = &[("close_range", libc::SYS_close_range)];
+const RESTORE: &[Named] = &[
     ("ptrace", libc::SYS_ptrace),
     ("process_vm_readv", libc::SYS_process_vm_readv),
     ("process_vm_writev", libc::SYS_process_vm_writev),
+    ("prctl", libc::SYS_prctl),
 ];
-
-const NODE: &[Named] = &[("close_range", libc::SYS_close_range)];
+/// A capture also needs the calls of a restore.
+const CAPTURE: &[Named] = &[
+    ("kcmp", libc::SYS_kcmp),
+    ("pidfd_getfd", libc::SYS_pidfd_getfd),
+    ("get_robust_list", libc::SYS_get_robust_list),
+    ("tee", libc::SYS_tee),
+    ("fstatfs", libc::SYS_fstatfs),
+];
 
 /// The features that a process cannot use.
 #[derive(Debug, thiserror::Error)]
@@ -34,10 +44,9 @@ pub enum Missing {
 }
 
 fn remedy(denied: &[&str]) -> &'static str {
-    match denied
-        .iter()
-        .all(|name| INSPECTION.iter().any(|(other, _)| other == name))
-    {
+    let is_for_debuggers =
+        |name: &&str| matches!(*name, "kcmp" | "pidfd_getfd" | "ptrace") || name.starts_with("process_vm");
+    match denied.iter().all(is_for_debuggers) {
         true => "in a container, use `--cap-add SYS_PTRACE`",
         false => "in a container, use a newer profile or `--security-opt seccomp=unconfined`",
     }
@@ -45,12 +54,17 @@ fn remedy(denied: &[&str]) -> &'static str {
 
 /// Checks the features that a home needs.
 pub fn check_home() -> Result<(), Missing> {
-    require(&[EVERYWHERE], &[])
+    require(&[EVERYWHERE, HOME], &[])
 }
 
 /// Checks the features that are needed to capture a process at home.
 pub fn check_capture() -> Result<(), Missing> {
-    require(&[INSPECTION], &[])
+    require(&[CAPTURE, RESTORE], &[])
+}
+
+/// Checks the features that are needed to restore a process at home.
+pub fn check_restore() -> std::io::Result<()> {
+    require(&[RESTORE], &[]).map_err(std::io::Error::other)
 }
 
 /// Checks the features that a node needs.
@@ -64,7 +78,7 @@ pub fn check_node() -> Result<(), Missing> {
         ("seccomp user notification", has_listeners),
         ("time namespaces (CONFIG_TIME_NS)", has_clocks),
     ];
-    require(&[EVERYWHERE, INSPECTION, NODE], &others)
+    require(&[EVERYWHERE, CAPTURE, RESTORE, NODE], &others)
 }
 
 /// Returns whether the kernel answers questions about quotas.

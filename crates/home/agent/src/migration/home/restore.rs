@@ -83,7 +83,8 @@ impl DryRun {
             return Err(MoveError::NoTrialProcess);
         }
         self.pid = Pid::from_raw(i32::from_ne_bytes(pid));
-        ptrace::seize(self.pid, Restore::TRACE_OPTIONS)
+        afield_linux::features::check_restore()
+            .and_then(|()| ptrace::seize(self.pid, Restore::TRACE_OPTIONS))
             .map_err(MoveError::system("its deputy cannot be stopped"))?;
         let outcome = self.become_program(image, parts);
         self.end();

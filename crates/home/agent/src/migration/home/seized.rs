@@ -41,6 +41,7 @@ pub(super) struct Seized(Pid);
 
 impl Seized {
     pub(super) fn new(deputy: &DeputyEntry) -> Result<Self, MoveError> {
+        afield_linux::features::check_restore()?;
         if let Err(error) = ptrace::seize(deputy.pid, Restore::TRACE_OPTIONS) {
             refuse_traced(deputy.pid)?;
             return Err(MoveError::system("its deputy cannot be stopped")(error));
