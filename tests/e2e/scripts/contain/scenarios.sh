@@ -64,7 +64,7 @@ reports() {
     await test -e ready
     equal "$(afield ps | grep -c contained)" 1
     afield explain $job | grep -c contain > /dev/null
-    fails 125 --contain afield migrate $job home
+    fails 125 --contain afield move $job home
     fails 125 --contain afield checkpoint $job
     kill $job
     wait $job || equal $? 143
