@@ -119,7 +119,9 @@ int main(int count, char **arguments) {
     check(arguments, "record locks");
     for (int i = 0; i < 5; i++)
         check(arguments, "record locks, no waits");
-    check(arguments, "surviving child");
+    // `SIGKILL` ends all of a contained job.
+    if (!getenv("CONTAINED"))
+        check(arguments, "surviving child");
 
     rmdir("made");
     return unlink("log") || unlink("mapped");

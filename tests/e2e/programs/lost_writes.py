@@ -47,7 +47,7 @@ def check(source, how):
 
     run("mount --options-mode ignore -o remount,size=8k disk".split(), check=True)
     _, errors = job.communicate("\n")
-    if job.returncode == 125 and how != "fsync":
+    if job.returncode == 125 and (how != "fsync" or "CONTAINED" in os.environ):
         assert 'disk/new": No space left on device' in errors, errors
     else:
         assert job.returncode == (135 if how == "map" else 7), (source, how, job.returncode, errors)

@@ -44,7 +44,7 @@ if len(sys.argv) > 1:
 else:
     listener = socket.create_server(('127.0.0.1', 0))
     port = str(listener.getsockname()[1])
-    guest = subprocess.Popen(os.environ['AF'].split() + ['python3', sys.argv[0], port])
+    guest = subprocess.Popen(os.environ['AF'].replace('--contain', f'--contain --home-port={port}').split() + ['python3', sys.argv[0], port])
     one, other = listener.accept()[0], listener.accept()[0]
     wrong = dict.fromkeys((look.__name__ for _, look in KINDS), 0)
     for i in range(STEPS):

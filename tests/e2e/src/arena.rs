@@ -491,6 +491,7 @@ impl Arena {
             self.masked_features
                 .map(|(at_home, _)| ("AFIELD_CPU_WITHOUT", at_home)),
         );
+        command.envs(crate::is_contained().then_some(("CONTAINED", "1")));
         command.envs(self.environment.iter().copied());
         command.envs(job.environment.iter().map(|(name, value)| (name, value)));
         command

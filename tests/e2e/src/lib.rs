@@ -72,7 +72,7 @@ pub fn runner() -> Runner {
     }
 }
 
-/// Returns whether [`Arena::prefix`] has `--contain` in the current test.
+/// Returns whether [`Arena::prefix`] has `--contain` in the current test. If so, scripts see `$CONTAINED`, also in native runs.
 pub fn is_contained() -> bool {
     afield_runner::current_name()
         .is_some_and(|name| name.starts_with(afield_runner::CONTAINED) || name.starts_with("contain::"))

@@ -5,10 +5,30 @@ use std::fs;
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
 
 /// The tests of other families that also run contained, by the start of their names.
-const SHARED: &[&str] = &["coherence::"];
+const SHARED: &[&str] = &[
+    "coherence::",
+    "losses::a_lost_write",
+    "losses::killed_from_home",
+    "programs::attributes::tcp",
+    "programs::edges_of_p",
+    "programs::files::tcp",
+    "programs::locks::tcp",
+    "programs::mapping::tcp",
+    "programs::names::tcp",
+    "programs::namespaces",
+    "programs::watches_of",
+    "projects::",
+    "writes::",
+];
 
 /// Those of [`SHARED`] that need what a contained job gives up.
-const EXCEPTIONS: &[&str] = &[];
+const EXCEPTIONS: &[&str] = &[
+    "coherence::ordered_by_signal",
+    "coherence::where_it_works",
+    "coherence::working_directories",
+    "writes::not_dumpable",
+    "writes::store_published_by_signal",
+];
 
 pub fn is_shared(name: &str) -> bool {
     let is_in = |list: &[&str]| list.iter().any(|start| name.starts_with(start));
@@ -76,7 +96,9 @@ fn keys_and_job_control_reach_it(mode: Mode) {
     pair.keys("\x1a");
     pair.until("Stopped");
     pair.until_row("$");
-    pair.keys("fg\rcaac\r");
+    pair.keys("fg\r");
+    pair.until_both("$ fg\n$AF");
+    pair.keys("caac\r");
     pair.until_both("cbbc");
 
     pair.keys("\x03");

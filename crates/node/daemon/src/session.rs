@@ -321,7 +321,7 @@ fn serve_sandbox(
     let make_mount = |session| Shared {
         writer: writer.clone(),
         home: HomeClient::new(endpoint.remote(0)),
-        guests: Guests::default(),
+        guests: Guests::new(hello.resources.is_contained),
         facts: Facts::default(),
         files,
         session,

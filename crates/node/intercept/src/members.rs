@@ -250,8 +250,10 @@ fn has_control_data(call: &InterceptedCall) -> io::Result<bool> {
 fn maps_fuse_file(call: &InterceptedCall) -> bool {
     let [.., flags, number, _] = call.arguments.map(|argument| argument as i32);
     let is_private_and_locked = flags & (libc::MAP_SHARED | libc::MAP_LOCKED) == libc::MAP_LOCKED;
-    let link = std::ffi::CString::new(format!("/proc/{}/fd/{number}", call.tid));
-    flags & libc::MAP_ANONYMOUS == 0
-        && !is_private_and_locked
-        && link.is_ok_and(|link| fuse_inode(&link).is_some())
+
+    flags & libc::MAP_ANONYMOUS == 0 && !is_private_and_locked && is_on_fuse(call.tid, number as u32)
+}
+
+pub(crate) fn is_on_fuse(tid: afield_linux::Pid, number: u32) -> bool {
+    std::ffi::CString::new(format!("/proc/{tid}/fd/{number}")).is_ok_and(|link| fuse_inode(&link).is_some())
 }

@@ -65,7 +65,10 @@ pub(crate) fn splice(
     let may_wait = call.number == nr::SPLICE && flags & libc::SPLICE_F_NONBLOCK == 0 && waits(number);
 
     let Some((handle, source)) = descriptors.open_file(call.tid, number) else {
-        if is_synthetic(call.tid, number) {
+        // A contained job has the node's own `/proc`.
+        if is_synthetic(call.tid, number)
+            && (!calls.mount.guests.are_contained() || crate::members::is_on_fuse(call.tid, number))
+        {
             bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
         }
         let target = (may_wait && !waits(third)).then(|| descriptors.open_file(call.tid, third));

@@ -51,7 +51,10 @@ pub(super) fn answer(init: &Init, call: &MemberCall, verdict: Verdict) -> io::Re
 
 /// Returns a duplicate of the descriptor in the call's first argument.
 pub(super) fn descriptor(call: &MemberCall) -> Result<OwnedFd, Errno> {
-    Ok(pidfd::descriptor_of(call.pid, call.arguments[0] as i32)?)
+    match call.arguments[0] as i32 {
+        ..0 => Err(Errno::EBADF),
+        number => Ok(pidfd::descriptor_of(call.pid, number)?),
+    }
 }
 
 /// Opens the caller's `path` with `O_PATH`. The links of `/proc/self` would lead to init's own files.

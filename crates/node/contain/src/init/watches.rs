@@ -176,6 +176,10 @@ impl Instance {
     }
 
     fn add(&mut self, init: &Init, call: &MemberCall) -> Verdict {
+        if call.arguments[2] as u32 == 0 {
+            return Err(Errno::EINVAL);
+        }
+
         let (path, mask) = (
             memory::read_string(call.tid, call.arguments[1], libc::PATH_MAX as usize - 1)?,
             call.arguments[2] as u32,

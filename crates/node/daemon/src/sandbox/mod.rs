@@ -346,7 +346,7 @@ impl Sandbox {
             sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
             self.command(&Command::StartTranslator, &theirs)
                 .step("asking the sandbox's init")?;
-            guests.contain(ours);
+            guests.set_translator(ours);
         }
         Ok(())
     }

@@ -44,7 +44,8 @@ impl Member {
 
 #[derive(Debug, Default)]
 pub(crate) struct Members {
-    /// Set if the sandbox is for contained jobs.
+    is_enabled: bool,
+    /// Set once the sandbox is ready.
     translator: OnceLock<Mutex<UnixStream>>,
     table: Mutex<Table>,
 }
@@ -92,14 +93,20 @@ impl Table {
 }
 
 impl Guests {
-    /// Declares the sandbox to be one for contained jobs. `translator` leads to its [helper](translator).
-    pub fn contain(&self, translator: UnixStream) {
+    pub fn new(are_contained: bool) -> Self {
+        let mut guests = Self::default();
+        guests.members.is_enabled = are_contained;
+        guests
+    }
+
+    /// Takes the channel to the sandbox's [helper](translator).
+    pub fn set_translator(&self, translator: UnixStream) {
         self.members.translator.get_or_init(|| Mutex::new(translator));
     }
 
     /// Returns whether all guests are relays.
     pub fn are_contained(&self) -> bool {
-        self.members.translator.get().is_some()
+        self.members.is_enabled
     }
 
     pub fn add_job(&self, relay: Pid, job: Arc<Job>) {

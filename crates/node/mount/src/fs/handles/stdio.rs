@@ -3,7 +3,7 @@
 //! Nearly every program makes it before its first output. It uses only the file's type and block size, which do not change, so it
 //! need not wait for home's size and times.
 
-use afield_linux::{Pid, proc};
+use afield_linux::{Pid, arch, proc};
 
 use super::symbols;
 
@@ -17,7 +17,7 @@ pub(super) fn is_choosing_buffer(tid: Pid) -> bool {
             .map(|word| u64::from_str_radix(word, 16).ok());
         let (instruction, stack) = (words.next()??, words.next()??);
 
-        let caller = symbols::element::<u64>(tid, stack, 0)?;
+        let caller = symbols::element::<u64>(tid, arch::return_address_place(stack)?, 0)?;
         Some(symbols::range_of(tid, name, instruction)?.contains(&caller))
     };
     is_called_by(b"_IO_file_doallocate") == Some(true)

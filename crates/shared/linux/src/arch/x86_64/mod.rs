@@ -29,3 +29,8 @@ pub const fn call_and_trap(number: u32) -> u64 {
     // mov $number, %eax; syscall; int3
     u64::from_le_bytes([0xb8, a, b, c, d, 0x0f, 0x05, 0xcc])
 }
+
+/// Returns where a function without a stack frame has its return address, if that is in memory.
+pub fn return_address_place(stack_pointer: u64) -> Option<u64> {
+    Some(stack_pointer)
+}
