@@ -7,7 +7,7 @@ import numpy
 
 from common import PLACES, read_ballast, start
 
-ROWS = 1 << 16
+ROWS = 1 << 13
 
 
 def tables(inherited):
