@@ -218,6 +218,9 @@ fn a_killed_holder_leaves_a_usable_store() {
     scene.0.expect_clean();
 }
 
+/// Until this command has been waited for, guests that an outage has cut off do not count as left behind.
+const BYSTANDER: &str = "true";
+
 /// Starts a job for each store, and cuts the link. Returns them, each with a newcomer at home. LMDB's job is in a transaction.
 /// With the other stores, the newcomer would wait forever for a holder that has crashed, as it does natively.
 fn begin_outage(scene: &Scene) -> [(Running, Running); 3] {
@@ -249,6 +252,7 @@ fn begin_outage(scene: &Scene) -> [(Running, Running); 3] {
 #[test]
 fn a_long_outage_fences_the_holder() {
     let mut scene = Scene::new("");
+    let bystander = scene.start(BYSTANDER);
     let (pairs, begun) = (begin_outage(&scene), Instant::now());
     for ((job, newcomer), (_, file)) in pairs.into_iter().zip(STORES) {
         succeeds(newcomer);
@@ -265,6 +269,7 @@ fn a_long_outage_fences_the_holder() {
             .until_none(Duration::from_secs(60), Process::is_guest)
             .is_empty()
     );
+    succeeds(bystander);
     STORES.iter().for_each(|(kind, _)| scene.expect_count(kind, 15));
     scene.0.expect_clean();
 }
@@ -287,6 +292,7 @@ fn a_short_outage_only_delays_the_newcomer() {
 #[test]
 fn the_agents_death_lets_the_newcomer_in() {
     let mut scene = Scene::new("");
+    let bystander = scene.start(BYSTANDER);
     let pairs = begin_outage(&scene);
     scene.0.agent().unwrap().kill();
     for (job, newcomer) in pairs {
@@ -296,6 +302,7 @@ fn the_agents_death_lets_the_newcomer_in() {
 
     scene.0.set_network_up(true);
     scene.start("$run touch go").wait().expect_exit(0);
+    succeeds(bystander);
     STORES.iter().for_each(|(kind, _)| scene.expect_count(kind, 15));
     scene.0.expect_clean();
 }

@@ -13,7 +13,7 @@ use super::events::Event;
 use super::{Outstanding, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 
-/// What the node has been told. Each lock is held while a change is sent.
+/// The state that was sent to the node. Each lock is held while a change is sent.
 #[derive(Debug, Default)]
 pub(crate) struct MappingState {
     has_split_job: Mutex<bool>,
@@ -21,7 +21,7 @@ pub(crate) struct MappingState {
     pub freezes: Mutex<usize>,
 }
 
-/// What a guest is about to share.
+/// The object that a guest is about to share.
 #[derive(Debug)]
 pub(crate) enum Subject {
     Locks(MappedFile),

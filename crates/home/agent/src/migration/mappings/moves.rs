@@ -1,4 +1,4 @@
-//! What a move does about the files that its processes map.
+//! Handles the mapped files of processes that move.
 //!
 //! A process that moves home is a newcomer to its own lock memory. One that moves to a node leaves its descriptors with the
 //! deputy, where they would prevent a lease, so it is refused. A semaphore has no descriptor, and is leased again after the move.
