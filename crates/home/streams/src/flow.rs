@@ -37,6 +37,9 @@ const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 /// the bytes already sent to the node.
 const PEEK_BYTES: usize = 512 << 10;
 
+/// Half of a pipe's default capacity.
+const BUSY_PIPE_BYTES: usize = 32 << 10;
+
 /// Size to which home tries to enlarge a socket's receive buffer for read-ahead. The kernel's settings may
 /// allow less.
 const RECEIVE_BUFFER_BYTES_MAX: usize = WINDOW_BYTES;
@@ -260,11 +263,16 @@ impl Flow {
         self.disabled = self.output.is_none();
     }
 
-    /// Records the other processes that hold the guests' input pipe.
-    pub fn set_other_readers(&mut self, others: OtherReaders) {
+    /// Records the other processes that hold the guests' input pipe. `is_asked` says whether a request awaits its reply.
+    pub fn set_other_readers(&mut self, others: OtherReaders, is_asked: bool) {
         if let Some(input) = &mut self.input {
             input.others = Some(others);
             self.disabled = false;
+
+            // A busy reader's next request is on its way, and would discard all that is sent until then.
+            let is_busy =
+                stream::unread_bytes(self.file.as_fd()).is_ok_and(|unread| unread > BUSY_PIPE_BYTES);
+            self.invalidated |= is_busy && !is_asked;
         }
     }
 
@@ -538,8 +546,7 @@ impl Flow {
         }
 
         match &mut self.input {
-            // A pipe's default capacity is 64 KiB.
-            Some(input) if there > LOW_WATER_BYTES / 8 => input.grow(self.file.as_fd()),
+            Some(input) if there > BUSY_PIPE_BYTES => input.grow(self.file.as_fd()),
             None if there > LOW_WATER_BYTES / 4 => stream::grow(self.file.as_fd(), RECEIVE_BUFFER_BYTES_MAX),
             _ => {}
         }

@@ -144,7 +144,7 @@ impl Streams {
         if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
             && let Some(flow) = &mut entry.flow
         {
-            flow.set_other_readers(others);
+            flow.set_other_readers(others, entry.asked > 0);
             known.dirty.entry(handle).or_default();
             self.unfinished.store(true, Ordering::Release);
             self.wake_event_loop();
