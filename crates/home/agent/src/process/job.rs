@@ -38,7 +38,7 @@ pub struct Job {
     pub(crate) paths: Mutex<Paths>,
     /// The recent waits, while the user may yet be notified of them.
     pub(crate) waits: Mutex<Option<Waits>>,
-    /// Whether the user is to be told when a process next has to come home.
+    /// Whether to notify the user when a process next has to come home.
     pub(crate) announces_move: AtomicBool,
     /// Whether any process of the job, other than its first, has called `execve`.
     executes: AtomicBool,
