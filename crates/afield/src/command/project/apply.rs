@@ -1,6 +1,6 @@
 //! Adds the options of an approved `afield.toml` to those of `afield run`.
 //!
-//! What the user has typed or configured always wins. The job is told of whatever yields, because it then sees other files.
+//! What the user has typed or configured always wins. A message names whatever yields, because the job then sees other files.
 
 use std::fmt::Display;
 use std::io::ErrorKind;
