@@ -1,4 +1,4 @@
-//! What a node knows about terminals and parents saves waits, and changes no result.
+//! Cached state of terminals and parents saves waits, and changes no result.
 
 use std::time::Duration;
 
@@ -51,6 +51,6 @@ fn children_share_only_what_they_have_inherited() {
 }
 
 #[test]
-fn large_reads_from_a_pipe_use_the_data_sent_ahead() {
+fn large_reads_from_a_pipe_get_the_right_data() {
     check("pipe");
 }

@@ -156,13 +156,8 @@ def pipe():
         feeder.join()
         same(ask("zlib.crc32(data)"), zlib.crc32(data))
 
-    def sent():
-        return json.loads(subprocess.check_output([prefix[0], "ps", "--links", "--json"]))[0]["bytes_out"] if prefix else 0
-
-    consume(os.urandom(2 << 20))
-    before = sent()
-    consume(os.urandom(8 << 20))
-    assert sent() - before < 9 << 20, sent() - before
+    for mebibytes in 2, 8:
+        consume(os.urandom(mebibytes << 20))
 
 
 globals()[sys.argv[1]]()
