@@ -348,7 +348,7 @@ fn serve_sandbox(
     mount.files.begin_mounts(&hello.mounts);
     writer.start_maintenance()?;
     writer.start_holding()?;
-    let lease_holders = crate::outage::watch(&supervisor.mount, &supervisor.tracer, limits.memory_bytes)?;
+
     let keeper = Keeper::start(&mount, hello, &terms, sandbox.init)?;
     let keeps = (
         mount.files.contents.as_ref().map(|cache| &cache.store),
@@ -359,6 +359,8 @@ fn serve_sandbox(
     welcome(&writer, name, None, keeps)?;
     reader.set_timeout(None)?;
 
+    // If the set-up was slow, this reports an outage at once, which must not precede the welcome.
+    let lease_holders = crate::outage::watch(&supervisor.mount, &supervisor.tracer, limits.memory_bytes)?;
     if let Some(arrivals) = terms.arrivals {
         start("arrivals", arrivals)?;
     }
