@@ -8,7 +8,7 @@ use afield_e2e::{Arena, Job, Mode, require, script};
 use afield_linux::Errno;
 use afield_runner::register;
 
-/// What Docker's default profile denies even with `SYS_PTRACE`, apart from the flags of `clone`.
+/// The calls that Docker's default profile denies even with `SYS_PTRACE`, apart from the flags of `clone`.
 const DOCKER: &str = "clone3 unshare setns mount umount2 pivot_root open_tree move_mount fsopen mount_setattr \
     quotactl_fd fanotify_init open_by_handle_at userfaultfd keyctl get_mempolicy set_mempolicy mbind";
 

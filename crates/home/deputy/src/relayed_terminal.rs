@@ -51,7 +51,7 @@ pub(crate) fn describe(
 }
 
 fn settings(saved: &Terminal) -> Option<TerminalSettings> {
-    // Whoever has changed the modes will change them back, at a time of its own.
+    // The process that has changed the modes will change them back, at a time of its own.
     let terminal = open_in_foreground()?;
     let modes = termios::tcgetattr(&terminal)
         .ok()

@@ -18,7 +18,7 @@ pub enum Origin {
     Controlling,
 }
 
-/// What an open terminal's device file stands for.
+/// The kind of an open terminal's device file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Device {
     /// The same terminal for every `open`.

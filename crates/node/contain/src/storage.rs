@@ -5,7 +5,7 @@
 //! | `jobs/NAME/` | a job's `TMPDIR`. Its init holds an `flock` on it. |
 //! | `kept/NAME/` | the files that a job has left in `/dev/shm` |
 //!
-//! Several sessions share it. Whoever creates or claims a job's directory holds an `flock` on `jobs`.
+//! Several sessions share it. A process that creates or claims a job's directory holds an `flock` on `jobs`.
 
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};

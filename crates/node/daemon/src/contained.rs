@@ -1,5 +1,5 @@
 //! The session's thread for each contained job. It serves the job's init, and applies a lender's limits to processes whose
-//! creation nobody sees.
+//! creation the session does not see.
 
 use std::collections::HashSet;
 use std::ffi::OsString;

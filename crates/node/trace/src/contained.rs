@@ -22,7 +22,7 @@ pub struct Relays {
 
 #[derive(Default)]
 struct Relay {
-    /// What the job's init has been told.
+    /// The state that was last sent to the job's init.
     hold: Hold,
     /// The wait status and usage to report in place of the relay's own.
     outcome: Option<(i32, Usage)>,

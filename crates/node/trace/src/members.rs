@@ -1,6 +1,6 @@
 //! Stops a thread of a contained job for the end of a single call.
 //!
-//! Nobody traces such a thread. But a few FUSE replies need it to stop before it returns: to wait for an invalidation, or to have its
+//! Such a thread has no tracer. But a few FUSE replies need it to stop before it returns: to wait for an invalidation, or to have its
 //! result corrected. A worker then attaches to it while it waits for the reply, and detaches at that stop. If a debugger has the thread,
 //! the reply is sent without.
 //!

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a file's mappings are used for.
+/// The purpose of a file's mappings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
     /// Mutexes, semaphores or reader tables, which work only within one page cache.

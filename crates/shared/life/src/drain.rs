@@ -11,7 +11,7 @@ use crate::home::{CHECK_GAP_MAX, DEBT_TIME_MAX};
 /// How long a drain may make no progress. A node's frames can wait this long for another deputy.
 pub const STALL_TIME_MAX: Duration = DEBT_TIME_MAX;
 
-/// What home observes of a draining process.
+/// Home's observations of a draining process.
 #[derive(Debug, Clone, Copy)]
 pub struct Check {
     pub now: Duration,
@@ -42,7 +42,7 @@ pub(crate) struct Drain {
     /// Whether home has read all that the node had sent before it learned of the death.
     pub has_caught_up: bool,
     pub has_exited: bool,
-    /// Whether no exit will be reported, or nobody wants to wait for it.
+    /// Whether no exit will be reported, or the user has ended the wait.
     pub is_abandoned: bool,
     pub is_fenced: bool,
     last: Option<Check>,

@@ -124,7 +124,7 @@ pub enum Event<M> {
     Killed(NodeId),
     /// Whether the node still had the guest when it answered a query that followed [`Effect::Kill`].
     Listed(bool),
-    /// Nobody wants to wait for the draining guest.
+    /// The user has ended the wait for the draining guest.
     Abandoned,
 
     Message(MessageKind, M),

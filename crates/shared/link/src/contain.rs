@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Size of the kernel's `struct termios2`.
 pub const MODES_BYTES: usize = 44;
 
-/// What one contained job asks for. The jobs of a session may differ in all of it.
+/// The settings of one contained job, in which the jobs of a session may differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Containment {
     /// The job's loopback ports that are reachable on home's loopback.

@@ -20,7 +20,7 @@ pub const WINDOW_BYTES: usize = 8 << 20;
 /// many unread bytes.
 pub const LOW_WATER_BYTES: usize = 256 << 10;
 
-/// Returns the low-water mark. That of a pipe covers the largest read, which thus never discards what has been sent ahead.
+/// Returns the low-water mark. That of a pipe covers the largest read, which thus never discards prefetched data.
 pub fn low_water_bytes(is_pipe: bool) -> usize {
     if is_pipe { 1 << 20 } else { LOW_WATER_BYTES }
 }

@@ -1,6 +1,6 @@
 //! Adds the options of an approved `afield.toml` to those of `afield run`.
 //!
-//! What the user has typed or configured always wins. A message names whatever yields, because the job then sees other files.
+//! The user's options and settings always win. A message names whatever yields, because the job then sees other files.
 
 use std::fmt::Display;
 use std::io::ErrorKind;

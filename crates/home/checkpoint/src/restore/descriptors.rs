@@ -149,7 +149,7 @@ fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, 
         };
         if is_usable && let Some(position) = inherited.iter().position(is_it) {
             let file = inherited.remove(position);
-            // What may be a duplicate must not serve another description, which is reopened instead.
+            // A possible duplicate must not serve another description, which is reopened instead.
             inherited.retain(|other| {
                 matches!(
                     process::same_open_file(other.as_raw_fd(), file.as_raw_fd()),

@@ -116,7 +116,7 @@ impl Owner {
             None => {
                 file.locks.store(true, Ordering::Relaxed);
                 match reopen(real) {
-                    // Its creator can lock a file that nobody may open.
+                    // Its creator can lock a file that no process may open.
                     Err(Errno::ACCESS) if others.is_empty() => rustix::io::fcntl_dupfd_cloexec(real, 0)?,
                     // The program would take this error for a conflict.
                     Err(Errno::ACCESS | Errno::AGAIN) => return Err(Errno::NOLCK),

@@ -226,7 +226,7 @@ pub(super) fn publish(init: &Arc<Init>, port: u16) -> io::Result<()> {
     }
 
     init.spawn(move |_| {
-        // The relay has told the user if it stops listening.
+        // The relay has notified the user if it stops listening.
         while relay.receive().is_ok() {
             match LOOPBACKS.iter().find_map(|ip| {
                 TcpStream::connect_timeout(&SocketAddr::new(*ip, port), RETRANSMISSION_TIME_MAX).ok()

@@ -40,7 +40,7 @@ use crate::{OWN_FAILURE, Program, Settings, Step, sys};
 /// How long other members may outlast the first process without an heir. Helpers often exit as soon as it closes their pipe.
 const GRACE_TIME: Duration = Duration::from_millis(20);
 
-/// What init's threads share.
+/// The shared state of init's threads.
 struct Init {
     session: Channel<FromInit, ToInit>,
     relay: Arc<Channel<ToRelay, FromRelay>>,
@@ -90,9 +90,9 @@ impl Init {
 enum Phase {
     /// The first process has not ended.
     Running,
-    /// It has, and the relay will be told when the others have too, or at this time.
+    /// It has, and the relay will be notified when the others have too, or at this time.
     Waiting(Option<Instant>),
-    /// The relay has been told.
+    /// The relay has been notified.
     Ending,
     Finished,
 }
@@ -263,7 +263,7 @@ impl MainLoop {
             FromRelay::Flushed(_) => {}
             FromRelay::Ended(_) if self.phase == Phase::Finished => {}
             FromRelay::Ended(Ok(heir)) => {
-                // Nobody waits for an heir's status.
+                // No process waits for an heir's status.
                 let status = self.processes.status.replace(0).unwrap_or_default();
                 self.finish(status, heir)?;
             }

@@ -30,7 +30,7 @@ pub(super) struct Processes {
     withheld: u64,
     /// Whether home has sent a stop signal since it last continued the job.
     expects_stop: bool,
-    /// Whether the first process has stopped, and home has been told.
+    /// Whether the first process has stopped, and home has been notified.
     pub has_stopped: bool,
     /// Set while init keeps all members stopped. Lists those that were stopped already.
     frozen: Option<HashSet<Pid>>,

@@ -83,7 +83,7 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     drop(given);
     lock(&init.watches.0).insert(inode, Arc::new(callers.into()));
 
-    // A program that silently missed changes would go on with old files.
+    // A program that silently missed changes would continue with old files.
     let mut instance = Instance {
         members,
         calls,

@@ -71,7 +71,7 @@ impl Connector {
                 net::connect(socket, address)
             }
             Address::Path(path) => {
-                // No event reports that a full backlog has room again, so this call blocks.
+                // No event reports that a full backlog has capacity again, so this call blocks.
                 let socket = self
                     .home
                     .insert(net::socket(AddressFamily::UNIX, self.kind, None)?);

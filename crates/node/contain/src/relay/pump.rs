@@ -135,7 +135,7 @@ impl Task for Pump {
             self.send(source);
         }
 
-        // What a peer has sent before a failure is still delivered.
+        // Data that a peer has sent before a failure is still delivered.
         match self.failed {
             Some(_) if self.kind == SocketType::DGRAM => Ok(false),
             Some(side) if !self.flows[side].is_open => reset(&self.sockets[1 - side]).map(|()| false),

@@ -23,7 +23,7 @@ use crate::session::SessionOptions;
 /// The threads that each process of a lender's limit may have. The session counts processes, but only at intervals.
 const THREADS_PER_GUEST: u64 = 256;
 
-/// What the node grants the contained jobs of a session.
+/// The node's grants to the contained jobs of a session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Terms {
     /// Whether home can use the node's account anyway.
@@ -237,7 +237,7 @@ impl Program for FirstProcess {
         self.restrict().step("the system-call filter")
     }
 
-    /// Home has been told that the job has started, so a failure is reported as by `env`.
+    /// Home has been notified that the job has started, so a failure is reported as by `env`.
     fn execute(&self) -> ! {
         let errno = Errno::from(
             process::set_blocked(self.spawn.blocked)

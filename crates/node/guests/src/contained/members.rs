@@ -1,4 +1,4 @@
-//! Finds the job of a thread that nobody traces.
+//! Finds the job of an untraced thread.
 //!
 //! The session sees neither the creation nor the end of a member. It follows a caller's parents up to a job, and remembers the
 //! result briefly. It reads only `/proc/TID/status`, since other files there can block during an `execve`.

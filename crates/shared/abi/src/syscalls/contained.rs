@@ -78,7 +78,7 @@ impl std::fmt::Display for Contained {
     }
 }
 
-/// What the filter of one contained job depends on.
+/// The parameters of one contained job's filter.
 #[derive(Debug, Clone, Default)]
 pub struct ContainedFilter {
     /// Whether home can use the node's account anyway.

@@ -20,7 +20,7 @@ static ALL: Mutex<Vec<(FileId, Weak<Description>)>> = Mutex::new(Vec::new());
 /// Held exclusively to take a lease that lasts.
 static LEASING: RwLock<()> = RwLock::new(());
 
-/// Who may use the memory.
+/// The permitted users of the memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Tenure {
     /// No guest maps it.

@@ -1,4 +1,4 @@
-//! Recognizes the addresses whose services give the node's credentials to whoever connects from it.
+//! Recognizes the addresses whose services give the node's credentials to any process that connects from it.
 
 use std::net::{IpAddr, Ipv4Addr};
 

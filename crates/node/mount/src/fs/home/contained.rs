@@ -1,4 +1,4 @@
-//! What the FUSE server does differently in home's tree for contained jobs.
+//! The FUSE server's special cases in home's tree for contained jobs.
 //!
 //! **Owners.** A sandbox without subordinate IDs presents every file as the user's. Other guests have each `stat` intercepted to correct
 //! that, which without a tracer could fail with `EINTR`. Here the kernel may not cache the attributes of other users' files instead. Each
@@ -18,7 +18,7 @@ use crate::fs::owners::Owners;
 use crate::fs::{Outcome, Request, data_reply};
 use crate::session::Shared;
 
-/// The prefixes and suffixes of lock files that hold only a pid. A program that finds that pid dead removes the file and goes on.
+/// The prefixes and suffixes of lock files that hold only a pid. A program that finds that pid dead removes the file and continues.
 const PID_FILES: [(&str, &str); 4] = [
     ("postmaster.pid", ""),
     (".s.PGSQL.", ".lock"),
