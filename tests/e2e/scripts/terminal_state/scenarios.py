@@ -109,7 +109,7 @@ def answers():
 
 def repeats():
     ask("(files := reopen())")
-    ask("[(look(), os.tcgetpgrp(2)) for _ in range(200)] and [os.write(file, b'.') for file in files * 200]")
+    ask("[(look(), os.tcgetpgrp(2), os.tcsetpgrp(2, os.getpgrp())) for _ in range(200)] and [os.write(file, b'.') for file in files * 200]")
     count = waits("ioctl", "poll", "getflags", "write")
     assert bool(prefix) <= count < 100, count
     same(ask("[os.fstat(file).st_rdev for file in files]"), [os.fstat(slave).st_rdev] * 2 + [os.makedev(5, 0)])

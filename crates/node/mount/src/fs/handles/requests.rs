@@ -740,6 +740,7 @@ fn answer_or_send(
 ) -> Result<Outcome, Errno> {
     if operation.variant != Variant::NotifyEdges
         && let Some(answer) = outage::known_answer(shared, &pending)
+            .or_else(|| super::terminals::idle_change(shared, &pending, operation.data))
     {
         outage::answer(shared, unique, &pending, &answer);
         return Ok(Outcome::Later);

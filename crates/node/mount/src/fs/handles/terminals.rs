@@ -160,6 +160,27 @@ pub fn input_bytes(shared: &Shared, handle: u64) -> Option<[u8; 4]> {
     })
 }
 
+/// Answers a `TIOCSPGRP` by which the foreground group names itself, as bash does after each command substitution.
+pub(super) fn idle_change(
+    shared: &Shared,
+    request: &PendingOperation,
+    data: &[u8],
+) -> Option<(i64, Vec<u8>)> {
+    if !matches!(request.kind, OperationKind::Ioctl { command, .. } if command == libc::TIOCSPGRP as u32) {
+        return None;
+    }
+
+    consult(shared, request.handle, |terminal| {
+        let foreground = terminal.state.foreground.get();
+        shared
+            .facts
+            .get(request.pid, FactQuery::ControlledBy(request.handle))?;
+        let own = shared.facts.get(request.pid, FactQuery::Group)?.result;
+        let is_idle = foreground != 0 && own == i64::from(foreground) && *data == foreground.to_ne_bytes();
+        is_idle.then(|| (0, Vec::new()))
+    })
+}
+
 /// Returns the result and data with which home would answer `query`, if they are known.
 pub(super) fn known_answer(shared: &Shared, query: &PendingOperation) -> Option<(i64, Vec<u8>)> {
     let (files, handle) = (&shared.files, query.handle);
