@@ -89,6 +89,13 @@ pub fn complete(saved: &Saved, mut copy: &File) -> io::Result<Option<Caveat>> {
                 copy.set_len(size)?;
                 size
             }
+            Position::Ranges(offset) => {
+                let ranges = afield_link::write_ranges::decode_at(offset, &data);
+                for (offset, bytes) in ranges.map_err(io::Error::other)? {
+                    copy.write_all_at(bytes, offset)?;
+                }
+                continue;
+            }
             Position::At(offset) => offset,
             Position::Next(_) if appends => size,
             Position::Next(expected) => {

@@ -38,6 +38,8 @@ pub struct Description {
 #[serde(rename_all = "snake_case")]
 pub enum Position {
     At(u64),
+    /// The data is the [modified bytes](afield_link::write_ranges) of mapped pages that begin here.
+    Ranges(u64),
     /// After the previous write. That is at the given offset, unless another process has written too.
     Next(Option<u64>),
     /// There is no data: the file gets this size.

@@ -48,7 +48,7 @@ struct Track {
 /// Gives a write without an offset the expected one, and advances that.
 fn place(end: &mut Option<u64>, write: &mut Write) {
     match &mut write.position {
-        Position::At(_) => {}
+        Position::At(_) | Position::Ranges(_) => {}
         Position::Truncate(size) => *end = Some(*size),
         Position::Next(offset) => {
             *offset = *end;

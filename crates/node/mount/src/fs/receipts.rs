@@ -11,7 +11,7 @@ use afield_guests::status::name_of;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
-use afield_link::write_ranges;
+use afield_abi::fuse::write_flag::RANGES;
 use afield_linux::{Pid, lock};
 use afield_undelivered::format::Position;
 use afield_undelivered::ledger::Ledger;
@@ -121,20 +121,13 @@ pub(super) fn change_of(shared: &Shared, request: &[u8]) -> Option<Change> {
     let (inode, parts) = match Opcode::from_wire(header.opcode)? {
         Opcode::Write if !shared.files.home.retained.has(header.inode) => {
             let (write, data) = WriteRequest::read_from_prefix(body).ok()?;
-            let position = |offset| match write.flags & libc::O_APPEND as u32 {
-                0 => Position::At(offset),
+            let position = match write.flags & libc::O_APPEND as u32 {
+                _ if write.write_flags & RANGES != 0 => Position::Ranges(write.offset),
+                0 => Position::At(write.offset),
                 _ => Position::Next(None),
             };
-            let ranges = write_ranges::decode(&write, data)
-                .ok()?
-                .into_iter()
-                .filter(|(_, data)| !data.is_empty());
-            (
-                header.inode,
-                ranges
-                    .map(|(offset, data)| (position(offset), data.into()))
-                    .collect(),
-            )
+            let part = (!data.is_empty()).then(|| (position, data.into()));
+            (header.inode, Vec::from_iter(part))
         }
         Opcode::SetAttributes => {
             let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;

@@ -105,12 +105,8 @@ impl Operation<'_> {
             _ => return None,
         };
         if self.variant == Variant::WriteBack {
-            let ranges = afield_link::write_ranges::decode_at(self.offset as u64, self.data).ok()?;
-            let parts = ranges
-                .into_iter()
-                .map(|(offset, data)| (Position::At(offset), data.into()))
-                .collect();
-            return Some(Change { target, pid, parts });
+            let parts = vec![(Position::Ranges(self.offset as u64), self.data.into())];
+            return (!self.data.is_empty()).then_some(Change { target, pid, parts });
         }
 
         let position = match u64::try_from(self.offset) {
