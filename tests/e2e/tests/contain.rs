@@ -26,7 +26,8 @@ const EXCEPTIONS: &[&str] = &[
     "coherence::ordered_by_signal",
     "coherence::where_it_works",
     "coherence::working_directories",
-    "writes::disk_fills_up", "writes::mapped_after_passing",
+    "writes::disk_fills_up",
+    "writes::mapped_after_passing",
     "writes::store_published_by_signal",
 ];
 

@@ -6,12 +6,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use afield_abi::fuse::write_flag::RANGES;
 use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
 use afield_guests::status::name_of;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
-use afield_abi::fuse::write_flag::RANGES;
 use afield_linux::{Pid, lock};
 use afield_undelivered::format::Position;
 use afield_undelivered::ledger::Ledger;

@@ -13,7 +13,7 @@ mod recall;
 mod second_users;
 mod watchlist;
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
@@ -41,6 +41,8 @@ pub(crate) struct Mappings {
     unleased: Watchlist,
     /// Held from the search for a file's users until its entry exists, where no lease decides between two sessions.
     admitting: Mutex<()>,
+    /// The contained job that has been admitted to each open file of lock memory, and may not have mapped it yet.
+    contained: Mutex<Vec<(Weak<Description>, Pid)>>,
 }
 
 /// Records a guest's mapping, or starts a thread that answers its call.
@@ -106,7 +108,7 @@ impl Request<'_> {
         } = *self;
         let what = match subject {
             Subject::IpcObject(name) => format!("{name}, which exists at home"),
-            Subject::Locks(file) if self.is_in_other_container(file) => format!(
+            Subject::Locks(file) if self.is_in_other_container(file)? => format!(
                 "the lock memory {}, which another contained job maps",
                 watchlist::name(session, file)
             ),
@@ -140,12 +142,31 @@ impl Request<'_> {
     }
 
     /// Lock memory records pids and thread ids, so its users must also share a pid namespace.
-    fn is_in_other_container(&self, file: &MappedFile) -> bool {
+    fn is_in_other_container(&self, file: &MappedFile) -> std::io::Result<bool> {
+        if !self.session.confinement.view().resources.is_contained {
+            return Ok(false);
+        }
+
+        let is_other = |other: &Arc<DeputyEntry>| other.job != self.guest.job;
         let entry = Entry::new(self.session, self.guest, file, None);
-        self.session.confinement.view().resources.is_contained
-            && second_users::mappers(self.session, &entry)
-                .iter()
-                .any(|other| other.job != self.guest.job)
+        if second_users::mappers(self.session, &entry).iter().any(is_other) {
+            return Ok(true);
+        }
+
+        let own = Arc::downgrade(&file.description(&self.session.files)?);
+        let mut admitted = lock(&self.migrator.mappings.contained);
+        let earlier = admitted.iter().find(|(other, _)| other.ptr_eq(&own));
+        if earlier
+            .and_then(|(_, pid)| self.session.deputy(*pid))
+            .as_ref()
+            .is_some_and(is_other)
+        {
+            return Ok(true);
+        }
+
+        admitted.retain(|(other, _)| other.strong_count() > 0 && !other.ptr_eq(&own));
+        admitted.push((own, self.guest.pid));
+        Ok(false)
     }
 
     fn is_waiting(&self) -> bool {
