@@ -13,6 +13,7 @@ use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MovedGuest};
 use afield_link::resources::{Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
+use afield_link::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
 use afield_rpc::client::Client;
@@ -303,6 +304,18 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn keep_writes(&self) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn leftovers(&self, _: Vec<Action>, answer: Answer<Result<Leftovers, String>>) -> Result<(), ()> {
+        answer.send(&Err(String::new())).map_err(|_| ())
+    }
+
+    fn read_kept(&self, name: String, _: u64, answer: Answer<Result<Chunk, String>>) -> Result<(), ()> {
+        answer.send(&Err(name)).map_err(|_| ())
+    }
+
     fn split_jobs(&self, _: bool) -> Result<(), ()> {
         Ok(())
     }
@@ -315,7 +328,11 @@ impl Node for StubPeer {
         answer.send(&Ok(Vec::new())).map_err(|_| ())
     }
 
-    fn lock_owners(&self, _: Pid, answer: Answer<Result<Vec<(u64, Pid)>, Refusal>>) -> Result<(), ()> {
+    fn lock_owners(
+        &self,
+        _: Pid,
+        answer: Answer<Result<Vec<(u64, Pid)>, migration::Refusal>>,
+    ) -> Result<(), ()> {
         answer.send(&Ok(Vec::new())).map_err(|_| ())
     }
 
@@ -518,6 +535,14 @@ impl Home for StubPeer {
 
     fn is_linked(&self, _: u64, _: Vec<u8>) -> Result<bool, ()> {
         Ok(true)
+    }
+
+    fn receipts(&self, _: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), ()> {
+        answer.send(&Vec::new()).map_err(|_| ())
+    }
+
+    fn leftovers_changed(&self) -> Result<(), ()> {
+        Ok(())
     }
 
     fn spooling(&self, _: bool) -> Result<(), ()> {
