@@ -28,6 +28,7 @@ use afield_mount::fs::handles::HIDDEN_PROC;
 use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use super::GuestCommand;
 
@@ -191,9 +192,8 @@ pub(super) fn inherit(
 ) -> io::Result<()> {
     open_all(&spawn.descriptors, hidden, given, step)?;
     *step = format!("chdir {}", String::from_utf8_lossy(&spawn.directory));
-    namespaces::change_directory(std::path::Path::new(std::ffi::OsStr::from_bytes(
-        &spawn.directory,
-    )))?;
+    let directory = std::path::Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
+    without_ptrace(|| namespaces::change_directory(directory))?;
     rustix::process::umask(Mode::from_raw_mode(spawn.umask));
     for (resource, &(soft, hard)) in spawn.limits.iter().enumerate() {
         // `RLIMIT_NPROC` is enforced at home, where the deputies are.
@@ -282,7 +282,7 @@ fn open_all(
             (None, Inherited::Memory(file)) => {
                 rustix::io::fcntl_dupfd_cloexec(memory.open(file, (hidden.as_fd(), HIDDEN_PROC))?, base)?
             }
-            (None, _) => open(descriptor, hidden, base)?,
+            (None, _) => without_ptrace(|| open(descriptor, hidden, base))?,
         };
         if let Some(handle) = handle {
             handles.entry(handle).or_insert(opened.len());
@@ -299,6 +299,17 @@ fn open_all(
     }
     drop(opened);
     watch(descriptors)
+}
+
+/// Runs `resolve`, which uses a path from home. With all of init's capabilities, that could lead to init's memory in `/proc`.
+fn without_ptrace<T>(resolve: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let all = capabilities(None)?;
+    let effective = all.effective - CapabilitySet::SYS_PTRACE;
+    set_capabilities(None, CapabilitySets { effective, ..all })?;
+
+    let result = resolve();
+    set_capabilities(None, all)?;
+    result
 }
 
 /// Reopens a migrating guest's descriptors and sends them to the process that will run the guest on this
