@@ -3,6 +3,7 @@
 //! A job takes the terminal only if nothing else seems to use it. In a pipeline or in the background, it uses home's terminal like any
 //! other guest.
 
+use std::fs::File;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 
@@ -10,6 +11,7 @@ use afield_home_sys::process;
 use afield_link::contain::{Containment, TerminalSettings};
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::{Pid, lock};
+use rustix::stdio::{dup2_stdin, stdin, stdout};
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 
 use crate::terminal::{self, Terminal};
@@ -41,21 +43,38 @@ pub(crate) fn describe(
             .collect()
     };
     containment.sockets = select(|file| rustix::net::sockopt::socket_type(file).is_ok());
-    containment.terminals = select(|file| {
-        termios::tcgetsid(file).is_ok_and(|session| Ok(session) == rustix::process::getsid(None))
-    });
+    containment.terminals = select(is_controlling);
 
     let is_interactive = [0, 1].iter().all(|number| containment.terminals.contains(number));
     containment.relayed_terminal = saved.filter(|_| is_interactive).and_then(settings);
     containment
 }
 
-fn settings(saved: &Terminal) -> Option<TerminalSettings> {
+fn is_controlling(file: BorrowedFd<'_>) -> bool {
+    termios::tcgetsid(file).is_ok_and(|session| Ok(session) == rustix::process::getsid(None))
+}
+
+/// Gives standard input its own open file if the job will take the terminal. A read is always waiting there, and writes to the
+/// same open file would then wait for home too.
+pub(crate) fn separate_input() {
+    if [stdin(), stdout()].into_iter().all(is_controlling) && open_if_free().is_some() {
+        // A failure costs only time.
+        let _ = File::open("/dev/tty").map(dup2_stdin);
+    }
+}
+
+fn open_if_free() -> Option<(OwnedFd, Termios)> {
     // The process that has changed the modes will change them back, at a time of its own.
     let terminal = open_in_foreground()?;
-    let modes = termios::tcgetattr(&terminal)
-        .ok()
-        .filter(|modes| modes.local_modes.contains(LocalModes::ICANON))?;
+    let modes = termios::tcgetattr(&terminal).ok()?;
+    modes
+        .local_modes
+        .contains(LocalModes::ICANON)
+        .then_some((terminal, modes))
+}
+
+fn settings(saved: &Terminal) -> Option<TerminalSettings> {
+    let (terminal, modes) = open_if_free()?;
     let size = termios::tcgetwinsize(&terminal).ok()?;
 
     *lock(&TAKEN) = Some((Pid::current(), modes));

@@ -35,7 +35,7 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-pub use init::mounts::{MOUNT_POINTS, homes_mounts, temporary_directory};
+pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, temporary_directory};
 pub use init::network::leads_home;
 pub use relay::Relay;
 pub use sys::make_read_only;
@@ -51,6 +51,8 @@ pub struct Settings<'a> {
     pub pid: Pid,
     /// The path in the sandbox of the proxy file for home's terminal.
     pub terminal: Option<String>,
+    /// Likewise for standard input, if that is the terminal.
+    pub input: Option<String>,
     /// A number above all of the job's inherited descriptors.
     pub first_free: RawFd,
     /// The most that each of the job's file systems in memory may hold.

@@ -18,6 +18,7 @@ fails() {
 namespaces() {
     equal "$(run sh -c 'exec cat /proc/[0-9]*/comm' | xargs)" 'afield-init cat'
     equal "$(run grep TracerPid /proc/self/status)" $'TracerPid:\t0'
+    equal "$(run python3 -Sc 'import os; print(os.ttyname(os.openpty()[1]))')" /dev/pts/0
     equal "$(run id)" "$(id)"
     equal "$(run stat -c %U:%G /etc/passwd . | xargs)" "$(stat -c %U:%G /etc/passwd . | xargs)"
     run sh -c 'echo 1 > $TMPDIR/file; ipcmk -Q' > /dev/null

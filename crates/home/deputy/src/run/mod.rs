@@ -200,6 +200,9 @@ pub fn attempt(job: &Job) -> Stopped {
 
 /// Starts the job and becomes its deputy. Returns only on error.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
+    if job.containment.is_some() {
+        crate::relayed_terminal::separate_input();
+    }
     let mut snapshot = Snapshot::take()?;
     let describe = |it| {
         crate::relayed_terminal::describe(it, snapshot.inventory.descriptors(), snapshot.terminal.as_ref())

@@ -174,17 +174,30 @@ fn show_own_cgroup() -> io::Result<()> {
     Ok(())
 }
 
+/// Makes the sandbox's `/dev/ptmx` a link into each job's `/dev/pts`. Any terminal at home outdates the cached entry, so a mount
+/// by each job would cost a round trip.
+pub fn link_ptmx() -> io::Result<()> {
+    let link = Path::new(storage::PATH).with_file_name("ptmx");
+    std::os::unix::fs::symlink("pts/ptmx", &link)?;
+    if_present(mount::move_mount(
+        copy_of(&link)?,
+        c"",
+        CWD,
+        "/dev/ptmx",
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+    ))?;
+    Ok(())
+}
+
 /// Returns home's terminal if that has become `/dev/tty`.
 fn mount_terminals(settings: &Settings) -> io::Result<Option<File>> {
     let options = "newinstance,ptmxmode=666,mode=600";
-    if if_present(mount_new(
+    if_present(mount_new(
         "/dev/pts",
         "devpts",
         MountFlags::NOSUID | MountFlags::NOEXEC,
         options,
-    ))? {
-        if_present(mount::mount_bind("/dev/pts/ptmx", "/dev/ptmx"))?;
-    }
+    ))?;
 
     let Some(path) = settings
         .terminal

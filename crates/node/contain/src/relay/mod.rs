@@ -44,7 +44,7 @@ impl Relay {
 
         let terminal = received.descriptor.zip(settings.terminal.as_ref());
         let terminal = terminal
-            .map(|(master, path)| Terminal::open(master, path))
+            .map(|(master, path)| Terminal::open(master, settings.input.as_ref().unwrap_or(path), path))
             .transpose();
         Ok(Self {
             init: Arc::new(init),

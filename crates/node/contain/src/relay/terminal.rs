@@ -22,18 +22,20 @@ const BACKGROUND_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Terminal {
     /// It does not block.
     master: OwnedFd,
+    input: OwnedFd,
     home: OwnedFd,
     /// Held until its contents are written, which keeps the output in order.
     output: Mutex<Vec<u8>>,
 }
 
 impl Terminal {
-    pub fn open(master: OwnedFd, path: &str) -> io::Result<Arc<Self>> {
+    pub fn open(master: OwnedFd, input: &str, output: &str) -> io::Result<Arc<Self>> {
         rustix::io::ioctl_fionbio(&master, true)?;
-        let home = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+        let open = |path| rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
         Ok(Arc::new(Self {
             master,
-            home,
+            input: open(input)?,
+            home: open(output)?,
             output: Mutex::new(vec![0; OUTPUT_BYTES_MAX]),
         }))
     }
@@ -53,10 +55,10 @@ impl Terminal {
     /// A read is always waiting at home, so that a key needs no request. Fails once the terminal has hung up.
     fn copy_input(&self) -> io::Result<()> {
         let mut keys = [0; 4096];
-        match read(&self.home, &mut keys) {
+        match read(&self.input, &mut keys) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(count) => write_all(&self.master, &keys[..count])?,
-            Err(Errno::AGAIN) => drop(crate::wait(vec![PollFd::new(&self.home, PollFlags::IN)], None)?),
+            Err(Errno::AGAIN) => drop(crate::wait(vec![PollFd::new(&self.input, PollFlags::IN)], None)?),
             Err(Errno::IO | Errno::INTR) => std::thread::sleep(BACKGROUND_INTERVAL),
             Err(errno) => return Err(errno.into()),
         }

@@ -93,6 +93,8 @@ impl Terms {
             )?,
         }
 
+        afield_contain::link_ptmx()?;
+
         // Home may lack that directory, or have no mount there.
         match afield_contain::make_read_only(c"/sys/fs/cgroup").map_err(Errno::from) {
             Ok(()) | Err(Errno::ENOENT | Errno::EACCES | Errno::EINVAL) => Ok(()),
@@ -121,15 +123,17 @@ pub(super) fn prepare(
         .iter()
         .filter(|it| containment.terminals.contains(&it.number))
         .filter_map(|it| match it.object {
-            Inherited::Handle { handle, flags, .. } => Some((flags as i32 & libc::O_ACCMODE, handle)),
+            Inherited::Handle { handle, flags, .. } => {
+                Some((flags as i32 & libc::O_ACCMODE, it.number, handle))
+            }
             _ => None,
         });
+    let path = |(_, _, handle)| format!("/{HIDDEN_DIRECTORY}/{handle}");
     let settings = Settings {
         containment,
         pid: guest.spawn.pid,
-        terminal: terminal
-            .max()
-            .map(|(_, handle)| format!("/{HIDDEN_DIRECTORY}/{handle}")),
+        input: terminal.clone().find(|(_, number, _)| *number == 0).map(path),
+        terminal: terminal.max().map(path),
         first_free: guest::first_free(&guest.spawn.descriptors),
         memory_bytes: terms.memory_bytes,
         has_account: terms.has_account,
