@@ -59,6 +59,7 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
         .into_values()
         .partition(|it| choice.job.is_none_or(|job| job == it.description.job.pid));
     chosen.sort_by_cached_key(|it| (it.description.job.clone(), it.description.path.clone()));
+    chosen.dedup_by(|next, first| first.merge_appends(next));
 
     match (&choice.to, choice.job) {
         (_, Some(job)) if chosen.is_empty() => {

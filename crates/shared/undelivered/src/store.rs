@@ -43,6 +43,32 @@ impl Saved {
     pub fn bytes(&self) -> u64 {
         self.pieces.values().map(|piece| piece.bytes).sum()
     }
+
+    fn is_appended_file(&self) -> bool {
+        let appends = |piece: &Piece| matches!(piece.position, Position::Next(_));
+        !matches!(self.description.target, Target::Stream(_))
+            && !self.description.path.is_empty()
+            && self.pieces.values().all(appends)
+    }
+
+    /// Takes the writes of `other` if one job has appended both to one file, as with `>>log 2>>log`. Returns whether it has.
+    pub fn merge_appends(&mut self, other: &mut Self) -> bool {
+        let (ours, theirs) = (&self.description, &other.description);
+        if (&self.node, &ours.job, &ours.path) != (&other.node, &theirs.job, &theirs.path)
+            || !self.is_appended_file()
+            || !other.is_appended_file()
+            || other.pieces.keys().any(|key| self.pieces.contains_key(key))
+        {
+            return false;
+        }
+
+        self.pieces.append(&mut other.pieces);
+        // The expected offsets of one target do not count the writes to the other.
+        for piece in self.pieces.values_mut().skip(1) {
+            piece.position = Position::Next(None);
+        }
+        true
+    }
 }
 
 /// The writes in some fetched files.
