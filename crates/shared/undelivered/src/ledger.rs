@@ -117,6 +117,11 @@ impl Ledger {
         }
     }
 
+    /// Makes the next question cover all targets, whose paths may have changed.
+    pub fn note_rename(&mut self) {
+        self.tracks.values_mut().for_each(|track| track.is_asked = false);
+    }
+
     /// Records that home is away.
     pub fn note_outage(&mut self, is_long: bool) {
         self.spooled = self.next;

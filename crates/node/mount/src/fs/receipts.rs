@@ -39,6 +39,8 @@ pub(super) struct Change {
 pub struct Receipts {
     is_enabled: AtomicBool,
     is_closed: AtomicBool,
+    /// The number of periodic questions that must yet cover all targets.
+    renames: AtomicUsize,
     /// Held while a write or a request is recorded and sent. Taken before `ledger`.
     order: Mutex<()>,
     ledger: Arc<Mutex<Ledger>>,
@@ -137,6 +139,11 @@ pub(super) fn change_of(shared: &Shared, request: &[u8]) -> Option<Change> {
             let (open, _) = OpenRequest::read_from_prefix(body).ok()?;
             (open.flags & libc::O_TRUNC as u32 != 0).then(|| (header.inode, truncation(0)))?
         }
+        // The first question may overtake the rename.
+        Opcode::Rename | Opcode::Rename2 => {
+            shared.files.receipts.renames.store(2, Ordering::Relaxed);
+            return None;
+        }
         Opcode::Create if is_deferred(&header) => (assigned_id(&header), truncation(0)),
         _ => return None,
     };
@@ -228,6 +235,10 @@ pub fn refresh(shared: &Shared) {
     files.receipts.ledger().set_open(&open);
 
     if files.receipts.unanswered.load(Ordering::Relaxed) == 0 {
+        if files.receipts.renames.load(Ordering::Relaxed) > 0 {
+            files.receipts.renames.fetch_sub(1, Ordering::Relaxed);
+            files.receipts.ledger().note_rename();
+        }
         ask(shared);
     }
 }
