@@ -139,7 +139,7 @@ pub fn spawn() -> Spawn {
         ids: [1000; 6],
         ipc_owner: false,
         childless: true,
-        clocks_ns: [0; 2],
+        clocks_ns: [next_hour_ns(); 2],
         cpus: Vec::new(),
         is_spread: false,
         containment: None,
@@ -148,4 +148,10 @@ pub fn spawn() -> Spawn {
         devices: None,
         descriptors: vec![],
     }
+}
+
+/// The node would ask home again about readings that seem late.
+fn next_hour_ns() -> i64 {
+    static HOURS: std::sync::atomic::AtomicI64 = std::sync::atomic::AtomicI64::new(1);
+    HOURS.fetch_add(1, std::sync::atomic::Ordering::Relaxed) * 3_600_000_000_000
 }
