@@ -25,6 +25,8 @@ def rename(i, other): write('new', b'%d' % i); os.rename('new', 'named')
 def is_renamed(i, other): return open('named').read() == str(i)
 def send(i, other): other.send(b'o')
 def is_sent(i, other):
+    # A contained job's connections are relayed independently.
+    if 'CONTAINED' in os.environ: return other.recv(1) == b'o'
     try: return other.recv(1, socket.MSG_DONTWAIT) == b'o'
     except BlockingIOError: return other.recv(1) == b''
 def mark(i, other): os.utime('large', (i, i))

@@ -10,7 +10,7 @@ const SHARED: &[&str] = &[
     "losses::a_lost_write",
     "losses::killed_from_home",
     "programs::attributes::tcp",
-    "programs::edges_of_p",
+    "programs::edges_of_processes",
     "programs::files::tcp",
     "programs::locks::tcp",
     "programs::mapping::tcp",

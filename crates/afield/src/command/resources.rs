@@ -156,6 +156,8 @@ pub fn obstacle(directory: &NodeDirectory, view: &View) -> Option<&'static str> 
 
     if directory.is_reserved() {
         Some("cannot be replaced: choose another path")
+    } else if view.resources.is_contained && path.starts_with("/dev/shm") {
+        Some("would be hidden by the contained job's own /dev/shm: choose another path")
     } else if path.ancestors().any(|path| path.exists() && !path.is_dir()) {
         Some("is not a directory at home: choose another path")
     } else if view

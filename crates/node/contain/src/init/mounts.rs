@@ -36,11 +36,12 @@ const QUEUES: &str = "/dev/mqueue";
 const GUARDED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
 
-/// Returns a job's `TMPDIR`, which is short enough for the paths of sockets.
-pub fn temporary_directory(containment: &Containment) -> &'static str {
+/// Returns the `TMPDIR` of job `pid`, which is short enough for the paths of sockets. A server of another job must not take a path
+/// in it for one of its own.
+pub fn temporary_directory(containment: &Containment, pid: afield_linux::Pid) -> String {
     match containment.private_tmp {
-        Some(_) => "/tmp",
-        None => "/.afield/tmp",
+        Some(_) => "/tmp".to_owned(),
+        None => format!("{HIDDEN}/tmp{pid}"),
     }
 }
 
@@ -70,7 +71,7 @@ impl Mounts {
             .memory_bytes
             .map(|bytes| format!(",size={bytes}"))
             .unwrap_or_default();
-        let in_memory = |path| mount_new(path, "tmpfs", GUARDED, &format!("mode=1777{size}"));
+        let in_memory = |path: &str| mount_new(path, "tmpfs", GUARDED, &format!("mode=1777{size}"));
 
         mount_new("/proc", "proc", STRICT, "").step("mounting /proc")?;
         let list = fs::read("/proc/self/mountinfo").step("reading the list of mounts")?;
@@ -99,8 +100,8 @@ impl Mounts {
             false => (open_kept(), open_kept()),
         };
 
-        let hidden = hide_sandbox(shown.ok()).step("hiding the sandbox")?;
-        let path = temporary_directory(containment);
+        let hidden = hide_sandbox(shown.ok(), settings.pid).step("hiding the sandbox")?;
+        let path: &str = &temporary_directory(containment, settings.pid);
         let mount_temporary =
             || temporary.map_or_else(|| in_memory(path), |tree| attach(tree, path.as_ref()));
         keeping_entries(
@@ -211,14 +212,14 @@ fn mount_terminals(settings: &Settings) -> io::Result<Option<File>> {
 }
 
 /// Covers the directory through which other jobs' processes and descriptors are reachable, and returns it.
-fn hide_sandbox(kept: Option<OwnedFd>) -> io::Result<OwnedFd> {
+fn hide_sandbox(kept: Option<OwnedFd>, pid: afield_linux::Pid) -> io::Result<OwnedFd> {
     let hidden = rustix::fs::open(HIDDEN, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     for name in ["proc", "roots"] {
         mount::unmount(Path::new(HIDDEN).join(name), UnmountFlags::DETACH)?;
     }
 
     mount_new(HIDDEN, "tmpfs", STRICT, "mode=755")?;
-    fs::create_dir(temporary_directory(&Containment::default()))?;
+    fs::create_dir(temporary_directory(&Containment::default(), pid))?;
     if let Some(kept) = kept {
         fs::create_dir(KEPT)?;
         attach(kept, KEPT.as_ref())?;

@@ -156,9 +156,13 @@ impl FirstProcess {
         spawn
             .environment
             .retain(|variable| !variable.starts_with(b"TMPDIR="));
-        spawn
-            .environment
-            .push(format!("TMPDIR={}", afield_contain::temporary_directory(containment)).into_bytes());
+        spawn.environment.push(
+            format!(
+                "TMPDIR={}",
+                afield_contain::temporary_directory(containment, spawn.pid)
+            )
+            .into_bytes(),
+        );
 
         let mut filter = ContainedFilter {
             has_account: terms.has_account,
