@@ -23,6 +23,16 @@ const JOB_CONTROL: [libc::Ioctl; 5] = [
     libc::TIOCNOTTY,
 ];
 
+/// Returns the relay whose deputy has the file open. That job may have passed it to another's daemon, as ssh does to a master.
+pub(super) fn owner(shared: &Shared, inode: u64) -> Option<Pid> {
+    let known = shared
+        .files
+        .handles
+        .get(inode & !HANDLE)
+        .filter(|_| inode & HANDLE != 0)?;
+    shared.guests.job(known.opener).map(|_| known.opener)
+}
+
 /// Answers a request of a member of guest `pid`, unless it is served like any other guest's.
 pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<Option<Outcome>, Errno> {
     let (handles, header) = (&shared.files.handles, &request.header);

@@ -50,9 +50,12 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>) -> Result<Outco
     if caller.is_some() {
         shared.files.handles.transfers.settle_requester(shared, tid);
     }
-    if shared.guests.member(tid).is_some()
-        && let Some(outcome) = super::members::answer(shared, request, pid)?
-    {
+    let is_member = shared.guests.member(tid).is_some();
+    let pid = is_member
+        .then(|| super::members::owner(shared, inode))
+        .flatten()
+        .unwrap_or(pid);
+    if is_member && let Some(outcome) = super::members::answer(shared, request, pid)? {
         return Ok(outcome);
     }
     let call = Call {
