@@ -45,6 +45,9 @@ const IDLE_STEPS: u64 = 150;
 const BYTES_DEFAULT: u64 = 1 << 30;
 const DAYS_DEFAULT: u32 = 30;
 
+/// How far writes may exceed `spool=` if they had succeeded before the outage was noticed.
+const IN_FLIGHT_BYTES: u64 = 64 << 20;
+
 /// The free space that the spool leaves on the disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
@@ -373,13 +376,17 @@ impl Keeper {
         if !state.lost.is_empty() {
             claim.check_room(
                 bytes(&state.lost),
-                self.bytes_max.saturating_add(claim.open_bytes()),
+                self.bytes_max
+                    .saturating_add(claim.open_bytes() + IN_FLIGHT_BYTES),
             )?;
             claim.keep(&mut state.lost)?;
             state.lost.clear();
             self.has_news.store(true, Ordering::Relaxed);
         }
-        claim.check_room(bytes(&unconfirmed), self.bytes_max)?;
+        claim.check_room(
+            bytes(&unconfirmed),
+            self.bytes_max.saturating_add(IN_FLIGHT_BYTES),
+        )?;
         claim.update(unconfirmed)
     }
 
