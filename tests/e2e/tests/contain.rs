@@ -76,6 +76,7 @@ modes! {
     };
     keys_and_job_control_reach_it;
     a_shell_has_its_own_terminal;
+    a_hangup_ends_its_input;
 }
 
 cases! {
@@ -125,4 +126,11 @@ fn a_shell_has_its_own_terminal(mode: Mode) {
     pair.until_both("Stopped");
     pair.keys("kill -9 %1; wait -f; exec sh -c 'exit 3'\r");
     assert_eq!(pair.end(), Ended::Exit(3));
+}
+
+fn a_hangup_ends_its_input(mode: Mode) {
+    let session = Session::guest(&["sh", "-c", "trap '' HUP; echo ready; cat; exit 3"]);
+    let pair = Pair::open(mode, &session, &[]);
+    pair.until_both("ready");
+    assert_eq!(pair.hang_up(), Ended::Exit(3));
 }

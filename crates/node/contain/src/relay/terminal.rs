@@ -1,10 +1,11 @@
 //! Copies between home's terminal, which the deputy has made raw, and the master of the job's.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use afield_guests::sys::process::place;
 use afield_linux::lock;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags};
@@ -42,10 +43,14 @@ impl Terminal {
 
     /// Input is no task: it belongs to the user's shell again when an heir takes over.
     pub fn start(self: &Arc<Self>, tasks: &Arc<Tasks>) -> io::Result<()> {
-        tasks.add(Output(Arc::clone(self)));
+        let (hangup, alive) = io::pipe()?;
+        tasks.add(Output(Arc::clone(self), hangup.into()));
 
         let terminal = Arc::clone(self);
-        crate::spawn(move || while terminal.copy_input().is_ok() {})
+        crate::spawn(move || {
+            while terminal.copy_input().is_ok() {}
+            drop(alive);
+        })
     }
 
     pub fn resizing(self: &Arc<Self>) -> impl Task {
@@ -56,7 +61,11 @@ impl Terminal {
     fn copy_input(&self) -> io::Result<()> {
         let mut keys = [0; 4096];
         match read(&self.input, &mut keys) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            // Unless the terminal has hung up, Ctrl-D was typed before it became raw.
+            Ok(0) => {
+                rustix::termios::tcgetsid(&self.input)?;
+                write_all(&self.master, b"\x04")?;
+            }
             Ok(count) => write_all(&self.master, &keys[..count])?,
             Err(Errno::AGAIN) => drop(crate::wait(vec![PollFd::new(&self.input, PollFlags::IN)], None)?),
             Err(Errno::IO | Errno::INTR) => std::thread::sleep(BACKGROUND_INTERVAL),
@@ -95,15 +104,26 @@ fn write_all(terminal: &OwnedFd, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-struct Output(Arc<Terminal>);
+/// The pipe is closed when home's terminal has hung up.
+struct Output(Arc<Terminal>, OwnedFd);
 
 impl Task for Output {
     fn waits(&self) -> Vec<(BorrowedFd<'_>, PollFlags)> {
-        vec![(self.0.master.as_fd(), PollFlags::IN)]
+        vec![
+            (self.0.master.as_fd(), PollFlags::IN),
+            (self.1.as_fd(), PollFlags::IN),
+        ]
     }
 
-    fn step(&mut self, _: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
-        self.0.copy_output().map(|()| true)
+    fn step(&mut self, events: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
+        self.0.copy_output()?;
+
+        // Replacing the master closes it, which hangs up the job's terminal.
+        let is_open = events[1].is_empty();
+        if !is_open {
+            place(&self.1, self.0.master.as_raw_fd())?;
+        }
+        Ok(is_open)
     }
 }
 
