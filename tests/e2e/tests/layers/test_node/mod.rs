@@ -455,6 +455,13 @@ fn call_every_procedure(s: &mut Scene) {
             ),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
             "starves" => home.starves(afield_linux::Pid::new(pid)),
+            "clocks" => home
+                .begin_clocks(afield_linux::Pid::new(pid))
+                .map(|call| pending.push(Box::new(call))),
+            "receipts" => home
+                .begin_receipts((0..64).map(afield_link::undelivered::Target::Inode).collect())
+                .map(|call| pending.push(Box::new(call))),
+            "leftovers_changed" => home.leftovers_changed(),
             "spooling" => home.spooling(false),
             "waits" => home.waits(afield_link::outage::WaitingCall {
                 pid: afield_linux::Pid::new(own),
