@@ -124,9 +124,10 @@ impl Adviser {
             ));
         }
 
-        // A volume hides home's files, so it must not cover the project.
+        // A volume hides home's files, so it must cover neither the project nor the job's input.
         let volume = waits.busiest_tree().filter(|tree| {
             self.remedies.node_volume
+                && is_new(job, tree)
                 && is_private(tree)
                 && !self.directory.starts_with(tree)
                 && tree.metadata().is_ok_and(|status| is_users(&status))

@@ -144,6 +144,7 @@ fn depends_on_others(operation: Operation) -> bool {
 
 fn concerns_attributes(operation: Operation) -> bool {
     [
+        Opcode::Access,
         Opcode::Lookup,
         Opcode::GetAttributes,
         Opcode::Statx,
