@@ -258,7 +258,7 @@ const DATABASE: &str = script!("moved_programs/database.py");
 
 fn database(name: &str, mode: &str, counts: (u32, u32)) {
     let script = format!(
-        "$AF python3 base.py guest {mode} > guest &
+        "$AF python3 base.py guest {mode} > guest 2> errors &
 p=$!
 until [ -s begun ]; do sleep 0.02; done
 python3 base.py home {mode} &
@@ -268,7 +268,9 @@ wait $h
 wait $p
 echo $?
 cat guest
-rm base* begun"
+# The other writer may starve the guest, which then moves once more.
+grep -v 'changes too often' errors
+rm base* begun errors"
     );
     moved(name, "python3", &script, &[("base.py", DATABASE)], counts);
 }

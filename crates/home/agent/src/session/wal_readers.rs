@@ -25,8 +25,8 @@ const VERSION: [u8; 4] = 3_007_000u32.to_ne_bytes();
 
 type Header = [u8; 48];
 
-/// Number of consecutive failed attempts after which a guest counts as starved. SQLite's remaining ones take ten seconds.
-const ATTEMPTS_MAX: u32 = 20;
+/// Number of consecutive failed attempts after which a guest counts as starved. SQLite's remaining ones take nine seconds.
+const ATTEMPTS_MAX: u32 = 50;
 
 /// Beyond this, the oldest reader is forgotten until its next attempt.
 const READERS_MAX: usize = 1024;
