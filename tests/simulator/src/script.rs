@@ -174,7 +174,8 @@ impl Plan {
             disabled: Shortcut::ALL
                 .iter()
                 .copied()
-                .filter(|_| random.u8(..10) < share_off)
+                // Another draw would change the schedules of the seeds that have found faults.
+                .filter(|it| *it != Shortcut::TerminalState && random.u8(..10) < share_off)
                 .collect(),
             schedule: random.u64(..),
             has_outages: seed % 4 == 3,
