@@ -476,6 +476,7 @@ fn call_every_procedure(s: &mut Scene) {
             "refused" => home.refused(afield_linux::Pid::new(pid), 0, Errno::SUCCESS, String::new()),
             "notice" => home.notice(afield_linux::Pid::new(pid), String::new()),
             "released" => home.released(1),
+            "maps" => home.maps(afield_linux::Pid::new(pid), 1),
             "opened" => home.opened((0..64).collect()),
             "descriptors" => home.descriptors(
                 afield_linux::Pid::new(own),
