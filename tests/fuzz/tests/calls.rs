@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use afield_fuzz::{Random, run};
 use afield_link::control::{
-    CacheUsage, DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load,
-    NODE_INTERFACE, Node, NodeClient, Statistics, dispatch_home, dispatch_node,
+    CacheUsage, DescriptorChange, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, NODE_INTERFACE, Node,
+    NodeClient, Statistics, dispatch_home, dispatch_node,
 };
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
@@ -606,10 +606,13 @@ fn control_calls() {
     home.reap(Pid::new(4), Pid::new(5)).unwrap();
     home.stop(Pid::new(5), 19, true).unwrap();
     let held = [
-        DescriptorTarget::File(9),
-        DescriptorTarget::Object(8),
-        DescriptorTarget::Device(3),
-        DescriptorTarget::Nothing,
+        Some(Inherited::inode(9)),
+        Some(Inherited::Held(8)),
+        Some(Inherited::Device {
+            name: "null".into(),
+            flags: 0,
+        }),
+        None,
     ];
     let changes = held.map(|now| DescriptorChange {
         number: 300,

@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use afield_home_sys::{proc, process};
-use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget};
+use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange};
+use afield_link::wire::Inherited;
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{Mode, OFlags};
 
@@ -36,25 +37,25 @@ const RESERVED_DESCRIPTORS: usize = 64;
 /// reports the guest's descriptor table, and the deputy opens matching `O_PATH` descriptors.
 #[derive(Debug, Default)]
 pub struct Mirror {
-    guest: BTreeMap<u32, DescriptorTarget>,
+    guest: BTreeMap<u32, Inherited>,
     /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`. The key is the guest's
     /// descriptor number. The deputy uses the same number if it is free.
-    placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
+    placeholders: BTreeMap<u32, (Inherited, OwnedFd)>,
     /// The guest's descriptor numbers that the deputy has yet to mirror. The deputy keeps an `O_PATH`
     /// descriptor for each of the guest's files, so that `lsof` at home lists the files.
     missing: BTreeSet<u32>,
     /// The deputy's pending request to the agent for an `O_PATH` descriptor of a guest's open file. Holds the
     /// guest's descriptor number and the file's identity.
-    requested: Option<(u32, DescriptorTarget)>,
+    requested: Option<(u32, Inherited)>,
 }
 
 impl Mirror {
     /// Updates the deputy's descriptor table to reflect changes in the guest's.
     pub fn change(&mut self, deputy: &Deputy, changes: &[DescriptorChange]) {
-        for &DescriptorChange { number, target: now } in changes {
-            match now {
-                DescriptorTarget::Nothing => self.guest.remove(&number),
-                _ => self.guest.insert(number, now),
+        for DescriptorChange { number, target } in changes {
+            match target {
+                None => self.guest.remove(number),
+                Some(target) => self.guest.insert(*number, target.clone()),
             };
         }
 
@@ -74,9 +75,9 @@ impl Mirror {
         for (number, held) in self.guest.clone() {
             match held {
                 _ if self.placeholders.contains_key(&number) => {}
-                DescriptorTarget::Object(handle) => self.show_object(deputy, number, handle),
-                DescriptorTarget::Device(minor) => self.show_device(deputy, number, minor),
-                DescriptorTarget::File(_) | DescriptorTarget::Nothing => drop(self.missing.insert(number)),
+                Inherited::Held(handle) => self.show_object(deputy, number, handle),
+                Inherited::Device { name, .. } => self.show_device(deputy, number, name),
+                _ => drop(self.missing.insert(number)),
             }
         }
         self.request_next(deputy);
@@ -104,8 +105,8 @@ impl Mirror {
             && self.has_capacity(deputy)
             && let Some(number) = self.missing.pop_first()
         {
-            if let Some(&held @ DescriptorTarget::File(node)) = self.guest.get(&number) {
-                self.requested = Some((number, held));
+            if let Some(held @ &Inherited::File { node, .. }) = self.guest.get(&number) {
+                self.requested = Some((number, held.clone()));
                 deputy
                     .channel
                     .send_message(0, &FromDeputy::RequestPathFd { node });
@@ -138,8 +139,8 @@ impl Mirror {
     /// under the number that the guest uses.
     fn move_objects(&mut self, deputy: &Deputy) {
         let mut numbers: HashMap<u64, Vec<u32>> = HashMap::new();
-        for (&number, &held) in &self.guest {
-            if let DescriptorTarget::Object(handle) = held {
+        for (&number, held) in &self.guest {
+            if let Inherited::Held(handle) = *held {
                 numbers.entry(handle).or_default().push(number);
             }
         }
@@ -208,22 +209,21 @@ impl Mirror {
         let (directory, path) = proc::resolve(&format!("self/fd/{own}"));
         let way = rustix::fs::openat(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         if let Some(way) = way.ok().and_then(|way| to_number(way, number).ok()) {
-            self.placeholders
-                .insert(number, (DescriptorTarget::Object(handle), way));
+            self.placeholders.insert(number, (Inherited::Held(handle), way));
         }
     }
 
     /// Makes a guest's open device, such as `/dev/null`, visible to `lsof` at home. The guest opened the
     /// device on the node, so the deputy opens a matching `O_PATH` descriptor at `number`.
-    fn show_device(&mut self, deputy: &Deputy, number: u32, minor: u32) {
-        let Some(name) = proc::memory_device_named(minor).filter(|_| self.has_capacity(deputy)) else {
+    fn show_device(&mut self, deputy: &Deputy, number: u32, name: String) {
+        if !self.has_capacity(deputy) {
             return;
-        };
+        }
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let way = rustix::fs::open(format!("/dev/{name}"), flags, Mode::empty());
         if let Some(way) = way.ok().and_then(|way| to_number(way, number).ok()) {
             self.placeholders
-                .insert(number, (DescriptorTarget::Device(minor), way));
+                .insert(number, (Inherited::Device { name, flags: 0 }, way));
         }
     }
 }

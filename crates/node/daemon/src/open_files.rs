@@ -7,10 +7,11 @@
 //! Polling 200 sleeping guests costs 0.3 ms of CPU time per second, or 9 ms if they wake twice a second.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 
 use afield_guests::sys::inodes::fuse_inode;
-use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, PROGRAM};
+use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, PROGRAM};
+use afield_link::wire::Inherited;
 use afield_linux::{Pid, proc};
 use afield_mount::fs::{HANDLE, RESERVED_BITS, SPECIAL};
 use afield_mount::session::Shared;
@@ -19,7 +20,7 @@ use afield_rpc::CallError;
 /// A guest's open files as last reported to home.
 #[derive(Debug, Default)]
 pub struct ReportedFiles {
-    reported: BTreeMap<u32, DescriptorTarget>,
+    reported: BTreeMap<u32, Inherited>,
     /// The inodes of new files in `/dev/shm` that are reported at the next poll. They may be about to be unlinked, and the node cannot keep the
     /// data of a file that a deputy shows.
     postponed: BTreeSet<u64>,
@@ -47,7 +48,7 @@ impl ReportedFiles {
         };
         let earlier = std::mem::take(&mut self.postponed);
         now.retain(|number, held| match *held {
-            DescriptorTarget::File(inode)
+            Inherited::File { node: inode, .. }
                 if self.reported.get(number) != Some(&*held)
                     && !earlier.contains(&inode)
                     && shared.files.home.retained.is_blank(inode)
@@ -60,11 +61,11 @@ impl ReportedFiles {
         });
 
         let gone = self.reported.keys().filter(|number| !now.contains_key(number));
-        let gone = gone.map(|&number| (number, DescriptorTarget::Nothing));
+        let gone = gone.map(|&number| (number, None));
         let other = now
             .iter()
             .filter(|(number, held)| self.reported.get(number) != Some(held));
-        let other = other.map(|(&number, &held)| (number, held));
+        let other = other.map(|(&number, held)| (number, Some(held.clone())));
         let changes: Vec<_> = gone
             .chain(other)
             .map(|(number, now)| DescriptorChange { number, target: now })
@@ -79,7 +80,7 @@ impl ReportedFiles {
 
 /// Returns a guest's open files by descriptor number, or `None` if it has exited. Objects that exist only on
 /// the node, such as local pipes, are omitted.
-fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, DescriptorTarget>> {
+fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, Inherited>> {
     let path = |rest: &str| CString::new(format!("/proc/{thread}/{rest}")).unwrap_or_default();
     let mut held = BTreeMap::new();
     let numbers = proc::descriptors(thread).ok()?.into_iter();
@@ -91,7 +92,7 @@ fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, DescriptorTarge
                 home_counterpart(shared, node)
             }
             Some(_) => None,
-            None => device(&file),
+            None => device(&file, 0),
         };
         if let Some(what) = what {
             held.insert(number, what);
@@ -101,26 +102,25 @@ fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, DescriptorTarge
         && shared.files.mount_points.is_mount(mount)
         && node & (HANDLE | SPECIAL | RESERVED_BITS) == 0
     {
-        held.insert(PROGRAM, DescriptorTarget::File(node));
+        held.insert(PROGRAM, Inherited::inode(node));
     }
     Some(held)
 }
 
-/// Returns the minor number if `path` is a character device with major number 1. These devices, such as
-/// `/dev/null`, are stateless and thus equivalent on the node and at home.
-fn device(path: &CStr) -> Option<DescriptorTarget> {
-    let status = rustix::fs::stat(path).ok()?;
-    proc::memory_device(&status).map(|_| DescriptorTarget::Device(rustix::fs::minor(status.st_rdev)))
+/// Describes the file at `path` if every machine has it, as with `/dev/null`.
+pub(crate) fn device(path: impl rustix::path::Arg, flags: u32) -> Option<Inherited> {
+    let name = proc::memory_device(&rustix::fs::stat(path).ok()?)?.to_owned();
+    Some(Inherited::Device { name, flags })
 }
 
 /// Returns what the FUSE inode `node` stands for at home. That is either a file in home's tree or a
 /// descriptor held by a deputy.
-fn home_counterpart(shared: &Shared, node: u64) -> Option<DescriptorTarget> {
+fn home_counterpart(shared: &Shared, node: u64) -> Option<Inherited> {
     match node {
-        _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(DescriptorTarget::Object),
+        _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(Inherited::Held),
         _ if node & RESERVED_BITS != 0 => None,
         // A process that opened the file through the deputy would read zeros.
         _ if shared.files.home.retained.has(node) => None,
-        _ => Some(DescriptorTarget::File(node)),
+        _ => Some(Inherited::inode(node)),
     }
 }

@@ -527,26 +527,10 @@ fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     }
     let mut seekable = Vec::new();
     for descriptor in descriptors {
-        if let Inherited::Handle {
-            handle,
-            flags,
-            stream,
-            offset,
-            size,
-            terminal,
-            device,
-        } = descriptor.object
-        {
-            handles.add(handle, stream, offset);
-            handles.set_size(handle, size);
-            handles.set_flags(handle, flags, !0);
+        handles.import(&descriptor.object);
+        if let Inherited::Handle { handle, stream, .. } = descriptor.object {
             if edges.contains(&descriptor.number) {
                 handles.want_edges(handle);
-            }
-            if terminal {
-                handles.mark_terminal(handle);
-            } else if !device {
-                handles.mark_no_terminal(handle);
             }
             if !stream {
                 seekable.push(descriptor.number);

@@ -21,7 +21,7 @@ use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Shar
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
 use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
-use crate::wire::{InitialState, MountPoint, Spawn, SpawnError, Usage};
+use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
 #[interface(name = "afield.node", version = 18)]
@@ -428,25 +428,12 @@ pub const PROGRAM: u32 = DESCRIPTORS_REPORTED_MAX;
 
 /// A change to a guest's descriptor table. The node reports these changes so that home can show the guest's
 /// open files.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct DescriptorChange {
     /// The descriptor number.
     pub number: u32,
-    /// The object that the descriptor now refers to.
-    pub target: DescriptorTarget,
-}
-
-/// The object that a guest's descriptor refers to.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
-pub enum DescriptorTarget {
-    /// The guest's descriptor is closed, or refers to an object that does not exist at home.
-    Nothing,
-    /// A file in home's file system, identified by the inode id used in FUSE replies.
-    File(u64),
-    /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
-    Object(u64),
-    /// A memory device that the node also has (such as `/dev/null`), identified by its minor number.
-    Device(u32),
+    /// An [inode](Inherited::inode), a held file or a device. `None` if the descriptor is closed, or its object exists only on the node.
+    pub target: Option<Inherited>,
 }
 
 /// Maximum size in bytes of the program arguments reported to home.

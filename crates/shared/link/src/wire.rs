@@ -230,11 +230,24 @@ pub enum Inherited {
     /// A duplicate of descriptor `number` in another process, `pid`. The two processes migrate together, and
     /// `pid` is restored first.
     Borrowed { pid: Pid, number: u32 },
-    /// In a message that a guest sends: the file that its deputy holds under this handle.
+    /// In a message or a report from a node: the file that its deputy holds under this handle.
     Held(u64),
     /// In a message between two guests: a file that stays on their node under this id, while a
     /// [placeholder](crate::message::placeholder_name) travels through the socket at home.
     InFlight(u64),
+}
+
+impl Inherited {
+    /// Names a file of home only by its FUSE inode ID.
+    pub fn inode(node: u64) -> Self {
+        Self::File {
+            node,
+            path: Vec::new(),
+            inode: 0,
+            flags: 0,
+            offset: 0,
+        }
+    }
 }
 
 /// Marks, among its status flags, a directory that a job has inherited. The node has its own open file for it, so a lock on

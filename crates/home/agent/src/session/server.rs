@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
 use afield_link::control::{
-    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
-    NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM, Setting,
+    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, Home, NAME_BYTES_MAX,
+    OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
 use afield_link::outage::WaitingCall;
 use afield_link::undelivered::{Receipt, Target};
-use afield_link::wire::{self, Usage};
+use afield_link::wire::{self, Inherited, Usage};
+use afield_linux::proc::MEMORY_DEVICES;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::Operation;
@@ -291,7 +292,7 @@ impl Home for Server<'_> {
         // The deputy may have exited meanwhile.
         if let (Some(program), Some(deputy)) = (program, self.session.deputy(pid)) {
             let program = match program {
-                DescriptorTarget::File(node) => self.session.files.tree.cached_path_descriptor(node),
+                Some(Inherited::File { node, .. }) => self.session.files.tree.cached_path_descriptor(node),
                 _ => None,
             };
             let executed = program.and_then(|program| self.session.guests.programs.protect(&program));
@@ -305,6 +306,18 @@ impl Home for Server<'_> {
                 .any(|change| change.number >= DESCRIPTORS_REPORTED_MAX)
         {
             return Err(SessionError::Violation(format!("descriptors beyond {most}")));
+        }
+
+        // The deputy stores these, and opens a device by its name.
+        let is_valid = |target: &Inherited| match target {
+            Inherited::File { node, .. } => *target == Inherited::inode(*node),
+            Inherited::Device { name, flags: 0 } => MEMORY_DEVICES.iter().any(|(_, known)| known == name),
+            other => matches!(other, Inherited::Held(_)),
+        };
+        if !changes.iter().flat_map(|change| &change.target).all(is_valid) {
+            return Err(SessionError::Violation(
+                "a malformed report of descriptors".into(),
+            ));
         }
         self.session
             .channels

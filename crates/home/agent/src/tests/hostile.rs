@@ -100,13 +100,27 @@ fn a_hostile_node_loses_its_session() {
         ),
         (
             |node, pid| {
-                let now = afield_link::control::DescriptorTarget::File(1);
-                let change = |number| afield_link::control::DescriptorChange { number, target: now };
+                let now = Some(afield_link::wire::Inherited::inode(1));
+                let change = |number| afield_link::control::DescriptorChange {
+                    number,
+                    target: now.clone(),
+                };
                 node.home
                     .descriptors(pid, vec![change(4095), change(4097)])
                     .unwrap();
             },
             "descriptors beyond 4096",
+        ),
+        (
+            |node, pid| {
+                let target = Some(afield_link::wire::Inherited::Device {
+                    name: "other".into(),
+                    flags: 0,
+                });
+                let change = afield_link::control::DescriptorChange { number: 3, target };
+                node.home.descriptors(pid, vec![change]).unwrap();
+            },
+            "a malformed report of descriptors",
         ),
         (
             |node, pid| node.home.stop(pid, libc::SIGKILL as u32, false).unwrap(),

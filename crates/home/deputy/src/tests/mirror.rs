@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
 use afield_abi::syscalls::nr;
-use afield_link::control::{DescriptorChange, DescriptorTarget};
+use afield_link::control::DescriptorChange;
+use afield_link::wire::Inherited;
 
 use super::*;
 
-fn change(deputy: &mut FakeAgent, changes: &[(u32, DescriptorTarget)]) {
-    let changes = changes.iter();
-    let changes = changes.map(|&(number, now)| DescriptorChange { number, target: now });
+fn change(deputy: &mut FakeAgent, changes: &[(u32, Option<Inherited>)]) {
+    let changes = changes.iter().cloned();
+    let changes = changes.map(|(number, now)| DescriptorChange { number, target: now });
     deputy.send_message(&ToDeputy::Descriptors(changes.collect()), None);
 }
 
@@ -47,11 +48,23 @@ fn files_are_mirrored_at_guest_descriptor_numbers() {
     change(
         &mut deputy,
         &[
-            (100, DescriptorTarget::File(7)),
-            (taken as u32, DescriptorTarget::File(8)),
-            (102, DescriptorTarget::File(9)),
-            (103, DescriptorTarget::Device(3)),
-            (104, DescriptorTarget::Device(99)),
+            (100, Some(Inherited::inode(7))),
+            (taken as u32, Some(Inherited::inode(8))),
+            (102, Some(Inherited::inode(9))),
+            (
+                103,
+                Some(Inherited::Device {
+                    name: "null".into(),
+                    flags: 0,
+                }),
+            ),
+            (
+                104,
+                Some(Inherited::Device {
+                    name: "missing".into(),
+                    flags: 0,
+                }),
+            ),
         ],
     );
     answer(&mut deputy, 8, Some("/usr"));
@@ -65,10 +78,7 @@ fn files_are_mirrored_at_guest_descriptor_numbers() {
     let wanted = all(&[(100, "/etc/passwd"), (103, "/dev/null")]);
     eventually("shown", || shown(&deputy) == wanted);
     // A file that was unavailable is requested again.
-    change(
-        &mut deputy,
-        &[(100, DescriptorTarget::Nothing), (101, DescriptorTarget::File(7))],
-    );
+    change(&mut deputy, &[(100, None), (101, Some(Inherited::inode(7)))]);
     answer(&mut deputy, 7, Some("/etc/group"));
     answer(&mut deputy, 9, Some("/"));
     let wanted = all(&[(101, "/etc/group"), (102, "/"), (103, "/dev/null")]);
@@ -99,10 +109,10 @@ fn objects_are_moved_and_end_when_they_are_closed() {
     change(
         &mut deputy,
         &[
-            (one, DescriptorTarget::Object(2)),
-            (other, DescriptorTarget::Object(1)),
-            (150, DescriptorTarget::Object(1)),
-            (151, DescriptorTarget::Object(5)),
+            (one, Some(Inherited::Held(2))),
+            (other, Some(Inherited::Held(1))),
+            (150, Some(Inherited::Held(1))),
+            (151, Some(Inherited::Held(5))),
         ],
     );
     let places = [numbers[1], numbers[0], 150];

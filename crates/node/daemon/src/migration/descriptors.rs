@@ -26,6 +26,7 @@ use afield_mount::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
 use afield_mount::session::Shared;
 
 use super::common::{OtherGuests, descriptors_of, is_promotable, leaves_behind};
+use crate::open_files::device;
 
 /// A description of a migrating guest's descriptor table, from which another machine can recreate it.
 #[derive(Debug, Default)]
@@ -338,11 +339,4 @@ fn kernel_file(
 /// Returns the number of the first descriptor that matches `is_such`.
 fn first_matching(all: &[LocalDescriptor], is_such: impl Fn(&&LocalDescriptor) -> bool) -> Option<u32> {
     all.iter().find(is_such).map(|own| own.number)
-}
-
-/// Describes a migrating guest's open device, so that the target machine can reopen it. Returns `None` unless
-/// every node has the device, as with `/dev/null`.
-fn device(place: &str, flags: u32) -> Option<Inherited> {
-    let name = proc::memory_device(&rustix::fs::stat(place).ok()?)?.to_owned();
-    Some(Inherited::Device { name, flags })
 }

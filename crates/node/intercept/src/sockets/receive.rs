@@ -600,8 +600,6 @@ fn install(
         flags,
         stream,
         offset,
-        size,
-        terminal,
         ..
     } = object.file
     else {
@@ -614,12 +612,7 @@ fn install(
         calls.close_object(call.pid, handle);
         return Some(given);
     }
-    calls.mount.files.handles.add(handle, stream, offset);
-    calls.mount.files.handles.set_size(handle, size);
-    calls.mount.files.handles.set_flags(handle, flags, !0);
-    if terminal {
-        calls.mount.files.handles.mark_terminal(handle);
-    }
+    calls.mount.files.handles.import(&object.file);
     let gift = NewDescriptor {
         handle,
         flags: flags & !(libc::O_CLOEXEC as u32) | if cloexec { libc::O_CLOEXEC as u32 } else { 0 },

@@ -77,22 +77,20 @@ impl FileClass {
     }
 }
 
-/// Returns the name in `/dev` of a stateless device that every machine has.
+/// The stateless devices that every machine has, by minor number and name in `/dev`.
+pub const MEMORY_DEVICES: [(u32, &str); 5] = [
+    (3, "null"),
+    (5, "zero"),
+    (7, "full"),
+    (8, "random"),
+    (9, "urandom"),
+];
+
+/// Returns the name of one of [`MEMORY_DEVICES`].
 pub fn memory_device(status: &Stat) -> Option<&'static str> {
     let is_memory = FileType::from_raw_mode(status.st_mode).is_char_device() && major(status.st_rdev) == 1;
-    memory_device_named(minor(status.st_rdev)).filter(|_| is_memory)
-}
-
-/// Like [`memory_device`], given the minor number.
-pub fn memory_device_named(minor: u32) -> Option<&'static str> {
-    match minor {
-        3 => Some("null"),
-        5 => Some("zero"),
-        7 => Some("full"),
-        8 => Some("random"),
-        9 => Some("urandom"),
-        _ => None,
-    }
+    let is_it = |(number, _): &(u32, &str)| is_memory && *number == minor(status.st_rdev);
+    Some(MEMORY_DEVICES.into_iter().find(is_it)?.1)
 }
 
 #[cfg(test)]

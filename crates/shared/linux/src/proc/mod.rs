@@ -30,7 +30,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::Pid;
 
-pub use class::{FileClass, memory_device, memory_device_named};
+pub use class::{FileClass, MEMORY_DEVICES, memory_device};
 pub use descriptors::{FdInfo, Registration, descriptors, links};
 pub use fields::Fields;
 pub use holders::{Census, Doubt, Holders, Reference};

@@ -20,7 +20,7 @@ use afield_abi::fuse::{Opcode, ReadRequest, SetAttributesRequest, set_flag};
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_confine::requests::allows_procedure;
 use afield_e2e::{Arena, Job, Mode, Running};
-use afield_link::control::{CpuNeed, DescriptorChange, DescriptorTarget, HOME_INTERFACE};
+use afield_link::control::{CpuNeed, DescriptorChange, HOME_INTERFACE};
 use afield_link::frame::Kind;
 use afield_link::message::{self, Outgoing, ReceiveRequest};
 use afield_link::promotion::{Contents, MakeRequest, Object};
@@ -489,7 +489,7 @@ fn call_every_procedure(s: &mut Scene) {
                 afield_linux::Pid::new(own),
                 vec![DescriptorChange {
                     number: 9,
-                    target: DescriptorTarget::File(1),
+                    target: Some(Inherited::inode(1)),
                 }],
             ),
             // This ends the session.

@@ -257,6 +257,31 @@ impl Handles {
         }
     }
 
+    /// Registers `file` if it is open at home. The inverse of [`Self::export`].
+    pub fn import(&self, file: &Inherited) {
+        let Inherited::Handle {
+            handle,
+            flags,
+            stream,
+            offset,
+            size,
+            terminal,
+            device,
+        } = *file
+        else {
+            return;
+        };
+
+        self.add(handle, stream, offset);
+        self.set_size(handle, size);
+        self.set_flags(handle, flags, !0);
+        if terminal {
+            self.mark_terminal(handle);
+        } else if !device {
+            self.mark_no_terminal(handle);
+        }
+    }
+
     /// Returns whether a guest has `handle` open, or is about to.
     pub fn is_known(&self, handle: u64) -> bool {
         self.get(handle).is_some()
