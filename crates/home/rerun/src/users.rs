@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use afield_linux::Pid;
-use afield_linux::proc::{self, Census, Doubt, Maps};
+use afield_linux::proc::{self, Census, Doubt};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev};
 
 use crate::files::Identity;
@@ -73,12 +73,11 @@ pub fn find<'a>(files: &[(&'a Path, Identity)]) -> Result<Vec<User<'a>>, Doubt> 
                 add(Some(path), writes, false);
             }
         }
-        for mapping in Maps::of(pid).iter().flat_map(Maps::iter) {
-            add(
-                by_inode.get(&(makedev(mapping.device.0, mapping.device.1), mapping.inode)),
-                false,
-                false,
-            );
+        let mapped = Census::mappings(pid, |entry| {
+            by_inode.get(&(makedev(entry.device.0, entry.device.1), entry.inode))
+        });
+        for path in mapped.map_err(|error| Doubt::Unreadable((&error).into()))? {
+            add(Some(path), false, false);
         }
     }
     Ok(users)

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 
 use afield_abi::semaphore::PATH_PREFIX;
 use afield_linux::Pid;
-use afield_linux::proc::{self, Maps};
+use afield_linux::proc::{self, Census};
 use rustix::fs::OFlags;
 
 /// Maximum number of descriptors. The users of a semaphore that is dropped from the list stay at home.
@@ -62,8 +62,14 @@ pub(crate) fn spread_processes() -> impl Iterator<Item = Pid> {
 
 /// Returns the inode numbers and addresses of a process's semaphores.
 pub(crate) fn mapped_by(pid: Pid) -> Vec<(u64, u64)> {
-    // The process may have exited, or be another user's.
-    let maps = Maps::of(pid).unwrap_or_default();
-    let semaphores = maps.iter().filter(|entry| entry.name.starts_with(PATH_PREFIX));
-    semaphores.map(|entry| (entry.inode, entry.range.start)).collect()
+    let found = Census::mappings(pid, |entry| {
+        entry
+            .name
+            .starts_with(PATH_PREFIX)
+            .then_some((entry.inode, entry.range.start))
+    });
+    // A user that is missed stays at home, and is never terminated.
+    found
+        .inspect_err(|error| tracing::debug!("mappings of process {pid}: {error}"))
+        .unwrap_or_default()
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use afield_linux::Pid;
-use afield_linux::proc::{self, Call, CurrentCall, FdInfo, call_now, empty_if_gone};
+pub use afield_linux::proc::has_queued_descriptors;
+use afield_linux::proc::{self, Call, Census, CurrentCall, FdInfo, Holders, call_now, empty_if_gone};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 
 /// Name of a hidden directory in the root of the guests' sandbox. Its FUSE files represent descriptors that
@@ -105,21 +106,20 @@ pub fn classify_link(name: &[u8]) -> DescriptorKind {
 ///
 /// The search begins with descriptor `hint`, and leaves its find there.
 pub fn holds_inode(tid: Pid, node: u64, hint: &mut Option<u32>) -> bool {
-    let holds = |number| try_look_up(tid, number).map(|found| found.is_some_and(|found| found.inode == node));
-    let mut search = || -> io::Result<bool> {
-        if hint.map_or(Ok(false), holds)? {
-            return Ok(true);
-        }
-
-        for number in proc::numbers_in(&format!("{tid}/fdinfo"))? {
-            if holds(number)? {
-                *hint = Some(number);
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    let holds = |number| {
+        try_look_up(tid, number).map_or(true, |found| found.is_some_and(|found| found.inode == node))
     };
-    empty_if_gone(search()).unwrap_or(true)
+    if hint.is_some_and(holds) {
+        return true;
+    }
+
+    // A guest is hidden only while it exits.
+    match Census::without_links(tid).find(|open| holds(open.number), |_| false) {
+        Holders::None => return false,
+        Holders::Some(open) => *hint = Some(open.number),
+        Holders::Unknown(_) => {}
+    }
+    true
 }
 
 /// Returns whether descriptor `number` of guest thread `tid` refers to a directory. To avoid a FUSE request,
@@ -150,11 +150,6 @@ pub fn has_free_descriptors(tid: Pid, count: u64) -> bool {
     }
     let open = proc::descriptors(tid).unwrap_or_default();
     (open.partition_point(|&number| u64::from(number) < limit) as u64) <= spare
-}
-
-/// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`); true if that is unknown.
-pub fn has_queued_descriptors(tid: Pid, socket: u32) -> bool {
-    !empty_if_gone(FdInfo::of(tid, socket)).is_ok_and(|info| info.queued_descriptors() == 0)
 }
 
 /// Returns the soft `RLIMIT_NOFILE` of a process.

@@ -18,14 +18,14 @@ use afield_life::node::{Event, Guest, Stage};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_linux::inject::succeeded;
-use afield_linux::proc::{Call, call_now, links};
+use afield_linux::proc::{Call, FileClass, call_now, links};
 use afield_mount::session::Shared;
 
 use crate::filters::Watch;
 use crate::siginfo::{SignalOrigin, origin_of};
 use crate::tracees::{Keep, Operation, Thread, Tracees, has_ended};
 use crate::usage::EarlierUsage;
-use crate::{Handle, PrecopyState, log_failure, precopy, siginfo, signalfd, watches};
+use crate::{Handle, PrecopyState, log_failure, precopy, siginfo, watches};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -364,7 +364,7 @@ impl Migrations {
     ) -> io::Result<()> {
         let has_signalfd = links(leader.outer)?
             .iter()
-            .any(|(_, link)| link == signalfd::LINK.as_bytes());
+            .any(|(_, link)| FileClass::of(link) == FileClass::Signalfd);
 
         for watch in has_signalfd
             .then_some(Watch::Reads)

@@ -11,6 +11,7 @@ use afield_abi::siginfo::{from_signalfd, to_signalfd};
 use afield_guests::sys::memory;
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_linux::arch::{Call, Registers, nr};
+use afield_linux::proc::FileClass;
 use afield_linux::{Pid, ptrace};
 
 use crate::buffers::read_iovecs;
@@ -22,9 +23,6 @@ use crate::tracees::Operation;
 /// user never has more signals pending.
 const SIGNALS_MAX: usize = 1 << 16;
 
-/// The target of a signalfd's link in `/proc/PID/fd`.
-pub(crate) const LINK: &str = "anon_inode:[signalfd]";
-
 /// Makes a thread install the filter for reads in place of its `signalfd` call, which it repeats afterwards.
 pub(crate) fn install_filter(tid: Pid, registers: Registers) -> io::Result<Operation> {
     let call = Watch::Reads.prepare(tid, |bytes| registers.below_stack(bytes))?;
@@ -34,8 +32,8 @@ pub(crate) fn install_filter(tid: Pid, registers: Registers) -> io::Result<Opera
 
 /// Handles the seccomp stop of a read. If it reads a signalfd, arranges a stop at syscall exit.
 pub(crate) fn read_call(tid: Pid, call: Call) -> Option<Operation> {
-    let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", call.arguments[0] as u32));
-    link.is_ok_and(|link| link.as_os_str() == LINK)
+    FileClass::of_descriptor(tid, call.arguments[0] as u32)
+        .is_ok_and(|class| class == FileClass::Signalfd)
         .then_some(Operation::SignalRead(call))
 }
 

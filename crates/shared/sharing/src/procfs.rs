@@ -11,7 +11,7 @@ use std::path::Path;
 use afield_abi::semaphore;
 use afield_link::sharing::ObjectId;
 use afield_linux::Pid;
-use afield_linux::proc::{Census, FdInfo, Holders, Maps, MapsEntry, Reference, empty_if_gone};
+use afield_linux::proc::{Census, FdInfo, Holders, MapsEntry, Reference, empty_if_gone};
 use rustix::fs::{AtFlags, CWD, SealFlags, StatxFlags};
 
 const DELETED: &[u8] = b" (deleted)";
@@ -107,8 +107,7 @@ impl View {
 
 /// The shared mappings of a process; none if it has ended or is hidden from the caller.
 pub(crate) fn views(tid: Pid) -> std::io::Result<Vec<View>> {
-    let maps = empty_if_gone(Maps::of(tid))?;
-    Ok(maps.iter().filter_map(|entry| View::of(tid, &entry)).collect())
+    Census::mappings(tid, |entry| View::of(tid, &entry))
 }
 
 /// A descriptor of a file or memfd that some process maps with `MAP_SHARED`.

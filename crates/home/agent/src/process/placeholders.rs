@@ -6,12 +6,11 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use afield_home_sys::proc::empty_if_gone;
 use afield_link::message;
 use afield_link::migration::Refusal;
 use afield_link::wire::{Inherited, WireError};
 use afield_linux::Pid;
-use afield_linux::proc::{self, FdInfo};
+use afield_linux::proc::Census;
 
 /// Tracks whether sockets at home may hold placeholder descriptors. Some descriptors exist only on the node.
 /// When a guest passes one through a socket at home, an empty memfd travels in its place.
@@ -54,11 +53,10 @@ impl Placeholders {
 
 /// Returns whether any socket of a process has `SCM_RIGHTS` descriptors queued.
 pub(crate) fn has_unreceived_descriptors(pid: Pid) -> io::Result<bool> {
-    for number in empty_if_gone(proc::numbers_in(&format!("{pid}/fdinfo")))? {
-        let info = empty_if_gone(FdInfo::of(pid, number))?;
-        if info.number::<u64>("scm_fds").is_some_and(|count| count > 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let census = Census::of([(pid, pid)]);
+    census
+        .doubt(|_| false)
+        .map_or(Ok(census.in_transit().is_some()), |doubt| {
+            Err(io::Error::other(doubt))
+        })
 }

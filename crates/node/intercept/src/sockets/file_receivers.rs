@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
-use afield_linux::proc::{self, Call, call_now};
+use afield_linux::proc::{self, Call, Census, Holders, call_now};
 use afield_linux::{Limit, Pid, lock};
 use afield_trace::{Order, Task, Watch};
 
@@ -56,7 +56,7 @@ impl FileReceivers {
                 matches!(call.number, nr::RECVMSG | nr::RECVMMSG) && is_end(tid, call.arguments[0] as u32)
             }),
             Call::Running => {
-                proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(|number| is_end(tid, number)))
+                Census::without_links(tid).find(|open| is_end(tid, open.number), |_| false) != Holders::None
             }
         };
         for (_, leader) in calls.mount.guests.leaders() {

@@ -5,13 +5,14 @@
 //! Every machine has processes that the caller may not inspect, such as `sshd`. If all of them counted, no answer would ever be
 //! known, so each search says which of them it suspects.
 //!
-//! Reading a table blocks while its process is in `execve`, so a thread that serves guests must not take a census.
+//! Reading a table blocks while its process is in `execve`, so a thread that serves guests must take its census
+//! [without links](Census::without_links).
 
 use std::cell::OnceCell;
 use std::collections::HashSet;
 use std::io;
 
-use super::{FdInfo, FileClass, empty_if_gone};
+use super::{FdInfo, FileClass, Maps, MapsEntry, empty_if_gone};
 use crate::{Errno, Pid, kcmp};
 
 /// One descriptor of one process.
@@ -104,8 +105,49 @@ impl Census {
         census
     }
 
+    /// Lists the descriptors of a thread with empty links. Unlike links, numbers can be read during an `execve`.
+    pub fn without_links(tid: Pid) -> Self {
+        let mut census = Self::default();
+        let numbers = super::numbers_in(&format!("{tid}/fdinfo"));
+        let read =
+            numbers.map(|all| census.extend((tid, tid), all.into_iter().map(|number| (number, Vec::new()))));
+        census.note(tid, read);
+        census
+    }
+
+    /// Returns what `select` makes of a process's mappings, which hold their files as descriptors do. A process that may not be
+    /// inspected has none.
+    pub fn mappings<T>(leader: Pid, select: impl FnMut(MapsEntry<'_>) -> Option<T>) -> io::Result<Vec<T>> {
+        let mut maps = empty_if_gone(Maps::of(leader))?;
+        // The main thread may have exited before the others.
+        if maps.0.is_empty()
+            && let Some(tid) = empty_if_gone(super::threads(leader))?
+                .into_iter()
+                .find(|&tid| tid != leader)
+        {
+            maps = empty_if_gone(Maps::of(tid))?;
+        }
+        Ok(maps.iter().filter_map(select).collect())
+    }
+
     fn add(&mut self, pid: Pid, leader: Pid) {
-        match self.read_tables(pid, leader).map_err(|error| Errno::from(&error)) {
+        let read = self.read_tables(pid, leader);
+        self.note(pid, read);
+    }
+
+    fn extend(&mut self, (pid, tid): (Pid, Pid), links: impl IntoIterator<Item = (u32, Vec<u8>)>) {
+        self.references
+            .extend(links.into_iter().map(|(number, link)| Reference {
+                pid,
+                tid,
+                number,
+                class: FileClass::of(&link),
+                link,
+            }));
+    }
+
+    fn note(&mut self, pid: Pid, read: io::Result<()>) {
+        match read.map_err(|error| Errno::from(&error)) {
             Ok(()) | Err(Errno::ENOENT | Errno::ESRCH) => {}
             Err(Errno::EACCES | Errno::EPERM) => self.hidden.push(pid),
             Err(errno) => self.failure = Some(errno),
@@ -124,14 +166,7 @@ impl Census {
                 Err(_) if is_exiting(tid) => continue,
                 links => links?,
             };
-            self.references
-                .extend(links.into_iter().map(|(number, link)| Reference {
-                    pid,
-                    tid,
-                    number,
-                    class: FileClass::of(&link),
-                    link,
-                }));
+            self.extend((pid, tid), links);
             read.push(tid);
         }
         Ok(())
@@ -151,19 +186,18 @@ impl Census {
         is_match: impl Fn(&Reference) -> bool,
         suspects: impl Fn(Pid) -> bool,
     ) -> Holders<'_> {
-        let has_queue = |socket: &&Reference| {
-            socket.class.is_socket()
-                && !empty_if_gone(FdInfo::of(socket.tid, socket.number))
-                    .is_ok_and(|info| info.queued_descriptors() == 0)
-        };
-
         match self.find(is_match, suspects) {
-            Holders::None => (self
-                .receiver
-                .get_or_init(|| Some(self.references.iter().find(has_queue)?.pid)))
-            .map_or(Holders::None, |pid| Holders::Unknown(Doubt::InTransit(pid))),
+            Holders::None => self.in_transit().map_or(Holders::None, Holders::Unknown),
             found => found,
         }
+    }
+
+    /// Names the first process that has descriptors in a socket's queue.
+    pub fn in_transit(&self) -> Option<Doubt> {
+        let has_queue =
+            |open: &&Reference| open.class.is_socket() && has_queued_descriptors(open.tid, open.number);
+        let receiver = || Some(self.references.iter().find(has_queue)?.pid);
+        self.receiver.get_or_init(receiver).map(Doubt::InTransit)
     }
 
     /// Returns why `references` may be incomplete.
@@ -177,6 +211,11 @@ impl Census {
         };
         self.failure.map(Doubt::Unreadable).or_else(hidden)
     }
+}
+
+/// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`); true if that is unknown.
+pub fn has_queued_descriptors(tid: Pid, socket: u32) -> bool {
+    !empty_if_gone(FdInfo::of(tid, socket)).is_ok_and(|info| info.queued_descriptors() == 0)
 }
 
 /// The entries of a thread without memory belong to root, but it uses no descriptor again.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use afield_linux::Errno;
-use afield_linux::proc::FileClass;
+use afield_linux::proc::{Doubt, FileClass};
 
 /// The reason why a guest's pipe, socket or other kernel object cannot be moved from the node to home. It is
 /// shown to the user.
@@ -71,6 +71,16 @@ impl From<rustix::io::Errno> for Refusal {
             rustix::io::Errno::NOBUFS => Self::TooLarge,
             rustix::io::Errno::ILSEQ => Self::Mixed,
             errno => Self::Failed(errno.into()),
+        }
+    }
+}
+
+impl From<Doubt> for Refusal {
+    fn from(doubt: Doubt) -> Self {
+        match doubt {
+            Doubt::InTransit(_) => Self::InFlight,
+            Doubt::Hidden(_) => Self::Busy,
+            Doubt::Unreadable(errno) => Self::Failed(errno),
         }
     }
 }

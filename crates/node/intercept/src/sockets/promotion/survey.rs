@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit, try_look_up};
 use afield_linux::kcmp::{self, other_open_file, same_open_file};
-use afield_linux::proc::{Census, Doubt, FdInfo, FileClass, Holders, Maps, MapsEntry, empty_if_gone, links};
+use afield_linux::proc::{Census, FdInfo, FileClass, MapsEntry, empty_if_gone};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::HANDLE;
 use afield_mount::session::Shared;
@@ -134,13 +134,10 @@ pub(super) fn find_references(
             .iter()
             .filter(|guest| own.is_none_or(|own| are_related(mount, own, guest.pid)));
         let census = Census::of(relatives.map(|guest| (guest.pid, guest.leader)));
-        if let Holders::Unknown(doubt) = census.find_or_in_transit(|_| false, |_| true) {
-            return Err(match doubt {
-                Doubt::InTransit(_) => Refusal::InFlight,
-                Doubt::Hidden(_) => Refusal::Busy,
-                Doubt::Unreadable(errno) => Refusal::Failed(errno),
-            });
-        }
+        census
+            .doubt(|_| true)
+            .or_else(|| census.in_transit())
+            .map_or(Ok(()), Err)?;
         in_flight.check(own_promises, |file, link| {
             // Use the thread id: the main thread may have a different descriptor table.
             let own = (Pid::current_thread(), file);
@@ -166,10 +163,9 @@ pub(super) fn find_references(
     let mut mappings = Vec::new();
     if things.iter().any(|thing| matches!(thing, Object::Memory(_))) {
         for guest in &guests {
-            // The main thread may have exited.
-            if let Some(&thread) = guest.threads.first() {
-                mappings.extend(mapped(&listed(Maps::of(thread))?, guest.pid, things));
-            }
+            mappings.extend(listed(Census::mappings(guest.leader, |entry| {
+                mapped(&entry, guest.pid, things)
+            }))?);
         }
     }
     unclear.extend(asleep.ran_since());
@@ -202,12 +198,10 @@ pub(super) fn find_references(
     })
 }
 
-/// A guest's pid and threads, copied from the guest registry in order to scan its descriptor tables.
+/// A guest's ids, copied from the guest registry in order to scan its descriptor tables.
 pub(super) struct Guest {
     pub(super) pid: Pid,
     pub(super) leader: Pid,
-    /// The guest's live threads.
-    threads: Vec<Pid>,
     /// Whether the descriptor table is shared with another process.
     shares: bool,
 }
@@ -220,7 +214,6 @@ fn guests(mount: &Shared) -> Vec<Guest> {
         Some(Guest {
             pid,
             leader: process.leader,
-            threads: process.threads.clone(),
             shares: process.shares_descriptors,
         })
     })
@@ -235,50 +228,27 @@ fn scan_guest(
     things: &[Object],
     (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(Pid, Pid, u32)>),
 ) -> Result<(), Refusal> {
-    for (index, thread) in guest.one_of_each_table().enumerate() {
-        let before = (found.len(), epolls.len());
-        scan_table(sender, (guest.pid, thread), things, (found, epolls))?;
-        let (has, watches) = (found.len() > before.0, epolls.len() > before.1);
-        if has && guest.shares || index > 0 && (has || watches) {
-            return Err(Refusal::SharedTable);
-        }
-        if has && !things.iter().all(|thing| thing.tolerates_requests()) && has_asynchronous(thread)? {
-            return Err(Refusal::Asynchronous);
-        }
-    }
-    Ok(())
-}
+    let census = Census::of([(guest.pid, guest.leader)]);
+    census.doubt(|_| true).map_or(Ok(()), Err)?;
+    let Some(first) = census.references.first() else {
+        return Ok(());
+    };
 
-impl Guest {
-    /// Returns one live thread for each of the guest's descriptor tables. Normally all threads share one
-    /// table. The main thread cannot always be used to read that table, because it may have exited.
-    fn one_of_each_table(&self) -> impl Iterator<Item = Pid> {
-        let first = self.threads.first().copied();
-        let others = self.threads.iter().copied().skip(1);
-        let others = others.filter(move |&tid| first.is_some_and(|first| !kcmp::same_table(first, tid)));
-        first.into_iter().chain(others)
-    }
-}
-
-/// Searches one guest's descriptor table for the pipes, sockets and other objects in `things`. Appends
-/// matching descriptors to `found`, and all of the guest's epoll instances to `epolls`.
-fn scan_table(
-    sender: Pid,
-    (pid, leader): (Pid, Pid),
-    things: &[Object],
-    (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(Pid, Pid, u32)>),
-) -> Result<(), Refusal> {
-    let limit = open_file_limit(leader).unwrap_or(u64::MAX);
-    for (number, link) in listed(links(leader))? {
-        let class = FileClass::of(&link);
-        if class == FileClass::Epoll {
-            epolls.push((pid, leader, number));
-            continue;
-        }
+    let (pid, before) = (guest.pid, found.len());
+    let limit = open_file_limit(first.tid).unwrap_or(u64::MAX);
+    for open in &census.references {
+        let (leader, number, class) = (open.tid, open.number, open.class);
         let thing = things
             .iter()
             .position(|thing| refers_to(*thing, sender, (leader, number), class));
-        let Some((thing, descriptor)) = thing.zip(listed(try_look_up(leader, number))?) else {
+        let is_epoll = class == FileClass::Epoll;
+        if thing.is_some() && guest.shares || leader != first.tid && (thing.is_some() || is_epoll) {
+            return Err(Refusal::SharedTable);
+        }
+        epolls.extend(is_epoll.then_some((pid, leader, number)));
+
+        let Some(thing) = thing else { continue };
+        let Some(descriptor) = listed(try_look_up(leader, number))? else {
             continue;
         };
         let flags = descriptor.flags as u32;
@@ -305,6 +275,13 @@ fn scan_table(
             object: thing,
             end,
         });
+    }
+
+    if found.len() > before
+        && !things.iter().all(|thing| thing.tolerates_requests())
+        && has_asynchronous(first.tid)?
+    {
+        return Err(Refusal::Asynchronous);
     }
     Ok(())
 }
@@ -339,24 +316,18 @@ fn refers_to(thing: Object, sender: Pid, descriptor: (Pid, u32), class: FileClas
     }
 }
 
-/// Returns the shared mappings of the memfds in `things`.
-fn mapped(maps: &Maps, pid: Pid, things: &[Object]) -> Vec<Mapping> {
-    let mapping = |entry: MapsEntry<'_>| {
-        Some(Mapping {
-            pid,
-            object: things
-                .iter()
-                .position(|thing| *thing == Object::Memory(entry.inode))?,
-            start: entry.range.start,
-            length: entry.range.end - entry.range.start,
-            offset: entry.offset,
-            protection: entry.protection,
-        })
-    };
-    maps.iter()
-        .filter(|entry| entry.is_shared && FileClass::of(entry.name) == FileClass::Memfd)
-        .filter_map(mapping)
-        .collect()
+/// Describes `entry` if it is a shared mapping of a memfd in `things`.
+fn mapped(entry: &MapsEntry<'_>, pid: Pid, things: &[Object]) -> Option<Mapping> {
+    (entry.is_shared && FileClass::of(entry.name) == FileClass::Memfd).then_some(Mapping {
+        pid,
+        object: things
+            .iter()
+            .position(|thing| *thing == Object::Memory(entry.inode))?,
+        start: entry.range.start,
+        length: entry.range.end - entry.range.start,
+        offset: entry.offset,
+        protection: entry.protection,
+    })
 }
 
 /// Returns the entries of the epoll instance at descriptor `number` of process `leader`. Each tuple holds the
@@ -438,9 +409,8 @@ fn listed<T: Default>(list: std::io::Result<T>) -> Result<T, Refusal> {
 
 /// Returns whether a process has an AIO context (`io_setup`), which may hold file references.
 fn has_asynchronous(leader: Pid) -> Result<bool, Refusal> {
-    Ok(listed(Maps::of(leader))?
-        .iter()
-        .any(|entry| entry.name.starts_with(b"/[aio]")))
+    let rings = Census::mappings(leader, |entry| entry.name.starts_with(b"/[aio]").then_some(()));
+    Ok(!listed(rings)?.is_empty())
 }
 
 /// The system call that error messages blame when a descriptor cannot be passed to home.
@@ -497,11 +467,11 @@ mod tests {
                     7f0000005000-7f0000006000 r--s 00000000 00:01 78                         /memfd:a name (deleted)\n\
                     7f0000006000-7f0000007000 r--s 00000000 fe:00 77                         /file\n\
                     7f0000008000-7f0000009000 rw-p 00000000 00:00 0\n";
-        let found = mapped(
-            &Maps(maps.into()),
-            Pid::new(5),
-            &[Object::Pipe(77), Object::Memory(77)],
-        );
+        let things = [Object::Pipe(77), Object::Memory(77)];
+        let found: Vec<_> = maps
+            .lines()
+            .filter_map(|line| mapped(&MapsEntry::parse(line.as_bytes())?, Pid::new(5), &things))
+            .collect();
         let [
             Mapping {
                 start,
