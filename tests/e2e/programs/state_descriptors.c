@@ -120,10 +120,17 @@ PROBE(DIRECTORY) {
     char entry[32];
     for (; entries < 5; entries++)
         MUST(getdents64(fd, entry, sizeof entry));
-    MOVE_WITH_CHILD(CALL(faccessat(fd, "a", F_OK, 0)));
+    move_here();
     while (MUST(getdents64(fd, entry, sizeof entry)))
         entries++;
     printf("%d entries\n", entries);
+}
+
+PROBE(SHARED_DIRECTORY) {
+    int fd = new_directory();
+    char entries[256];
+    MOVE_WITH_CHILD(CALL(getdents64(fd, entries, sizeof entries)));
+    CALL(getdents64(fd, entries, sizeof entries));
 }
 
 PROBE(REMOVED_DIRECTORY) {
@@ -512,7 +519,7 @@ PROBE(SIGNALFD) {
     pthread_t reader;
     pthread_create(&reader, NULL, read_signal, &blocking);
     kill(getpid(), SIGUSR1);
-    MOVE_WITH_CHILD();
+    move_here();
     for (int i = 0; i < 2; i++) {
         print_event(epoll, WAIT_MS);
         read_signal(&fd);
@@ -521,6 +528,14 @@ PROBE(SIGNALFD) {
     }
     kill(getpid(), SIGHUP);
     pthread_join(reader, NULL);
+}
+
+PROBE(SHARED_SIGNALFD) {
+    sigset_t first = block(SIGUSR1), second = block(SIGHUP);
+    int fd = MUST(signalfd(-1, &first, SFD_NONBLOCK));
+    MOVE_WITH_CHILD(MUST(signalfd(fd, &second, 0)));
+    kill(getpid(), SIGHUP);
+    read_signal(&fd);
 }
 
 PROBE(MEMFD) {
@@ -632,7 +647,23 @@ PROBE(EPOLL__fired_one_shot) {
     print_event(epoll, WAIT_MS);
 }
 
-PROBE(INHERITED_EPOLL) {
+PROBE(SHARED_IN_GROUP) {
+    WORKS(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
+    sigset_t first = block(SIGUSR1), second = block(SIGHUP);
+    int signals = MUST(signalfd(-1, &first, SFD_NONBLOCK)), directory = new_directory();
+    int epoll = MUST(epoll_create1(EPOLL_CLOEXEC)), counter = MUST(eventfd(1, 0));
+    watch(epoll, counter, EPOLLIN | EPOLLONESHOT, 1);
+    char entries[256];
+    MOVE_WITH_CHILD(MUST(signalfd(signals, &second, 0)); print_event(epoll, WAIT_MS);
+                    CALL(getdents64(directory, entries, sizeof entries)));
+    print_event(epoll, 0);
+    CALL(epoll_ctl(epoll, EPOLL_CTL_DEL, counter, NULL));
+    CALL(getdents64(directory, entries, sizeof entries));
+    kill(getpid(), SIGHUP);
+    read_signal(&signals);
+}
+
+PROBE(SHARED_EPOLL__closed_on_execve) {
     int epoll = MUST(epoll_create1(EPOLL_CLOEXEC));
     struct gate pipe = gate_new();
     watch(epoll, pipe.ends[0], EPOLLIN, 1);

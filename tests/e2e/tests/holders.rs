@@ -31,8 +31,12 @@ cases! {
     a_socket_pair_keeps_its_options: case("options");
     an_unlinked_file_is_readable_through_proc: case("shown");
     an_unread_urgent_byte_joins_the_stream: case("urgent");
+    an_urgent_byte_at_the_mark_is_replaced: case("replaced");
     a_pipe_in_transit_stays_connected [remote]: case("transit");
     a_move_does_not_disturb_peeks [remote]: case("peeked");
+    an_inherited_directory_has_one_offset: case("listed").comes_home();
+    paths_from_an_inherited_directory_need_no_move:
+        Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
 }
 
 #[test]
@@ -60,4 +64,31 @@ fn an_indirect_path_does_not_reach_the_deputys_descriptor() {
         "indirect afield run --on node 2> why; grep -q 'leads indirectly' why && python3 holders.py indirect afield run --on node --read-only /usr",
         &results.repeat(2),
     );
+}
+
+#[test]
+fn a_fork_leaves_home_and_returns_to_use_what_it_shares() {
+    check(
+        "forks afield",
+        "wait [] True\nadd [1, 1] True\nremove [] True\nlist [1] False\n",
+    );
+}
+
+#[test]
+fn a_pool_moves_with_its_event_loop() {
+    check("pool afield", &"7\n".repeat(3));
+}
+
+#[test]
+fn a_directory_that_cannot_be_shared_is_named() {
+    let script = r#"exec 9< .
+        for option in --stay --read-only=/usr; do
+            afield run $option --on node python3 -c 'import os; os.listdir(9)' 2> why || grep -c 'come home to use a directory' why
+        done"#;
+    crate::spread_safely::check(&["python3"], script, "1\n1\n");
+}
+
+#[test]
+fn another_jobs_queued_descriptors_obstruct_nothing() {
+    check("stranger afield run --on node", "b'one'\nb'two'\n");
 }

@@ -23,9 +23,9 @@ cases! {
     /// The pipe goes home with its reader, after the program has found that `splice` works on it.
     splice_still_works_after_its_reader_moves [remote]:
         Case::home_bash(script!("open_files/reader_moves.sh")).with_program("open_files").comes_home();
-    /// The lock must either outlast the command or be refused.
+    /// The lock must outlast the command.
     lock_on_inherited_directory:
-        Case::home("mkdir d; exec 9< d; if $AF flock 9 2> why; then ! flock -n d true; else grep -q 'No locks' why; fi && rm why");
+        Case::home("mkdir d; exec 9< d; $AF flock 9 && ! flock -n d true").comes_home();
     /// No other process has the directory open.
     inherited_directory_stays_locked: Case::home("mkdir d; flock -F d $AF sh -c '! flock -n d true' && flock -n d true");
     inherited_directory_comes_home_locked:

@@ -587,6 +587,7 @@ fn control_calls() {
         spawn: spawn(),
         closed_on_execve: vec![5],
         mapped: Vec::new(),
+        ties: Vec::new(),
         sharers: vec![Pid::new(6)],
         locked: vec![5],
         sigchld_disposition: (false, 0),

@@ -517,6 +517,7 @@ fn filter() -> Verdict {
         correct_owners: true,
         limit_files: false,
         notify_ipc: false,
+        trace_shared: false,
     });
     // Install the filter in a child. No supervisor answers its notifications, so it must make only allowed
     // calls.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use afield_image::Image;
 use afield_link::migration::MovedGuest;
-use afield_link::wire::{Descriptor, Inherited, Spawn};
+use afield_link::wire::{Descriptor, INHERITED_DIRECTORY, Inherited, Spawn};
 use afield_linux::Pid;
 
 use crate::error::{Error, item};
@@ -84,13 +84,14 @@ impl Checkpoint {
         lock_owners: &[(u64, Pid)],
         locate: impl Fn(usize) -> Result<(Vec<u8>, u64), E>,
     ) -> Result<(MovedGuest, Image), Error> {
-        let open = |file, flags, offset| {
+        let open = |file, flags: u32, offset| {
             let (path, inode) = locate(file).map_err(|why| Error::Refused(why.to_string()))?;
             Ok::<_, Error>(Inherited::File {
                 node: 0,
                 path,
                 inode,
-                flags,
+                // A restored process shares no directory with its deputy.
+                flags: flags & !INHERITED_DIRECTORY,
                 offset,
             })
         };
@@ -161,6 +162,7 @@ impl Checkpoint {
             },
             closed_on_execve: process.closed_on_exec.clone(),
             mapped: mapped.collect::<Result<_, _>>()?,
+            ties: Vec::new(),
             sharers: Vec::new(),
             locked: Vec::new(),
             sigchld_disposition: sigchld.map_or((false, 0), |action| {

@@ -108,8 +108,8 @@ pub struct Handles {
     open: HashMap<u64, Handle>,
     /// Unused descriptors that stay open, because closing one would release the record locks on its file.
     pinned: Vec<Arc<OwnedFd>>,
-    /// The inherited directories that have a lock. The node reopens a directory, so only these keep it.
-    pub(crate) locked_directories: Vec<OwnedFd>,
+    /// The [inherited directories](afield_link::wire::INHERITED_DIRECTORY). The agent finds them in `/proc` when a guest comes home.
+    pub(crate) directories: Vec<OwnedFd>,
 }
 
 impl Handles {
@@ -150,12 +150,6 @@ impl Handles {
         if self.has_file(file.as_fd()) {
             self.pinned.push(file);
         }
-    }
-
-    /// Returns the inherited descriptor that holds a lock on `directory`.
-    pub(crate) fn locked_directory(&self, directory: &OwnedFd) -> Option<&OwnedFd> {
-        let mut locked = self.locked_directories.iter();
-        locked.find(|file| identity(file.as_fd()) == identity(directory.as_fd()))
     }
 
     /// Returns all descriptors of regular files, including those kept open only to preserve record locks.

@@ -21,10 +21,9 @@ use afield_descriptors::recreate::{self, RecreatedObjects};
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals;
 use afield_image::Credentials;
-use afield_link::wire::{Descriptor, INHERITED_DIRECTORY, Inherited, plain_error};
+use afield_link::wire::{Descriptor, Inherited, plain_error};
 use afield_linux::Pid;
 use afield_proto::messages::RestoreSpec;
-use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
@@ -245,16 +244,6 @@ impl PreparedExec {
                     let object = object.ok_or_else(|| failed(Errno::BADF))?;
                     rustix::io::fcntl_dupfd_cloexec(&*object.file, base)
                 }
-                Inherited::File { flags, offset, .. } if flags & INHERITED_DIRECTORY != 0 => {
-                    open_file(object, files).and_then(|file| {
-                        let handles = deputy.open_files.lock();
-                        let file = handles.locked_directory(&file).unwrap_or(&file);
-                        if *offset > 0 {
-                            rustix::fs::seek(file, SeekFrom::Start(*offset as u64))?;
-                        }
-                        rustix::io::fcntl_dupfd_cloexec(file, base)
-                    })
-                }
                 object => {
                     open_file(object, files).and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base))
                 }
@@ -420,13 +409,13 @@ impl PreparedExec {
         // changes nothing else.
         let is_trial = own.is_some();
         let borrow = |number: u32| process::borrow(number as RawFd);
+        for (number, watched) in restore_spec.watches.iter().filter(|_| is_trial) {
+            if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
+                return errno.raw_os_error();
+            }
+        }
         for Descriptor { number, object } in &restore_spec.descriptors {
             match object {
-                Inherited::Epoll { watched, .. } if is_trial => {
-                    if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
-                        return errno.raw_os_error();
-                    }
-                }
                 Inherited::Handle { flags, .. } | Inherited::File { flags, .. } if !is_trial => {
                     // The flags of a file that stayed open here are current, and another process may have changed them.
                     let of_guest = matches!(object, Inherited::File { .. }).then_some(*flags);
@@ -507,11 +496,7 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             Ok(file)
         }
         Inherited::Proc => rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
-        Inherited::Epoll { flags, .. } => {
-            let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-            recreate::set_flags(&epoll, *flags)?;
-            Ok(epoll)
-        }
+        Inherited::Epoll { flags, .. } => recreate::epoll(*flags),
         Inherited::Handle { .. }
         | Inherited::Duplicate { .. }
         | Inherited::NodeLocal { .. }

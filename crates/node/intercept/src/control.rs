@@ -11,6 +11,7 @@ use afield_link::wire::HandleOp;
 use afield_linux::proc::Status;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::{HANDLE, handles};
+use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{Handle, Watch};
 
 use crate::forwarded::{Call, Reply, ReplyAction};
@@ -90,7 +91,10 @@ pub(super) fn duplicate(descriptors: &Descriptors, tracer: &Handle, call: &Inter
     } = *call;
     let (number, mount) = (notification.arguments[0] as u32, &descriptors.mount);
     let Some(handle) = descriptors.home_handle(tid, number) else {
-        return Verdict::Answer(Answer::Continue);
+        return match is_inherited_directory(tid, number) {
+            true => forward::continue_with_watch(tracer, call, Watch::Seeks),
+            false => Verdict::Answer(Answer::Continue),
+        };
     };
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.duplicates.add(handle);
@@ -223,6 +227,9 @@ pub(super) fn seek(
     } = *call;
     let arguments = notification.arguments;
     match descriptors.home_object(tid, arguments[0] as u32) {
+        None if is_inherited_directory(tid, arguments[0] as u32) => {
+            calls.migrate_home_as(call, nr::LSEEK, arguments)
+        }
         Some((handle, descriptor)) if calls.mount.files.handles.is_seekable(handle) => {
             let mount = &calls.mount;
             mount

@@ -98,6 +98,22 @@ impl Calls {
         let pending = call.pending((then, Vec::new()), Restart::Always, None);
         later(self.request_homecoming(pending, &homecoming_header(call)))
     }
+
+    /// Like [`Self::migrate_home_for`], for a call whose real `number` the tracer may have replaced.
+    pub(super) fn migrate_home_as(
+        &self,
+        call: &InterceptedCall,
+        number: u32,
+        arguments: [u64; 6],
+    ) -> Result<Verdict, Errno> {
+        let mut notification = *call.notification;
+        notification.number = number as i32;
+        let call = InterceptedCall {
+            notification: &notification,
+            ..call.replaced_by(number, arguments)
+        };
+        self.migrate_home_for(&call, ReplyAction::Answer)
+    }
 }
 
 /// Lets the node's kernel execute a call, and intercepts the calls of `watch` from its return on.

@@ -198,7 +198,7 @@ fn by_handler(
         Handler::QueueAccess => queue_access::access_queue(calls, supervisor.queues.as_ref(), call)?,
         Handler::Pipe => transfers::use_pipe_buffers(calls, descriptors, call),
         Handler::Program => home_objects::execute_descriptor(calls, descriptors, call)?,
-        Handler::Readiness => home_objects::watch_readiness(descriptors, &sockets.network, call),
+        Handler::Readiness => home_objects::watch_readiness(calls, descriptors, &sockets.network, call),
         Handler::IpcKey => crate::lock_memory::get_by_key(calls, &supervisor.segments, call)?,
         Handler::Splice => transfers::splice(calls, descriptors, call)?,
         Handler::Submit => crate::async_reads::submit(calls, descriptors, call),

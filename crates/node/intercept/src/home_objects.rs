@@ -13,6 +13,7 @@ use afield_mount::fs::handles::{send_operation_with, terminals};
 use afield_mount::fs::mapped::{self, Backing};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
+use afield_trace::inherited::{is_inherited_directory, is_inherited_epoll};
 
 use super::control::{self, SIOCGIFCONF};
 use crate::forward::Forwarder;
@@ -55,11 +56,18 @@ pub(crate) fn accept(descriptors: &Descriptors, call: &InterceptedCall) -> Resul
 
 /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
 pub(crate) fn watch_readiness(
+    calls: &Calls,
     descriptors: &Descriptors,
     network: &Network,
     call: &InterceptedCall,
 ) -> Verdict {
     let (tid, arguments) = (call.tid, call.arguments);
+    if is_inherited_epoll(&calls.mount, tid, arguments[0] as u32) {
+        return calls
+            .migrate_home_for(call, ReplyAction::Answer)
+            .unwrap_or_else(|errno| Verdict::Answer(Answer::Result(errno.negated())));
+    }
+
     let number = arguments[2] as u32;
     if arguments[1] as i32 == libc::EPOLL_CTL_ADD
         && !is_path(tid, number)
@@ -259,6 +267,9 @@ pub(crate) fn control_file(
             calls.operate(call, HandleOp::SetFlags, handle, change, then)
         }
         Some((handle, _)) => control::control_owner(calls, call, handle),
+        None if command as i32 == libc::F_SETFL && is_inherited_directory(call.tid, number as u32) => {
+            calls.migrate_home_for(call, ReplyAction::Answer)
+        }
         None => Ok(promotion::set_owner(calls, promotions, call)),
     }
 }

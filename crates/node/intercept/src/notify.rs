@@ -31,7 +31,6 @@ use tracing::{debug, warn};
 
 use super::signal_checks;
 use crate::forward::Forwarder;
-use crate::forwarded::ReplyAction;
 use crate::intercepted::{InterceptedCall, Verdict, respond};
 use crate::receivers::Receivers;
 use crate::{Calls, SupervisorState, control, handlers, home_objects, paths, status};
@@ -217,7 +216,12 @@ fn independent_handler(
             Some(|supervisor, call| status::status(&supervisor.mount, &supervisor.tracer, call))
         }
         Handler::Readiness => Some(|supervisor, call| {
-            home_objects::watch_readiness(&supervisor.descriptors, &supervisor.sockets.network, call)
+            home_objects::watch_readiness(
+                &supervisor.calls,
+                &supervisor.descriptors,
+                &supervisor.sockets.network,
+                call,
+            )
         }),
         Handler::Duplicate => {
             Some(|supervisor, call| control::duplicate(&supervisor.descriptors, &supervisor.tracer, call))
@@ -269,6 +273,9 @@ fn decide(
             );
         }
     }
+    if let Some(number) = syscalls::shared_call(number) {
+        return supervisor.calls.migrate_home_as(&call, number, call.arguments);
+    }
     if number == CLONE3_AT_HOME {
         return clone_at_home(&supervisor.calls, &call);
     }
@@ -296,14 +303,5 @@ fn clone_at_home(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Errno
     let mut flags = [0; size_of::<u64>()];
     memory::read(tid, notification.arguments[0], &mut flags)?;
 
-    let notification = &Notification {
-        number: nr::CLONE3 as i32,
-        ..*notification
-    };
-    let arguments = [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0];
-    let call = InterceptedCall {
-        notification,
-        ..call.replaced_by(nr::CLONE3, arguments)
-    };
-    calls.migrate_home_for(&call, ReplyAction::Answer)
+    calls.migrate_home_as(call, nr::CLONE3, [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0])
 }

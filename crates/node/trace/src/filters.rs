@@ -3,7 +3,7 @@
 use std::io;
 
 use afield_abi::filter::FILE_WRITES;
-use afield_abi::syscalls::TRACERS_FILTER;
+use afield_abi::syscalls::{SHARED_STATE_CALLS, TRACERS_FILTER};
 use afield_guests::sys::memory;
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::{Detour, succeeded};
@@ -31,6 +31,8 @@ pub enum Watch {
     Writes,
     /// Intercept `getrusage`, because the guest has used resources on other machines.
     Usage,
+    /// Intercept the calls on directories and `epoll` instances, because the guest has one that has [stayed at home](crate::inherited).
+    Shared,
 }
 
 impl Watch {
@@ -41,6 +43,7 @@ impl Watch {
             Self::Reads => &[nr::READ, nr::READV, nr::PREAD64, nr::PREADV, nr::PREADV2],
             Self::Writes => &FILE_WRITES,
             Self::Usage => &[nr::GETRUSAGE],
+            Self::Shared => &SHARED_STATE_CALLS,
         }
     }
 

@@ -55,6 +55,7 @@ mod fork;
 mod groups;
 mod handle;
 mod identities;
+pub mod inherited;
 mod injected;
 mod injected_calls;
 mod injection;

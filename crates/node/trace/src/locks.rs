@@ -6,13 +6,14 @@
 use std::io;
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
-use afield_guests::descriptors::{is_directory, look_up};
-use afield_link::wire::INHERITED_DIRECTORY;
+use afield_abi::syscalls::SHARED_AT_HOME;
+use afield_guests::descriptors::is_directory;
 use afield_linux::arch::{Call, Registers, nr};
-use afield_linux::{Errno, Pid, ptrace};
+use afield_linux::{Pid, ptrace};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::session::Shared;
 
+use crate::inherited::is_inherited_directory;
 use crate::tracees::Operation;
 
 /// Handles the seccomp stop of `flock`, and rewrites the call if the file is a directory at home.
@@ -26,8 +27,8 @@ pub(crate) fn lock_call(mount: &Shared, tid: Pid, registers: &Registers) -> io::
         return Ok(None);
     }
 
-    if look_up(tid, descriptor as u32).is_some_and(|file| file.flags as u32 & INHERITED_DIRECTORY != 0) {
-        ptrace::set_registers(tid, &registers.after_call(Errno::ENOLCK.negated()))?;
+    if is_inherited_directory(tid, descriptor as u32) {
+        ptrace::set_registers(tid, &registers.with_number(SHARED_AT_HOME + nr::FLOCK))?;
         return Ok(None);
     }
 

@@ -22,6 +22,7 @@ use afield_linux::proc::{Call, FileClass, call_now, links};
 use afield_mount::session::Shared;
 
 use crate::filters::Watch;
+use crate::inherited::{is_inherited_directory, is_inherited_epoll};
 use crate::siginfo::{SignalOrigin, origin_of};
 use crate::tracees::{Keep, Operation, Thread, Tracees, has_ended};
 use crate::usage::EarlierUsage;
@@ -362,15 +363,27 @@ impl Migrations {
         leader: ThreadId,
         restore: &mut Restore,
     ) -> io::Result<()> {
-        let has_signalfd = links(leader.outer)?
+        let (tid, open) = (leader.outer, links(leader.outer)?);
+        let has_signalfd = open
             .iter()
             .any(|(_, link)| FileClass::of(link) == FileClass::Signalfd);
+        let has_directory = open
+            .iter()
+            .any(|(number, _)| is_inherited_directory(tid, *number));
+        let has_epoll = open
+            .iter()
+            .any(|(number, _)| is_inherited_epoll(&self.mount, tid, *number));
+        let has_seeks = tracees
+            .process(leader.inner)
+            .is_some_and(|process| process.filters.has(Watch::Seeks));
 
-        for watch in has_signalfd
-            .then_some(Watch::Reads)
-            .into_iter()
-            .chain([Watch::Usage])
-        {
+        let watches = [
+            has_signalfd.then_some(Watch::Reads),
+            (has_directory && !has_seeks).then_some(Watch::Seeks),
+            (has_directory || has_epoll).then_some(Watch::Shared),
+            Some(Watch::Usage),
+        ];
+        for watch in watches.into_iter().flatten() {
             self.install_filter(tracees, leader.inner, restore, watch)?;
         }
         Ok(())

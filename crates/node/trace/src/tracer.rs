@@ -448,6 +448,10 @@ impl Tracer {
                 watches::link_call(tid, pid, &registers)?;
                 None
             }
+            number if Watch::Shared.calls().contains(&number) => {
+                crate::inherited::shared_call(&self.mount, tid, number, &registers)?;
+                None
+            }
             number if Watch::Reads.calls().contains(&number) => signalfd::read_call(tid, call),
             number if Watch::Writes.calls().contains(&number) => {
                 tracees.add_filter(pid, Watch::Writes);

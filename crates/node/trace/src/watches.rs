@@ -13,7 +13,7 @@
 
 use std::io;
 
-use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME};
+use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, shared_call};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
@@ -22,6 +22,7 @@ use afield_mount::fs::proc::{MagicLink, file_link};
 use afield_mount::session::Shared;
 
 use crate::Watch;
+use crate::inherited::is_inherited_directory;
 use crate::tracees::Tracees;
 
 /// Intercepts the calls of `watch` from the end of a thread's current call on, unless it has a filter of its own.
@@ -40,7 +41,7 @@ pub(crate) fn seek_call(mount: &Shared, tid: Pid, registers: &Registers) -> io::
     let is_at_home = look_up(tid, registers.arguments()[0] as u32)
         .and_then(|descriptor| mount.files.object_of(descriptor.inode))
         .is_some_and(|handle| mount.files.handles.is_seekable(handle));
-    if is_at_home {
+    if is_at_home || is_inherited_directory(tid, registers.arguments()[0] as u32) {
         ptrace::set_registers(tid, &registers.with_number(SEEK_AT_HOME))?;
     }
     Ok(())
@@ -78,7 +79,7 @@ pub(crate) fn restore_call(tid: Pid) -> io::Result<()> {
         READLINK_AT_HOME => Some(nr::READLINK),
         READLINKAT_AT_HOME => Some(nr::READLINKAT),
         CLONE3_AT_HOME => Some(nr::CLONE3),
-        _ => None,
+        _ => shared_call(number),
     };
 
     if let Some(number) = registers.system_call().and_then(real)

@@ -8,7 +8,7 @@ use afield_linux::Errno;
 use afield_linux::arch::{PAGE_BYTES, X32_BIT, nr};
 use afield_linux::seccomp::{Action, Filter, INSTRUCTIONS_MAX, Word};
 
-use crate::syscalls::{Class, Interception, NUMBERS, Row, Test, row};
+use crate::syscalls::{Class, Interception, NUMBERS, Row, SHARED_STATE_CALLS, Test, row};
 
 /// Options that make the guests' seccomp filter intercept additional system calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub struct FilterOptions {
     /// notification.
     /// So does a `futex` call that could refer to a [semaphore at home](crate::semaphore).
     pub notify_ipc: bool,
+    /// Whether the job inherits a directory or `epoll` instance that stays at home. If so, [`SHARED_STATE_CALLS`] are traced.
+    pub trace_shared: bool,
 }
 
 /// The System V IPC calls that take a key or ID, plus `mq_open` and `mq_unlink`.
@@ -88,14 +90,17 @@ impl FilterOptions {
         match row(number) {
             Some(row) if row.owners && self.correct_owners => Class::Event(Interception::Notify),
             Some(_) if self.notify_ipc && is_ipc => Class::Event(Interception::Notify),
-            Some(row)
-                if self.limit_files && FILE_WRITES.contains(&number) && row.class(arguments) == row.class =>
-            {
+            Some(row) if self.traces(number) && row.class(arguments) == row.class => {
                 Class::Event(Interception::Trace)
             }
             Some(row) => row.class(arguments),
             None => Class::Never(Errno::ENOSYS),
         }
+    }
+
+    fn traces(&self, number: u32) -> bool {
+        self.limit_files && FILE_WRITES.contains(&number)
+            || self.trace_shared && SHARED_STATE_CALLS.contains(&number)
     }
 
     fn is_seekable(&self, descriptor: u32) -> bool {
@@ -120,7 +125,7 @@ impl FilterOptions {
         if row.owners && self.correct_owners || self.notify_ipc && IPC_CALLS.contains(&number) {
             return Leaf::Return(Action::Notify);
         }
-        let default = match self.limit_files && FILE_WRITES.contains(&number) {
+        let default = match self.traces(number) {
             true => Action::Trace,
             false => action_for(row.class),
         };
@@ -355,18 +360,21 @@ mod tests {
                 correct_owners: true,
                 limit_files: false,
                 notify_ipc: false,
+                trace_shared: false,
             },
             FilterOptions {
                 seekable: (0..SEEKABLE_MAX as u32).collect(),
                 correct_owners: false,
                 limit_files: true,
                 notify_ipc: true,
+                trace_shared: true,
             },
             FilterOptions {
                 seekable: (0..4096).collect(),
                 correct_owners: true,
                 limit_files: true,
                 notify_ipc: true,
+                trace_shared: true,
             },
         ]
     }

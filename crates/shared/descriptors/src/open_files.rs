@@ -3,10 +3,10 @@
 use std::os::fd::BorrowedFd;
 
 use afield_abi::state::{Row, descriptors as rows};
-use afield_link::migration::Refusal;
+use afield_link::migration::{Refusal, Tie};
 use afield_linux::Pid;
 use afield_linux::kcmp::{is_watched, other_table, same_table};
-use afield_linux::proc::{self, Doubt, FdInfo, Holders, Registration, age_of};
+use afield_linux::proc::{self, Doubt, FdInfo, FileClass, Reference, Registration, age_of};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::time::Timespec;
@@ -60,37 +60,61 @@ pub fn check_table(leader: Pid, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// Returns the interest list of a migrating process's epoll instance.
+/// Describes who else holds a directory, signalfd or `epoll` instance, given a census's `references` and `doubt`. Returns `None` if nobody does.
+pub fn tie<'a>(
+    own: (Pid, u32),
+    class: FileClass,
+    references: impl IntoIterator<Item = &'a Reference>,
+    doubt: Option<Doubt>,
+) -> Option<Tie> {
+    let row = match class {
+        FileClass::Epoll => rows::SHARED_EPOLL,
+        FileClass::Signalfd => rows::SHARED_SIGNALFD,
+        _ => rows::SHARED_DIRECTORY,
+    };
+    let mut others: Vec<_> = references
+        .into_iter()
+        .filter(|other| doubt.is_none() && other.may_share(own, class))
+        .collect();
+    others.dedup_by_key(|other| other.pid);
+
+    Some(Tie {
+        number: own.1,
+        refusal: match others.last() {
+            Some(other) => refuse_shared(row, own, (other.pid, other.tid)),
+            None => refuse_unknown(own.1, doubt?),
+        },
+        holders: others.iter().map(|other| (other.pid, other.number)).collect(),
+        is_whole: true,
+    })
+}
+
+/// Returns the registrations of an epoll instance whose files the migrating process has open, and completes its `tie`.
 ///
-/// Refuses the move if another process shares the instance; the callback `sharer` looks for one. Sharing is
-/// tolerated if the descriptor has `FD_CLOEXEC`, because forked children such as pool workers often inherit
-/// an instance and never use it. The list then covers only the files that the migrating process has open.
-pub fn epoll_registrations<'a>(
+/// A shared instance without `FD_CLOEXEC` is refused, since all its holders are likely to change it.
+pub fn epoll_registrations(
     (tid, epoll): (Pid, u32),
-    sharer: impl FnOnce() -> Holders<'a>,
+    tie: Option<&mut Tie>,
+    signalfds: &[u32],
 ) -> Result<Vec<Registration>, Refusal> {
     let info = FdInfo::of(tid, epoll)?;
     let is_open = |&((number, ..), index): &(Registration, u32)| {
         is_watched((tid, number), (tid, epoll), (number, index))
     };
     let (open, stale): (Vec<_>, Vec<_>) = info.registrations().into_iter().partition(is_open);
-    let is_inheritable = info.flags() & libc::O_CLOEXEC as u32 == 0;
-    if is_inheritable || !stale.is_empty() {
-        match (sharer(), stale.first()) {
-            (Holders::Some(other), _) if is_inheritable => {
-                return Err(refuse_shared(
-                    rows::SHARED_EPOLL,
-                    (tid, epoll),
-                    (other.pid, other.tid),
-                ));
-            }
-            (Holders::Unknown(doubt), _) => return Err(refuse_unknown(epoll, doubt)),
-            (Holders::None, Some(((number, ..), _))) => {
-                let detail = format!("descriptor {epoll} watches the former descriptor {number}");
-                return Err(rows::STALE_EPOLL.refusal(detail).into());
-            }
-            _ => {}
+
+    match (tie, stale.first()) {
+        (Some(tie), _) if info.flags() & libc::O_CLOEXEC as u32 == 0 => return Err(tie.refusal.clone()),
+        // The registration of a signalfd belongs to the process that made it, which is unknown.
+        (Some(tie), _) if open.iter().any(|((number, ..), _)| signalfds.contains(number)) => {
+            tie.holders.clear()
         }
+        (Some(tie), _) => tie.is_whole = stale.is_empty(),
+        (None, Some(((number, ..), _))) => {
+            let detail = format!("descriptor {epoll} watches the former descriptor {number}");
+            return Err(rows::STALE_EPOLL.refusal(detail).into());
+        }
+        (None, None) => {}
     }
     Ok(open.into_iter().map(|(registration, _)| registration).collect())
 }

@@ -66,6 +66,12 @@ impl RecreatedObjects {
     }
 }
 
+/// Creates an empty `epoll` instance.
+pub fn epoll(flags: u32) -> Result<OwnedFd, Errno> {
+    let instance = rustix::event::epoll::create(rustix::event::epoll::CreateFlags::CLOEXEC)?;
+    set_flags(&instance, flags).map(|()| instance)
+}
+
 /// Sets those status flags of an open file that can be changed.
 pub fn set_flags(file: &OwnedFd, flags: u32) -> Result<(), Errno> {
     rustix::fs::fcntl_setfl(file, OFlags::from_bits_retain(flags) & SETTABLE)

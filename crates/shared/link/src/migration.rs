@@ -88,6 +88,18 @@ pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 /// Maximum number of chunks of a migrating guest's memory that may be in flight between home and a node.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
+/// A directory, signalfd or `epoll` instance that other processes may share, and that can move only if they all do.
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
+pub struct Tie {
+    pub number: u32,
+    /// The other processes, each with its lowest descriptor of the object. Empty if the object cannot move even with them.
+    pub holders: Vec<(Pid, u32)>,
+    /// Whether this process's description suffices to recreate the object.
+    pub is_whole: bool,
+    /// The error if the object cannot move.
+    pub refusal: Refusal,
+}
+
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
@@ -97,6 +109,8 @@ pub struct MovedGuest {
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
+    /// Set by the source, and resolved by home.
+    pub ties: Vec<Tie>,
     /// The files at home that the guest has mapped, each an [`Inherited::File`]. They are in the same order
     /// as the file list of the process image.
     pub mapped: Vec<Inherited>,

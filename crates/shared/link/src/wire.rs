@@ -248,10 +248,24 @@ impl Inherited {
             offset: 0,
         }
     }
+
+    /// Returns whether this has the mark [`INHERITED_DIRECTORY`].
+    pub fn is_inherited_directory(&self) -> bool {
+        match *self {
+            Self::Path { flags, .. } => flags & INHERITED_DIRECTORY != 0,
+            Self::File { flags, .. } => {
+                flags & INHERITED_DIRECTORY != 0 && flags & libc::O_DIRECTORY as u32 != 0
+            }
+            _ => false,
+        }
+    }
 }
 
-/// Marks, among its status flags, a directory that a job has inherited. The node has its own open file for it, so a lock on
-/// that would not be the caller's. `O_ASYNC` has no effect on a directory, and `F_SETFL` cannot change it there.
+/// Marks, among the flags of an [`Inherited::Handle`], an `epoll` instance. A guest moves home to use it.
+pub const INHERITED_EPOLL: u32 = 1 << 30;
+
+/// Marks, among its status flags, a directory whose open file stays with the job's first deputy, because it is shared or locked. The node's
+/// own open file serves only to resolve paths. `O_ASYNC` has no effect on a directory, and `F_SETFL` cannot change it there.
 pub const INHERITED_DIRECTORY: u32 = libc::O_ASYNC as u32;
 
 /// A descriptor that a job starts with.

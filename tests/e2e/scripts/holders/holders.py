@@ -1,5 +1,5 @@
 """`holders.py CASE LAUNCHER...` runs one half of a case at home, and the other under the launcher. A socket connects them."""
-import ctypes, errno, fcntl, glob, os, select, socket, struct, subprocess, sys, time
+import ctypes, errno, fcntl, glob, os, select, socket, struct, subprocess, sys, termios, time
 
 libc = ctypes.CDLL(None, use_errno=True)
 case, launcher = sys.argv[1], sys.argv[2:]
@@ -11,6 +11,7 @@ def take(): return socket.recv_fds(peer, 1, 8)[1]
 def turn(): peer.send(b'.'); peer.recv(1)
 def say(*words): print(*words, flush=True)
 def afield(*words): return subprocess.run([launcher[0], *map(str, words)], capture_output=True, text=True)
+def move(pid, place): assert (result := afield('move', pid, place)).returncode == 0, result.stderr
 
 
 def timer():
@@ -103,24 +104,101 @@ def indirect():
             socket.socket(socket.AF_UNIX).connect_ex(path + '/none'))
 
 
-def urgent():
-    """An urgent byte joins the stream when the next arrives, unless all before it has been read."""
+def urgent(is_at_mark=False):
+    """An urgent byte joins the stream when the next arrives, unless all before it has been read. Reading ahead must not count."""
     if is_guest:
         connection = socket.create_connection(('127.0.0.1', int(peer.recv(9))))
         for _ in range(200): connection.recv(100, socket.MSG_WAITALL)
-        turn(); turn()
-        return say(b''.join(iter(lambda: connection.recv(99), b'')))
+        turn()
+        assert select.select([], [], [connection], 10)[2]
+        if is_at_mark: assert connection.recv(99) == b'before'
+        turn()
+        assert connection.recv(1, socket.MSG_OOB) == b'2'
+        pieces = list(iter(lambda: connection.recv(99), b''))
+        assert pieces == [b'-' if is_at_mark else b'before1-', b'after'], pieces
+        return
+
+    def deliver(data, flags=0):
+        connection.sendall(data, flags)
+        while fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) != bytes(4): time.sleep(0.01)
     listener = socket.create_server(('127.0.0.1', 0))
     peer.send(b'%d' % listener.getsockname()[1])
     with listener.accept()[0] as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.sendall(bytes(20000) + b'before')
+        deliver(bytes(20000) + b'before')
         peer.recv(1)
-        connection.send(b'1', socket.MSG_OOB)
+        deliver(b'1', socket.MSG_OOB)
+        deliver(b'-')
         turn()
-        connection.send(b'2', socket.MSG_OOB)
-        connection.send(b'after')
+        deliver(b'2', socket.MSG_OOB)
+        deliver(b'after')
     turn()
+
+
+def replaced():
+    urgent(is_at_mark=True)
+
+
+def listed():
+    """Each guest changes the directory's shared state in another way. The last one is a child."""
+    if is_guest: return
+    os.mkdir('empty')
+    os.dup2(os.open('empty', os.O_RDONLY), 9)
+    read = 'ctypes.CDLL(None).getdents64(9, ctypes.create_string_buffer(999), 999)'
+    for code in (read, 'os.lseek(9, 0, 0)', read, 'os.lseek(os.dup(9), 0, 0)', 'fcntl.fcntl(9, fcntl.F_SETFL, os.O_NONBLOCK)',
+                 f'os.wait() if os.fork() else {read}'):
+        subprocess.run([*launcher, sys.executable, '-c', f'import ctypes, fcntl, os; {code}'], pass_fds=[9], check=True)
+        say(os.lseek(9, 0, os.SEEK_CUR) == 0, os.get_blocking(9))
+
+
+def forks():
+    if is_guest: return
+    uses = dict(wait=lambda: poll.poll(), add=lambda: poll.register(spare, select.EPOLLIN), remove=lambda: poll.unregister(counter),
+                list=lambda: libc.getdents64(directory, ctypes.create_string_buffer(999), 999))
+    for name, use in uses.items():
+        poll, directory = select.epoll(), os.open('.', os.O_RDONLY)
+        counter, spare, gate = os.eventfd(1), os.eventfd(1), os.eventfd(0)
+        poll.register(counter, select.EPOLLIN | select.EPOLLONESHOT)
+        if not (child := os.fork()):
+            os.eventfd_read(gate)
+            select.epoll().poll(0.01), os.listdir('.'), use()
+            os._exit(0)
+        try: move(child, 'node'), move(child, 'node2')
+        finally: os.eventfd_write(gate, 1)
+        assert os.waitpid(child, 0)[1] == 0
+        say(name, [events for _, events in poll.poll(0)], os.lseek(directory, 0, os.SEEK_CUR) == 0)
+
+
+def pool():
+    if not is_guest:
+        for place in 'node', 'node2', 'home':
+            peer.recv(1)
+            move(guest.pid, place)
+            peer.send(b'.')
+        return
+    import asyncio, concurrent.futures, multiprocessing
+    loop = asyncio.new_event_loop()
+    with concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context('fork')) as workers:
+        def work(): return loop.run_until_complete(loop.run_in_executor(workers, abs, -7))
+        work()
+        for _ in range(3): turn(), say(work())
+    loop.close()
+
+
+def stranger():
+    """A guest passes one pipe home and moves with another, while a second job on its node has a descriptor to receive."""
+    if is_guest:
+        one, two = os.pipe(), os.pipe()
+        os.write(one[1], b'one'), os.write(two[1], b'two')
+        peer.recv(1)
+        give(one[0])
+        peer.recv(1)
+        return say(os.read(two[0], 3))
+    code = 'import os, socket; ends = socket.socketpair(); socket.send_fds(ends[0], [b"."], os.pipe()); os.write(1, b"."); os.read(0, 1)'
+    with subprocess.Popen([*launcher, sys.executable, '-c', code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout.read(1)
+        peer.send(b'.')
+        say(os.read(take()[0], 3))
+        move(guest.pid, 'node2')
 
 
 def shown():
@@ -189,7 +267,7 @@ if is_guest:
     globals()[case]()
 else:
     peer, theirs = socket.socketpair()
-    prefix = [] if case in ('transit', 'peeked', 'unread') else launcher
+    prefix = [] if case in ('transit', 'peeked', 'unread', 'forks', 'pool') else launcher
     with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs)
     with peer: globals()[case]()
     sys.exit(guest.wait())

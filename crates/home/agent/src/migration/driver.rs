@@ -21,6 +21,7 @@ use tracing::debug;
 
 use super::group::{self, blame};
 use super::node::Start;
+use super::ties::Lenders;
 use super::waiting::{Check, check_reachable};
 use super::{MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
@@ -490,10 +491,14 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
 
     fn create(&mut self) -> Result<(), Failure> {
         let mut snapshots = Vec::with_capacity(self.order.len());
+        let mut lenders = Lenders::default();
         for (index, &pid) in self.order.iter().enumerate() {
             let name_it = |refusal: Refusal| blame(self.pid, pid, refusal);
             let (deputy, mut snapshot) = self.source.describe(pid, &self.order).map_err(name_it)?;
             self.check(&snapshot).map_err(name_it)?;
+            lenders
+                .resolve(&mut snapshot.guest, &self.order)
+                .map_err(name_it)?;
             snapshot.guest.sharers = self.order[..index].to_vec();
             snapshots.push((deputy, snapshot));
         }

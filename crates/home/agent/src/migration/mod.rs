@@ -56,6 +56,7 @@ mod retry;
 pub(crate) mod starved_readers;
 pub(crate) mod stopped;
 pub(crate) mod swap;
+mod ties;
 pub(crate) mod vacate;
 mod waiting;
 

@@ -100,8 +100,19 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
         _ if matches!(header.number.get(), nr::SPLICE | nr::TEE) => Some(Errno::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(Errno::EBADF),
         _ if matches!(header.number.get(), nr::EXECVE | nr::EXECVEAT) => Some(Errno::EACCES),
+        _ if header.number.get() == nr::FLOCK => Some(Errno::ENOLCK),
+        _ if uses_shared_state(header) => Some(Errno::EOPNOTSUPP),
         _ if LOCKING.contains(&header.number.get()) => Some(Errno::EPERM),
         _ => None,
+    }
+}
+
+/// Returns whether a node forwards this call only for a directory or `epoll` instance that has stayed at home.
+fn uses_shared_state(header: &CallHeader) -> bool {
+    match header.number.get() {
+        nr::LSEEK | nr::FLOCK => true,
+        nr::FCNTL => header.arguments[1].get() as i32 == libc::F_SETFL,
+        number => syscalls::SHARED_STATE_CALLS.contains(&number),
     }
 }
 
@@ -111,6 +122,7 @@ fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
     let flags = header.arguments[0].get();
     match header.number.get() {
         nr::PTRACE | nr::PRCTL | nr::SPLICE | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
+        _ if uses_shared_state(header) => true,
         nr::UNSHARE | nr::CLONE | nr::CLONE3 if flags & libc::CLONE_NEWUSER as u64 != 0 => true,
         nr::CLONE3 if flags & CLONE_INTO_CGROUP != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
@@ -260,6 +272,10 @@ pub(crate) fn refuse(
         session.notices.notice_once(pid, text)?;
     } else if number == nr::PRCTL {
         let text = "a process stays open to debuggers and core dumps, because it cannot come home to clear PR_SET_DUMPABLE; if it holds secrets, run it with `--on home`";
+        session.notices.notice_once(pid, text.to_owned())?;
+    } else if number == nr::LSEEK || syscalls::SHARED_STATE_CALLS.contains(&number) {
+        // Many programs take an error of `readdir` for the end of the directory.
+        let text = "a process cannot come home to use a directory or epoll instance that it shares with a process there; open it in the job, or use `--on home`";
         session.notices.notice_once(pid, text.to_owned())?;
     } else if !LOCKING.contains(&number) {
         session.notices.unsupported(pid, number, errno)?;

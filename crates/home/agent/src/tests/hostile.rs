@@ -59,7 +59,7 @@ fn a_hostile_node_loses_its_session() {
     flood(node, stuck);
 
     type Attack = fn(&Node, Pid);
-    let attacks: [(Attack, &str); 15] = [
+    let attacks: [(Attack, &str); 16] = [
         (
             |node, _| node.writer.write_frame(Kind::Welcome, 0, &[]).unwrap(),
             "Welcome",

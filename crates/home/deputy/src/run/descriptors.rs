@@ -10,7 +10,9 @@ use std::path::Path;
 
 use afield_home_sys::stream::ready_for;
 use afield_home_sys::{object, process};
-use afield_link::wire::{DESCRIPTORS_MAX, Descriptor, INHERITED_DIRECTORY, Inherited, InitialState};
+use afield_link::wire::{
+    DESCRIPTORS_MAX, Descriptor, INHERITED_DIRECTORY, INHERITED_EPOLL, Inherited, InitialState,
+};
 use afield_linux::Pid;
 use afield_linux::proc::{self, Census, FdInfo, FileClass, Holders, Reference};
 use rustix::event::PollFlags;
@@ -57,14 +59,20 @@ impl Inventory {
             inventory.add(number, borrowed, &mut seen)?;
         }
 
-        for descriptor in &mut inventory.descriptors {
+        inventory.keep_directories(|number| has_lock(number) || may_be_shared(number));
+        inventory.check()
+    }
+
+    /// Makes the directories that `stays` selects stay with the deputy.
+    pub fn keep_directories(&mut self, stays: impl Fn(u32) -> bool) {
+        for descriptor in &mut self.descriptors {
             if let Inherited::Path { flags, .. } = &mut descriptor.object
-                && (has_lock(descriptor.number) || is_open_in_parent(descriptor.number))
+                && *flags & libc::O_PATH as u32 == 0
+                && stays(descriptor.number)
             {
                 *flags |= INHERITED_DIRECTORY;
             }
         }
-        inventory.check()
     }
 
     /// Builds the list of another process's descriptors. Each entry of `copies` holds a descriptor number in
@@ -179,6 +187,9 @@ impl Inventory {
             same.push((self.numbers.len() - 1, file.as_raw_fd()));
             self.numbers.len() - 1
         });
+        let is_epoll = FileClass::of_descriptor("thread-self", file.as_raw_fd() as u32)
+            .is_ok_and(|class| class == FileClass::Epoll);
+        let flags = if is_epoll { flags | INHERITED_EPOLL } else { flags };
         Ok(describe_handle(handle as u64, file, Some(status), flags))
     }
 
@@ -186,7 +197,7 @@ impl Inventory {
     /// consecutive ids starting at `handle_first`. Returns the table and the id of standard error.
     ///
     /// Closes all other descriptors, with two exceptions: afield's internal ones in `own`, and those
-    /// that must stay open to preserve locks.
+    /// that must stay open to preserve locks or shared directories.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,
@@ -202,7 +213,7 @@ impl Inventory {
             });
         let pinned = self.locked_duplicates();
         let directories: Vec<_> = (self.descriptors.iter())
-            .filter(|open| matches!(open.object, Inherited::Path { .. }) && has_lock(open.number))
+            .filter(|open| open.object.is_inherited_directory())
             .map(|open| open.number as RawFd)
             .collect();
         let mut keep = [&self.numbers[..], &pinned, &directories].concat();
@@ -217,7 +228,7 @@ impl Inventory {
         for number in pinned {
             handles.pin(process::adopt(number).into());
         }
-        handles.locked_directories = directories.into_iter().map(process::adopt).collect();
+        handles.directories = directories.into_iter().map(process::adopt).collect();
         self.descriptors = Vec::new();
         (handles, stderr)
     }
@@ -244,8 +255,8 @@ impl Inventory {
     }
 }
 
-/// Returns whether the calling process's parent may share the open file behind descriptor `number`.
-fn is_open_in_parent(number: u32) -> bool {
+/// Returns whether another process may share the open file behind descriptor `number`.
+fn may_be_shared(number: u32) -> bool {
     let (own, parent) = (
         process::thread_id(),
         Pid::new(std::os::unix::process::parent_id()),
@@ -254,6 +265,7 @@ fn is_open_in_parent(number: u32) -> bool {
     let is_same =
         |theirs: &Reference| theirs.link == link && theirs.may_share((own, number), FileClass::File);
     Census::of([(parent, parent)]).find(is_same, |_| true) != Holders::None
+        || Census::of_machine(|pid| pid != Pid::current()).find(is_same, |_| false) != Holders::None
 }
 
 /// Returns the path of a directory or `O_PATH` descriptor, if it still resolves to the same inode.

@@ -449,6 +449,8 @@ pub struct RestoreSpec {
     /// Files to reopen are sent to the deputy beforehand, in `RestoreFile` messages. For such a file, the
     /// entry's `node` field holds the index of that message, not an inode ID.
     pub descriptors: Vec<Descriptor>,
+    /// The registrations to add to each `epoll` instance among them.
+    pub watches: Vec<(u32, Vec<afield_linux::proc::Registration>)>,
     /// The files that the guest has mapped, encoded like `descriptors`. The deputy opens them at consecutive
     /// descriptor numbers above the guest's own. `afield_deputy::restore::first_mapped` gives the first
     /// number.

@@ -206,6 +206,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let MovedGuest {
         mut spawn,
         closed_on_execve,
+        ties: _,
         mapped,
         sharers,
         locked,

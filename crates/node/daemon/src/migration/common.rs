@@ -16,7 +16,7 @@ use afield_intercept::installer::Installer;
 use afield_intercept::sockets::promotion::{
     Promotions, SharedDescriptors, UnsharedObjects, acquire_guard, are_related, locked_file, promote_shared,
 };
-use afield_link::migration::Refusal;
+use afield_link::migration::{Refusal, Tie};
 use afield_linux::proc::{Census, Doubt, FileClass, Holders, Reference};
 use afield_linux::{Pid, proc};
 use afield_mount::fs::proc::UncertainName;
@@ -204,18 +204,35 @@ impl<'a> OtherGuests<'a> {
         }
     }
 
+    fn census(&self) -> &Census {
+        self.census.get_or_init(|| {
+            let mut others = self.guest.mount.guests.leaders();
+            others.retain(|(pid, _)| *pid != self.pid);
+            // A census reports only the first receiver.
+            others.sort_by_cached_key(|(pid, _)| !are_related(self.guest.mount, self.pid, *pid));
+            Census::of(others)
+        })
+    }
+
+    fn doubt(&self) -> Option<Doubt> {
+        let is_relative = |doubt: &Doubt| matches!(*doubt, Doubt::InTransit(pid) if are_related(self.guest.mount, self.pid, pid));
+        self.census()
+            .doubt(|_| true)
+            .or_else(|| self.census().in_transit().filter(is_relative))
+    }
+
+    pub(super) fn tie(&self, number: u32, class: FileClass) -> Option<Tie> {
+        open_files::tie(
+            (self.guest.leader, number),
+            class,
+            &self.census().references,
+            self.doubt(),
+        )
+    }
+
     /// Searches for the object behind the moving guest's descriptor `number`. The peer of a socket counts too.
     pub(super) fn holders(&self, number: u32, class: FileClass) -> Holders<'_> {
-        let UnsharedObjects { mount, leader, .. } = self.guest;
-        let is_stranger = |pid| !are_related(mount, self.pid, pid);
-        let others = || {
-            let mut others = mount.guests.leaders();
-            others.retain(|(pid, _)| *pid != self.pid);
-            // A search reports only the first receiver.
-            others.sort_by_cached_key(|(pid, _)| is_stranger(*pid));
-            others
-        };
-        let census = self.census.get_or_init(|| Census::of(others()));
+        let (UnsharedObjects { mount, leader, .. }, census) = (self.guest, self.census());
         let shares = |other: &Reference| other.may_share((leader, number), class);
 
         let holders = match class {
@@ -226,7 +243,7 @@ impl<'a> OtherGuests<'a> {
                     .ends_of(inode)
                     .unwrap_or_default()
                     .map(FileClass::Socket);
-                census.find_or_in_transit(|other| ends.contains(&other.class), |_| true)
+                census.find(|other| ends.contains(&other.class), |_| true)
             }
             FileClass::File => {
                 let entry = |open: &Reference| {
@@ -236,15 +253,15 @@ impl<'a> OtherGuests<'a> {
                     .inodes
                     .get_or_init(|| census.references.iter().filter_map(entry).collect());
                 let own = inode_of(mount, leader, number);
-                census.find_or_in_transit(
+                census.find(
                     |other| inodes.get(&(other.tid, other.number)) == own.as_ref() && shares(other),
                     |_| true,
                 )
             }
-            _ => census.find_or_in_transit(shares, |_| true),
+            _ => census.find(shares, |_| true),
         };
         match holders {
-            Holders::Unknown(Doubt::InTransit(pid)) if is_stranger(pid) => Holders::None,
+            Holders::None => self.doubt().map_or(Holders::None, Holders::Unknown),
             holders => holders,
         }
     }

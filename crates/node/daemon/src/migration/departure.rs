@@ -207,6 +207,7 @@ impl DepartingGuest {
                 descriptors: open.descriptors,
             },
             closed_on_execve: open.closed_on_execve,
+            ties: open.ties,
             mapped: mapped.collect(),
             sharers: Vec::new(),
             // Filled in by home.

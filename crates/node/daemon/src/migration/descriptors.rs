@@ -15,8 +15,8 @@ use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Binding, Image};
 use afield_intercept::installer::Installer;
 use afield_intercept::sockets::promotion::{UnsharedObjects, locked_file, outgoing_handle};
-use afield_link::migration::Refusal;
-use afield_link::wire::{Descriptor, Inherited};
+use afield_link::migration::{Refusal, Tie};
+use afield_link::wire::{Descriptor, INHERITED_DIRECTORY, Inherited};
 use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
@@ -33,6 +33,7 @@ use crate::open_files::device;
 pub struct Table {
     pub descriptors: Vec<Descriptor>,
     pub closed_on_execve: Vec<u32>,
+    pub ties: Vec<Tie>,
 }
 
 /// A descriptor for a node-local object such as a pipe.
@@ -131,6 +132,9 @@ pub fn describe_table(
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
                         flags |= libc::O_DIRECTORY as u32;
+                        if flags & (INHERITED_DIRECTORY | libc::O_PATH as u32) == 0 {
+                            table.ties.extend(others.tie(number, FileClass::File));
+                        }
                     } else if flags & libc::O_PATH as u32 == 0 {
                         // The next attempt passes the open file to the deputy, which keeps the lock.
                         if locked_file(mount, installer, pid, number)?.is_some() {
@@ -233,13 +237,19 @@ impl Table {
             let why = |why: String| Refusal::new(format!("its descriptor {}: {why}", own.number));
             image.bindings.extend(own.signals(guest, pid, file.flags as u32)?);
             if own.class == FileClass::Epoll {
-                let sharer = || others.holders(own.number, own.class);
-                let watched = open_files::epoll_registrations((guest.leader, own.number), sharer)?;
+                let mut tie = others.tie(own.number, own.class);
+                let watched =
+                    open_files::epoll_registrations((guest.leader, own.number), tie.as_mut(), &signalfds)?;
+                self.ties.extend(tie);
                 image.bind_signal_watches(own.number, &watched, &signalfds);
                 let flags = file.flags as u32;
                 self.add(own.number, Inherited::Epoll { flags, watched }, &file);
                 continue;
             }
+            if own.class == FileClass::Signalfd {
+                self.ties.extend(others.tie(own.number, own.class));
+            }
+
             // Find the ends that the guest holds, and which end this descriptor is.
             let (sockets, ends, end) = match own.class {
                 FileClass::Pipe(_) => {

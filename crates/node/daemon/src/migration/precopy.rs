@@ -130,7 +130,7 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
     }
     let open = Table {
         descriptors: descriptors::with_offsets_at_home(&supervisor.mount, guest.leader)?,
-        closed_on_execve: Vec::new(),
+        ..Table::default()
     };
     Ok((
         guest.describe(&supervisor.mount, &image, open)?,

@@ -218,6 +218,7 @@ impl Precopy<'_> {
             spawn,
             closed_on_execve,
             mapped,
+            ties: _,
             sharers: _,
             locked,
             sigchld_disposition: of_children,

@@ -21,11 +21,12 @@ use afield_descriptors::open_files;
 use afield_descriptors::recreate::{self, RecreatedObjects};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::{credentials, namespaces, process, sockets};
-use afield_link::wire::{Descriptor, INHERITED_DIRECTORY, Inherited, Spawn, SpawnError, SpawnStep};
+use afield_link::wire::{
+    Descriptor, INHERITED_DIRECTORY, INHERITED_EPOLL, Inherited, Spawn, SpawnError, SpawnStep,
+};
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::HIDDEN_PROC;
-use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
@@ -167,10 +168,17 @@ fn prepare(
     inherit(spawn, hidden, given, step)?;
 
     SpawnError::FILTER.clone_into(step);
+    let directories = spawn
+        .descriptors
+        .iter()
+        .filter(|open| open.object.is_inherited_directory());
+    let directories: Vec<u32> = directories.map(|open| open.number).collect();
+    let is_epoll = |open: &Descriptor| matches!(open.object, Inherited::Handle { flags, .. } if flags & INHERITED_EPOLL != 0);
     let options = FilterOptions {
+        trace_shared: !directories.is_empty() || spawn.descriptors.iter().any(is_epoll),
         seekable: match seekable.is_empty() {
-            true => Vec::new(),
-            false => [&seekable[..], &filter::REDIRECTED].concat(),
+            true => directories,
+            false => [&seekable[..], &directories, &filter::REDIRECTED].concat(),
         },
         correct_owners: guest.correct_owners,
         limit_files: spawn
@@ -456,11 +464,7 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
         Inherited::Proc => {
             rustix::fs::openat(hidden, HIDDEN_PROC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
         }
-        Inherited::Epoll { flags, .. } => {
-            let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-            recreate::set_flags(&epoll, *flags)?;
-            epoll
-        }
+        Inherited::Epoll { flags, .. } => recreate::epoll(*flags)?,
         Inherited::Borrowed { pid, number } => afield_sharing::borrow(*pid, *number)?,
         // `open_all` handles these; `Duplicate` must refer to a descriptor opened earlier.
         Inherited::Duplicate { .. }

@@ -9,8 +9,9 @@ rows! {
     DUPLICATE: CARRIED, "several descriptors of one open file", "";
     SHARED_FILE: CARRIED, "a file offset shared with another process", "";
     PATH: CARRIED, "an `O_PATH` descriptor", "";
-    DIRECTORY: CARRIED, "an open directory",
-        "a process that shares it has its own read position afterwards";
+    DIRECTORY: CARRIED, "an open directory", "";
+    SHARED_DIRECTORY: REFUSED, "an open directory shared with a process that stays behind",
+        "it can move when either has closed the descriptor";
     REMOVED_DIRECTORY: REFUSED, "an open directory that has been removed", "";
     REMOVED_LINK: REFUSED, "an `O_PATH` descriptor of a removed symbolic link or socket", "";
     DEVICE_NUMBERS: CARRIED, "seen home's device numbers (`st_dev`)",
@@ -42,14 +43,18 @@ rows! {
     EVENTFD: CARRIED, "an `eventfd`", "";
     TIMERFD: CARRIED, "a `timerfd`", "one that was created on a node does not advance during the pause";
     SHARED_TIMERFD: CARRIED, "a `timerfd` shared with another process", "";
-    SIGNALFD: CARRIED, "a `signalfd`", "a process that shares it has its own mask afterwards";
+    SIGNALFD: CARRIED, "a `signalfd`", "";
+    SHARED_SIGNALFD: REFUSED, "a `signalfd` shared with a process that stays behind",
+        "it can move when either has closed the descriptor";
     MEMFD: CARRIED, "a memfd that is not mapped, with its seals", "from a node, up to 256 MiB";
     INOTIFY: CARRIED, "an `inotify` instance", "";
     PIDFD: CARRIED, "a pidfd", "";
     EPOLL: CARRIED, "an `epoll` instance", "an edge (`EPOLLET`) may be reported once more";
-    INHERITED_EPOLL: CARRIED, "a close-on-exec `epoll` instance that `fork` has copied",
-        "each process has its own instance afterwards";
-    SHARED_EPOLL: REFUSED, "an inheritable `epoll` instance shared with another process", "";
+    SHARED_EPOLL: REFUSED, "an `epoll` instance shared with another process",
+        "it can move when either has closed the descriptor";
+    SHARED_IN_GROUP: CARRIED,
+        "a directory, `signalfd` or close-on-exec `epoll` instance shared by processes that move together",
+        "a fork can also [leave home alone](../compatibility.md#descriptors-shared-through-fork)";
     STALE_EPOLL: REFUSED, "an `epoll` registration for a closed descriptor", "";
     SHARED_TABLE: REFUSED, "a descriptor table shared with another process (`CLONE_FILES`)", "";
     THREAD_TABLE: REFUSED, "a thread with its own descriptor table", "";

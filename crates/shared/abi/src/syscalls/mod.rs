@@ -50,6 +50,26 @@ pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 /// tell, because the call's flags are in memory.
 pub const CLONE3_AT_HOME: u32 = 0x2000_0004;
 
+/// Added to the number of a call on a directory or `epoll` instance that has stayed at home.
+pub const SHARED_AT_HOME: u32 = 0x2000_1000;
+
+/// The calls that use the shared state of a directory or an `epoll` instance, and apply to no other file.
+pub const SHARED_STATE_CALLS: [u32; 6] = [
+    nr::GETDENTS,
+    nr::GETDENTS64,
+    nr::EPOLL_CTL,
+    nr::EPOLL_WAIT,
+    nr::EPOLL_PWAIT,
+    nr::EPOLL_PWAIT2,
+];
+
+/// Returns the call to which [`SHARED_AT_HOME`] has been added to give `number`.
+pub fn shared_call(number: u32) -> Option<u32> {
+    number
+        .checked_sub(SHARED_AT_HOME)
+        .filter(|number| SHARED_STATE_CALLS.contains(number) || *number == nr::FLOCK)
+}
+
 /// Where a call is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Class {

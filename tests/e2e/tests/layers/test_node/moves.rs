@@ -34,6 +34,7 @@ fn arrives(scene: &mut Scene, image: &Image, file: Inherited) -> bool {
         spawn,
         closed_on_execve: Vec::new(),
         mapped: mapped.collect(),
+        ties: Vec::new(),
         sharers: Vec::new(),
         locked: Vec::new(),
         sigchld_disposition: (false, 0),

@@ -72,9 +72,16 @@ impl Captured {
         carry_removed_code(pid, &mut image, alias)?;
 
         let carried = shared.descriptors(pid)?;
-        let open = Open::of(pid, &carried.descriptors, &mut image, target)?;
-        let inventory =
+        let open = Open::of(
+            pid,
+            &carried.descriptors,
+            &mut image,
+            target,
+            shared.order.len() <= 1,
+        )?;
+        let mut inventory =
             Inventory::of_copies(&open.copies).map_err(|error| format!("its descriptors: {error}"))?;
+        inventory.keep_directories(|number| open.inherited.iter().any(|tie| tie.number == number));
         Ok(Self {
             pid,
             image,
@@ -147,6 +154,7 @@ impl Captured {
                 descriptors,
             },
             closed_on_execve: open.closed_on_execve.clone(),
+            ties: open.ties.clone(),
             mapped,
             sharers: Vec::new(),
             // The deputy retains these files and their locks.

@@ -63,7 +63,7 @@ pub(super) fn reachable_path(migrator: &Migrator, survey: &Survey) -> Option<Str
 pub(super) struct SharedObjects {
     pub(super) survey: Survey,
     /// Pids of the processes that migrate together, in the order in which the target creates them.
-    order: Vec<Pid>,
+    pub(super) order: Vec<Pid>,
     /// The paths by which the target node opens the migrating processes' `MAP_SHARED` files. A value is
     /// `None` if the file is reachable only through its mappings. Such a file's contents are copied as
     /// memory.

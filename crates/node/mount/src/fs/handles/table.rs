@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use afield_abi::fuse::Attributes;
 use afield_guests::descriptors::Descriptor;
 use afield_guests::sys::signals;
-use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, reply_flags, tty_signals};
+use afield_link::wire::{HandleReply, INHERITED_EPOLL, Inherited, NODE_HANDLE, reply_flags, tty_signals};
 use afield_linux::{Errno, Pid};
 
 use super::closing::DescriptorScanner;
@@ -27,8 +27,9 @@ const POLLERS_PRUNED_MIN: usize = 64;
 
 /// The file status flags that apply only to the deputy's open file at home. The guest's descriptor refers to
 /// a FUSE proxy file, which is opened without these flags.
-const HOME_FLAGS: u32 =
-    (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
+const HOME_FLAGS: u32 = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW)
+    as u32
+    | INHERITED_EPOLL;
 
 /// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
 #[derive(Debug, Clone, Copy, Default)]
@@ -280,6 +281,11 @@ impl Handles {
         } else if !device {
             self.mark_no_terminal(handle);
         }
+    }
+
+    pub fn is_epoll(&self, handle: u64) -> bool {
+        self.get(handle)
+            .is_some_and(|known| known.flags & INHERITED_EPOLL != 0)
     }
 
     /// Returns whether a guest has `handle` open, or is about to.

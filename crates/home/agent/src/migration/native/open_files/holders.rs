@@ -6,6 +6,8 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 
+use afield_descriptors::open_files;
+use afield_link::migration::Tie;
 use afield_linux::Pid;
 use afield_linux::kcmp::other_open_file;
 use afield_linux::proc::{self, Census, FileClass, Holders, Reference, parent};
@@ -65,12 +67,23 @@ impl Others {
         self.census().find_or_in_transit(shares, self.within(farthest))
     }
 
-    /// An instance cannot stay at home, so suspecting the parent would keep every server under `sudo` from moving.
-    pub(super) fn of_epoll(&self, number: u32) -> Holders<'_> {
-        let shares = |other: &Reference| {
-            other.pid != Pid::current() && other.may_share((self.pid, number), FileClass::Epoll)
+    /// A tie can prevent the move, so suspecting the parent would keep every server under `sudo` at home.
+    pub(super) fn tie(&self, entry: &super::Entry) -> Option<Tie> {
+        let is_fork = |pid| proc::name(pid).ok() == proc::name(self.pid).ok();
+        let suspects = |pid| {
+            (!entry.has_flag(libc::O_CLOEXEC) || is_fork(pid)) && self.within(Relation::Descendant)(pid)
         };
-        self.census().find(shares, self.within(Relation::Descendant))
+        let census = self.census();
+        let others = census
+            .references
+            .iter()
+            .filter(|other| other.pid != Pid::current() && other.link == entry.link);
+        open_files::tie(
+            (self.pid, entry.number),
+            entry.class(),
+            others,
+            census.doubt(suspects),
+        )
     }
 
     fn census(&self) -> &Census {

@@ -17,10 +17,10 @@ use afield_descriptors::{capture, open_files};
 use afield_export::files::Offer;
 use afield_home_sys::stream::has_unread;
 use afield_image::{Binding, Image};
-use afield_link::migration::Refusal;
+use afield_link::migration::{Refusal, Tie};
 use afield_link::promotion::Contents;
 use afield_link::wire::{self, Descriptor, Inherited};
-use afield_linux::kcmp::same_open_file;
+use afield_linux::kcmp::{is_watched, same_open_file};
 use afield_linux::owner::{self, Owner};
 use afield_linux::proc::{self, FdInfo, FileClass, Holders};
 use afield_linux::{Pid, pidfd};
@@ -83,6 +83,9 @@ pub(super) struct Open {
     pub(super) recreated: Vec<Descriptor>,
     pub(super) closed_on_execve: Vec<u32>,
     pub(super) offers: Vec<Offer>,
+    pub(super) ties: Vec<Tie>,
+    /// The directories and `epoll` instances that stay at home, because the process has them from its parent.
+    pub(super) inherited: Vec<Tie>,
 }
 
 struct Entry {
@@ -113,6 +116,7 @@ impl Open {
         shared: &[Descriptor],
         image: &mut Image,
         target: Option<&Session>,
+        is_alone: bool,
     ) -> Result<Self, Refusal> {
         let failed = |error: io::Error| format!("reading its descriptors: {error}");
         let tid = pid;
@@ -143,12 +147,27 @@ impl Open {
         let (files, offers) = private.transpose().map_err(failed)?.unwrap_or_default();
         recreated.extend(files);
 
+        // A fork rarely uses what it has inherited. If it does, it must be able to come home.
+        let may_return =
+            |target: &Session| target.confinement.view().is_plain() && target.device_obstacle().is_none();
+        let parent = proc::parent(pid).filter(|_| is_alone && target.is_some_and(may_return));
+        let (mut ties, mut inherited) = (Vec::new(), Vec::new());
+
         let (mut copies, mut queues) = (Vec::with_capacity(entries.len()), Vec::new());
         for entry in entries {
             let (number, flags) = (entry.number, entry.info.flags());
             let original = recreated
                 .iter()
                 .find(|other| same_open_file((tid, other.number), (tid, number)));
+            let can_be_tied = original.is_none() && entry.can_be_tied().map_err(failed)?;
+            let mut tie = can_be_tied.then(|| holders.tie(&entry)).flatten();
+            let staying = tie.take_if(|tie| {
+                entry.class() != FileClass::Signalfd
+                    && tie.holders.iter().any(|(holder, _)| Some(*holder) == parent)
+            });
+            let is_staying_epoll = staying.is_some() && entry.class() == FileClass::Epoll;
+            inherited.extend(staying);
+
             let object = match original {
                 Some(original) if original.number == number => continue,
                 Some(original) => {
@@ -158,9 +177,9 @@ impl Open {
                     }
                     Some(Inherited::Duplicate { number: of })
                 }
+                None if is_staying_epoll => None,
                 None if entry.class() == FileClass::Epoll => {
-                    let watched =
-                        open_files::epoll_registrations((tid, number), || holders.of_epoll(number))?;
+                    let watched = open_files::epoll_registrations((tid, number), tie.as_mut(), &signalfds)?;
                     image.bind_signal_watches(number, &watched, &signalfds);
                     Some(Inherited::Epoll { flags, watched })
                 }
@@ -176,8 +195,10 @@ impl Open {
                 None => entry.process_file(pid, image),
             };
 
+            ties.extend(tie);
             match object {
                 Some(object) => recreated.push(Descriptor { number, object }),
+                None if is_staying_epoll => copies.push((number as RawFd, entry.copy)),
                 None => match entry.obstacle(tid).map_err(failed)? {
                     Some(row) => return Err(entry.refuse(row)),
                     None => {
@@ -190,6 +211,18 @@ impl Open {
             }
         }
 
+        // An instance at home cannot watch a file that leaves.
+        for tie in &inherited {
+            for ((number, ..), index) in FdInfo::of(tid, tie.number)?.registrations() {
+                if recreated
+                    .iter()
+                    .any(|open| is_watched((tid, open.number), (tid, tie.number), (number, index)))
+                {
+                    return Err(tie.refusal.clone());
+                }
+            }
+        }
+
         Ok(Self {
             process,
             copies,
@@ -197,6 +230,8 @@ impl Open {
             recreated,
             closed_on_execve,
             offers,
+            ties,
+            inherited,
         })
     }
 
@@ -231,6 +266,15 @@ impl Entry {
 
     fn class(&self) -> FileClass {
         FileClass::of(&self.link)
+    }
+
+    fn can_be_tied(&self) -> io::Result<bool> {
+        Ok(match self.class() {
+            FileClass::File if !self.has_flag(libc::O_PATH) => {
+                FileType::from_raw_mode(rustix::fs::fstat(&self.copy)?.st_mode).is_dir()
+            }
+            class => matches!(class, FileClass::Epoll | FileClass::Signalfd),
+        })
     }
 
     fn has_flag(&self, flag: i32) -> bool {

@@ -1,0 +1,34 @@
+//! Recognizes calls on directories and `epoll` instances that have stayed at home, because other processes share them.
+//!
+//! Most heirs never use such an object, or only resolve paths from it. One that does moves home, and repeats the call on the original.
+
+use std::io;
+
+use afield_abi::syscalls::{SHARED_AT_HOME, nr};
+use afield_guests::descriptors::{DescriptorKind, descriptor_kind, is_directory, look_up};
+use afield_link::wire::INHERITED_DIRECTORY;
+use afield_linux::arch::Registers;
+use afield_linux::{Pid, ptrace};
+use afield_mount::session::Shared;
+
+pub fn is_inherited_directory(tid: Pid, number: u32) -> bool {
+    is_directory(tid, number)
+        && look_up(tid, number).is_some_and(|file| file.flags as u32 & INHERITED_DIRECTORY != 0)
+}
+
+pub fn is_inherited_epoll(mount: &Shared, tid: Pid, number: u32) -> bool {
+    matches!(descriptor_kind(tid, number), Some(DescriptorKind::Handle(handle)) if mount.files.handles.is_epoll(handle))
+}
+
+/// Handles the seccomp stop of `call`, and passes it to the listener if it needs home.
+pub(crate) fn shared_call(mount: &Shared, tid: Pid, call: u32, registers: &Registers) -> io::Result<()> {
+    let number = registers.arguments()[0] as u32;
+    let needs_home = match call {
+        nr::GETDENTS | nr::GETDENTS64 => is_inherited_directory(tid, number),
+        _ => is_inherited_epoll(mount, tid, number),
+    };
+    if needs_home {
+        ptrace::set_registers(tid, &registers.with_number(SHARED_AT_HOME + call))?;
+    }
+    Ok(())
+}
