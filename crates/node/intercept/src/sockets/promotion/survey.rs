@@ -229,7 +229,8 @@ fn scan_guest(
     (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(Pid, Pid, u32)>),
 ) -> Result<(), Refusal> {
     let census = Census::of([(guest.pid, guest.leader)]);
-    census.doubt(|_| true).map_or(Ok(()), Err)?;
+    // The caller has checked that none of the sender's relatives is hidden.
+    census.doubt(|_| false).map_or(Ok(()), Err)?;
     let Some(first) = census.references.first() else {
         return Ok(());
     };
