@@ -651,13 +651,9 @@ PROBE(SHARED_IN_GROUP) {
     WORKS(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
     sigset_t first = block(SIGUSR1), second = block(SIGHUP);
     int signals = MUST(signalfd(-1, &first, SFD_NONBLOCK)), directory = new_directory();
-    int epoll = MUST(epoll_create1(EPOLL_CLOEXEC)), counter = MUST(eventfd(1, 0));
-    watch(epoll, counter, EPOLLIN | EPOLLONESHOT, 1);
     char entries[256];
-    MOVE_WITH_CHILD(MUST(signalfd(signals, &second, 0)); print_event(epoll, WAIT_MS);
+    MOVE_WITH_CHILD(MUST(signalfd(signals, &second, 0));
                     CALL(getdents64(directory, entries, sizeof entries)));
-    print_event(epoll, 0);
-    CALL(epoll_ctl(epoll, EPOLL_CTL_DEL, counter, NULL));
     CALL(getdents64(directory, entries, sizeof entries));
     kill(getpid(), SIGHUP);
     read_signal(&signals);

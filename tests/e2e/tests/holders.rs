@@ -76,7 +76,7 @@ fn a_fork_leaves_home_and_returns_to_use_what_it_shares() {
 
 #[test]
 fn a_pool_moves_with_its_event_loop() {
-    check("pool afield", &"7\n".repeat(3));
+    check("pool afield run --on node", &"1 []\n".repeat(3));
 }
 
 #[test]

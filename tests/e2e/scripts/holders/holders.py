@@ -166,21 +166,33 @@ def forks():
         finally: os.eventfd_write(gate, 1)
         assert os.waitpid(child, 0)[1] == 0
         say(name, [events for _, events in poll.poll(0)], os.lseek(directory, 0, os.SEEK_CUR) == 0)
+        os.close(directory)
+
+
+def count_events(): return len(instance.poll(10))
 
 
 def pool():
+    global instance
     if not is_guest:
-        for place in 'node', 'node2', 'home':
+        for place in 'node2', 'home':
             peer.recv(1)
             move(guest.pid, place)
             peer.send(b'.')
+        peer.recv(1)
+        assert 'instance shared with another' in afield('move', guest.pid, 'node').stderr
         return
     import asyncio, concurrent.futures, multiprocessing
-    loop = asyncio.new_event_loop()
+    loop, instance, counter = asyncio.new_event_loop(), select.epoll(), os.eventfd(1)
+    instance.register(counter, select.EPOLLIN)
     with concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context('fork')) as workers:
-        def work(): return loop.run_until_complete(loop.run_in_executor(workers, abs, -7))
+        def work(): return loop.run_until_complete(loop.run_in_executor(workers, count_events))
         work()
-        for _ in range(3): turn(), say(work())
+        for _ in range(3):
+            turn()
+            instance.modify(counter, select.EPOLLIN | select.EPOLLONESHOT)
+            say(work(), instance.poll(0))
+            instance.modify(counter, select.EPOLLIN)
     loop.close()
 
 
@@ -267,7 +279,7 @@ if is_guest:
     globals()[case]()
 else:
     peer, theirs = socket.socketpair()
-    prefix = [] if case in ('transit', 'peeked', 'unread', 'forks', 'pool') else launcher
+    prefix = [] if case in ('transit', 'peeked', 'unread', 'forks') else launcher
     with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs)
     with peer: globals()[case]()
     sys.exit(guest.wait())
