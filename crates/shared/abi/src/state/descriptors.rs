@@ -53,8 +53,8 @@ rows! {
     SHARED_EPOLL: REFUSED, "an `epoll` instance shared with another process",
         "it can move when either has closed the descriptor";
     SHARED_IN_GROUP: CARRIED,
-        "a directory, `signalfd` or close-on-exec `epoll` instance shared by processes that move together",
-        "a fork can also [leave home alone](../compatibility.md#descriptors-shared-through-fork)";
+        "a directory or `signalfd` shared by processes that move together",
+        "see also the rules for [`epoll` instances and forks](../compatibility.md#descriptors-shared-through-fork)";
     STALE_EPOLL: REFUSED, "an `epoll` registration for a closed descriptor", "";
     SHARED_TABLE: REFUSED, "a descriptor table shared with another process (`CLONE_FILES`)", "";
     THREAD_TABLE: REFUSED, "a thread with its own descriptor table", "";
