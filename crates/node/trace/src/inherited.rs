@@ -1,6 +1,6 @@
 //! Recognizes calls on directories and `epoll` instances that have stayed at home, because other processes share them.
 //!
-//! Most heirs never use such an object, or only resolve paths from it. One that does moves home, and repeats the call on the original.
+//! A guest usually ignores such an object, or only resolves paths from it. Otherwise it moves home, and repeats the call on the original.
 
 use std::io;
 

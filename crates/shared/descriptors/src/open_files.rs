@@ -60,7 +60,7 @@ pub fn check_table(leader: Pid, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// Describes who else holds a directory, signalfd or `epoll` instance, given a census's `references` and `doubt`. Returns `None` if nobody does.
+/// Describes the other holders of a directory, signalfd or `epoll` instance, given a census's `references` and `doubt`. Returns `None` if there are none.
 pub fn tie<'a>(
     own: (Pid, u32),
     class: FileClass,
