@@ -76,6 +76,32 @@ fn an_unreadable_sibling_keeps_sharing_the_offset() {
     check("unreadable_sibling", &script(text).tools(&["python3"]));
 }
 
+/// Starts `stopped_waits`, runs `before`, and then stops, continues and moves the program.
+fn check_stopped_wait(kind: &str, before: &str) {
+    let text = format!(
+        r#"
+        mkfifo in out; $BIN/stopped_waits {kind} < in > out & p=$!
+        state() {{ await grep -q "^State:.$1" /proc/$p/status; }}
+        exec 3> in 4< out; read <&4; state S; {before}
+        kill -STOP $p; state T; kill -CONT $p; state S; go $p $far
+        head -1 <&4; echo >&3; wait $p; rm in out"#
+    );
+    check(
+        &format!("{kind}_wait"),
+        &script(&text).with_program("stopped_waits"),
+    );
+}
+
+#[test]
+fn an_unidentified_wait_does_not_end_early() {
+    check_stopped_wait("ambiguous", "");
+}
+
+#[test]
+fn a_wait_does_not_end_with_an_equal_earlier_one() {
+    check_stopped_wait("repeated", "go $p $far home; echo >&3; read <&4; state S");
+}
+
 #[test]
 fn a_stopped_pipeline_moves_piece_by_piece() {
     let text = r#"

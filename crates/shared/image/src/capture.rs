@@ -74,6 +74,14 @@ pub(crate) fn capture_with(
     let image = freeze(threads, &status, sleepers, injection, &mut frozen)
         .and_then(|()| capture_frozen(&frozen, &status, injection));
 
+    // The capture has tagged the timed waits.
+    for (thread, saved) in frozen
+        .iter_mut()
+        .zip(image.iter().flat_map(|image| &image.threads))
+    {
+        thread.registers = saved.registers;
+    }
+
     // Every thread is restored, even if another one has been killed.
     let mut restored = Ok(());
     for thread in &frozen {
@@ -608,10 +616,17 @@ fn capture_threads(
         let now_ns = answers.read_clock(now)?;
         checks::by_injection(injector, caller, scratch.results)?;
         let settings = settings::read(injector, caller, image.threads.is_empty())?;
+
+        let mut registers = caller.registers;
+        let wait = waits::wait_of(tid, &mut registers, *slept_ns, now_ns);
+        if wait.is_none() && waits::is_waiting(&registers) {
+            return Err(Refusal::UnknownWait { thread: *inner }.into());
+        }
+
         image.threads.push(Thread {
             id: *inner,
             name: procfs::name(tid)?,
-            registers: caller.registers,
+            registers,
             state,
             settings,
             blocked: *blocked,
@@ -621,7 +636,7 @@ fn capture_threads(
             robust_list: ptrace::robust_list(tid).step("robust futexes")?,
             clear_tid,
             cpus: crate::affinity::restriction(tid),
-            wait: waits::wait_of(tid, &caller.registers, *slept_ns, now_ns),
+            wait,
             cpu_time_ns: answers.read_clock(cpu_clock)?,
             usage: usage(injector, caller, libc::RUSAGE_THREAD, scratch)?,
             memory_policy: answers.read_policy(policy),

@@ -62,6 +62,11 @@ pub enum Refusal {
         "a signal handler appears to have interrupted a clock read in the vDSO; try again after the program has made progress"
     )]
     InterruptedVdso,
+    /// A thread is in `restart_syscall`, which would fail with `EINTR` in a restored process.
+    #[error(
+        "its thread {thread} is in a timed wait that cannot be identified, because a stop has interrupted it; try again when the wait has ended"
+    )]
+    UnknownWait { thread: afield_linux::Pid },
 }
 
 impl Refusal {
@@ -103,7 +108,10 @@ impl From<inject::Error> for Error {
 impl Error {
     /// Returns whether retrying the failed capture may succeed after the process has run for a moment.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, Self::Refused(Refusal::InVdso | Refusal::InterruptedVdso))
+        matches!(
+            self,
+            Self::Refused(Refusal::InVdso | Refusal::InterruptedVdso | Refusal::UnknownWait { .. })
+        )
     }
 }
 

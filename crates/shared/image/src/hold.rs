@@ -294,8 +294,12 @@ impl StoppedProcess {
         };
         let [now_ns, _] = crate::Clocks::of(leader.outer).0;
         for &ThreadId { outer: tid, .. } in &self.threads {
-            if let Ok(registers) = ptrace::registers(tid) {
-                crate::waits::wait_of(tid, &registers, self.sleepers.slept_ns(tid), now_ns as u64);
+            if let Ok(mut registers) = ptrace::registers(tid)
+                && crate::waits::wait_of(tid, &mut registers, self.sleepers.slept_ns(tid), now_ns as u64)
+                    .is_some()
+                && let Err(error) = ptrace::set_registers(tid, &registers)
+            {
+                tracing::debug!("cannot tag the wait of thread {tid}: {error}");
             }
         }
     }

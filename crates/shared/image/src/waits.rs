@@ -8,7 +8,8 @@
 //!
 //! A resumed wait runs as `restart_syscall`, so a later checkpoint could not identify the original call. This
 //! module therefore records the call below the thread's stack pointer. That memory is unused until the wait
-//! ends.
+//! ends. The record can outlast the wait, so its deadline counts only while the registers have a
+//! [tag](arch::set_wait_tag). Otherwise the timeout starts over, and may expire late but never early.
 
 use std::collections::HashMap;
 
@@ -112,7 +113,7 @@ fn record_place(registers: &Registers) -> u64 {
     registers.below_stack(0).wrapping_sub(size_of::<Record>() as u64)
 }
 
-/// Tells a wait from an earlier one whose record is still on the stack.
+/// Tells a wait from a different one whose record is still on the stack.
 fn fingerprint(registers: &Registers) -> u64 {
     let mix = |sum: u64, argument| sum.rotate_left(11) ^ argument;
     registers
@@ -134,7 +135,7 @@ fn recorded(tid: Pid, registers: &Registers) -> Option<Wait> {
 /// Saves the system call number and deadline of an interrupted timed wait below the thread's stack. A later
 /// checkpoint or migration needs this record, because the wait resumes as `restart_syscall`, which hides the
 /// original call.
-fn record(tid: Pid, registers: &Registers, wait: &Wait) {
+fn record(tid: Pid, registers: &mut Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],
         MARK[1],
@@ -143,7 +144,9 @@ fn record(tid: Pid, registers: &Registers, wait: &Wait) {
         fingerprint(registers),
     ];
     // If the stack is full, the next capture has to guess.
-    let _ = memory::write(tid, record_place(registers), record.as_bytes());
+    if memory::write(tid, record_place(registers), record.as_bytes()).is_ok() {
+        arch::set_wait_tag(tid, registers);
+    }
 }
 
 /// Guesses a thread's system call number from the code before its instruction pointer.
@@ -209,10 +212,15 @@ fn remaining_ns(tid: Pid, call: u32, arguments: &[u64; 6], slept_ns: u64) -> Opt
     Some(duration?.saturating_sub(slept_ns))
 }
 
-/// Returns the timed wait, such as `nanosleep`, in which a thread was stopped, if any. The wait's system call
-/// number and deadline are also saved below the thread's stack, for later checkpoints.
-pub(crate) fn wait_of(tid: Pid, registers: &Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
-    if registers.result() != RESTART_BLOCK {
+/// Returns whether a stopped thread will continue its call from the kernel's restart block.
+pub(crate) fn is_waiting(registers: &Registers) -> bool {
+    registers.result() == RESTART_BLOCK && registers.system_call().is_some()
+}
+
+/// Returns the timed wait, such as `nanosleep`, in which a thread was stopped, if it can be identified. The wait's system call
+/// number and deadline are also saved for later checkpoints, for which the thread should resume with `registers`.
+pub(crate) fn wait_of(tid: Pid, registers: &mut Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
+    if !is_waiting(registers) {
         return None;
     }
     let call = registers.system_call()?;
@@ -221,12 +229,15 @@ pub(crate) fn wait_of(tid: Pid, registers: &Registers, slept_ns: u64, now_ns: u6
         .is_restart_syscall()
         .then(|| recorded(tid, registers))
         .flatten();
-    if known.is_some() {
+    if known.is_some() && arch::has_wait_tag(registers) {
         return known;
     }
 
     let call = match registers.is_restart_syscall() {
-        true => call_by_code(tid, registers).or_else(|| call_by_arguments(tid, registers.arguments()))?,
+        true => known
+            .map(|wait| wait.call as u32)
+            .or_else(|| call_by_code(tid, registers))
+            .or_else(|| call_by_arguments(tid, registers.arguments()))?,
         false => call,
     };
     let left = remaining_ns(tid, call, &registers.arguments(), slept_ns).unwrap_or_default();

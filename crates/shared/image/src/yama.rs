@@ -255,14 +255,16 @@ impl Delegate {
 
         let (slept_ns, [now_ns, _]) = (sleepers.slept_ns(self.descendant), Clocks::of(self.descendant).0);
         let blocked: u64 = self.get(libc::PTRACE_GETSIGMASK)?;
-        let registers = self.resume_registers(blocked)?;
+        let mut registers = self.resume_registers(blocked)?;
 
         let called = self.call_prctl(&registers);
         self.set(libc::PTRACE_SETREGS, &registers)?;
         self.set(libc::PTRACE_SETSIGMASK, &blocked)?;
 
         // An interrupted sleep continues as `restart_syscall`, which would hide its deadline from a capture.
-        waits::wait_of(self.descendant, &registers, slept_ns, now_ns as u64);
+        if waits::wait_of(self.descendant, &mut registers, slept_ns, now_ns as u64).is_some() {
+            self.set(libc::PTRACE_SETREGS, &registers)?;
+        }
         self.request(libc::PTRACE_DETACH, 0, 0).and(called)
     }
 

@@ -8,6 +8,7 @@ mod signal_frame;
 mod state;
 mod thread_id;
 mod unwind;
+mod wait_tag;
 
 use afield_linux::arch::{Call, Registers, nr};
 use afield_linux::{Pid, memory, ptrace};
@@ -19,6 +20,7 @@ pub(crate) use lazy_binding::adapt_dynamic_linker;
 pub use signal_frame::SignalFrame;
 pub(crate) use signal_frame::SignalFrames;
 pub use state::{ExtendedState, query_permitted_components, request_components};
+pub(crate) use wait_tag::{has_wait_tag, set_wait_tag};
 
 /// The vDSO functions that read kernel data, each with its equivalent system call.
 ///
