@@ -132,6 +132,11 @@ scenarios! {
     nothing_is_guessed_without_a_log: "no_log";
     a_killed_restore_changes_nothing: "killed_restore";
     an_emptied_log_is_continued: "requeued_log";
+    a_pipe_without_a_reader_loses_no_data: "no_reader";
+    a_peeked_empty_datagram_is_restored: "peeked_datagram";
+    a_pending_reset_is_not_consumed: "unsaved reset home pending.error";
+    messages_that_cannot_be_counted_are_refused: "unsaved closed home peer.is.closed";
+    another_holders_peeks_are_not_disturbed: "unsaved shared home another.process";
     refusals_name_their_cause: "refusals";
     a_scripts_log_is_not_cut_back: "shared_log";
     commands_reach_into_namespaces: "namespaces";

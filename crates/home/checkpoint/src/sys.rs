@@ -68,10 +68,15 @@ pub fn terminal_device(file: BorrowedFd<'_>) -> Option<u32> {
 
 /// Returns whether a TCP socket has data in its send queue.
 pub fn has_unacknowledged(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(send_queue_bytes(socket)? > 0)
+}
+
+/// Returns the size of a socket's send queue. For a UNIX socket, that includes the kernel's overhead.
+pub fn send_queue_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
     let mut count = 0i32;
     // SAFETY: the request writes one `int`.
     check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut count) })?;
-    Ok(count > 0)
+    Ok(count as usize)
 }
 
 /// Takes a POSIX or open file description lock without waiting. `access` is `F_RDLCK` or `F_WRLCK`.

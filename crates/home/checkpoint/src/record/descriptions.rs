@@ -13,7 +13,7 @@ use afield_linux::proc::{FdInfo, FileClass};
 use afield_linux::{Pid, socket_options};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
-use rustix::net::{self, RecvFlags, sockopt};
+use rustix::net::{self, sockopt};
 use rustix::termios::{self, LocalModes};
 
 use super::Recorder;
@@ -103,9 +103,14 @@ impl OpenFile {
             Kind::End { object, .. } => {
                 matches!(&state.objects[object].contents, Contents::Pipe { unread, .. } if unread.is_empty())
             }
+            Kind::File { .. } => self.lacks_reader(),
             _ => false,
         };
         is_saved_empty && rustix::io::ioctl_fionread(&self.file) != Ok(0)
+    }
+
+    fn lacks_reader(&self) -> bool {
+        self.file_type == FileType::Fifo && self.has_event(PollFlags::ERR)
     }
 
     /// Captures this pipe and its unread data. Returns `None` unless each end is closed or among `all`, the
@@ -137,7 +142,7 @@ impl OpenFile {
         })
     }
 
-    /// Captures this UNIX socket and its peer for a checkpoint. Also returns the peer's device and inode
+    /// Captures this UNIX socket and its peer, without their data. Also returns the peer's device and inode
     /// number.
     ///
     /// `all` lists the open files of the checkpointed processes. Returns `None` if the peer is still open but
@@ -173,31 +178,6 @@ impl OpenFile {
 
         let socket = self.file.as_fd();
         let is_shut = self.has_event(PollFlags::RDHUP);
-        let mut left = rustix::io::ioctl_fionread(socket).ok()?;
-        // With a peek offset, successive peeks walk through the queue.
-        let former = socket_options::get(socket, libc::SO_PEEK_OFF).ok()?;
-        socket_options::set(socket, libc::SO_PEEK_OFF, &0i32.to_ne_bytes()).ok()?;
-
-        let (mut unread, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
-        let is_complete = loop {
-            // Another peek would consume the error.
-            if broken && left == 0 {
-                break true;
-            }
-            match net::recv(socket, &mut buffer[..], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
-                // On an open socket, this is an empty message instead.
-                Ok((0, _)) if self.has_event(PollFlags::RDHUP) => break true,
-                Ok((count, _)) => {
-                    left = left.saturating_sub(count as u64);
-                    unread.push(buffer[..count].to_vec());
-                }
-                // This precedes queued messages, and is reported once.
-                Err(rustix::io::Errno::CONNRESET) => {}
-                Err(errno) => break errno == rustix::io::Errno::AGAIN,
-            }
-        };
-
-        socket_options::set(socket, libc::SO_PEEK_OFF, &former).ok()?;
         let new = net::socket_with(
             net::AddressFamily::UNIX,
             sockopt::socket_type(socket).ok()?,
@@ -209,8 +189,8 @@ impl OpenFile {
             let value = socket_options::get(socket, name).ok()?;
             (value != socket_options::get(new.as_fd(), name).ok()?).then_some((name, value))
         };
-        is_complete.then(|| PairEnd {
-            unread,
+        Some(PairEnd {
+            unread: Vec::new(),
             shut: if is_shut { SHUT_READING } else { 0 },
             broken,
             options: socket_options::OPTIONS
@@ -218,6 +198,28 @@ impl OpenFile {
                 .filter_map(if_changed)
                 .collect(),
         })
+    }
+
+    /// Adds the unread data to the result of [`Self::socket_pair`].
+    fn fill_pair(&self, state: &State, peer: Option<&Self>, pair: &mut Object) -> Result<(), Error> {
+        if let Contents::SocketPair { ends, .. } = &mut pair.contents {
+            let open = [(self, peer)]
+                .into_iter()
+                .chain(peer.map(|peer| (peer, Some(self))));
+            for (saved, (end, peer)) in ends.iter_mut().zip(open) {
+                let is_shared = || has_outside_holder(state, |other| other.link == end.link);
+                saved.unread = super::queues::unread(end, peer, is_shared).map_err(|why| end.refusal(why))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, why: impl std::fmt::Display) -> Error {
+        let (pid, number) = self.holder;
+        Error::Refused(format!(
+            "descriptor {number} of process {pid} ({}): {why}",
+            self.name()
+        ))
     }
 
     /// Describes this open file for a message to the user. The text gives a connected socket's peer address,
@@ -239,13 +241,7 @@ impl Recorder {
     /// Adds an open file description to the checkpoint, and returns its index. If the description was already
     /// added through another descriptor, returns the existing index.
     pub(super) fn add_description(&mut self, open: OpenFile) -> Result<usize, Error> {
-        let (pid, number) = open.holder;
-        let refusal = |why| {
-            Error::Refused(format!(
-                "descriptor {number} of process {pid} ({}): {why}",
-                open.name()
-            ))
-        };
+        let refusal = |why| open.refusal(why);
         for (index, other) in self.open.iter().enumerate() {
             if other.identity == open.identity
                 && process::same_open_file(other.file.as_raw_fd(), open.file.as_raw_fd()).map_err(refusal)?
@@ -268,6 +264,12 @@ impl Recorder {
                 Some(kind) => kind,
                 None => self.classify(open, &all, &mut saved)?,
             };
+            if open.lacks_reader() && open.loses_data(&self.state, &kind) {
+                return Err(open.refusal(
+                    "its unread data cannot be saved while it has no reader; try again when it has been read or closed",
+                ));
+            }
+
             let former_stream = match (&kind, stream) {
                 (Kind::External, None) if is_whole_tree => self.former_stream(open),
                 _ => None,
@@ -396,10 +398,18 @@ impl Recorder {
                 .inspect(|_| saved.extend([(open.identity, object)])),
             FileType::Socket => match Socket::of(&open.file, open.holder.0) {
                 Some(socket) => return Ok(Kind::Socket(socket)),
-                None => open.socket_pair(all).map(|(pair, peer)| {
-                    saved.insert(peer, object);
-                    pair
-                }),
+                None => match open.socket_pair(all) {
+                    Some((mut pair, peer)) => {
+                        open.fill_pair(
+                            &self.state,
+                            all.iter().find(|other| other.identity == peer),
+                            &mut pair,
+                        )?;
+                        saved.insert(peer, object);
+                        Some(pair)
+                    }
+                    None => None,
+                },
             },
             _ => None,
         };
@@ -424,23 +434,4 @@ fn terminal_modes(state: &State, open: &OpenFile) -> Option<TerminalModes> {
         .filter(|process| process.session == holder.session);
     let is_raw = modes.local & LocalModes::ICANON.bits() == 0;
     (is_raw && session.any(|process| !crate::tree::is_in_background(process.pid))).then_some(modes)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::net::UnixDatagram;
-
-    use super::*;
-
-    #[test]
-    fn an_empty_datagram_does_not_end_the_queue() {
-        let (sender, receiver) = UnixDatagram::pair().unwrap();
-        let messages = [&b"first"[..], b"", b"last"];
-        for message in messages {
-            sender.send(message).unwrap();
-        }
-
-        let open = OpenFile::new(receiver.into(), Default::default(), 0).unwrap();
-        assert_eq!(open.pair_end(false).unwrap().unread, messages);
-    }
 }

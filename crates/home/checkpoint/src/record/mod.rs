@@ -3,6 +3,7 @@
 mod channels;
 mod descriptions;
 mod files;
+mod queues;
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
