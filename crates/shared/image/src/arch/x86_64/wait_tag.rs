@@ -58,7 +58,7 @@ mod tests {
 
         afield_fuzz::run(&wrappers.map(<[u8]>::to_vec), |_, code| {
             assert_eq!(
-                discards_flags(&[b"\x48\x89\xc3", &code[..]].concat()),
+                discards_flags(&[b"\x48\x89\xc3", code].concat()),
                 discards_flags(code)
             );
         });
