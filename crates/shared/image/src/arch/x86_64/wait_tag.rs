@@ -1,4 +1,4 @@
-//! Tags a thread's current system call, so that it can be told from a later one with the same arguments.
+//! Tags a thread's current system call, so that it can be distinguished from a later one with the same arguments.
 //!
 //! The tag is a combination of status flags that no arithmetic produces: zero and negative, with odd parity. The kernel preserves
 //! it across stops and restarts, and the program erases it by examining the call's result.
