@@ -28,6 +28,12 @@ fn registered_formats_run_at_home() {
 }
 
 #[test]
+fn overwriting_a_running_program_ends_its_job() {
+    require(&["cc"]);
+    check(script!("homes/overwritten.sh"));
+}
+
+#[test]
 fn snaps_start_at_home_or_are_explained() {
     check(script!("homes/snaps.sh"));
 }

@@ -450,6 +450,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn check_program(&self, _: Pid, _: u64, _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn deserted(&self, _: Pid) -> Result<(), ()> {
         Ok(())
     }

@@ -366,6 +366,9 @@ pub trait Home {
     /// Reports that guest `pid` maps the file with the ID `inode` for writing, whose [use](afield_abi::mapped_files) is unknown.
     #[maybe]
     fn maps(&self, pid: Pid, inode: u64);
+    /// Reports that the job of `pid` runs a program that may have changed since it was opened as `handle`. Home ends the job if so.
+    #[maybe]
+    fn check_program(&self, pid: Pid, inode: u64, handle: u64);
     /// Reports that guest `pid` has waited for a CPU for seconds, because it has idle priority and the node is busy.
     #[maybe]
     fn starves(&self, pid: Pid);

@@ -4,7 +4,7 @@
 //! is unaware of programs running on a node, so a placeholder process at home executes the same file and is
 //! stopped before its first instruction. There is one per file, for as long as any guest runs it. The node
 //! reports only programs that run for more than a moment ([`PROGRAM`](afield_link::control::PROGRAM)), so
-//! short ones cost nothing.
+//! short ones cost nothing. A write to an unprotected program ends its jobs instead.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -181,6 +181,24 @@ impl Home for Server<'_> {
         super::mappings::report(self.session, pid, inode)
     }
 
+    fn check_program(&self, pid: Pid, inode: u64, handle: u64) -> Result<(), SessionError> {
+        let files = &self.session.files;
+        if !files.open_files.is_overwritten(inode, handle) {
+            return Ok(());
+        }
+
+        let why = format!(
+            "the program {} was overwritten while the job ran it; run the job again, and replace a running program with `install` or `mv`",
+            wire::presentable(&files.tree.shown_path(inode, None).to_string_lossy())
+        );
+        for guest in self.session.all_deputies() {
+            if guest.pid == pid || guest.job == pid {
+                super::fencing::end_job_of(self.session, guest.pid, &why);
+            }
+        }
+        Ok(())
+    }
+
     fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
         if nodes.len() > OPENED_REPORTED_MAX {
             return Err(SessionError::Violation(format!(

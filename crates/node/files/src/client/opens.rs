@@ -296,6 +296,14 @@ impl Client {
         }
     }
 
+    /// Returns home's handle behind one that the kernel has.
+    pub fn handle_at_home(&self, handle: u64) -> Option<u64> {
+        match handle & LOCAL {
+            0 => Some(handle),
+            _ => self.caches.opens.home(handle),
+        }
+    }
+
     /// Replaces a handle of the node with home's. A lock that belongs to the open file needs one that is not shared.
     pub(super) fn translate_handle(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let handle = local_handle(&exchange.request)?;

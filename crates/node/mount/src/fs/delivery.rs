@@ -86,7 +86,9 @@ impl<'a> Delivery<'a> {
             .iter()
             .for_each(|change| self.shared.files.special.changed(change));
 
+        let changes = news.changes.clone();
         step(self.shared, Sending::Later, |client| client.handle_changes(news));
+        self.shared.files.programs.note_changes(self.shared, &changes);
         self.invalidate(true);
         Ok(())
     }

@@ -42,6 +42,7 @@ pub mod mount_points;
 pub mod pacing;
 pub mod path_walk;
 pub mod proc;
+mod programs;
 mod readers;
 pub mod receipts;
 mod revalidate;
@@ -161,6 +162,7 @@ pub struct Files {
     pub inspections: deferred::InspectionResults,
     /// The part of the FUSE server that serves process-specific `/proc` entries, such as `/proc/self`.
     pub proc: proc::Proc,
+    programs: programs::Programs,
     /// Held while a frame from home is handled; see [`delivery::Delivery`].
     delivery: Mutex<delivery::Delays>,
     delay_ended: Condvar,
@@ -200,6 +202,7 @@ impl Files {
             special: dev::SpecialFiles::default(),
             inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
+            programs: programs::Programs::default(),
             delivery: Mutex::default(),
             delay_ended: Condvar::new(),
             barrier: barrier::Barrier::default(),
@@ -225,6 +228,7 @@ impl Files {
 
     /// Writes a FUSE reply, including its header, to the node's kernel.
     pub fn reply(&self, reply: &[u8]) {
+        self.programs.note_reply(reply);
         match self
             .connections
             .reply(self.grafts.edit(reply).as_deref().unwrap_or(reply))

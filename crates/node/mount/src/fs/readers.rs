@@ -183,6 +183,7 @@ fn serve_request(
 ) -> Result<()> {
     let (files, header, opcode) = (&shared.files, request.header, request.opcode);
     files.expiry.note(&shared.guests, &request);
+    files.programs.note_request(shared, &request);
     let is_plain = !files.mount_points.wants(&request);
     let ticket = match is_plain && header.inode & RESERVED_BITS == 0 {
         true => home::answer_locally(shared, &request, ticket),

@@ -484,6 +484,7 @@ fn call_every_procedure(s: &mut Scene) {
             "notice" => home.notice(afield_linux::Pid::new(pid), String::new()),
             "released" => home.released(1),
             "maps" => home.maps(afield_linux::Pid::new(pid), 1),
+            "check_program" => home.check_program(afield_linux::Pid::new(pid), 1, 1),
             "opened" => home.opened((0..64).collect()),
             "descriptors" => home.descriptors(
                 afield_linux::Pid::new(own),

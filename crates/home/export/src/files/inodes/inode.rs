@@ -13,7 +13,7 @@ use super::{DescriptorBudget, Identity, Result};
 use crate::chain::{self, File, NameMap};
 use crate::coherence::{KernelFile, Mark, WatchError};
 use crate::files::lost_names::OtherNames;
-use crate::files::open::OpenFile;
+use crate::files::open::{OpenFile, Program};
 
 /// An `O_PATH` descriptor that home's file server holds for an inode. Until dropped, it counts against the
 /// limit on cached descriptors.
@@ -104,6 +104,7 @@ pub struct Inode {
     /// closed first.
     pub(super) touched: AtomicU64,
     watch: Mutex<Watch>,
+    pub program: Program,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
     /// The open file with which a guest has created this inode.
@@ -147,6 +148,7 @@ impl Inode {
             nameless: AtomicBool::new(false),
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
+            program: Program::default(),
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),

@@ -382,6 +382,7 @@ impl InodeAccess for InodeTable {
             true => stat_cached(&*file).ok()?,
             false => self.chain.top().stat(&file.file).ok()?,
         };
+        inode.program.note_size(stat.stx_size);
         Some(attributes(
             &stat,
             self.devices.inode(device_of(&stat), stat.stx_ino),

@@ -3,6 +3,7 @@
 mod formats;
 mod handles;
 mod offers;
+mod programs;
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -34,6 +35,7 @@ use crate::chain::{File, Handle, Intent, Next};
 use handles::{Handles, Slot, SuspendedHandle};
 pub use handles::{Open, OpenFile};
 pub use offers::Offer;
+pub use programs::Program;
 
 /// The flags of a FUSE open or create request that home passes to `open`. Creation flags are omitted because
 /// the opcode implies them, and symlink flags because the node's kernel has handled them.
@@ -430,6 +432,8 @@ impl OpenFiles {
         let keeps_hashes = is_prefetch || open.open_flags & open_reply_flag::RELOAD == 0;
 
         if record.flags & OPEN_FOR_EXECUTION != 0 {
+            self.note_execution(&inode, open.handle)
+                .inspect_err(|_| self.close_unsent(open.handle))?;
             self.contents.hash_needed(inode.id);
         }
 
@@ -603,6 +607,9 @@ impl OpenFiles {
             drop(self.handles.remove(record.handle));
             return Ok(());
         };
+        if matches!(&open, Open::File(file) if file.writes) {
+            self.note_own_write(&open.pin().0);
+        }
         if matches!(&open, Open::File(file) if file.transferred.load(Ordering::Relaxed)) {
             drop(open);
             drop(self.handles.remove(record.handle));

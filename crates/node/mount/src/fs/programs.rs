@@ -1,0 +1,142 @@
+//! Has home check the executables of running processes, which a process elsewhere may have overwritten.
+//!
+//! The kernel keeps the file that `execve` has opened until the last process that runs it is gone, so this covers untraced
+//! processes too. New contents reach a process only through a `READ`, and only after an invalidation unless the file is uncached.
+//! From then on, a check precedes each `READ` and the `RELEASE`. Nothing waits for it: the link's order lets home end the job
+//! before it sees the exit.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_abi::fuse::{
+    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, ReplyHeader, open_reply_flag,
+};
+use afield_link::invalidation::Change;
+use afield_linux::{Pid, lock};
+use tracing::debug;
+use zerocopy::FromBytes;
+
+use super::{RESERVED_BITS, Request};
+use crate::session::Shared;
+
+/// The files that are open for `execve`.
+#[derive(Debug, Default)]
+pub(super) struct Programs {
+    state: Mutex<State>,
+    /// Whether `opening` has entries. This saves most replies the lock.
+    is_opening: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The inodes and uses of the unanswered opens, by request ID.
+    opening: HashMap<u64, (u64, Use)>,
+    /// By inode and handle.
+    running: HashMap<u64, HashMap<u64, Use>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Use {
+    job: Pid,
+    may_have_changed: bool,
+}
+
+impl Programs {
+    /// Call before a request is served.
+    pub fn note_request(&self, shared: &Shared, request: &Request<'_>) -> Option<()> {
+        let inode = Some(request.header.inode).filter(|inode| inode & RESERVED_BITS == 0)?;
+        match request.opcode {
+            Opcode::Open if request.record::<OpenRequest>().ok()?.flags & OPEN_FOR_EXECUTION != 0 => {
+                let (_, pid) = shared.guests.find_inner(request.header.pid)?;
+                let job = shared.guests.lock().process(pid)?.deferral.0;
+                let job = if job == Pid::NONE { pid } else { job };
+
+                let mut state = lock(&self.state);
+                state.opening.insert(
+                    request.header.unique,
+                    (
+                        inode,
+                        Use {
+                            job,
+                            may_have_changed: false,
+                        },
+                    ),
+                );
+                self.is_opening.store(true, Ordering::SeqCst);
+            }
+            Opcode::Read => self.check(shared, inode),
+            Opcode::Release => {
+                let release = request
+                    .record::<ReleaseRequest>()
+                    .ok()
+                    .filter(|it| it.flags & OPEN_FOR_EXECUTION != 0)?;
+                self.check(shared, inode);
+
+                let mut state = lock(&self.state);
+                let uses = state.running.get_mut(&inode)?;
+                uses.remove(&release.handle);
+                if uses.is_empty() {
+                    state.running.remove(&inode);
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// Call before the kernel gets a reply.
+    pub fn note_reply(&self, reply: &[u8]) -> Option<()> {
+        let mut state = self
+            .is_opening
+            .load(Ordering::SeqCst)
+            .then(|| lock(&self.state))?;
+        let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        let (inode, mut new) = state.opening.remove(&header.unique)?;
+        self.is_opening.store(!state.opening.is_empty(), Ordering::SeqCst);
+
+        let (open, _) = OpenReply::read_from_prefix(body).ok()?;
+        new.may_have_changed |= open.open_flags & open_reply_flag::KEEP_CACHE == 0;
+        state.running.entry(inode).or_default().insert(open.handle, new);
+        Some(())
+    }
+
+    /// Call after the client has dropped its handles of the changed files, and before the kernel drops its pages.
+    pub fn note_changes(&self, shared: &Shared, changes: &[Change<'_>]) {
+        let concerns =
+            |inode| changes.contains(&Change::Contents { inode }) || changes.contains(&Change::Everything);
+        let mut state = lock(&self.state);
+        for (inode, new) in state.opening.values_mut() {
+            new.may_have_changed |= concerns(*inode);
+        }
+
+        let mut changed = Vec::new();
+        for (&inode, uses) in state.running.iter_mut().filter(|(inode, _)| concerns(**inode)) {
+            uses.values_mut().for_each(|it| it.may_have_changed = true);
+            changed.push(inode);
+        }
+        drop(state);
+
+        // A sleeping process could otherwise move before it reads. The calling thread must not write to home.
+        for inode in changed {
+            shared.with_memory(Box::new(move |shared| shared.files.programs.check(shared, inode)));
+        }
+    }
+
+    fn check(&self, shared: &Shared, inode: u64) {
+        let state = lock(&self.state);
+        let uses = state.running.get(&inode).into_iter().flatten();
+        let doubted = Vec::from_iter(
+            uses.filter(|(_, it)| it.may_have_changed)
+                .map(|(handle, it)| (it.job, *handle)),
+        );
+        drop(state);
+
+        let at_home = |(job, handle)| Some((job, shared.files.home.cached().handle_at_home(handle)?));
+        for (job, handle) in BTreeSet::from_iter(doubted.into_iter().filter_map(at_home)) {
+            if let Err(error) = shared.home.check_program(job, inode, handle) {
+                debug!("asking home to check a program of {job}: {error}");
+            }
+        }
+    }
+}
