@@ -6,7 +6,12 @@ mount -t binfmt_misc none $formats
 echo ":magic:M::MZ::$PWD/interpreter:P" >$formats/register
 echo ":extension:E::text::$PWD/interpreter:" >$formats/register
 
-for tool in ./tool.exe ./tool.text; do
+# The node has run these files as scripts before they get their links.
+cp tool.text soft; cp tool.text hard
+afield run --stay sh -c './soft; ./hard; rm misread'
+ln -s soft soft.text; ln hard hard.text
+
+for tool in ./soft.text ./hard.text ./tool.exe ./tool.text; do
     test "$(afield run perl -e 'system @ARGV' $tool x)" = "$($tool x)"
     for option in --stay --contain; do
         refuses 'binfmt_misc.*--on home' afield run $option sh -c "$tool; exit"

@@ -29,6 +29,10 @@ impl OtherNames {
         self.names.push_back((parent, name));
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &CStr> {
+        self.names.iter().map(|(_, name)| &**name)
+    }
+
     pub(super) fn remove(&mut self, place: (u64, &CStr)) {
         self.names.retain(|(parent, name)| (*parent, &**name) != place);
     }

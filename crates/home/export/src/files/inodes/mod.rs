@@ -104,6 +104,20 @@ impl InodeTable {
         shard.get(&id).cloned().ok_or(Errno::STALE)
     }
 
+    pub fn symbolic_links(&self) -> Vec<Arc<Inode>> {
+        let mut links = Vec::new();
+        for shard in &self.by_id {
+            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            links.extend(
+                shard
+                    .values()
+                    .filter(|inode| inode.identity.kind == libc::S_IFLNK)
+                    .cloned(),
+            );
+        }
+        links
+    }
+
     /// Returns up to `most` known children of a directory.
     pub fn children(&self, directory: u64, most: usize) -> Vec<Arc<Inode>> {
         let all = lock(self.ids_in(directory));

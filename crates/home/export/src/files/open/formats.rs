@@ -4,10 +4,11 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use afield_linux::{Pid, lock};
 use afield_programs::{SNAP_ADVICE, starts_snaps};
 use rustix::io::Errno;
 
-use super::Result;
+use super::{Identity, Inode, Result, Tree};
 use crate::chain::Handle;
 
 const REGISTRY: &str = "/proc/sys/fs/binfmt_misc";
@@ -18,8 +19,8 @@ const HEAD_BYTES: usize = 256;
 /// After `ENOEXEC` a shell would interpret the file, and after `EACCES` it would try the next one in `PATH`.
 const NEEDS_HOME: Errno = Errno::OPNOTSUPP;
 
-/// Fails if a node must not execute `file`.
-pub(super) fn check(file: &dyn Handle, path: Result<PathBuf>) -> Result<()> {
+/// Fails if a node must not execute `file`. Returns whether a new link to it could change that.
+pub(super) fn check(tree: &Tree, inode: &Inode, file: &dyn Handle, path: Result<PathBuf>) -> Result<bool> {
     let mut head = [0; HEAD_BYTES];
     match file.contents() {
         Some(contents) => contents.read(&mut head, 0),
@@ -31,17 +32,56 @@ pub(super) fn check(file: &dyn Handle, path: Result<PathBuf>) -> Result<()> {
 
     let is_elf = head.starts_with(b"\x7fELF\x02");
     let is_native = is_elf && head[18..20] == libc::EM_X86_64.to_le_bytes() || head.starts_with(b"#!");
-    // A container does not show the formats that apply to it.
-    let is_foreign = || is_registered(&head, path).unwrap_or(is_elf || head.starts_with(b"MZ"));
+    let entries = if is_native { Some(Vec::new()) } else { registry() };
+    let mut all = entries.iter().flatten();
+    let is_registered = |name: &[u8]| {
+        entries
+            .iter()
+            .flatten()
+            .any(|entry| matches(entry, &head, name) == Some(true))
+    };
+    let goes_by_name = all.any(|entry| entry.starts_with("enabled\n") && entry.contains("\nextension "));
+    let is_foreign = match entries {
+        Some(_) => is_registered(path) || goes_by_name && has_name(tree, inode, is_registered),
+        // A container does not show the formats that apply to it.
+        None => is_elf || head.starts_with(b"MZ"),
+    };
 
     if head.starts_with(b"\x7fELF\x01") {
         // The sandbox's filter would reject its system calls.
         Err(Errno::NOEXEC)
-    } else if starts_snaps(path) || !is_native && is_foreign() {
+    } else if starts_snaps(path) || is_foreign {
         Err(NEEDS_HOME)
     } else {
-        Ok(())
+        Ok(goes_by_name)
     }
+}
+
+/// Returns whether the node knows a link to `inode` whose name `is_wanted`. The kernel goes by the name that `execve` was given,
+/// which the request lacks.
+fn has_name(tree: &Tree, inode: &Inode, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
+    let is_named = |inode: &Inode| {
+        inode.name().is_some_and(|name| is_wanted(name.as_bytes()))
+            || lock(&inode.other_names)
+                .iter()
+                .any(|name| is_wanted(name.to_bytes()))
+    };
+    let leads_here = |link: &Inode| {
+        let target = tree.resolve(
+            Pid::NONE,
+            tree.shown_path(link.id, None).as_os_str().as_bytes(),
+            true,
+        );
+        target
+            .and_then(|file| tree.layers().stat(&file))
+            .is_ok_and(|stat| Identity::of(&stat) == inode.identity)
+    };
+    is_named(inode)
+        || tree
+            .inodes
+            .symbolic_links()
+            .iter()
+            .any(|link| is_named(link) && leads_here(link))
 }
 
 /// Returns a function that explains, given a program's path, why opening it for `execve` has failed with `errno`.
@@ -62,18 +102,20 @@ pub(super) fn reason(errno: i32) -> Option<fn(&Path) -> &'static str> {
 }
 
 /// Returns `None` if the formats cannot be listed.
-fn is_registered(head: &[u8], path: &[u8]) -> Option<bool> {
+fn registry() -> Option<Vec<String>> {
     let is_enabled = fs::read(Path::new(REGISTRY).join("status"))
         .ok()?
         .starts_with(b"enabled");
     // `register` is not readable.
-    let mut entries = fs::read_dir(REGISTRY)
+    let entries = fs::read_dir(REGISTRY)
         .ok()?
         .flatten()
         .flat_map(|entry| fs::read(entry.path()));
     Some(
-        is_enabled
-            && entries.any(|entry| matches(&String::from_utf8_lossy(&entry), head, path) == Some(true)),
+        entries
+            .filter(|_| is_enabled)
+            .map(|entry| String::from_utf8_lossy(&entry).into_owned())
+            .collect(),
     )
 }
 

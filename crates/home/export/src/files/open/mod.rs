@@ -394,12 +394,15 @@ impl OpenFiles {
         if Intent::of_open(flags) == Intent::Change {
             self.cache.notify_peers(inode.id, None);
         }
-        if asked & OPEN_FOR_EXECUTION != 0 {
-            formats::check(&*file, layers.path(&reached.file))?;
-        }
+        let goes_by_name = asked & OPEN_FOR_EXECUTION != 0
+            && formats::check(&self.tree, inode, &*file, layers.path(&reached.file))?;
 
         self.tree.inodes.restore(inode, &reached);
-        self.opened(pin, file, flags, false, shared)
+        let mut open = self.opened(pin, file, flags, false, shared)?;
+        if goes_by_name {
+            open.open_flags &= !open_reply_flag::KEEP_CACHE;
+        }
+        Ok(open)
     }
 
     pub(super) fn open(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
