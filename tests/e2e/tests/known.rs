@@ -13,6 +13,7 @@ cases! {
     /// No remote node is reachable from a new network namespace.
     network_devices [local]: kernel_files("devices");
     standard_descriptors: Case::home_bash(script!("known/standard_descriptors.sh")).tools(&["python3"]);
+    seek_to_end: Case::guest("python3 -").stdin(script!("known/seek_to_end.py")).tools(&["python3"]);
     read_lock: Case::home_bash(script!("known/read_lock.sh")).tools(&["python3"]);
     read_ahead: Case::home_bash(script!("known/read_ahead.sh")).tools(&["python3"]);
 }

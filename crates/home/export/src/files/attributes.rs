@@ -66,6 +66,9 @@ pub fn file_system_of(file: impl std::os::fd::AsFd) -> rustix::io::Result<FileSy
     })
 }
 
+/// The `st_blksize` of procfs, which saves other files a `statfs`.
+const PROC_BLOCK_BYTES: u32 = 1024;
+
 fn attributes_reply(cache: &CachePolicy, stat: &Statx, cacheability: Cacheability, reply: &mut Reply<'_>) {
     reply.record(&AttributesReply {
         valid: cache_timeout(cacheability.is_cacheable()),
@@ -97,6 +100,13 @@ pub(super) fn get_attributes(
     let handle = (record.flags & GET_HANDLE != 0).then_some(record.handle);
     let cacheability = cache.cacheability_by_id(request.header.inode);
     let stat = stat_for(tree, open_files, request.header.inode, handle)?;
+    // A file of `/proc` bypasses the page cache, so only `SEEK_END` asks for its size with a handle. Most refuse that.
+    if let Some(handle) = handle.filter(|_| stat.stx_blksize == PROC_BLOCK_BYTES)
+        && let Ok(file) = open_files.open_file(handle, request.header.inode)
+        && rustix::fs::fstatfs(&file)?.f_type == rustix::fs::PROC_SUPER_MAGIC
+    {
+        rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0))?;
+    }
     attributes_reply(cache, &stat, cacheability, reply);
     Ok(())
 }

@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::outbox::for_home;
 use super::stages::{Exchange, Step};
-use super::{CallKind, Client, Question};
+use super::{CallKind, Client, Question, proc_sizes};
 use crate::attribute_changes::is_idle_truncation;
 use crate::caches::births;
 use crate::caches::effects::note_entry;
@@ -168,18 +168,21 @@ impl Client {
             None if record.flags & GET_HANDLE != 0 => (0, cache.for_page_cache(inode, self.now)?),
             None => return None,
         };
-        answer_attributes(exchange, attributes, valid)
+        match proc_sizes::applies(&attributes) {
+            true if record.flags & GET_HANDLE != 0 => None,
+            true => answer_attributes(exchange, attributes, 0),
+            false => answer_attributes(exchange, attributes, valid),
+        }
     }
 
     pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
         let attributes = self.caches.attributes.get(exchange.inode(), self.now);
         let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
-        exchange.answer(
-            self.caches
-                .births
-                .reply(exchange.inode(), &attributes)?
-                .as_bytes(),
-        )
+        let mut reply = self.caches.births.reply(exchange.inode(), &attributes)?;
+        if proc_sizes::applies(&attributes) {
+            reply.valid = 0;
+        }
+        exchange.answer(reply.as_bytes())
     }
 
     /// The kernel itself caches the targets of links only on the root file system.

@@ -8,6 +8,7 @@
 //! | [`replies`], [`record`], [`changes`] | home's replies, what they leave in the caches, and its invalidations |
 //! | [`outage`] | what changes while home is away |
 //! | [`wal_headers`] | the order in which SQLite's mapped index is written back |
+//! | [`proc_sizes`] | the attributes that the kernel must ask for each time |
 //! | [`outbox`] | the requests to home |
 //! | [`queries`], [`status`] | what the rest of the node asks |
 
@@ -23,6 +24,7 @@ mod outage;
 mod outbox;
 mod pinned;
 mod prefetched;
+mod proc_sizes;
 mod queries;
 mod reads;
 mod record;

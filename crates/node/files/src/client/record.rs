@@ -113,6 +113,7 @@ impl Client {
             // Linux applies this reply even after a later invalidation. It gets the attributes from the node instead.
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
+        super::proc_sizes::expire(sent.opcode, body);
         self.keep_written(sent, body, &fresh);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);

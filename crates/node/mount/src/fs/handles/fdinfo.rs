@@ -202,6 +202,8 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>, number: u64) ->
             };
             data_reply(unique, &[entry.as_bytes()])
         }
+        // Only `SEEK_END` passes a handle.
+        Opcode::GetAttributes if request.handle().is_some() => return Err(Errno::EINVAL),
         Opcode::GetAttributes | Opcode::Statx => attributes_reply(request, attributes(inode)),
         Opcode::Open => open_reply(unique, 0, false),
         Opcode::Read => return read(shared, unique, request.record()?, number),
