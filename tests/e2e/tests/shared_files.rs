@@ -62,3 +62,11 @@ fn a_rewrite_within_a_whole_second_is_seen() {
 fn a_quota_group_fails_the_write_itself() {
     check(Mode::EMBEDDED_ROOT, &["btrfs"], "quota_group");
 }
+
+#[test]
+fn locking_and_unlocking_an_encrypted_directory_is_seen() {
+    if !std::path::Path::new("/sys/fs/ext4/features/encryption").exists() {
+        afield_runner::skip("the kernel lacks fscrypt");
+    }
+    check(Mode::EMBEDDED_ROOT, &["unshare", "python3"], "encrypted");
+}

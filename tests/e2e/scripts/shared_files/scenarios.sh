@@ -140,3 +140,47 @@ quota_group() {
     job dd if=/dev/zero of=shared/free/file bs=4K count=500
     afield explain --shortcuts | grep -E 'write-behind .*[0-9]{3}'
 }
+
+encrypted() {
+    image 16M mkfs.ext4 -q -O encrypt
+    cat > key.py <<'END'
+import ctypes, fcntl, os, struct, sys
+action, name = sys.argv[1:]
+top, secret, descriptor = os.open("shared", 0), name.encode().ljust(64, b"k"), name.encode().ljust(8, b"d")
+key = bytearray(struct.pack("I4x32sI36x64s", 2 if name == "v2" else 1, descriptor, 64, secret))
+if name != "keyring":
+    fcntl.ioctl(top, 0xc0506617, key)  # FS_IOC_ADD_ENCRYPTION_KEY
+else:
+    call, session = ctypes.CDLL(None).syscall, ctypes.c_long(-3)
+    serial = call(248, b"logon", b"fscrypt:" + descriptor.hex().encode(), struct.pack("I64sI", 0, secret, 64), 72, session)
+    assert serial > 0
+
+if action == "create":
+    policy = bytes([2, 1, 4, 0, 0, 0, 0, 0]) + key[8:24] if name == "v2" else bytes([0, 1, 4, 0]) + descriptor
+    fcntl.ioctl(os.open("shared/" + name, 0), 0x800c6613, policy)  # FS_IOC_SET_ENCRYPTION_POLICY
+elif action == "lock" and name == "keyring":
+    assert call(250, 9, serial, session) == 0  # KEYCTL_UNLINK
+elif action == "lock":
+    fcntl.ioctl(top, 0xc0406618, key[:40] + bytes(24))  # FS_IOC_REMOVE_ENCRYPTION_KEY
+END
+    # Gives this shell a session keyring of its own.
+    python3 -c 'import ctypes; call = ctypes.CDLL(None).syscall; assert call(250, 1, None) > 0 and call(250, 18) == 0'
+    each() { for name in v1 v2 keyring; do python3 key.py $1 $name; done; }
+    mkdir shared/{v1,v2,keyring}
+    each create
+    for name in v1 v2 keyring; do echo secret > shared/$name/file; ln -s file shared/$name/link; done
+    each lock
+    umount shared; mount -o loop disk shared
+
+    local look='for d in shared/v? shared/keyring; do ls $d; readlink $d/*; cat $d/file $d/link; done'
+    same "$look"
+    each unlock
+    same "$look"
+    [ "$(job bash -c "$look" | grep -c secret)" = 6 ]
+
+    # A key stays in use until the agent has released its files.
+    python3 key.py lock v1; python3 key.py lock v2
+    job true
+    until python3 key.py lock v1; python3 key.py lock v2; [ ! -e shared/v1/file -a ! -e shared/v2/file ]; do sleep 0.5; done
+    same "$look"
+}

@@ -40,11 +40,13 @@
 //! | `unseen` | other processes' changes that a holder has yet to see |
 //! | `remounts` | invalidation after mount changes |
 //! | `kernel_files` | changes in `/sys` and `/proc` |
+//! | `fscrypt` | directories that are locked or unlocked |
 //! | `foreign_files` | files that cannot be probed for writers |
 //! | [`mounts`] | file systems that can be watched |
 
 mod event;
 mod foreign_files;
+mod fscrypt;
 mod kernel_files;
 mod log;
 pub mod mounts;
@@ -253,6 +255,7 @@ struct State {
     outsiders: usize,
     sources: Sources,
     digests: kernel_files::Digests,
+    keys: fscrypt::Keys,
     records: HashMap<Key, Record>,
     listeners: HashMap<u32, Listener>,
     session_next: u32,
@@ -350,6 +353,7 @@ impl Coherence {
                 outsiders: 0,
                 sources: Sources::new(interface)?,
                 digests: kernel_files::Digests::default(),
+                keys: fscrypt::Keys::default(),
                 records: HashMap::new(),
                 listeners: HashMap::new(),
                 session_next: 0,
@@ -368,6 +372,10 @@ impl Coherence {
     /// Queues invalidations for all changes so far.
     fn drain(&self, state: &mut State) {
         self.read_events(state);
+        // The marks must go too: they keep a removed key in use.
+        if state.keys.take_changed() {
+            self.reset(state);
+        }
 
         for key in state.digests.take_changed() {
             notify_watchers(state, &key, None, |inode| Change::Contents { inode });
@@ -663,19 +671,17 @@ fn assume_writers(errno: Errno) -> Writers {
     Writers::Some
 }
 
-/// Returns true if a directory is case-insensitive, or if a lack of resources prevents the test. Fails if its names are encrypted.
-fn folds_case(directory: BorrowedFd<'_>) -> std::result::Result<bool, WatchError> {
+/// Returns true if a directory is case-insensitive, or if a lack of resources prevents the test. Also returns the open directory
+/// if it is encrypted.
+fn folds_case(directory: BorrowedFd<'_>) -> (bool, Option<OwnedFd>) {
     /// `FS_ENCRYPT_FL`.
     const ENCRYPTED: u32 = 0x800;
 
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let open = rustix::fs::open(&*proc_path(directory), flags, Mode::empty());
     match open.and_then(|open| Ok((rustix::fs::ioctl_getflags(&open)?.bits(), open))) {
-        Ok((flags, open)) if flags & ENCRYPTED != 0 && sys::lacks_key(&open) != Ok(false) => {
-            Err(WatchError::Locked)
-        }
-        Ok((flags, _)) => Ok(flags & CASEFOLD != 0),
-        Err(errno) => Ok(matches!(errno, Errno::MFILE | Errno::NFILE | Errno::NOMEM)),
+        Ok((flags, open)) => (flags & CASEFOLD != 0, (flags & ENCRYPTED != 0).then_some(open)),
+        Err(errno) => (matches!(errno, Errno::MFILE | Errno::NFILE | Errno::NOMEM), None),
     }
 }
 

@@ -218,10 +218,19 @@ impl Session {
         };
 
         let directory = kind == libc::S_IFDIR;
-        let folds = directory && !on.is_shared() && folds_case(file)?;
+        let (folds, encrypted) = match directory && !on.is_shared() {
+            true => folds_case(file),
+            false => (false, None),
+        };
 
         let coherence = &*self.coherence;
         let mut state = coherence.lock();
+        if let Some(directory) = encrypted {
+            let log = |errno: &Errno| tracing::debug!(inode, "not cached: cannot follow its key: {errno}");
+            if state.keys.add(&directory).inspect_err(log) != Ok(true) {
+                return Err(WatchError::Locked);
+            }
+        }
         let key = match state.sources.add(on, mask, file) {
             Err(Errno::NOSPC | Errno::NOMEM)
                 if state.reset.is_none_or(|last| last.elapsed() > RESET_INTERVAL) =>

@@ -112,51 +112,69 @@ pub fn file_system(file: BorrowedFd<'_>) -> Result<(u32, [u8; 8])> {
     Ok((figures.f_type as u32, id))
 }
 
-/// Returns whether the key of an fscrypt directory is absent. The kernel can tell only for policies of version 2.
-pub fn lacks_key(directory: &OwnedFd) -> Result<bool> {
+/// `struct fscrypt_key_specifier`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[repr(C)]
+pub struct KeyName {
+    r#type: [u32; 2],
+    bytes: [u8; 32],
+}
+
+/// Returns the name of an fscrypt directory's key.
+pub fn key_name(directory: &OwnedFd) -> Result<KeyName> {
     const GET_POLICY_EX: libc::Ioctl = 0xc009_6616;
-    const GET_KEY_STATUS: libc::Ioctl = 0xc080_661a;
+    const BY_DESCRIPTOR: u32 = 1;
     const BY_IDENTIFIER: u32 = 2;
-    const PRESENT: u32 = 2;
 
     /// `struct fscrypt_get_policy_ex_arg`.
-    #[derive(Default)]
     #[repr(C)]
     struct Policy {
         size: u64,
-        version: u8,
-        modes: [u8; 7],
-        key: [u8; 16],
+        bytes: [u8; 24],
     }
+
+    let mut policy = Policy {
+        size: 24,
+        bytes: [0; 24],
+    };
+    // SAFETY: the kernel writes at most `size` bytes after that field.
+    check(unsafe { libc::ioctl(directory.as_raw_fd(), GET_POLICY_EX, &raw mut policy) }.into())?;
+    // Version 1 has the code 0.
+    let (r#type, bytes) = match policy.bytes[0] {
+        0 => (BY_DESCRIPTOR, &policy.bytes[4..12]),
+        2 => (BY_IDENTIFIER, &policy.bytes[8..]),
+        _ => return Err(Errno::OPNOTSUPP),
+    };
+
+    let mut name = KeyName {
+        r#type: [r#type, 0],
+        ..KeyName::default()
+    };
+    name.bytes[..bytes.len()].copy_from_slice(bytes);
+    Ok(name)
+}
+
+/// Returns whether the file system of `directory` has an fscrypt key.
+pub fn has_key(directory: &OwnedFd, name: KeyName) -> Result<bool> {
+    const GET_KEY_STATUS: libc::Ioctl = 0xc080_661a;
+    const PRESENT: u32 = 2;
 
     /// `struct fscrypt_get_key_status_arg`.
     #[derive(Default)]
     #[repr(C)]
     struct KeyStatus {
-        r#type: [u32; 2],
-        key: [u8; 16],
-        reserved: [u32; 10],
+        name: KeyName,
+        reserved: [u32; 6],
         status: [u32; 16],
     }
 
-    let mut policy = Policy {
-        size: (size_of::<Policy>() - size_of::<u64>()) as u64,
-        ..Policy::default()
-    };
-    // SAFETY: the kernel writes at most `size` bytes after that field.
-    check(unsafe { libc::ioctl(directory.as_raw_fd(), GET_POLICY_EX, &raw mut policy) }.into())?;
-    if policy.version != 2 {
-        return Ok(false);
-    }
-
     let mut key = KeyStatus {
-        r#type: [BY_IDENTIFIER, 0],
-        key: policy.key,
+        name,
         ..KeyStatus::default()
     };
     // SAFETY: the command reads and writes 128 bytes, the size of `key`.
     check(unsafe { libc::ioctl(directory.as_raw_fd(), GET_KEY_STATUS, &raw mut key) }.into())?;
-    Ok(key.status[0] != PRESENT)
+    Ok(key.status[0] == PRESENT)
 }
 
 /// `LSMT_ROOT`: all mounts below this process's root directory.
