@@ -63,6 +63,7 @@ modes! {
     pids_and_temporary_files_are_its_own [everywhere]: |mode| scenario(mode, "namespaces");
     private_tmp_keeps_the_working_directory: |mode| scenario(mode, "private_tmp");
     files_in_shared_memory_are_kept: |mode| scenario(mode, "leftovers");
+    results_in_tmpdir_are_kept [everywhere]: |mode| scenario(mode, "temporary_results");
     known_pid_files_are_refused: |mode| scenario(mode, "pid_files");
     processes_outlast_the_first: |mode| scenario(mode, "outlasting");
     commands_name_the_option: |mode| scenario(mode, "reports");

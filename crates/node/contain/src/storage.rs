@@ -3,10 +3,11 @@
 //! | path | contents |
 //! |---|---|
 //! | `jobs/NAME/` | a job's `TMPDIR`. Its init holds an `flock` on it. |
-//! | `kept/NAME/` | the files that a job has left in `/dev/shm` |
+//! | `kept/NAME/` | the files that a job has left in `/dev/shm` or `TMPDIR` |
 //!
 //! Several sessions share it. A process that creates or claims a job's directory holds an `flock` on `jobs`.
 
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -19,6 +20,7 @@ use afield_linux::{Pid, clone, process};
 pub const PATH: &str = "/.afield/roots/storage";
 pub(crate) const KEPT: &str = "kept";
 const JOBS: &str = "jobs";
+const TEMPORARY: &str = "tmp";
 const KEPT_TIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Creates the directory for `home` outside the sandbox, and returns its path.
@@ -59,10 +61,20 @@ pub(crate) fn add_job() -> io::Result<(PathBuf, File)> {
     let owner = lock(&path)?;
 
     // The job may lock the directory that it sees.
-    let inner = path.join("tmp");
+    let inner = path.join(TEMPORARY);
     fs::create_dir(&inner)?;
     fs::set_permissions(&inner, Permissions::from_mode(0o1777))?;
     Ok((inner, owner))
+}
+
+/// Moves `entries` of a job's `TMPDIR` into `kept/{name}`. Only the mount of its open directory `job` shows both.
+pub(crate) fn keep(job: &File, entries: &[OsString], name: &str) -> io::Result<()> {
+    let target = Path::new("../..").join(KEPT).join(name);
+    rustix::fs::mkdirat(job, &target, 0o755.into())?;
+    for entry in entries {
+        rustix::fs::renameat(job, Path::new(TEMPORARY).join(entry), job, target.join(entry))?;
+    }
+    Ok(())
 }
 
 /// Forks have the same state in every generator that their parent has used.

@@ -71,6 +71,13 @@ leftovers() {
     equal "$(run cat "$(grep -o '/.afield/kept/[0-9a-f]*' message)/results/answer")" 42
 }
 
+temporary_results() {
+    run sh -c 'cd $TMPDIR; mkdir results; echo 42 > results/answer; chmod 555 results' 2> message
+    grep -q '"results" in its own TMPDIR' message
+    equal "$(run cat "$(grep -o '/.afield/kept/[0-9a-f]*' message)/results/answer")" 42
+    equal "$(run sh -c 'cd $TMPDIR; mkdir empty pytest-of-me; : > empty/lock; echo 1 > pytest-of-me/file' 2>&1)" ''
+}
+
 pid_files() {
     fails 1 'lock file postmaster.pid' run touch postmaster.pid
     echo $$ > postmaster.pid

@@ -1,5 +1,6 @@
-//! Keeps the files that a job has left in `/dev/shm`, which may be its results.
+//! Keeps the files that a job has left in `/dev/shm` or `TMPDIR`, which may be its results.
 
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -11,31 +12,106 @@ use super::mounts::{KEPT, SHARED_MEMORY};
 /// Maximum number of names in the message.
 const NAMES_MAX: usize = 3;
 
-/// Copies the files into the node's storage, and tells the user. No other member may be left.
+/// The prefixes of the caches and work areas that tools leave in `TMPDIR` on every run.
+const DISPOSABLE: [&str; 6] = [
+    "pytest-of-",
+    "node-compile-cache",
+    "v8-compile-cache",
+    "jest_",
+    "tsx-",
+    "hsperfdata_",
+];
+
+/// Puts the files into the node's storage, and tells the user. No other member may be left.
 pub(super) fn keep(init: &Init) -> io::Result<()> {
-    if !init.mounts.has_shared_memory {
-        return Ok(());
+    // Many correct programs leave temporary files, so their loss does not fail the job.
+    if let Err(error) = keep_temporary(init) {
+        init.tell_user(format!(
+            "{error}; write results to home's files or a volume, not to TMPDIR"
+        ));
     }
-    let mut names = fs::read_dir(SHARED_MEMORY)?
-        .map(|entry| Ok(format!("{:?}", entry?.file_name())))
-        .collect::<io::Result<Vec<_>>>()?;
+    keep_shared_memory(init)
+}
+
+fn keep_temporary(init: &Init) -> io::Result<()> {
+    let Some(directory) = init.mounts.temporary.as_deref().map(Path::new) else {
+        return Ok(());
+    };
+    let mut names = list(directory)?;
+    names.retain(|name| {
+        !DISPOSABLE
+            .iter()
+            .any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
+            && has_data(directory.join(name)).unwrap_or(true)
+    });
     if names.is_empty() {
         return Ok(());
     }
 
-    names.sort();
-    let more = if names.len() > NAMES_MAX {
-        format!(" and {} more", names.len() - NAMES_MAX)
-    } else {
-        String::new()
-    };
-    names.truncate(NAMES_MAX);
-    let left = format!(
-        "the job has left {}{more} in its own {SHARED_MEMORY}",
-        names.join(", ")
-    );
+    let (left, name) = (describe(&names, "TMPDIR"), new_name());
+    let job = init
+        .mounts
+        .owner
+        .as_ref()
+        .ok_or_else(|| io::Error::other("it is in memory"));
+    job.and_then(|job| crate::storage::keep(job, &names, &name))
+        .map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
 
-    let name = format!("{:08x}", crate::storage::random() as u32);
+    announce(init, &left, &name);
+    Ok(())
+}
+
+/// Returns whether a tree has a file that is not empty.
+fn has_data(top: PathBuf) -> io::Result<bool> {
+    let mut paths = vec![top];
+    while let Some(path) = paths.pop() {
+        let status = fs::symlink_metadata(&path)?;
+        if status.is_dir() {
+            paths.extend(list(&path)?.iter().map(|name| path.join(name)));
+        } else if status.is_file() && status.len() > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn list(directory: &Path) -> io::Result<Vec<OsString>> {
+    let mut names = fs::read_dir(directory)?
+        .map(|entry| Ok(entry?.file_name()))
+        .collect::<io::Result<Vec<_>>>()?;
+    names.sort();
+    Ok(names)
+}
+
+fn describe(names: &[OsString], place: &str) -> String {
+    let shown = Vec::from_iter(names.iter().take(NAMES_MAX).map(|name| format!("{name:?}")));
+    let more = match names.len() - shown.len() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    format!("the job has left {}{more} in its own {place}", shown.join(", "))
+}
+
+fn new_name() -> String {
+    format!("{:08x}", crate::storage::random() as u32)
+}
+
+fn announce(init: &Init, left: &str, name: &str) {
+    init.tell_user(format!(
+        "{left}; for up to a day, contained jobs on this node find a copy in {KEPT}/{name}"
+    ));
+}
+
+fn keep_shared_memory(init: &Init) -> io::Result<()> {
+    if !init.mounts.has_shared_memory {
+        return Ok(());
+    }
+    let names = list(SHARED_MEMORY.as_ref())?;
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let (left, name) = (describe(&names, SHARED_MEMORY), new_name());
     let lost = |why: &io::Error| io::Error::other(format!("{left}, which cannot be kept: {why}"));
     let kept = init.mounts.kept.as_ref().map_err(lost)?;
     copy_tree(
@@ -44,9 +120,7 @@ pub(super) fn keep(init: &Init) -> io::Result<()> {
     )
     .map_err(|error| lost(&error))?;
 
-    init.tell_user(format!(
-        "{left}; for up to a day, contained jobs on this node find a copy in {KEPT}/{name}"
-    ));
+    announce(init, &left, &name);
     Ok(())
 }
 

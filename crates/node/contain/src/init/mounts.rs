@@ -60,8 +60,10 @@ pub(super) struct Mounts {
     pub kept: io::Result<OwnedFd>,
     /// Whether `/dev/shm` exists, and so is the job's own.
     pub has_shared_memory: bool,
-    /// Keeps the temporary directory from being removed.
-    _owner: Option<File>,
+    /// `TMPDIR`, unless the user has asked for a `/tmp` that is discarded.
+    pub temporary: Option<String>,
+    /// The job's directory in the storage. Keeps `TMPDIR` from being removed.
+    pub owner: Option<File>,
     /// Keeps home's terminal open for `/dev/tty`.
     _terminal: Option<File>,
 }
@@ -120,7 +122,8 @@ impl Mounts {
                 devices,
                 kept,
                 has_shared_memory,
-                _owner: on_disk.map(|(_, owner)| owner),
+                temporary: containment.private_tmp.is_none().then(|| path.to_owned()),
+                owner: on_disk.map(|(_, owner)| owner),
                 _terminal: terminal,
             },
             hidden,
