@@ -83,6 +83,8 @@ cases! {
     /// the node caches the result, and `chattr` raises no change notification. Only root can run the `chattr`
     /// part.
     no_longer_written: Case::home(script!("coherence/no_longer_written.sh"));
+    /// A directory's access checks are cached after its names have changed, and must still follow its mode.
+    access_after_names [unprivileged]: Case::home(script!("coherence/access_after_names.sh"));
     own_rights [unprivileged]: Case::guest(script!("coherence/own_rights.sh"))
         .setup(GUEST)
         .mask(without_directory_sizes)

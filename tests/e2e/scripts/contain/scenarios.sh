@@ -24,7 +24,10 @@ count_waits() {
 edits() {
     mkdir tree
     for name in replaced rewritten removed unread; do echo 1 > tree/$name; done
-    run sh -c 'cat tree/re*' > /dev/null
+    start sh -c 'cat tree/re*' > /dev/null
+    # The first job has to ask, which shows that such waits are counted.
+    count_waits /tree > count
+    (($(< count) > 0))
 
     sed -i s/1/2/ tree/replaced
     echo 33 > tree/rewritten
