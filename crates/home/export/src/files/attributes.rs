@@ -196,6 +196,7 @@ pub(super) fn set_attributes(
             }
         } else {
             set(Attribute::Size(record.size))?;
+            open_files.note_own_write(&tree.inodes.get(inode)?);
         }
     }
 
