@@ -74,7 +74,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the handle of the open file that the request uses, if any.
-    pub(crate) fn handle(&self) -> Option<u64> {
+    pub fn handle(&self) -> Option<u64> {
         let bytes = self.body().get(self.handle_position()?..)?.first_chunk()?;
         Some(u64::from_ne_bytes(*bytes))
     }
