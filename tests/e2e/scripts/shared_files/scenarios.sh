@@ -181,6 +181,7 @@ END
     # A key stays in use until the agent has released its files.
     python3 key.py lock v1; python3 key.py lock v2
     job true
-    until python3 key.py lock v1; python3 key.py lock v2; [ ! -e shared/v1/file -a ! -e shared/v2/file ]; do sleep 0.5; done
+    is_locked() { python3 key.py lock $1; [ ! -e shared/$1/file ] || { sleep 0.5; false; }; }
+    await is_locked v1; await is_locked v2
     same "$look"
 }

@@ -219,6 +219,18 @@ impl CachePolicy {
         }
     }
 
+    /// Keeps the node from caching the target of a `link` in a locked fscrypt directory. A key can arrive there unnoticed.
+    pub(super) fn expire_locked_link(&self, link: &Arc<Inode>) {
+        let directory = link.parent().and_then(|parent| self.tree.inodes.get(parent).ok());
+        let is_encrypted = |stat: Statx| {
+            stat.stx_attributes
+                .contains(rustix::fs::StatxAttributes::ENCRYPTED)
+        };
+        if directory.is_none_or(|it| it.mark().is_none()) && self.tree.stat(link).is_ok_and(is_encrypted) {
+            self.invalidate(link.id);
+        }
+    }
+
     /// Invalidates an inode in the caches of other machines that use the same file-system layers, such as a
     /// copy-on-write overlay. `inode` is the inode's ID. If `name` is given, the inode is a directory, and
     /// only that entry is invalidated.

@@ -328,6 +328,7 @@ impl Names {
             .tree
             .layers_for(request.header.pid)
             .read_link(&descriptor.file)?;
+        self.cache.expire_locked_link(&inode);
         match self.tree.shown_working_directory(&inode) {
             Some(path) => reply.bytes(path.as_os_str().as_encoded_bytes()),
             None => reply.bytes(target.as_bytes()),
