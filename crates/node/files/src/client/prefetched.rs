@@ -147,6 +147,12 @@ impl Client {
             }
             // Its prefetched error stands for an empty list.
             Opcode::ListExtended => return None,
+            // This is `SEEK_END`, which home may refuse.
+            Opcode::GetAttributes
+                if request.handle().is_some() && self.caches.generated.contains(&exchange.inode()) =>
+            {
+                return None;
+            }
             _ => {
                 let key = PrefetchKey::of(request, self.open_key(request))?;
                 self.caches.prefetched.take(&key)?

@@ -113,8 +113,8 @@ impl Client {
             // Linux applies this reply even after a later invalidation. It gets the attributes from the node instead.
             (reply.valid, reply.valid_nanoseconds) = (0, 0);
         }
-        super::proc_sizes::expire(sent.opcode, body);
         self.keep_written(sent, body, &fresh);
+        super::proc_sizes::expire(sent.opcode, body);
         if let ReplyEffect::Permissions { .. } = sent.effect {
             self.drop_handles(inode);
             self.caches.kernel_cache.drop_names(inode, &mut invalidations);
