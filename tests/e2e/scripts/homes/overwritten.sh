@@ -35,3 +35,10 @@ for option in --stay --contain; do
     wait $job; test "$(xargs <output)" = 'two one two'
     rm copied ended last
 done
+
+# A process that has moved has not called `execve` on its node. By the time of the write, home may have protected its program.
+rm begun go; install one program
+./program >output 2>message & job=$!
+await test -e begun; afield move $job embedded
+if cp two program; then expected=125; else expected=0; fi
+finish; test $status = $expected

@@ -235,7 +235,10 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     };
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
-    start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))?;
+    let program = files.get(image.executable as usize).copied();
+    afield_mount::fs::programs::adopt(&supervisor.mount, pid, program, || {
+        start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))
+    })?;
     sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
     note(&supervisor.calls, pid, &image, (of_children, death_signal));
     note_locks(&supervisor.mount, pid, &locked);

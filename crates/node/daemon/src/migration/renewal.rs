@@ -113,7 +113,10 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         seekable: seekable.clone(),
         channel: its.into(),
     };
-    arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))?;
+    let program = files.get(image.executable as usize).copied();
+    afield_mount::fs::programs::adopt(&supervisor.mount, pid, program, || {
+        arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))
+    })?;
     sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
     let restore = supervisor
         .tracer

@@ -42,7 +42,7 @@ pub mod mount_points;
 pub mod pacing;
 pub mod path_walk;
 pub mod proc;
-mod programs;
+pub mod programs;
 mod readers;
 pub mod receipts;
 mod revalidate;

@@ -17,6 +17,7 @@ use afield_linux::{Pid, lock};
 use tracing::debug;
 use zerocopy::FromBytes;
 
+use super::path_walk::inode_of;
 use super::{RESERVED_BITS, Request};
 use crate::session::Shared;
 
@@ -30,6 +31,8 @@ pub(super) struct Programs {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The inodes and handles that each arriving guest has opened.
+    arriving: HashMap<Pid, Vec<(u64, u64)>>,
     /// The inodes and uses of the unanswered opens, by request ID.
     opening: HashMap<u64, (u64, Use)>,
     /// By inode and handle.
@@ -42,15 +45,49 @@ struct Use {
     may_have_changed: bool,
 }
 
+/// Runs `start`, in which the arriving guest `pid` opens its executable as descriptor `number`, without `execve`.
+pub fn adopt<T>(shared: &Shared, pid: Pid, number: Option<i32>, start: impl FnOnce() -> T) -> T {
+    let programs = &shared.files.programs;
+    lock(&programs.state).arriving.insert(pid, Vec::new());
+    let result = start();
+
+    let descriptor = shared.guests.leader_of(pid).zip(number);
+    let program = descriptor.and_then(|(leader, number)| inode_of(shared, leader, &format!("fd/{number}")));
+    let mut state = lock(&programs.state);
+    let opened = state.arriving.remove(&pid).unwrap_or_default();
+    // The process's own descriptors precede those of its mappings.
+    if let Some((inode, handle)) = opened.into_iter().rfind(|(inode, _)| Some(*inode) == program) {
+        state.running.entry(inode).or_default().insert(
+            handle,
+            Use {
+                job: pid,
+                may_have_changed: true,
+            },
+        );
+        drop(state);
+        // The first check makes home record the version.
+        programs.check(shared, inode);
+    }
+    result
+}
+
 impl Programs {
     /// Call before a request is served.
     pub fn note_request(&self, shared: &Shared, request: &Request<'_>) -> Option<()> {
         let inode = Some(request.header.inode).filter(|inode| inode & RESERVED_BITS == 0)?;
         match request.opcode {
-            Opcode::Open if request.record::<OpenRequest>().ok()?.flags & OPEN_FOR_EXECUTION != 0 => {
-                let (_, pid) = shared.guests.find_inner(request.header.pid)?;
-                let job = shared.guests.lock().process(pid)?.deferral.0;
-                let job = if job == Pid::NONE { pid } else { job };
+            Opcode::Open => {
+                let caller = request.header.pid;
+                let job = if request.record::<OpenRequest>().ok()?.flags & OPEN_FOR_EXECUTION != 0 {
+                    let (_, pid) = shared.guests.find_inner(caller)?;
+                    let job = shared.guests.lock().process(pid)?.deferral.0;
+                    if job == Pid::NONE { pid } else { job }
+                } else {
+                    lock(&self.state)
+                        .arriving
+                        .contains_key(&caller)
+                        .then_some(caller)?
+                };
 
                 let mut state = lock(&self.state);
                 state.opening.insert(
@@ -67,10 +104,8 @@ impl Programs {
             }
             Opcode::Read => self.check(shared, inode),
             Opcode::Release => {
-                let release = request
-                    .record::<ReleaseRequest>()
-                    .ok()
-                    .filter(|it| it.flags & OPEN_FOR_EXECUTION != 0)?;
+                let release = request.record::<ReleaseRequest>().ok()?;
+                lock(&self.state).running.get(&inode)?.get(&release.handle)?;
                 self.check(shared, inode);
 
                 let mut state = lock(&self.state);
@@ -96,6 +131,10 @@ impl Programs {
         self.is_opening.store(!state.opening.is_empty(), Ordering::SeqCst);
 
         let (open, _) = OpenReply::read_from_prefix(body).ok()?;
+        if let Some(opened) = state.arriving.get_mut(&new.job) {
+            opened.push((inode, open.handle));
+            return None;
+        }
         new.may_have_changed |= open.open_flags & open_reply_flag::KEEP_CACHE == 0;
         state.running.entry(inode).or_default().insert(open.handle, new);
         Some(())
@@ -134,7 +173,19 @@ impl Programs {
 
         let at_home = |(job, handle)| Some((job, shared.files.home.cached().handle_at_home(handle)?));
         for (job, handle) in BTreeSet::from_iter(doubted.into_iter().filter_map(at_home)) {
-            if let Err(error) = shared.home.check_program(job, inode, handle) {
+            // A process that has moved here may have left only its children.
+            let registry = shared.guests.lock();
+            let is_member = |pid: &Pid| registry.process(*pid).is_some_and(|it| it.deferral.0 == job);
+            let heir = registry
+                .process(job)
+                .is_none()
+                .then(|| registry.pids().into_iter().find(is_member));
+            drop(registry);
+
+            if let Err(error) = shared
+                .home
+                .check_program(heir.flatten().unwrap_or(job), inode, handle)
+            {
                 debug!("asking home to check a program of {job}: {error}");
             }
         }

@@ -93,9 +93,18 @@ impl OpenFiles {
             let inode = self.tree.inodes.get(inode)?;
             // The node has the data of a private file, and its own writer makes `execve` fail.
             let is_nodes = inode.is_private() || self.of_inode(inode.id).iter().any(|file| file.writes);
-            match inode.program.version().filter(|_| !is_nodes) {
+            match inode
+                .program
+                .version()
+                .filter(|version| handle <= version.handle_latest)
+            {
+                _ if is_nodes => Ok(false),
                 Some(version) => Ok(handle <= version.handle_outdated || !self.is_current(&inode, &version)?),
-                None => Ok(false),
+                // A process that moves to the node opens its program like any file.
+                None => {
+                    self.open_file(handle, inode.id)?;
+                    self.note_execution(&inode, handle).map(|()| false)
+                }
             }
         };
         // The node cannot read such a file either.
