@@ -1,6 +1,6 @@
 //! Keeps the attributes of cached `/proc` files out of the kernel.
 //!
-//! Most of these files refuse `SEEK_END`. The kernel answers that call from the size, so it fails only if the kernel has to ask
+//! These files usually refuse `SEEK_END`. The kernel answers that call from the size, so it fails only if the kernel has to ask
 //! for that. The node's own cache still answers `stat`.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, StatxReply, edit_entries};

@@ -21,7 +21,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 pub struct Program(Mutex<Option<Version>>);
 
 impl Program {
-    /// Records that the node is told this size. A truncation destroys a process's initialized data, even if the same bytes are
+    /// Records that the node is sent this size. A truncation destroys a process's initialized data, even if the same bytes are
     /// written again.
     pub fn note_size(&self, size: u64) {
         if let Some(version) = &mut *lock(&self.0) {
