@@ -162,7 +162,7 @@ fn sweep(at_home: &str, on_node: &str) {
 #[test]
 fn some_calls_in_turn() {
     sweep(
-        "ptrace faccessat2 tee setitimer /proc/pagemap",
+        "ptrace connect faccessat2 tee setitimer /proc/pagemap",
         "kcmp /proc/syscall",
     );
 }

@@ -154,13 +154,17 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
     // Start the agent first, so that it does not inherit the filter.
-    let agent = agent::Connection::open(&spread);
+    let agent = agent::Connection::open(&spread).map_err(afield_linux::features::explain);
     // Without an agent the job runs at home, but still under this process.
     if agent.is_err() {
         afield_linux::features::check_supervisor()
             .map_err(io::Error::other)
             .map_err(failed("spreading"))?;
     }
+    if let Err(missing) = afield_linux::features::check_dispatch() {
+        afield_proto::print_notice(format!("programs stay at home, because {missing}"));
+    }
+
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
     // The user knows the job by the supervisor's pid, so `SIGKILL` must reach the program.

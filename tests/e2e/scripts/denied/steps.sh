@@ -20,7 +20,14 @@ doctor() {
 }
 
 run() { begin afield run --on big; finish; }
-spread() { local home=("${spreading[@]}"); AFIELD_GO=two_logs begin afield run --spread --on big env; finish; afield agent stop --force >&2; }
+# The first process always stays at home. If its child does too, that is a refusal.
+spread() {
+    local home=("${spreading[@]}")
+    AFIELD_GO=two_logs begin afield run --spread --on big sh -c '"$0" spread; exit' &&
+        { afield ps | grep -q ' big .*two_logs spread' || refused=1; }
+    finish
+    afield agent stop --force >&2
+}
 leave() { begin && { ask move $job big || refused=1; }; finish; }
 come_home() { begin afield run --on big && { ask move $job home || refused=1; }; finish; }
 restore_guest() { restore afield run --on big; }

@@ -81,6 +81,11 @@ pub fn check_supervisor() -> Result<(), Missing> {
     )
 }
 
+/// Checks the calls with which a supervisor sends programs to nodes.
+pub fn check_dispatch() -> Result<(), Missing> {
+    require(&["ptrace process_vm_readv process_vm_writev"], &[])
+}
+
 /// Checks what `afield restore` needs besides. A service's filter may kill a process for this call, so the agent does not try it.
 pub fn check_loader() -> Result<(), Missing> {
     require(&["capset"], &[])
