@@ -252,6 +252,9 @@ impl Flow {
         self.reported = None;
         self.wasted += std::mem::take(&mut self.pushed);
         self.set_peeked(&[]);
+        if let Some(input) = &mut self.input {
+            input.sent.clear();
+        }
         self.invalidated = false;
         self.had_credit = false;
     }
@@ -274,6 +277,14 @@ impl Flow {
                 stream::unread_bytes(self.file.as_fd()).is_ok_and(|unread| unread > BUSY_PIPE_BYTES);
             self.invalidated |= is_busy && !is_asked;
         }
+    }
+
+    /// Returns whether another process has visibly taken data from the pipe since the node's last update.
+    pub(crate) fn has_lost_input(&self) -> bool {
+        self.pushed > 0
+            && self
+                .reported
+                .is_some_and(|reported| self.arrived().is_ok_and(|now| now < reported.arrived))
     }
 
     /// Returns the handle through which a guest of this node reads what is written to this FIFO or socket.
@@ -431,6 +442,9 @@ impl Flow {
             };
             let data = &self.peeked[self.peeked_sent..][..count];
             streams::encode(notes.payload, head, data);
+            if let Some(input) = &mut self.input {
+                input.sent.extend(data);
+            }
             notes.budget -= count;
             self.pushed += count;
             self.had_credit |= capacity > 0;
@@ -605,7 +619,7 @@ impl Flow {
 
         let taken = match &mut self.taken_locally {
             Some(all) => {
-                let taken = match &self.input {
+                let taken = match &mut self.input {
                     Some(input) => input.take(self.file.as_fd(), count)?,
                     None => stream::take_bytes(self.file.as_fd(), count)?,
                 };

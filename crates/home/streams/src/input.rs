@@ -1,8 +1,12 @@
 //! Read-ahead for an inherited pipe. `tee` copies the pipe's contents without consuming them, so home can
 //! send them early as long as only guests read the pipe.
+//!
+//! Nothing keeps another process from reading too. So when a guest has read its copy, home checks that it takes the same
+//! bytes from the pipe.
 
+use std::collections::VecDeque;
 use std::fs::File;
-use std::io::IoSliceMut;
+use std::io::{IoSliceMut, Read};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::LazyLock;
 
@@ -35,6 +39,10 @@ pub struct Input {
     /// Records the data that guests read from the pipe, so that it can be replayed if the program is
     /// restarted after losing its node.
     pub(crate) tap: Tap,
+    /// The node's copy, which is no larger than the pipe.
+    pub(crate) sent: VecDeque<u8>,
+    /// Whether a guest has read data that another process has taken too.
+    pub(crate) has_conflict: bool,
 }
 
 impl Input {
@@ -48,6 +56,8 @@ impl Input {
             flags,
             others: None,
             tap: Tap::default(),
+            sent: VecDeque::new(),
+            has_conflict: false,
         };
         Some((input, pipe))
     }
@@ -102,22 +112,25 @@ impl Input {
             )?)
     }
 
-    /// Reads and discards up to `count` bytes from the pipe.
-    ///
-    /// # Errors
-    /// Returns the errno; `EAGAIN` if the pipe is empty.
-    pub fn take(&self, pipe: BorrowedFd<'_>, count: usize) -> Result<usize, Errno> {
-        let mut piece = vec![0; count.min(PIECE_BYTES)];
+    /// Takes the `count` bytes that a guest has read from the pipe. Takes fewer if they are not what the guest has got.
+    pub fn take(&mut self, pipe: BorrowedFd<'_>, count: usize) -> Result<usize, Errno> {
+        let [mut piece, mut copy] = [(); 2].map(|()| vec![0; count.min(PIECE_BYTES)]);
         let mut taken = 0;
         while taken < count {
             let wanted = piece.len().min(count - taken);
-            match self
+            let length = match self
                 .tap
-                .pass(&mut piece[..wanted], |piece| fill(pipe, piece, self.flags))?
+                .pass(&mut piece[..wanted], |piece| fill(pipe, piece, self.flags))
             {
-                0 => break,
-                some => taken += some,
+                Err(Errno::EAGAIN) => 0,
+                result => result?,
+            };
+
+            if self.sent.read_exact(&mut copy[..wanted]).is_err() || piece[..length] != copy[..wanted] {
+                self.has_conflict = true;
+                break;
             }
+            taken += length;
         }
         Ok(taken)
     }

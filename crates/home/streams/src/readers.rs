@@ -73,6 +73,10 @@ impl OtherReaders {
         others.are_waiting().then_some(others)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns true if no process at home is competing with guests for the pipe's data. Each other process
     /// that could read the pipe must be waiting for a child or have exited.
     pub fn are_waiting(&self) -> bool {

@@ -55,6 +55,14 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
         }
         Some(HandleOp::Consume) => {
             if session.streams.consume(handle, header.argument.get()) {
+                if let Some(pipe) = session.streams.take_conflict(handle) {
+                    let why = format!(
+                        "process {pid} was ended, because another process has read the same data from {}; \
+                         run all readers of that pipe in one job, or at home",
+                        pipe.display()
+                    );
+                    super::fencing::end_job_of(session, pid, &why);
+                }
                 session.buffering.send_stream_updates()?;
             }
             return Ok(());

@@ -156,6 +156,7 @@ impl Streams {
             release(&mut known.locals, local);
         }
         known.dirty.remove(&handle);
+        known.shared_inputs.remove(&handle);
         self.remove_terminal(&mut known.terminals, handle);
 
         if let Some(flow) = entry.flow {

@@ -150,6 +150,8 @@ impl Entry {
 #[derive(Debug, Default)]
 struct StreamTable {
     entries: HashMap<u64, Entry>,
+    /// The pipes that are read ahead while a process at home has them open too.
+    shared_inputs: HashSet<u64>,
     /// The node's unanswered I/O requests. Maps each request's ID to the handle of its socket, pipe, terminal
     /// or file.
     asked: HashMap<u64, u64>,

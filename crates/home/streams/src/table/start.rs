@@ -144,6 +144,9 @@ impl Streams {
         if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
             && let Some(flow) = &mut entry.flow
         {
+            if !others.is_empty() {
+                known.shared_inputs.insert(handle);
+            }
             flow.set_other_readers(others, entry.asked > 0);
             known.dirty.entry(handle).or_default();
             self.unfinished.store(true, Ordering::Release);

@@ -28,6 +28,15 @@ impl Streams {
         })
     }
 
+    /// Returns the pipe's name if [`consume`](Self::consume) has found that another process got the same data. The caller must
+    /// report that.
+    pub fn take_conflict(&self, handle: u64) -> Option<std::path::PathBuf> {
+        let mut table = lock(&self.table);
+        let flow = table.entries.get_mut(&handle)?.flow.as_mut()?;
+        std::mem::take(&mut flow.input.as_mut()?.has_conflict)
+            .then(|| afield_home_sys::proc::shown_path(flow.file.as_fd()))
+    }
+
     /// Writes `data` to the open file `handle`, or buffers it for later. The node has already told the guest
     /// `writer` that the write succeeded. `reader` is the handle that the node expects the data to reach, or 0.
     /// Returns true if the node may need an update on the file's state.

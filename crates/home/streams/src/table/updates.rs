@@ -84,6 +84,18 @@ impl Streams {
         }
         self.poll_events(known);
 
+        // A read raises no event, and the next frame may tell a guest that it is its turn.
+        for handle in &known.shared_inputs {
+            let flow = known
+                .entries
+                .get_mut(handle)
+                .and_then(|entry| entry.flow.as_mut());
+            if let Some(flow) = flow.filter(|flow| flow.has_lost_input()) {
+                flow.disable();
+                known.dirty.entry(*handle).or_default();
+            }
+        }
+
         let dirty = std::mem::take(&mut known.dirty);
         dirty.keys().for_each(|handle| known.pair(*handle));
 
