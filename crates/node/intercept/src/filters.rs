@@ -18,6 +18,11 @@ pub(super) fn check_program(tid: Pid, number: u32, arguments: &[u64; 6]) -> Resu
     program_address(number, arguments).map_or(Ok(()), |place| check(tid, place))
 }
 
+/// Returns whether a call installs a filter that [`check_program`] accepts.
+pub(super) fn installs_program(tid: Pid, number: u32, arguments: &[u64; 6]) -> bool {
+    program_address(number, arguments).is_some_and(|place| check(tid, place).is_ok())
+}
+
 /// Returns the address of the `sock_fprog` if the call installs a seccomp filter.
 fn program_address(number: u32, arguments: &[u64; 6]) -> Option<u64> {
     match number {

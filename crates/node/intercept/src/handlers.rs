@@ -8,6 +8,8 @@ use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
 use afield_link::control::Setting;
 use afield_link::wire::CallContext;
+use afield_linux::arch::RESTART_ALWAYS;
+use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, Pid};
 
 use super::{credentials, filters, threads, waits};
@@ -102,6 +104,11 @@ fn by_handler(
                 credentials::check_version(tid, arguments[0])?;
             }
             return credentials::get_capabilities(mount, forwarder, call);
+        }
+        Handler::Filter | Handler::ProcessControl
+            if filters::installs_program(tid, number, &arguments) && tracer.precede_filter(tid) =>
+        {
+            Verdict::Answer(Answer::Result(RESTART_ALWAYS))
         }
         Handler::Filter => {
             filters::check_program(tid, number, &arguments)?;

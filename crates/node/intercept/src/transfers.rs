@@ -25,6 +25,7 @@ use crate::forward::homecoming_header;
 use crate::inquiries::Inquiry;
 
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
+use crate::members::is_on_fuse;
 use crate::{Calls, Descriptors};
 
 /// Handles `splice` and `sendfile`.
@@ -68,7 +69,7 @@ pub(crate) fn splice(
     let Some((handle, source)) = descriptors.open_file(call.tid, number) else {
         // A contained job has the node's own `/proc`.
         if is_synthetic(call.tid, number)
-            && (!calls.mount.guests.are_contained() || crate::members::is_on_fuse(call.tid, number))
+            && (!calls.mount.guests.are_contained() || is_on_fuse(call.tid, number))
         {
             bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
         }
@@ -83,7 +84,8 @@ pub(crate) fn splice(
         if call.arguments[2] == 0 {
             check_target(descriptors, call, handle, first)?;
         }
-        let transfer = Transfer::new(call.pid, (number, source), handle);
+        let transfer = Transfer::new(call.pid, (number, source), handle)
+            .with_visible_writes(is_on_fuse(call.tid, first));
         calls.mount.files.handles.transfers.begin(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
@@ -255,7 +257,8 @@ impl RangeCopy {
         }
 
         let prepared = source.handle.map_or(Ok(()), |handle| {
-            let transfer = Transfer::new(call.pid, (source.number, source.file), handle);
+            let transfer = Transfer::new(call.pid, (source.number, source.file), handle)
+                .with_visible_writes(is_on_fuse(call.tid, target.number));
             let transfer = transfer.limited(source.start.unwrap_or(source.file.offset), rest);
             calls.mount.files.handles.transfers.begin(call.tid, transfer);
             bypass_page_cache(calls, (call.tid, call.pid), source.number, true)
@@ -284,6 +287,7 @@ fn check_target(
             };
             let class = FileClass::of(&link);
             class.is_socket()
+                || !is_on_fuse(call.tid, target) && may_fill_up(call, target)
                 || class.is_anonymous_inode()
                 || link == b"/dev/full"
                 || class == FileClass::Memfd
@@ -291,6 +295,18 @@ fn check_target(
         }
     };
     if is_refused { Err(Errno::EINVAL) } else { Ok(()) }
+}
+
+/// Returns whether a size limit or a full disk may cut short a `sendfile` to a file on the node.
+fn may_fill_up(call: &InterceptedCall, target: u32) -> bool {
+    // A memfd has no disk. Elsewhere, other writers and quotas make the free space meaningless.
+    let path = format!("/proc/{}/fd/{target}", call.tid);
+    match FileClass::of_descriptor(call.tid, target) {
+        Ok(FileClass::Memfd) => {
+            proc::soft_limit(call.tid, rustix::process::Resource::Fsize) != Some(u64::MAX)
+        }
+        _ => std::fs::metadata(path).is_ok_and(|file| file.is_file()),
+    }
 }
 
 /// Prepares the source, or returns the error after which programs fall back to `read`.

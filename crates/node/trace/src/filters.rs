@@ -5,7 +5,7 @@ use std::io;
 use afield_abi::filter::FILE_WRITES;
 use afield_abi::syscalls::{SHARED_STATE_CALLS, TRACERS_FILTER};
 use afield_guests::sys::memory;
-use afield_linux::arch::{Call, nr};
+use afield_linux::arch::{Call, RESTART_ALWAYS, nr};
 use afield_linux::inject::{Detour, succeeded};
 use afield_linux::proc::Status;
 use afield_linux::seccomp::{Action, Filter};
@@ -65,6 +65,11 @@ impl Watch {
         let detour = match (registers.system_call(), registers.result()) {
             // Neither user code nor a new program's entry point follows a `syscall` instruction.
             (None, _) | (Some(nr::EXECVE | nr::EXECVEAT), 0) => Detour::anywhere(tid, memory::read)?,
+            // The kernel would not restart the call after the injected one.
+            (Some(nr::SECCOMP | nr::PRCTL), RESTART_ALWAYS) => {
+                ptrace::set_registers(tid, &registers.before_call())?;
+                Detour::anywhere(tid, memory::read)?
+            }
             _ => Detour::after_call(tid, registers),
         };
         Ok(Injection::new(Purpose::Setup, detour.without_signals()?, self))

@@ -77,6 +77,8 @@ pub(crate) enum Operation {
     UnlimitedWrite,
     /// An `ioctl` that replaces this `flock`.
     Locking(Call),
+    /// This `lseek`, with a mark for the listener.
+    Seeking(Call),
     /// The instruction at this address, which the deputy is executing on a semaphore.
     Semaphore(u64),
     Injected(Box<Injection>),
@@ -93,7 +95,7 @@ pub(crate) struct Thread {
     /// Descriptors to install at the next interrupt stop.
     pub pending_descriptors: Option<Received>,
     /// A filter to install at the next interrupt stop.
-    pending_filter: Option<Watch>,
+    pub pending_filter: Option<Watch>,
     /// How to resume the thread, if it is parked.
     parked: Option<Resume>,
     at_safe_point: bool,

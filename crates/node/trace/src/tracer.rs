@@ -440,7 +440,16 @@ impl Tracer {
             }
             nr::LSEEK => {
                 tracees.add_filter(pid, Watch::Seeks);
-                watches::seek_call(&self.mount, tid, &registers)?;
+                let marked = watches::seek_call(&self.mount, tracees, tid, &registers)?;
+                if marked.is_some()
+                    && let Some(thread) = tracees.thread_mut(tid)
+                {
+                    thread.operation = marked;
+                    if !self.stopped_calls.begin(tracees, tid)? {
+                        tracees.resume(tid, Resume::ToCallEnd);
+                    }
+                    return Ok(());
+                }
                 None
             }
             nr::READLINK | nr::READLINKAT => {
@@ -491,6 +500,9 @@ impl Tracer {
             Some(Operation::Installing(registers)) => ptrace::set_registers(tid, &registers.before_call())?,
             Some(Operation::UnlimitedWrite) => self.file_limits.write_ended(&self.mount, tid, pid),
             Some(Operation::Locking(call)) => locks::lock_ended(tid, call)?,
+            Some(Operation::Seeking(call)) => {
+                ptrace::set_registers(tid, &ptrace::registers(tid)?.with_call(call))?
+            }
             Some(Operation::Semaphore(_) | Operation::Exec) | None => {}
         }
 

@@ -5,7 +5,7 @@
 //! additional seccomp filter in two cases:
 //!
 //! * For `lseek`, when the guest receives a regular file over a socket, or duplicates or reopens one that is
-//!   open at home. Home keeps that file's offset.
+//!   open at home. Home keeps that file's offset. A guest also gets it before a filter of its own, which may forbid adding it later.
 //! * For `readlink`, when the guest's working directory is `/proc/PID/fd`.
 //!
 //! A `readlink` of the full path `/proc/self/fd/N` needs no filter, because afield's FUSE server sees the
@@ -13,7 +13,9 @@
 
 use std::io;
 
-use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, shared_call};
+use afield_abi::syscalls::{
+    CLONE3_AT_HOME, MARKED_SEEK, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, shared_call,
+};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
@@ -21,9 +23,9 @@ use afield_linux::{Pid, ptrace};
 use afield_mount::fs::proc::{MagicLink, file_link};
 use afield_mount::session::Shared;
 
-use crate::Watch;
 use crate::inherited::is_inherited_directory;
-use crate::tracees::Tracees;
+use crate::tracees::{Operation, Tracees};
+use crate::{Handle, Watch};
 
 /// Intercepts the calls of `watch` from the end of a thread's current call on, unless it has a filter of its own.
 pub(crate) fn start(mount: &Shared, tracees: &mut Tracees, tid: Pid, watch: Watch) {
@@ -35,16 +37,47 @@ pub(crate) fn start(mount: &Shared, tracees: &mut Tracees, tid: Pid, watch: Watc
     }
 }
 
-/// Handles the seccomp stop of `lseek`. For a file that is open at home, substitutes a fake system call number,
+impl Handle {
+    /// Call while a thread waits in a call that installs its own filter. Returns true if the call must be restarted,
+    /// because the filter for `lseek` comes first.
+    pub fn precede_filter(&self, tid: Pid) -> bool {
+        let is_pending = self.run(move |tracer| {
+            tracer.tracees.watch(tid, Watch::Seeks);
+            tracer
+                .tracees
+                .thread(tid)
+                .is_some_and(|thread| thread.pending_filter.is_some())
+        });
+        is_pending.unwrap_or_else(|error| {
+            tracing::warn!("intercepting lseek in thread {tid}: {error}");
+            false
+        })
+    }
+}
+
+/// Handles the seccomp stop of `lseek`. For a file that is open at home, substitutes a fake system call number or marks the call,
 /// so that afield answers instead of the node's kernel.
-pub(crate) fn seek_call(mount: &Shared, tid: Pid, registers: &Registers) -> io::Result<()> {
+pub(crate) fn seek_call(
+    mount: &Shared,
+    tracees: &Tracees,
+    tid: Pid,
+    registers: &Registers,
+) -> io::Result<Option<Operation>> {
     let is_at_home = look_up(tid, registers.arguments()[0] as u32)
         .and_then(|descriptor| mount.files.object_of(descriptor.inode))
         .is_some_and(|handle| mount.files.handles.is_seekable(handle));
-    if is_at_home || is_inherited_directory(tid, registers.arguments()[0] as u32) {
-        ptrace::set_registers(tid, &registers.with_number(SEEK_AT_HOME))?;
+    if !is_at_home && !is_inherited_directory(tid, registers.arguments()[0] as u32) {
+        return Ok(None);
     }
-    Ok(())
+    if tracees.allows_injection(tid) {
+        return ptrace::set_registers(tid, &registers.with_number(SEEK_AT_HOME)).map(|()| None);
+    }
+
+    // This takes another stop, at which the argument is restored.
+    let mut arguments = registers.arguments();
+    arguments[5] = MARKED_SEEK.into();
+    ptrace::set_registers(tid, &registers.with_arguments(arguments))?;
+    Ok(registers.call().map(Operation::Seeking))
 }
 
 /// Handles the seccomp stop of `readlink`. Substitutes a fake system call number if a path relative to the

@@ -8,7 +8,7 @@ use afield_linux::Errno;
 use afield_linux::arch::{PAGE_BYTES, X32_BIT, nr};
 use afield_linux::seccomp::{Action, Filter, INSTRUCTIONS_MAX, Word};
 
-use crate::syscalls::{Class, Interception, NUMBERS, Row, SHARED_STATE_CALLS, Test, row};
+use crate::syscalls::{Class, Interception, MARKED_SEEK, NUMBERS, Row, SHARED_STATE_CALLS, Test, row};
 
 /// Options that make the guests' seccomp filter intercept additional system calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -203,6 +203,7 @@ fn fragment(leaf: Leaf, options: &FilterOptions) -> Filter {
     match leaf {
         Leaf::Return(action) => filter.otherwise(action),
         Leaf::Seek => {
+            filter.rule(&[Word::argument(5).is(MARKED_SEEK)], Action::Notify);
             for &descriptor in &options.seekable {
                 filter.rule(&[Word::argument(0).is(descriptor)], Action::Notify);
             }

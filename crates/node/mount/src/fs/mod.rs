@@ -229,6 +229,7 @@ impl Files {
     /// Writes a FUSE reply, including its header, to the node's kernel.
     pub fn reply(&self, reply: &[u8]) {
         self.programs.note_reply(reply);
+        self.handles.transfers.note_reply(reply);
         match self
             .connections
             .reply(self.grafts.edit(reply).as_deref().unwrap_or(reply))
@@ -391,6 +392,9 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, Errn
 
     if request.opcode == Opcode::Read && request.header.inode & (HANDLE | SPECIAL) != 0 {
         home::note_receive(shared);
+    }
+    if request.opcode == Opcode::Write && request.header.inode & (HANDLE | SPECIAL) == 0 {
+        files.handles.transfers.note_request(shared, &request.header);
     }
     match request.opcode {
         Opcode::Init => initialise(files, &request),

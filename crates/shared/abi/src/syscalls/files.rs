@@ -9,7 +9,7 @@ use super::Interception::{Notify, Trace};
 use super::Len::{self, Argument};
 use super::Restart::{Fails, Restart};
 use super::Test::{Equal, MaskSet};
-use super::{Handler, Row, call, nr, rule};
+use super::{Handler, MARKED_SEEK, Row, call, nr, rule};
 
 /// The note on the xattr calls in `docs/reference/syscalls.md`, explaining why afield intercepts them.
 const XATTR_NOTE: &str =
@@ -60,6 +60,12 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::FCHOWNAT, File).handler(Handler::Owner).owners(),
     call(nr::LSEEK, File)
         .handler(Handler::Offset)
+        .rules(&[rule(
+            5,
+            Equal(MARKED_SEEK),
+            Event(Notify),
+            "the tracer marked the call",
+        )])
         .note("on inherited regular files the offset is home's"),
     call(nr::ACCESS, File),
     call(nr::FACCESSAT, File),

@@ -34,6 +34,9 @@ pub use process::{HOME_LIMITS, TRACERS_FILTER};
 /// this number with ptrace, and answers the resulting seccomp user notification.
 pub const SEEK_AT_HOME: u32 = 0x2000_0000;
 
+/// Marks such an `lseek` in its unused sixth argument instead, if the guest's own filter might refuse a fake number.
+pub const MARKED_SEEK: u32 = 0x6166_736b;
+
 /// A fake system call number for installing descriptors in a guest. The node injects the call with ptrace,
 /// and installs the descriptors through the resulting seccomp user notification.
 pub const TAKE_DESCRIPTORS: u32 = 0x2000_0001;

@@ -7,6 +7,7 @@
 
 mod closing;
 mod editing;
+mod escapes;
 pub mod fdinfo;
 mod hidden;
 mod keys;

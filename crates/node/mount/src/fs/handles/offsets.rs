@@ -5,12 +5,13 @@
 //!
 //! * `sendfile` and `copy_file_range` read before they write, so they may read more than they transfer. The target's
 //!   replies, or else the position, tell how far home's offset must go back ([`Transfers`]).
-//! * The `lseek` of a guest with its own seccomp filter may escape interception (`follow_seek`).
+//! * An `lseek` may escape interception, as on a duplicate in a contained job (`follow_seek`).
 
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use afield_abi::fuse::{ReplyHeader, RequestHeader, WriteReply};
 use afield_guests::descriptors::{Descriptor, current_call, look_up};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
@@ -18,6 +19,7 @@ use afield_linux::arch::nr;
 use afield_linux::proc::{Call, CurrentCall, call_now};
 use afield_linux::{Errno, Pid, lock};
 use tracing::debug;
+use zerocopy::FromBytes;
 
 use super::operations::Operation;
 use super::table::ObjectState;
@@ -66,6 +68,10 @@ pub struct Transfer {
     advance: i64,
     /// How many bytes a target at home has accepted.
     written: Option<i64>,
+    /// How many bytes a target in home's tree has accepted, which is known even after the source has been closed.
+    stored: Option<i64>,
+    /// The FUSE request that is writing to such a target.
+    request: Option<u64>,
 }
 
 impl Transfer {
@@ -79,6 +85,16 @@ impl Transfer {
             left: usize::MAX,
             advance: 0,
             written: None,
+            stored: None,
+            request: None,
+        }
+    }
+
+    /// States whether all writes to the target are FUSE requests.
+    pub fn with_visible_writes(self, are_visible: bool) -> Self {
+        Self {
+            stored: are_visible.then_some(0),
+            ..self
         }
     }
 
@@ -153,6 +169,31 @@ impl Transfers {
         }
     }
 
+    /// Call before serving a write to a file in home's tree.
+    pub(crate) fn note_request(&self, shared: &Shared, write: &RequestHeader) {
+        if self.has_any.load(Ordering::Relaxed)
+            && let Some((tid, _)) = shared.guests.find_inner(write.pid)
+        {
+            self.settle_requester(shared, tid);
+            if let Some(transfer) = lock(&self.by_thread).get_mut(&tid) {
+                transfer.request = Some(write.unique);
+            }
+        }
+    }
+
+    /// Call before the kernel gets any reply.
+    pub(crate) fn note_reply(&self, reply: &[u8]) {
+        if self.has_any.load(Ordering::Relaxed)
+            && let Ok((header, body)) = ReplyHeader::read_from_prefix(reply)
+            && let Ok(WriteReply { size, .. }) = WriteReply::read_from_bytes(body)
+            && let Some(transfer) = lock(&self.by_thread)
+                .values_mut()
+                .find(|transfer| transfer.request == Some(header.unique))
+        {
+            transfer.stored = transfer.stored.map(|stored| stored + i64::from(size));
+        }
+    }
+
     /// Returns the least size that transfers need the proxy file `inode` to have.
     pub(super) fn size_for(&self, inode: u64) -> u64 {
         let all = lock(&self.by_thread);
@@ -198,7 +239,10 @@ impl Transfers {
         let due = all.extract_if(|tid, transfer| is_due(*tid, transfer));
         let excesses: Vec<_> = due
             .filter_map(|(tid, transfer)| {
-                let transferred = transfer.written.or_else(|| transfer.transferred(tid))?;
+                let transferred = transfer
+                    .written
+                    .or_else(|| transfer.transferred(tid))
+                    .or(transfer.stored)?;
                 let is_short = (0..transfer.advance).contains(&transferred);
                 is_short.then(|| (transfer, transfer.advance - transferred))
             })

@@ -85,6 +85,13 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>) -> Result<Outco
         ),
         Opcode::Flush => {
             let FlushRequest { handle, .. } = request.record()?;
+            // A thread that a signal has killed still shows its last call.
+            shared.files.handles.transfers.settle_thread(shared, tid);
+            shared
+                .files
+                .handles
+                .transfers
+                .settle_file(shared, (tid, pid), handle);
             closing::flush(shared, unique, (handle, inode), (pid, tid))
         }
         Opcode::Release => {
@@ -390,9 +397,11 @@ impl Call<'_> {
             }
         };
         let who = (request.handle, pid);
-        // Asynchronous writes use home's current file offset, so it must match.
-        let goes_on = known.stream
-            || shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64));
+        let goes_on = match known.stream {
+            true => !(known.terminal && super::terminals::sends_query(shared, (tid, request.handle), data)),
+            // Asynchronous writes use home's current file offset, so it must match.
+            false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
+        };
         let is_sent = goes_on && handles.streams.write(shared, who, data).inspect_err(keep)?;
         let others = shared.files.special.handles_of_file(self.request.header.inode);
         for other in others

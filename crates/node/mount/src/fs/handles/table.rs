@@ -65,6 +65,8 @@ pub(super) struct ObjectState {
     /// True if the open file at home is a terminal, so that job control (`SIGTTIN`, `SIGTTOU`) applies to
     /// operations on it.
     pub(super) terminal: bool,
+    /// Follows the output to a terminal.
+    pub(super) scanner: super::escapes::Scanner,
     /// True once home has reported that this open file is not a terminal. That cannot change, so the node
     /// fails later terminal probes with `ENOTTY` itself.
     pub(super) no_terminal: bool,

@@ -4,6 +4,9 @@
 //! answer. So after output, only home may say that there is no input, until it has answered a *probe*. That is a read, or a poll
 //! that no timeout is running for. The guest has then waited for as long as the state lags.
 //!
+//! During an outage, that rule applies only after a [query](super::escapes), so that progress bars keep running. The write of a query always
+//! waits for home, because the program's timeout must not begin before the terminal has it.
+//!
 //! Edge-triggered polls always go to the deputy, because two samples do not show what has happened between them.
 
 use std::collections::HashMap;
@@ -13,9 +16,10 @@ use std::time::{Duration, Instant};
 use afield_link::shortcuts::Shortcut;
 use afield_link::streams::{StreamUpdate, TerminalState, WITHHELD};
 use afield_link::wire::HandleOp;
-use afield_linux::lock;
+use afield_linux::{Pid, lock};
 use zerocopy::FromBytes;
 
+use super::escapes::Scanner;
 use super::{OperationKind, PendingOperation};
 use crate::facts::FactQuery;
 use crate::session::Shared;
@@ -37,6 +41,8 @@ struct Terminal {
     written: Option<Instant>,
     /// The FUSE request that is such a probe.
     probe: Option<u64>,
+    /// Whether the output since the last probe has a query.
+    is_queried: bool,
 }
 
 /// The terminals that home watches, by handle.
@@ -63,6 +69,7 @@ impl Terminals {
                 is_withheld,
                 written,
                 probe,
+                is_queried: before.is_some_and(|before| before.is_queried),
             },
         );
         state.events.get() & IN != 0
@@ -105,7 +112,7 @@ impl Terminals {
             .get_mut(&handle)
             .filter(|it| it.probe == Some(unique))
         {
-            (terminal.written, terminal.probe) = (None, None);
+            (terminal.written, terminal.probe, terminal.is_queried) = (None, None, false);
         }
     }
 }
@@ -119,14 +126,37 @@ pub(super) fn note_sent(shared: &Shared, op: HandleOp, handle: u64) {
         return;
     }
 
+    note_output(&handles.terminals, handle, false);
+}
+
+/// Returns whether thread `tid` completes a query by writing `data` to a terminal. Call once for each write.
+pub(super) fn sends_query(shared: &Shared, (tid, handle): (Pid, u64), data: &[u8]) -> bool {
+    // The relay of a contained job passes on what has been written before, and must not hold up the rest.
+    if shared.guests.are_contained() && shared.guests.member(tid).is_none() {
+        return false;
+    }
+
+    let handles = &shared.files.handles;
+    let mut scanner = handles.get(handle).map_or(Scanner::Text, |known| known.scanner);
+    let is_query = scanner.scan(data);
+    handles.change(handle, |known| known.scanner = scanner);
+
+    if is_query {
+        note_output(&handles.terminals, handle, true);
+    }
+    is_query
+}
+
+fn note_output(terminals: &Terminals, handle: u64, is_query: bool) {
     // A terminal that home does not watch may be any of the others.
-    let mut all = lock(&handles.terminals.0);
+    let mut all = lock(&terminals.0);
     let id = all.get(&handle).map(|terminal| terminal.state.id);
     for terminal in all
         .values_mut()
         .filter(|other| id.is_none_or(|id| id == other.state.id))
     {
         (terminal.written, terminal.probe) = (Some(Instant::now()), None);
+        terminal.is_queried |= is_query;
     }
 }
 
@@ -136,7 +166,7 @@ fn consult<T>(shared: &Shared, handle: u64, answer: impl FnOnce(Terminal) -> Opt
     let terminal = files.handles.terminals.get(handle)?;
     match files.spool.is_open() {
         true => answer(Terminal {
-            written: None,
+            written: terminal.written.filter(|_| terminal.is_queried),
             ..terminal
         }),
         false if terminal.is_withheld => None,
