@@ -1,8 +1,11 @@
 // Calls on descriptors that involve a signal or a waiting process, which generated programs cannot express.
 #include "check.h"
 
+#include <linux/filter.h>
+#include <linux/seccomp.h>
 #include <sys/file.h>
 #include <sys/ioctl.h>
+#include <sys/prctl.h>
 #include <sys/sendfile.h>
 #include <sys/socket.h>
 
@@ -114,6 +117,54 @@ static void copy_to_limit(void) {
     }
 }
 
+// Makes no call after the short one that would let the node look at the source.
+static void copy_short(const char *how) {
+    int target = MUST(creat(how, 0644));
+    signal(SIGXFSZ, SIG_IGN);
+    MUST(setrlimit(RLIMIT_FSIZE, &(struct rlimit){5000, 5000}));
+    if (strstr(how, "full"))
+        MUST(lseek(target, 5000, SEEK_SET));
+
+    long count = strstr(how, "range") ? copy_file_range(0, NULL, target, NULL, 20000, 0) : sendfile(target, 0, NULL, 20000);
+    if (strstr(how, "close"))
+        close(0);
+    _exit(count != (strstr(how, "full") ? -1 : 5000));
+}
+
+// Like a real sandbox, the filter allows neither unknown calls nor further filters.
+static void seek_below_filter(const char *how) {
+    struct sock_filter code[] = {
+        BPF_STMT(BPF_LD | BPF_ABS, 0),
+        BPF_JUMP(BPF_JMP | BPF_JGT, 1000, 2, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ, SYS_seccomp, 1, 0),
+        BPF_STMT(BPF_RET, SECCOMP_RET_ALLOW),
+        BPF_STMT(BPF_RET, SECCOMP_RET_KILL_PROCESS),
+    };
+    struct sock_fprog filter = {sizeof code / sizeof *code, code};
+    if (!strcmp(how, "early"))
+        MUST(dup(0));
+    MUST(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0));
+    MUST(strcmp(how, "prctl") ? syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filter) : prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &filter));
+
+    int copy = MUST(dup(0));
+    CALL(lseek(0, 100, SEEK_CUR));
+    CALL(lseek(copy, 10, SEEK_CUR));
+    wait_for("child", CHILD(CALL(lseek(copy, 1, SEEK_CUR))));
+}
+
+// Any call on the pipe but `read` would discard what has been read ahead.
+static void read_in_turns(void) {
+    char data[500];
+    for (int count = 0; count < 3893; count++)
+        MUST(read(0, data, 1));
+
+    MUST(close(MUST(open("turn", O_WRONLY))));
+    MUST(read(MUST(open("back", O_RDONLY)), data, 1));
+    for (size_t count = 0; count < sizeof data; count++)
+        MUST(read(0, data + count, 1));
+    MUST(write(1, data, sizeof data));
+}
+
 int main(int count, char **words) {
     setvbuf(stdout, NULL, _IOLBF, 0);
     if (!strcmp(words[1], "owner"))
@@ -126,6 +177,12 @@ int main(int count, char **words) {
         lock_after_move();
     else if (!strcmp(words[1], "limit"))
         copy_to_limit();
+    else if (!strcmp(words[1], "short"))
+        copy_short(words[2]);
+    else if (!strcmp(words[1], "filter"))
+        seek_below_filter(words[2]);
+    else if (!strcmp(words[1], "turns"))
+        read_in_turns();
     else if (!strcmp(words[1], "map"))
         map_reopened();
     else if (!strcmp(words[1], "direct") || !strcmp(words[1], "buffered"))

@@ -10,6 +10,14 @@ fn moved_splice(route: &str) -> Case {
 cases! {
     copy_after_header: Case::home_bash("seq 50000 > in; { $AF bash -c 'read line; cat > rest'; wc -c; } < in");
     offset_after_short_copy: Case::home("seq 9999 > in; { $AF $BIN/open_files limit; wc -c; } < in").with_program("open_files");
+    offset_after_short_copy_and_close:
+        Case::home("seq 9999 > in; for how in close exit range-close range-exit full-close; do { $AF $BIN/open_files short $how || exit; wc -c; } < in; done")
+            .with_program("open_files");
+    seek_below_own_filter:
+        Case::home("seq 999 > in; for how in seccomp prctl early; do { $AF $BIN/open_files filter $how || exit; wc -c; } < in; done")
+            .with_program("open_files");
+    readers_of_a_pipe_take_turns [remote]: Case::home_bash(script!("open_files/turns.sh")).with_program("open_files");
+    no_data_of_a_pipe_is_read_twice [remote]: Case::home_bash(script!("open_files/second_reader.sh")).with_program("open_files");
     seek_in_redirected_output:
         Case::home("{ echo first; $AF sh -c 'echo x | dd bs=1 seek=3 status=none >&2' 2>&1 > /dev/null; echo last; } > out");
     mapping_of_reopened_file: Case::home("seq 9 > in; $AF $BIN/open_files map < in && cat in").with_program("open_files");

@@ -201,6 +201,30 @@ fn a_terminal_keeps_its_last_size() {
 }
 
 #[test]
+fn a_query_waits_for_the_terminal() {
+    let mut arena = arena("");
+    let job = arena.afield_script("python3 work.py draws <&1 & python3 work.py asks; wait; echo finished");
+    let terminal = arena.open_terminal(&job, &arena.work(), (24, 80));
+    let asker = until_guest(&arena, "(asks ready)");
+    leave(&mut arena, &["draws"]);
+    until_guest(&arena, "(draws done)");
+
+    // The answer is there as soon as the terminal has the query.
+    terminal.keys("\x1b[1;1R\n");
+    kill_process(asker, Signal::USR1).unwrap();
+    until("a wait for home", || {
+        let place = fs::read_to_string(format!("/proc/{}/wchan", asker.as_raw_nonzero())).unwrap();
+        place.find("request_wait")
+    });
+
+    arena.start_relay(&[]);
+    terminal.until("finished");
+    assert!(terminal.text().contains("answered"), "{}", terminal.text());
+    assert_eq!(terminal.wait().0, Ended::Exit(0));
+    arena.expect_clean();
+}
+
+#[test]
 fn a_start_that_an_outage_delays_gets_the_current_clocks() {
     let mut arena = arena("");
     let script = r#"

@@ -41,6 +41,9 @@ elif task == "draws":
         assert not select.select([0], [], [], 0)[0]
     for _ in range(3):
         print(*os.get_terminal_size(2), os.isatty(0), os.fstat(1).st_rdev == device, flush=True)
+elif task == "asks":
+    write(1, b"where?\x1b[6n")
+    write(1, b"answered\n" if select.select([0], [], [], 0.1)[0] else b"timed out\n")
 elif task == "floods":
     for _ in range(320):
         write(log, os.urandom(64 << 10))
