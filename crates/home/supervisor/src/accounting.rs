@@ -9,7 +9,7 @@ use std::io;
 
 use afield_home_sys::proc;
 use afield_link::wire::{RUSAGE_BYTES, Usage};
-use afield_linux::arch::{RESTART_SYS, nr};
+use afield_linux::arch::{is_restart_code, nr};
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::seccomp::Notification;
 use afield_linux::{Errno, Pid, memory};
@@ -124,7 +124,7 @@ impl Accounting {
         let registers = ptrace::registers(thread)?;
         let result = registers.result();
 
-        let is_interrupted = is_event && signal == libc::SIGTRAP && result == RESTART_SYS;
+        let is_interrupted = is_event && signal == libc::SIGTRAP && is_restart_code(result);
         if is_interrupted || signal == CALL_STOP && result == Errno::ENOSYS.negated() {
             return ptrace::resume(thread, Resume::ToCall, 0);
         }

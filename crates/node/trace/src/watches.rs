@@ -121,14 +121,14 @@ pub(crate) fn restore_call(tid: Pid) -> io::Result<()> {
         return ptrace::set_registers(tid, &registers.with_number(number));
     }
 
-    // A thread that has been rewound holds the number in place of the result.
-    let Some(number) = u32::try_from(registers.result()).ok().and_then(real) else {
+    // The thread may have been rewound already.
+    let Some(number) = real(registers.next_call()) else {
         return Ok(());
     };
     let mut code = [0; CALL_BYTES as usize];
     match memory::read(tid, registers.instruction_pointer(), &mut code).map(|()| find_call_instruction(&code))
     {
-        Ok(Some(0)) => ptrace::set_registers(tid, &registers.after_call(number.into())),
+        Ok(Some(0)) => ptrace::set_registers(tid, &registers.before(number)),
         _ => Ok(()),
     }
 }

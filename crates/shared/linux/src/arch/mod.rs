@@ -3,11 +3,22 @@
 //! Portable code uses only the methods of [`Registers`], never its fields. They keep the call number, the
 //! arguments and the result apart, so a port can store what its CPU keeps in one register or in none.
 
+#[cfg(target_arch = "aarch64")]
+mod aarch64;
+mod platform;
 #[cfg(target_arch = "x86_64")]
 mod x86_64;
 
+use zerocopy::IntoBytes;
+
+#[cfg(target_arch = "aarch64")]
+pub use aarch64::*;
+pub use platform::{NAME, PAGE_BYTES_MIN, Platform, page_bytes};
 #[cfg(target_arch = "x86_64")]
 pub use x86_64::*;
+
+/// An address at which no program has code. A tracer uses it to ask a seccomp filter for a notification.
+pub const NOTIFY_ADDRESS: u64 = 0xffff_8000_0000_0000;
 
 /// The result of an interrupted call that restarts unless a handler without `SA_RESTART` runs (`-ERESTARTSYS`).
 pub const RESTART_SYS: i64 = -512;
@@ -52,5 +63,48 @@ impl Call {
             number,
             arguments: all,
         }
+    }
+}
+
+/// Size of one entry in a batch of injected system calls: the call's number, arguments and result.
+pub const RECORD_BYTES: usize = 64;
+
+/// Encodes system calls as the records that the injected machine code executes.
+pub(crate) fn records(calls: &[Call]) -> Vec<u8> {
+    let mut records = Vec::with_capacity(calls.len() * RECORD_BYTES);
+    for call in calls {
+        records.extend_from_slice(u64::from(call.number).as_bytes());
+        records.extend_from_slice(call.arguments.as_bytes());
+        records.extend_from_slice(&[0; 8]);
+    }
+    records
+}
+
+impl Registers {
+    /// Returns whether the thread's system call is `restart_syscall`. If so, the registers no longer show
+    /// which call was interrupted.
+    pub fn is_restart_syscall(&self) -> bool {
+        self.system_call() == Some(nr::RESTART_SYSCALL)
+    }
+
+    /// Returns a copy of these registers in which `call` replaces the thread's current system call.
+    #[must_use]
+    pub fn with_call(&self, call: Call) -> Self {
+        self.with_number(call.number).with_arguments(call.arguments)
+    }
+
+    /// The number and arguments of the system call that the thread is in.
+    pub fn call(&self) -> Option<Call> {
+        Some(Call::new(self.system_call()?, self.arguments()))
+    }
+
+    /// The number of the system call that the thread is in, or would make if its next instruction made one.
+    pub fn current_or_next_call(&self) -> u32 {
+        self.system_call().unwrap_or(self.next_call())
+    }
+
+    /// The address of the instruction that made the thread's current system call.
+    pub fn call_instruction(&self) -> u64 {
+        self.instruction_pointer().wrapping_sub(CALL_BYTES)
     }
 }

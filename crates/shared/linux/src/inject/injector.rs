@@ -19,7 +19,7 @@ use super::{
     Detour, Error, Injection, RescueArea, Step, call_instruction, succeeded, wait_for_stop,
     would_trap_lose_signal,
 };
-use crate::arch::{self, Call, PAGE_BYTES, RECORD_BYTES, Registers, STUB, STUB_END, nr};
+use crate::arch::{self, Call, RECORD_BYTES, Registers, STUB, STUB_END, nr, page_bytes};
 use crate::proc::Status;
 use crate::ptrace::{self, Resume};
 use crate::{Pid, memory};
@@ -33,6 +33,11 @@ thread_local! {
 /// By default it is delivered. The tracee still makes its calls, and stops on detach unless `SIGCONT` has followed.
 pub fn defer_stops() {
     DEFERS_STOPS.set(true);
+}
+
+/// Returns whether the calling thread has called [`defer_stops`].
+pub fn defers_stops() -> bool {
+    DEFERS_STOPS.get()
 }
 
 /// A stopped thread that executes injected calls.
@@ -84,9 +89,6 @@ pub struct Injector {
     /// The thread or process created by the last injected call.
     child: Option<Pid>,
 }
-
-/// Size of the page for the code that runs batched system calls. The list of calls follows it.
-pub const STUB_PAGE_BYTES: u64 = PAGE_BYTES;
 
 impl Injector {
     /// Prepares to inject system calls into the process of the stopped thread `tid`, by finding a `syscall`
@@ -232,7 +234,7 @@ impl Injector {
 
             match status >> 16 {
                 0 if signal & !0x80 == libc::SIGTRAP => return Ok(()),
-                0 if signal == libc::SIGSTOP && DEFERS_STOPS.get() => self.stopped = true,
+                0 if signal == libc::SIGSTOP && defers_stops() => self.stopped = true,
                 0 if signal == libc::SIGSTOP => delivered = signal,
                 0 => return Err(Error::Signalled { tid, signal }),
                 libc::PTRACE_EVENT_CLONE | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK => {
@@ -315,12 +317,12 @@ impl Injector {
         }
         memory::write(caller.tid, page, &STUB).step("writing code")?;
         let executable = (libc::PROT_READ | libc::PROT_EXEC) as u64;
-        let call = Call::new(nr::MPROTECT, [page, STUB_PAGE_BYTES, executable]);
+        let call = Call::new(nr::MPROTECT, [page, page_bytes(), executable]);
         // Some systems forbid making written memory executable. Each call then costs one stop.
         if self.call(caller, call)? == 0 {
             self.stub = Some(Stub {
                 code: page,
-                records: page + STUB_PAGE_BYTES,
+                records: page + page_bytes(),
                 records_max,
             });
         }

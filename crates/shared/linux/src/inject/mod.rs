@@ -16,7 +16,7 @@ use crate::arch::{self, Registers};
 use crate::proc::Maps;
 use crate::{Pid, memory, ptrace};
 pub use detour::Detour;
-pub use injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, defer_stops};
+pub use injector::{ALL_BUT_TRAP, Caller, Injector, defer_stops, defers_stops};
 pub use rescue::{Injection, RescueArea};
 pub use screen::screen_calls;
 

@@ -123,3 +123,9 @@ pub fn write(tid: Pid, address: u64, source: &[u8]) -> io::Result<()> {
         _ => Err(Errno::EFAULT.into()),
     }
 }
+
+/// Asks the C library, because rustix would need `prctl` or `/proc`, which may be denied.
+pub(crate) fn page_bytes() -> u64 {
+    // SAFETY: takes no pointers, and cannot fail for this name.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u64 }
+}

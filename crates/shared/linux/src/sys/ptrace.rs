@@ -8,7 +8,8 @@ use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::arch::{EXTENDED_REGISTER_SET, Registers};
+use crate::arch::stops::observe;
+pub use crate::arch::stops::{hidden_stops, registers, set_registers};
 use crate::{Pid, proc};
 
 /// `PTRACE_EVENT_STOP`, which the C library's header does not define.
@@ -17,10 +18,11 @@ pub const EVENT_STOP: i32 = 128;
 /// Size of the kernel's `siginfo_t`.
 pub const SIGNAL_INFO_BYTES: usize = 128;
 
-/// Buffer size that exceeds any register set. The largest known (with AMX) has about 11,000 bytes.
+/// Buffer size that exceeds any register set. The largest that afield carries (with AMX) has about 11,000 bytes.
 const SET_BYTES_MAX: usize = 32 << 10;
 
 // Requests and types that the C library's header does not define.
+const SYSEMU: libc::c_uint = 31;
 const GET_SIGNAL_MASK: libc::c_uint = 0x420a;
 const SET_SIGNAL_MASK: libc::c_uint = 0x420b;
 const GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
@@ -43,8 +45,20 @@ pub enum Resume {
     Step,
     /// Run until the next system call entry or exit (`PTRACE_SYSCALL`).
     ToCall,
+    /// Run until the entry of the next system call, which will not execute (`PTRACE_SYSEMU`).
+    SkipCall,
     /// Stay in the group-stop until `SIGCONT` (`PTRACE_LISTEN`).
     Listen,
+}
+
+/// A change of a tracee's state, for architectures whose kernel does not show all of that state at each stop.
+#[derive(Debug, Clone, Copy)]
+pub enum Transition {
+    Attached,
+    Interrupting,
+    Resuming { signal: i32 },
+    Reported { status: i32 },
+    Detached,
 }
 
 /// Makes the calling thread a tracee of its parent. Does not allocate, so a `vfork` child may call it.
@@ -54,17 +68,18 @@ pub fn trace_me() -> io::Result<()> {
 
 /// Starts to trace a running thread.
 pub fn seize(tid: Pid, options: i32) -> io::Result<()> {
-    request(libc::PTRACE_SEIZE, tid, 0, options as usize).map(drop)
+    request(libc::PTRACE_SEIZE, tid, 0, options as usize).map(|_| observe(tid, Transition::Attached))
 }
 
 /// Makes a running thread stop at its next return to user mode. The next stop of any kind cancels the request.
 pub fn interrupt(tid: Pid) -> io::Result<()> {
+    observe(tid, Transition::Interrupting);
     request(libc::PTRACE_INTERRUPT, tid, 0, 0).map(drop)
 }
 
 /// Detaches from a thread and resumes it, delivering `signal` if it is not 0.
 pub fn detach(tid: Pid, signal: i32) -> io::Result<()> {
-    request(libc::PTRACE_DETACH, tid, 0, signal as usize).map(drop)
+    request(libc::PTRACE_DETACH, tid, 0, signal as usize).map(|_| observe(tid, Transition::Detached))
 }
 
 /// Replaces a tracee's ptrace options (`PTRACE_SETOPTIONS`).
@@ -78,8 +93,10 @@ pub fn resume(tid: Pid, how: Resume, signal: i32) -> io::Result<()> {
         Resume::Run => libc::PTRACE_CONT,
         Resume::Step => libc::PTRACE_SINGLESTEP,
         Resume::ToCall => libc::PTRACE_SYSCALL,
+        Resume::SkipCall => SYSEMU,
         Resume::Listen => libc::PTRACE_LISTEN,
     };
+    observe(tid, Transition::Resuming { signal });
     request(how, tid, 0, signal as usize).map(drop)
 }
 
@@ -109,69 +126,53 @@ pub fn seccomp_stop(tid: Pid) -> io::Result<(u32, crate::arch::Call, u32)> {
     ))
 }
 
-/// Reads a thread's general-purpose registers.
-pub fn registers(tid: Pid) -> io::Result<Registers> {
-    let mut registers = Registers::default();
-    request(
-        libc::PTRACE_GETREGS,
-        tid,
-        0,
-        registers.as_mut_bytes().as_mut_ptr() as usize,
-    )?;
-    Ok(registers)
-}
-
-/// Sets a thread's general-purpose registers.
-pub fn set_registers(tid: Pid, registers: &Registers) -> io::Result<()> {
-    request(
-        libc::PTRACE_SETREGS,
-        tid,
-        0,
-        registers.as_bytes().as_ptr() as usize,
-    )
-    .map(drop)
-}
-
-/// Reads a thread's floating-point, vector and other extended registers in XSAVE format.
-pub fn extended_state(tid: Pid) -> io::Result<Vec<u8>> {
-    let mut state = vec![0; SET_BYTES_MAX];
-    let length = transfer_state(libc::PTRACE_GETREGSET, tid, &mut state)?;
-    state.truncate(length);
-    Ok(state)
-}
-
-/// Sets a thread's extended registers. `state` must have the length that [`extended_state`] returns on this
-/// machine.
-pub fn set_extended_state(tid: Pid, state: &mut [u8]) -> io::Result<()> {
-    transfer_state(libc::PTRACE_SETREGSET, tid, state).map(drop)
-}
-
-/// Reads or writes the extended registers, and returns their size.
-fn transfer_state(direction: libc::c_uint, tid: Pid, state: &mut [u8]) -> io::Result<usize> {
-    match transfer_set(direction, tid, EXTENDED_REGISTER_SET, state) {
-        // The CPU has no XSAVE, as in virtual machines with a generic CPU model.
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
-            transfer_set(direction, tid, libc::NT_PRFPREG as u64, state)
-        }
-        result => result,
-    }
-}
-
 /// Reads a register set. `kind` is an ELF note type such as `NT_PRSTATUS`.
 pub fn register_set(tid: Pid, kind: u64) -> io::Result<Vec<u8>> {
     let mut set = vec![0; SET_BYTES_MAX];
-    let length = transfer_set(libc::PTRACE_GETREGSET, tid, kind, &mut set)?;
+    let length = read_set(tid, kind, &mut set)?;
     set.truncate(length);
     Ok(set)
 }
 
-fn transfer_set(direction: libc::c_uint, tid: Pid, kind: u64, set: &mut [u8]) -> io::Result<usize> {
+/// Reads as much of a register set as fits into `set`, and returns that size.
+pub fn read_set(tid: Pid, kind: u64, set: &mut [u8]) -> io::Result<usize> {
+    transfer_set(libc::PTRACE_GETREGSET, tid, kind, set)
+}
+
+/// Writes a register set. For the general-purpose registers, use [`set_registers`].
+pub fn write_set(tid: Pid, kind: u64, set: &[u8]) -> io::Result<()> {
+    transfer_set(
+        libc::PTRACE_SETREGSET,
+        tid,
+        kind,
+        std::ptr::from_ref(set).cast_mut(),
+    )
+    .map(drop)
+}
+
+fn transfer_set(direction: libc::c_uint, tid: Pid, kind: u64, set: *mut [u8]) -> io::Result<usize> {
     let mut buffer = libc::iovec {
-        iov_base: set.as_mut_ptr().cast(),
+        iov_base: set.cast(),
         iov_len: set.len(),
     };
     request(direction, tid, kind as usize, &raw mut buffer as usize)?;
     Ok(buffer.iov_len)
+}
+
+/// Reads a word of a thread's memory, even from a page that the thread may only execute.
+pub fn peek(tid: Pid, address: u64) -> io::Result<u64> {
+    let mut word = 0u64;
+    // SAFETY: unlike the C library's wrapper, the call stores the word at its last argument, which is a live local.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_ptrace,
+            u64::from(libc::PTRACE_PEEKDATA),
+            u64::from(tid),
+            address,
+            &raw mut word,
+        )
+    };
+    super::check(result).map(|_| word)
 }
 
 /// Writes a word of a thread's memory, which may be code.
@@ -314,7 +315,11 @@ pub fn wait(tid: Pid) -> io::Result<i32> {
                 // `SIGKILL` may end the stop meanwhile, so this must not accept an exit.
                 let stop = wait_for(&target, WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
                 match stop.ok().flatten().and_then(|stop| stop.trapping_signal()) {
-                    Some(signal) => return Ok(libc::W_STOPCODE(signal)),
+                    Some(signal) => {
+                        let status = libc::W_STOPCODE(signal);
+                        observe(tid, Transition::Reported { status });
+                        return Ok(status);
+                    }
                     None => continue,
                 }
             }
@@ -401,12 +406,11 @@ fn wait_with(tid: Pid, flags: i32) -> io::Result<Option<WaitEvent>> {
         let tid = unsafe { libc::wait4(tid.as_raw(), &mut status, libc::__WALL | flags, &mut usage) };
         match super::check(tid.into()) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(0) => return Ok(None),
             result => {
-                return Ok((result? != 0).then_some(WaitEvent {
-                    tid: Pid::from_raw(tid),
-                    status,
-                    usage,
-                }));
+                let tid = Pid::from_raw(result? as i32);
+                observe(tid, Transition::Reported { status });
+                return Ok(Some(WaitEvent { tid, status, usage }));
             }
         }
     }

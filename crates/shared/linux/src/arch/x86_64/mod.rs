@@ -5,23 +5,17 @@ pub mod cpu;
 pub mod portable;
 mod registers;
 mod rescue;
+pub(crate) mod stops;
 mod stub;
 
 pub use calls::{AUDIT_ARCH, CALLS, X32_BIT, nr};
 pub use registers::{CALL_BYTES, Registers, find_call_instruction};
 pub use rescue::RESCUE_BYTES;
 pub(crate) use rescue::{TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
-pub use stub::RECORD_BYTES;
-pub(crate) use stub::{STUB, STUB_END, records};
+pub(crate) use stub::{STUB, STUB_END};
 
-/// Size of a page of memory.
-pub const PAGE_BYTES: u64 = 4096;
-
-/// An address at which no program has code. A tracer uses it to ask a seccomp filter for a notification.
-pub const NOTIFY_ADDRESS: u64 = 0xffff_8000_0000_0000;
-
-/// The ptrace register set with the floating-point and vector registers (`NT_X86_XSTATE`).
-pub(crate) const EXTENDED_REGISTER_SET: u64 = 0x202;
+/// The `e_machine` of native ELF files.
+pub const ELF_MACHINE: u16 = libc::EM_X86_64;
 
 /// Returns a word of machine code that makes system call `number` and then hits a breakpoint.
 pub const fn call_and_trap(number: u32) -> u64 {

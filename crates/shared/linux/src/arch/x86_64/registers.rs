@@ -73,12 +73,6 @@ impl Registers {
         (self.orig_rax as i64 >= 0).then_some(self.orig_rax as u32)
     }
 
-    /// Returns whether the thread's system call is `restart_syscall`. If so, the registers no longer show
-    /// which call was interrupted.
-    pub fn is_restart_syscall(&self) -> bool {
-        self.system_call() == Some(nr::RESTART_SYSCALL)
-    }
-
     /// If the thread is about to call `restart_syscall`, returns the registers that it
     /// would have if that call had been interrupted.
     pub fn entering_restart(&self) -> Option<Self> {
@@ -168,12 +162,6 @@ impl Registers {
         }
     }
 
-    /// Returns a copy of these registers in which `call` replaces the thread's current system call.
-    #[must_use]
-    pub fn with_call(&self, call: Call) -> Self {
-        self.with_number(call.number).with_arguments(call.arguments)
-    }
-
     /// Returns a copy of these registers with another result. Unlike after [`Self::after_call`], the thread is
     /// still in its call, so the kernel acts on a restart code.
     #[must_use]
@@ -193,19 +181,15 @@ impl Registers {
         }
     }
 
-    /// The number and arguments of the system call that the thread is in.
-    pub fn call(&self) -> Option<Call> {
-        Some(Call::new(self.system_call()?, self.arguments()))
+    /// The number of the call that the next instruction would make, if it were `syscall`.
+    pub fn next_call(&self) -> u32 {
+        self.rax as u32
     }
 
-    /// The number of the system call that the thread is in, or would make if its next instruction were `syscall`.
-    pub fn current_or_next_call(&self) -> u32 {
-        self.system_call().unwrap_or(self.rax as u32)
-    }
-
-    /// The address of the instruction that made the thread's current system call.
-    pub fn call_instruction(&self) -> u64 {
-        self.rip.wrapping_sub(CALL_BYTES)
+    /// Returns a copy of these registers with which the next `syscall` makes call `number`.
+    #[must_use]
+    pub fn before(&self, number: u32) -> Self {
+        self.after_call(number.into())
     }
 
     /// The arguments of `clone`, whose order depends on the architecture: flags, stack, parent's thread ID

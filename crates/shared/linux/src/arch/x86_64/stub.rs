@@ -1,9 +1,5 @@
 //! Machine code that runs a batch of system calls with a single ptrace stop.
 
-use zerocopy::IntoBytes;
-
-use crate::arch::Call;
-
 /// Machine code that runs a batch of system calls, then hits a breakpoint. It reads the calls from an array
 /// that starts at `rbx` and ends at `r12`.
 pub const STUB: [u8; 45] = [
@@ -26,17 +22,3 @@ pub const STUB: [u8; 45] = [
 /// Offset just past the final breakpoint in `STUB`. A thread stops here when it has finished a batch of
 /// injected system calls.
 pub const STUB_END: u64 = 45;
-
-/// Size of one entry in a batch of injected system calls: the call's number, arguments and result.
-pub const RECORD_BYTES: usize = 64;
-
-/// Encodes system calls as the records that the injected machine code executes.
-pub fn records(calls: &[Call]) -> Vec<u8> {
-    let mut records = Vec::with_capacity(calls.len() * RECORD_BYTES);
-    for call in calls {
-        records.extend_from_slice(u64::from(call.number).as_bytes());
-        records.extend_from_slice(call.arguments.as_bytes());
-        records.extend_from_slice(&[0; 8]);
-    }
-    records
-}
