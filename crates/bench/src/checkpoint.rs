@@ -20,7 +20,8 @@ use crate::cluster::{self, Cluster};
 use crate::figure::median;
 use crate::{Bench, Failure, command, own_program};
 
-const PAGE_WORDS: usize = afield_linux::arch::PAGE_BYTES as usize / size_of::<u64>();
+/// A fixed stride dirties memory at the same rate with any page size.
+const PAGE_WORDS: usize = afield_linux::arch::PAGE_BYTES_MIN as usize / size_of::<u64>();
 
 /// How many random numbers the benchmark's workload generates between page writes. This delay limits the
 /// workload to dirtying roughly 100 MB/s.

@@ -21,7 +21,8 @@ const SIZES: [u32; 3] = [16, 256, 1024];
 /// Number of pages that a writing process dirties per `WRITE_PERIOD`, which amounts to 100 MiB/s.
 const PAGES_WRITTEN: usize = 256;
 const WRITE_PERIOD: Duration = Duration::from_millis(10);
-const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES as usize;
+/// A fixed stride dirties memory at the same rate with any page size.
+const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES_MIN as usize;
 
 /// One result row, with median times in nanoseconds.
 #[derive(Debug, Serialize)]

@@ -6,7 +6,7 @@ use std::io;
 use afield_files::page_snapshots::{Disk, Page};
 use fastrand::Rng;
 
-use crate::PAGE_BYTES;
+use crate::page_bytes;
 use crate::script::Call;
 
 pub const PATH: &str = "b";
@@ -24,7 +24,7 @@ pub struct Store {
 
 impl Store {
     pub fn offsets(self) -> impl Iterator<Item = usize> {
-        (0..self.rows).map(move |row| self.page * PAGE_BYTES + row * COLUMNS + self.column)
+        (0..self.rows).map(move |row| self.page * page_bytes() + row * COLUMNS + self.column)
     }
 }
 

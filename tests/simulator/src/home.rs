@@ -373,6 +373,7 @@ pub struct Process {
 impl Process {
     pub fn start(program: &Path) -> Self {
         let child = Command::new(program)
+            .arg(crate::page_bytes().to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();

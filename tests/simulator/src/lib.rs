@@ -33,6 +33,7 @@ mod world;
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::Shortcut;
@@ -42,8 +43,7 @@ use self::script::Plan;
 use self::trees::Trees;
 use self::world::{Failure, World};
 
-/// The unit in which files are written and compared. A page holds copies of one number.
-pub const PAGE_BYTES: usize = 4096;
+static PAGE_SIZE: AtomicUsize = AtomicUsize::new(4096);
 
 /// Maximum time spent on shortening a failed run.
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(8);
@@ -51,14 +51,24 @@ const SHRINK_TIME_MAX: Duration = Duration::from_secs(8);
 /// Number of events that are printed for a failure.
 const HISTORY_LINES_MAX: usize = 150;
 
+/// Returns the page size of the simulated nodes, in which files are written and compared. A page holds copies of one number.
+pub fn page_bytes() -> usize {
+    PAGE_SIZE.load(Ordering::SeqCst)
+}
+
+/// Sets the page size for the whole process. No simulation may be running.
+pub fn set_page_bytes(bytes: usize) {
+    PAGE_SIZE.store(bytes, Ordering::SeqCst);
+}
+
 /// Returns the contents of `count` pages.
 pub fn pages(tag: u32, count: usize) -> Vec<u8> {
-    tag.to_ne_bytes().repeat(count * PAGE_BYTES / 4)
+    tag.to_ne_bytes().repeat(count * page_bytes() / 4)
 }
 
 fn tags(data: &[u8]) -> Vec<u32> {
     let tag = |page: &[u8]| u32::from_ne_bytes(*page.first_chunk().expect("a whole page"));
-    data.chunks(PAGE_BYTES).map(tag).collect()
+    data.chunks(page_bytes()).map(tag).collect()
 }
 
 /// The coverage of a series of runs.
@@ -120,8 +130,10 @@ fn shrink(
 }
 
 fn report(seed: u64, plan: &Plan, failure: &Failure) -> String {
-    let mut text =
-        format!("seed {seed} fails; repeat it with AFIELD_FILES_SEED={seed}\n\nShortened to:\n{plan}\n");
+    let mut text = format!(
+        "seed {seed} fails; repeat it with AFIELD_FILES_SEED={seed} AFIELD_FILES_PAGE_BYTES={}\n\nShortened to:\n{plan}\n",
+        page_bytes()
+    );
     let skipped = failure.history.len().saturating_sub(HISTORY_LINES_MAX);
     for line in &failure.history[skipped..] {
         writeln!(text, "{line}").expect("a string");

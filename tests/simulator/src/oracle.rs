@@ -37,7 +37,7 @@ use std::path::Path;
 use rustix::fs::{Dir, FileType, Mode, OFlags};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::{PAGE_BYTES, tags};
+use crate::{page_bytes, tags};
 
 /// A file, by inode number. Before a deferred creation is executed, the node has only a placeholder for that.
 pub type Number = u64;
@@ -398,7 +398,7 @@ fn read(file: &OwnedFd, last: Option<&State>, is_written: bool) -> State {
                 .expect("a link")
                 .into_bytes();
         }
-        (_, Some(last)) if !is_written && last.pages.len() * PAGE_BYTES == status.st_size as usize => {
+        (_, Some(last)) if !is_written && last.pages.len() * page_bytes() == status.st_size as usize => {
             state.pages.clone_from(&last.pages);
         }
         _ => {

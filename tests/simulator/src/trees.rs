@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::pages;
+use crate::{page_bytes, pages};
 
 /// Home prefetches nothing about a file until its ctime is this old, and nothing can set that.
 const AGE_MIN: Duration = Duration::from_millis(3050);
 
-/// Number of trees that age at the same time.
-const STOCK: usize = 200;
+/// Number of trees that age at the same time, multiplied by the page size.
+const STOCK_BYTES: usize = 200 * 4096;
 
-/// The files and their sizes in pages. Home sends the first two with their `open`, and the last has three chunks.
+/// The files and their sizes in pages. With 4K pages, home sends the first two with their `open`, and the last has three chunks.
 const FILES: [(&str, usize); 6] = [
     ("a", 2),
     ("d/a", 1),
@@ -29,7 +29,7 @@ pub struct Trees(VecDeque<(TempDir, Instant)>);
 
 impl Trees {
     pub fn take(&mut self) -> TempDir {
-        while self.0.len() < STOCK {
+        while self.0.len() < STOCK_BYTES / page_bytes() {
             self.0.push_back((make(), Instant::now()));
         }
         let (tree, made) = self.0.pop_front().expect("a stock");

@@ -4,15 +4,19 @@
 //! |---|---|
 //! | `AFIELD_FILES_SEED` | the first seed; with no duration, the only one |
 //! | `AFIELD_FILES_SECONDS` | how long to continue with further seeds, from a random one by default |
+//! | `AFIELD_FILES_PAGE_BYTES` | the nodes' page size; 4096 by default |
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::{Shortcut, Shortcuts};
-use afield_simulator::simulate;
+use afield_simulator::{set_page_bytes, simulate};
 
 /// Number of seeds that run by default, in about a minute.
 const SEEDS: u64 = 1000;
+
+/// The larger page sizes that follow a full series, each with its number of seeds.
+const LARGE_PAGES: [(usize, u64); 2] = [(16 << 10, 60), (64 << 10, 16)];
 
 /// Later seeds that have found a fault. They run by default too.
 const FAULT_SEEDS: [u64; 2] = [1270, 5258];
@@ -29,6 +33,10 @@ fn setting(name: &str) -> Option<u64> {
 
 #[test]
 fn guests_see_what_native_processes_could() {
+    if let Some(bytes) = setting("AFIELD_FILES_PAGE_BYTES") {
+        set_page_bytes(bytes as usize);
+    }
+
     let start = Instant::now();
     let seeds: Box<dyn Iterator<Item = u64>> =
         match (setting("AFIELD_FILES_SEED"), setting("AFIELD_FILES_SECONDS")) {
@@ -63,4 +71,11 @@ fn guests_see_what_native_processes_could() {
         missed.is_empty() || coverage.runs < SEEDS,
         "no run has used {missed:?}"
     );
+
+    if coverage.runs >= SEEDS {
+        for (bytes, seeds) in LARGE_PAGES {
+            set_page_bytes(bytes);
+            simulate(process, 0..seeds).unwrap_or_else(|report| panic!("{report}"));
+        }
+    }
 }

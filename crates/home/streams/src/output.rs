@@ -260,7 +260,7 @@ fn pipe_credit(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> 
     }
     let used = rustix::io::ioctl_fionread(pipe)?;
     let free = size.saturating_sub(usize::try_from(used).unwrap_or(size).saturating_mul(2));
-    Ok((free / 2).saturating_sub(libc::PIPE_BUF))
+    Ok((free / 2).saturating_sub(afield_linux::arch::page_bytes() as usize))
 }
 
 /// Returns whether a process has a file size limit (`RLIMIT_FSIZE`).

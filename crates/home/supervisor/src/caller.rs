@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use afield_abi::native_flags;
 use afield_home_sys::proc::{Stat, Status};
-use afield_linux::arch::{PAGE_BYTES, nr};
+use afield_linux::arch::{nr, page_bytes};
 use afield_linux::seccomp::Notification;
 use afield_linux::{Pid, memory, proc};
 use afield_sched::Program;
@@ -110,7 +110,7 @@ pub fn read_string(thread: Pid, address: u64) -> Option<Vec<u8>> {
     while text.len() < TEXT_BYTES_MAX {
         let at = address.checked_add(text.len() as u64)?;
         // Do not cross into the next page, which may be unmapped. Most strings are short.
-        let length = (PAGE_BYTES - at % PAGE_BYTES).min(256) as usize;
+        let length = (page_bytes() - at % page_bytes()).min(256) as usize;
         let length = memory::read_some(thread, at, &mut piece[..length])
             .ok()
             .filter(|&length| length > 0)?;

@@ -156,7 +156,7 @@ fn raise_core_limit() {
     // SAFETY: `limit` is a valid `rlimit` for both calls.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_CORE, &raw mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max.min(4096);
+            limit.rlim_cur = limit.rlim_max.min(afield_linux::arch::page_bytes());
             libc::setrlimit(libc::RLIMIT_CORE, &raw const limit);
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use afield_abi::semaphore::BYTES;
 use afield_linux::Errno;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::time::Timespec;
 
@@ -43,7 +43,7 @@ unsafe impl Sync for Semaphore {}
 
 impl Semaphore {
     pub fn map(file: BorrowedFd<'_>) -> rustix::io::Result<Self> {
-        Self::map_length(file, PAGE_BYTES)
+        Self::map_length(file, page_bytes())
     }
 
     /// Maps the file with the arguments of `sem_open`, so that a job's supervisor is notified.

@@ -4,6 +4,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use afield_link::wire::reply_flags;
 use afield_linux::Errno;
+use afield_linux::arch::{PAGE_BYTES_MIN, page_bytes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
 use zerocopy::IntoBytes;
@@ -57,9 +58,11 @@ pub fn unix_send_capacity(socket: BorrowedFd<'_>) -> (u64, u32) {
         return (0, 0);
     }
     let size = info[MEMINFO_SNDBUF];
+    // The kernel rounds the last page of a write up to a power of two. A write's cost allows only for a small page.
+    let margin = if page_bytes() > PAGE_BYTES_MIN { 2 } else { 1 };
     (
-        size.saturating_sub(info[MEMINFO_WMEM_ALLOC]).into(),
-        size - size / 4,
+        (size.saturating_sub(info[MEMINFO_WMEM_ALLOC]) / margin).into(),
+        (size - size / 4) / margin,
     )
 }
 

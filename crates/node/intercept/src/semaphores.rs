@@ -6,7 +6,7 @@ use afield_abi::semaphore::BYTES;
 use afield_abi::syscalls::Restart;
 use afield_image::Clocks;
 use afield_link::wire::HandleOp;
-use afield_linux::arch::{PAGE_BYTES, Registers};
+use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Errno, Pid, lock, memory};
 use afield_mount::fs::{self, handles, mapped};
 use afield_trace::{Order, SemaphoreAccess, semaphore_at};
@@ -51,7 +51,7 @@ impl Calls {
         let (start, length) = read(instruction.saturating_sub(REACH_BYTES)).or_else(|_| read(instruction))?;
 
         let data = [access.registers.as_bytes(), &code[..length]].concat();
-        let what = (start as i64, access.address & !(PAGE_BYTES - 1), 0);
+        let what = (start as i64, access.address & !(page_bytes() - 1), 0);
         handles::send_operation_with(
             &self.mount,
             id,

@@ -3,7 +3,7 @@
 use std::io;
 
 use afield_guests::sys::memory;
-use afield_linux::arch::{Call, PAGE_BYTES, Registers, nr};
+use afield_linux::arch::{Call, Registers, nr, page_bytes};
 use afield_linux::clone::{CLONE_ARGUMENTS_BYTES, CloneArguments};
 use afield_linux::{Errno, Pid, ptrace};
 use zerocopy::{FromBytes, IntoBytes};
@@ -54,7 +54,7 @@ pub(crate) fn read(tid: Pid, registers: &Registers) -> Result<CloneArguments, Er
             let flags = flags & 0xffff_ffff;
             // `clone` passes only the top of the stack. `clone3` needs a base and size, but checks only that
             // they form a valid address range.
-            let stack_size = stack.min(PAGE_BYTES);
+            let stack_size = stack.min(page_bytes());
             // `clone` uses one argument for both `CLONE_PARENT_SETTID` and `CLONE_PIDFD`.
             let pidfd = if flags & libc::CLONE_PIDFD as u64 != 0 {
                 parent_tid
@@ -78,7 +78,7 @@ pub(crate) fn read(tid: Pid, registers: &Registers) -> Result<CloneArguments, Er
             if size < 64 {
                 return Err(Errno::EINVAL);
             }
-            if size > PAGE_BYTES {
+            if size > page_bytes() {
                 return Err(Errno::E2BIG);
             }
 

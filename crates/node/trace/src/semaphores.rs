@@ -9,7 +9,7 @@ use std::io;
 use afield_abi::semaphore::placeholder_handle;
 use afield_guests::sys::signals::info;
 use afield_link::control::CpuNeed;
-use afield_linux::arch::{PAGE_BYTES, Registers};
+use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Pid, proc, ptrace};
 
 use crate::Session;
@@ -29,8 +29,8 @@ pub struct SemaphoreAccess {
 
 /// Returns the handle of the semaphore whose placeholder a thread has at `address`.
 pub fn semaphore_at(tid: Pid, address: u64) -> Option<u64> {
-    let start = address & !(PAGE_BYTES - 1);
-    let end = start.checked_add(PAGE_BYTES)?;
+    let start = address & !(page_bytes() - 1);
+    let end = start.checked_add(page_bytes())?;
     placeholder_handle(&proc::link(&format!("{tid}/map_files/{start:x}-{end:x}")).ok()?)
 }
 

@@ -5,7 +5,7 @@
 //! loaded. The kernel caches such calls in a bitmap if they are allowed, and then skips the filter entirely.
 
 use afield_linux::Errno;
-use afield_linux::arch::{PAGE_BYTES, X32_BIT, nr};
+use afield_linux::arch::{PAGE_BYTES_MIN, X32_BIT, nr};
 use afield_linux::seccomp::{Action, Filter, INSTRUCTIONS_MAX, Word};
 
 use crate::syscalls::{Class, Interception, MARKED_SEEK, NUMBERS, Row, SHARED_STATE_CALLS, Test, row};
@@ -74,7 +74,7 @@ pub const REDIRECTED: [u32; 6] = [1, 2, 10, 11, 12, 13];
 /// futex is not private.
 const OTHER_FUTEX: [(usize, u32); 2] = [
     (1, libc::FUTEX_PRIVATE_FLAG as u32),
-    (0, (PAGE_BYTES - crate::semaphore::BYTES) as u32),
+    (0, (PAGE_BYTES_MIN - crate::semaphore::BYTES) as u32),
 ];
 
 impl FilterOptions {

@@ -96,9 +96,6 @@ pub struct PipeContents {
     pub pieces: Vec<Vec<u8>>,
 }
 
-/// Maximum packet size of an `O_DIRECT` pipe.
-const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
-
 /// Copies a pipe's buffered data without consuming it.
 ///
 /// If `end` is the write end, the pipe briefly gains a reader, so its writers must be stopped.
@@ -139,7 +136,7 @@ pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Err
         piece.truncate(count);
         // A read stops at a packet boundary. Stream data and adjacent packets could not be told apart.
         let whole = if packets {
-            count <= PACKET_BYTES_MAX
+            count as u64 <= afield_linux::arch::page_bytes()
         } else {
             count == left
         };
@@ -175,12 +172,13 @@ mod tests {
     #[test]
     fn packet_boundaries_are_preserved() {
         let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT).unwrap();
-        for packet in [&b"one"[..], b"another", &[7; libc::PIPE_BUF]] {
+        let page = vec![7; afield_linux::arch::page_bytes() as usize];
+        for packet in [&b"one"[..], b"another", &page[..]] {
             rustix::io::write(&to, packet).unwrap();
         }
         let seen = peek_pipe(from.as_fd(), true).unwrap();
         let lengths: Vec<_> = seen.pieces.iter().map(Vec::len).collect();
-        assert_eq!(lengths, [3, 7, libc::PIPE_BUF]);
+        assert_eq!(lengths, [3, 7, page.len()]);
         // A pipe that still holds packets after `O_DIRECT` was cleared.
         assert!(matches!(peek_pipe(from.as_fd(), false), Err(Errno::ILSEQ)));
     }

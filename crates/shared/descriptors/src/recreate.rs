@@ -100,6 +100,12 @@ fn pipe(flags: [u32; 2], wanted: [bool; 2], capacity: u64, pieces: &[Vec<u8>]) -
         rustix::pipe::fcntl_setpipe_size(&write, capacity)?;
     }
     let [read_flags, write_flags] = flags;
+    // The kernel would split a packet that comes from a machine with larger pages.
+    let exceeds_page = |piece: &Vec<u8>| piece.len() as u64 > afield_linux::arch::page_bytes();
+    if write_flags & OFlags::DIRECT.bits() != 0 && pieces.iter().any(exceeds_page) {
+        return Err(Errno::NOBUFS);
+    }
+
     // The pipe has no reader yet, so the writes must not block.
     set_flags(&write, write_flags | OFlags::NONBLOCK.bits())?;
     for piece in pieces {

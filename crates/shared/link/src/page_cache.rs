@@ -8,6 +8,8 @@
 //! length, a code for each whole page (all little-endian `u32`), the pages that the node lacks, and the rest of the chunk.
 //! An empty payload clears the store. Nothing is evicted before that: each process is read in the same order, so a heap
 //! that does not fit would evict every page just before its next use.
+//!
+//! Each side uses its own page size, so home does without the store of a node that has another.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,21 +20,16 @@ use twox_hash::XxHash3_128;
 
 use crate::migration::FRAME_BYTES_MAX;
 
-const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES as usize;
-
 /// The code of a page that is in the frame.
 const LITERAL: u32 = u32::MAX;
 
 /// The code of a page that is in the frame, and is to be stored. Lower codes are numbers of stored pages.
 const NEW: u32 = u32::MAX - 1;
 
-/// Limits a store to 16 GiB, and thereby home's index to about 300 MiB.
+/// Limits home's index to about 300 MiB, and a store of 4K pages to 16 GiB.
 const PAGES_MAX: u64 = 4 << 20;
 
 const BATCH_CHUNKS_MAX: usize = 32;
-
-/// Size limit of a batch, in which only the last chunk has pages.
-const BATCH_BYTES_MAX: usize = FRAME_BYTES_MAX + BATCH_CHUNKS_MAX * 2 * PAGE_BYTES;
 
 /// Encoded chunks that have not been sent yet. A frame costs more than a chunk whose pages are all stored.
 #[derive(Debug, Default)]
@@ -61,7 +58,7 @@ impl<'a> HashedChunk<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0));
 
-        let pages = bytes.chunks_exact(PAGE_BYTES);
+        let pages = bytes.chunks_exact(page_bytes());
         let hashes = pages
             .map(|page| XxHash3_128::oneshot_with_seed(*SEED, page))
             .collect();
@@ -88,12 +85,13 @@ impl PageIndex {
     /// Adds a chunk to `batch`, and returns the batch's payload if it is due. Every payload must be sent, in the order of
     /// the calls. What remains in a batch must be sent before the store is cleared.
     pub fn encode(&mut self, chunk: &HashedChunk<'_>, batch: &mut Batch) -> Option<Vec<u8>> {
-        let (pages, rest) = chunk.bytes.as_chunks::<PAGE_BYTES>();
+        let pages = chunk.bytes.chunks_exact(page_bytes());
+        let rest = pages.remainder();
         batch.chunks += 1;
         batch.payload.extend((chunk.bytes.len() as u32).to_le_bytes());
         let mut missing: Vec<&[u8]> = Vec::new();
 
-        for (page, hash) in pages.iter().zip(&chunk.hashes) {
+        for (page, hash) in pages.zip(&chunk.hashes) {
             let code = self.numbers.get(hash).copied().unwrap_or_else(|| {
                 missing.push(page);
                 if self.numbers.len() == self.pages_max {
@@ -107,7 +105,7 @@ impl PageIndex {
 
         // Other batches may refer to a new page at once.
         let is_due = !missing.is_empty() || batch.chunks == BATCH_CHUNKS_MAX;
-        batch.payload.reserve(missing.len() * PAGE_BYTES + rest.len());
+        batch.payload.reserve(missing.len() * page_bytes() + rest.len());
         for bytes in missing.into_iter().chain([rest]) {
             batch.payload.extend_from_slice(bytes);
         }
@@ -151,7 +149,7 @@ impl Chunk {
 #[derive(Debug)]
 pub struct PageStore {
     /// One allocation, so that clearing it returns the memory to the kernel.
-    pages: Vec<[u8; PAGE_BYTES]>,
+    pages: Vec<u8>,
     /// The number of pages that have been cleared.
     cleared: u64,
     pages_max: usize,
@@ -169,12 +167,14 @@ impl PageStore {
     /// Returns the chunks in a payload. There are none if it clears the store.
     pub fn decode(&mut self, mut payload: &[u8]) -> Result<Vec<Chunk>, PageError> {
         if payload.is_empty() {
-            self.cleared += std::mem::take(&mut self.pages).len() as u64;
+            self.cleared += (std::mem::take(&mut self.pages).len() / page_bytes()) as u64;
         }
 
+        // Only the last chunk of a batch has pages.
+        let bytes_max = FRAME_BYTES_MAX + BATCH_CHUNKS_MAX * 2 * page_bytes();
         let mut chunks = Vec::new();
         while !payload.is_empty() {
-            if chunks.len() == BATCH_CHUNKS_MAX || payload.len() > BATCH_BYTES_MAX {
+            if chunks.len() == BATCH_CHUNKS_MAX || payload.len() > bytes_max {
                 return Err(PageError::Length);
             }
             chunks.push(self.decode_chunk(&mut payload)?);
@@ -183,39 +183,37 @@ impl PageStore {
     }
 
     fn decode_chunk(&mut self, payload: &mut &[u8]) -> Result<Chunk, PageError> {
-        let length = u32::from_le_bytes(*take(payload)?) as usize;
+        let length = take(payload, size_of::<u32>())?
+            .first_chunk()
+            .ok_or(PageError::Length)?;
+        let length = u32::from_le_bytes(*length) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(PageError::Length);
         }
-        let codes = payload
-            .split_off(..length / PAGE_BYTES * 4)
-            .ok_or(PageError::Length)?;
+        let codes = take(payload, length / page_bytes() * 4)?;
 
-        let (mut unstored, mut ids) = (Vec::new(), Vec::with_capacity(length / PAGE_BYTES));
+        let (mut unstored, mut ids) = (Vec::new(), Vec::with_capacity(length / page_bytes()));
         for code in codes.as_chunks().0.iter().copied().map(u32::from_le_bytes) {
+            let count = self.pages.len() / page_bytes();
             let number = match code {
                 LITERAL => {
-                    unstored.extend_from_slice(take::<PAGE_BYTES>(payload)?);
+                    unstored.extend_from_slice(take(payload, page_bytes())?);
                     None
                 }
                 NEW => {
-                    if self.pages.len() == self.pages_max || self.pages.try_reserve(1).is_err() {
+                    if count == self.pages_max || self.pages.try_reserve(page_bytes()).is_err() {
                         return Err(PageError::Full);
                     }
-                    self.pages.push(*take(payload)?);
-                    Some(self.pages.len() - 1)
+                    self.pages.extend_from_slice(take(payload, page_bytes())?);
+                    Some(count)
                 }
-                _ if code as usize >= self.pages.len() => return Err(PageError::Unknown(code)),
+                _ if code as usize >= count => return Err(PageError::Unknown(code)),
                 _ => Some(code as usize),
             };
             ids.push(number.map(|number| PageId(self.cleared + number as u64)));
         }
 
-        unstored.extend_from_slice(
-            payload
-                .split_off(..length % PAGE_BYTES)
-                .ok_or(PageError::Length)?,
-        );
+        unstored.extend_from_slice(take(payload, length % page_bytes())?);
         Ok(Chunk { unstored, ids })
     }
 
@@ -226,14 +224,18 @@ impl PageStore {
         buffer: &mut Vec<u8>,
         is_wanted: impl Fn(usize) -> bool,
     ) -> Result<(), PageError> {
-        let stored = |PageId(id)| self.pages.get(u64::checked_sub(id, self.cleared)? as usize);
+        let stored = |PageId(id)| {
+            self.pages
+                .chunks_exact(page_bytes())
+                .nth(u64::checked_sub(id, self.cleared)? as usize)
+        };
         let mut unstored = chunk.unstored.as_slice();
-        buffer.resize(chunk.ids.len() * PAGE_BYTES, 0);
+        buffer.resize(chunk.ids.len() * page_bytes(), 0);
 
-        for (index, (place, id)) in buffer.chunks_exact_mut(PAGE_BYTES).zip(&chunk.ids).enumerate() {
+        for (index, (place, id)) in buffer.chunks_exact_mut(page_bytes()).zip(&chunk.ids).enumerate() {
             let page = match *id {
                 Some(id) => stored(id).ok_or(PageError::Cleared)?,
-                None => take(&mut unstored)?,
+                None => take(&mut unstored, page_bytes())?,
             };
             if is_wanted(index) {
                 place.copy_from_slice(page);
@@ -245,16 +247,17 @@ impl PageStore {
     }
 }
 
-/// Removes the first `N` bytes from `bytes`.
-fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Result<&'a [u8; N], PageError> {
-    bytes
-        .split_off(..N)
-        .and_then(<[u8]>::first_chunk)
-        .ok_or(PageError::Length)
+/// Removes the first `count` bytes from `bytes`.
+fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Result<&'a [u8], PageError> {
+    bytes.split_off(..count).ok_or(PageError::Length)
+}
+
+fn page_bytes() -> usize {
+    afield_linux::arch::page_bytes() as usize
 }
 
 fn pages_in(bytes: u64) -> usize {
-    (bytes / PAGE_BYTES as u64).min(PAGES_MAX) as usize
+    (bytes / page_bytes() as u64).min(PAGES_MAX) as usize
 }
 
 #[cfg(test)]
@@ -265,15 +268,15 @@ mod tests {
     fn chunks_survive_and_damaged_payloads_do_not_panic() {
         for seed in 0..50 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let bytes_max = random.u64(..30) * PAGE_BYTES as u64;
+            let bytes_max = random.u64(..30) * page_bytes() as u64;
             let (mut index, mut store) = (PageIndex::new(bytes_max), PageStore::new(bytes_max));
             let (mut batch, mut unsent, mut buffer) = (Batch::default(), Vec::new(), Vec::new());
 
             for _ in 0..100 {
                 let pages: Vec<_> = (0..random.u8(..8))
-                    .map(|_| [random.u8(..20); PAGE_BYTES])
+                    .map(|_| vec![random.u8(..20); page_bytes()])
                     .collect();
-                let chunk = [pages.as_flattened(), &vec![7; random.usize(..99)]].concat();
+                let chunk = [pages.concat(), vec![7; random.usize(..99)]].concat();
                 unsent.push(chunk.clone());
                 let Some(mut payload) = index.encode(&HashedChunk::new(&chunk), &mut batch) else {
                     continue;
@@ -301,14 +304,15 @@ mod tests {
     #[test]
     fn a_page_is_sent_once_until_the_store_is_cleared() {
         let (mut index, mut store) = (PageIndex::new(1 << 20), PageStore::new(1 << 20));
-        let (chunk, mut batch) = (HashedChunk::new(&[1; PAGE_BYTES]), Batch::default());
+        let page = vec![1; page_bytes()];
+        let (chunk, mut batch) = (HashedChunk::new(&page), Batch::default());
         let payloads: Vec<_> = (0..=BATCH_CHUNKS_MAX)
             .filter_map(|_| index.encode(&chunk, &mut batch))
             .collect();
         let [first, second] = <[_; 2]>::try_from(payloads).unwrap();
         assert_eq!(
             (first.len(), second.len()),
-            (8 + PAGE_BYTES, 8 * BATCH_CHUNKS_MAX)
+            (8 + page_bytes(), 8 * BATCH_CHUNKS_MAX)
         );
         assert_eq!(batch.take(), None);
 

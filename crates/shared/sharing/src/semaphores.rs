@@ -8,7 +8,7 @@ use afield_abi::semaphore;
 use afield_image::Image;
 use afield_link::sharing::ObjectId;
 use afield_linux::Pid;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use rustix::fs::{Mode, OFlags};
 
 use crate::procfs::View;
@@ -34,7 +34,7 @@ impl Survey {
     }
 
     fn open_semaphore(&self, id: ObjectId) -> Option<File> {
-        let is_unusual = |view: &View| view.object.id == id && view.range != (0..PAGE_BYTES);
+        let is_unusual = |view: &View| view.object.id == id && view.range != (0..page_bytes());
         if self.users.iter().flat_map(|user| &user.views).any(is_unusual) {
             return None;
         }

@@ -6,7 +6,7 @@ use std::io::{self, BufRead};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::time::{Duration, SystemTime};
 
-use afield_simulator::{PAGE_BYTES, pages};
+use afield_simulator::{page_bytes, pages, set_page_bytes};
 use rustix::fs::{Mode, OFlags};
 
 /// Adds one to the number in a file's first page, and returns the old value.
@@ -21,7 +21,7 @@ fn increment(file: &File) -> io::Result<u32> {
 
 fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
     let number = |word: &str| word.parse::<u32>().expect("a number");
-    let bytes = |word: &str| u64::from(number(word)) * PAGE_BYTES as u64;
+    let bytes = |word: &str| u64::from(number(word)) * page_bytes() as u64;
     let open_path = |path: &str, flags: u32| {
         let flags = OFlags::from_bits_retain(flags) | OFlags::NOFOLLOW;
         io::Result::Ok(File::from(rustix::fs::open(
@@ -69,6 +69,9 @@ fn execute(open: &mut Option<File>, words: &[&str]) -> io::Result<u32> {
 }
 
 fn main() -> io::Result<()> {
+    let size = std::env::args().nth(1).expect("the page size");
+    set_page_bytes(size.parse().expect("a number"));
+
     let mut open = None;
     for line in io::stdin().lock().lines() {
         let line = line?;

@@ -13,7 +13,7 @@ use zerocopy::IntoBytes;
 use super::names::Intent;
 use super::{Inode, Kernel, NEW_FILE, Queued, Result, Submitted, Thread, record};
 use crate::oracle::{Change, Fact};
-use crate::{PAGE_BYTES, pages, tags};
+use crate::{page_bytes, pages, tags};
 
 #[derive(Debug)]
 pub struct File {
@@ -179,8 +179,8 @@ impl Kernel {
     ) -> Result<Vec<u32>> {
         let request = ReadRequest {
             handle: file.handle,
-            offset: (start * PAGE_BYTES) as u64,
-            size: (count * PAGE_BYTES) as u32,
+            offset: (start * page_bytes()) as u64,
+            size: (count * page_bytes()) as u32,
             read_flags: if file.is_direct() { READ_LOCK_OWNER } else { 0 },
             flags: file.flags as u32,
             ..ReadRequest::default()
@@ -188,7 +188,10 @@ impl Kernel {
         let data = self
             .ask(thread, Opcode::Read, &file.inode, &[request.as_bytes()])
             .await?;
-        assert!(data.len() <= count * PAGE_BYTES, "the kernel rejects this reply");
+        assert!(
+            data.len() <= count * page_bytes(),
+            "the kernel rejects this reply"
+        );
         // The atime.
         file.inode.is_valid.set(false);
         Ok(tags(&data))
@@ -294,8 +297,8 @@ impl Kernel {
         let _pages = inode.page_lock.exclusive().await;
         let request = WriteRequest {
             handle: file.handle,
-            offset: (start * PAGE_BYTES) as u64,
-            size: (count * PAGE_BYTES) as u32,
+            offset: (start * page_bytes()) as u64,
+            size: (count * page_bytes()) as u32,
             flags: file.flags as u32,
             ..WriteRequest::default()
         };
@@ -361,7 +364,7 @@ impl Kernel {
         let request = SetAttributesRequest {
             valid: set_flag::SIZE | set_flag::HANDLE,
             handle: file.handle,
-            size: (size * PAGE_BYTES) as u64,
+            size: (size * page_bytes()) as u64,
             ..SetAttributesRequest::default()
         };
         self.set_attributes(thread, &file.inode, request, Change::Size(size))

@@ -7,8 +7,8 @@ use afield_abi::fuse::{Opcode, ReadRequest, WriteRequest, write_flag};
 use zerocopy::IntoBytes;
 
 use super::{File, Inode, Kernel, Result, Thread};
-use crate::PAGE_BYTES;
 use crate::columns::Store;
+use crate::page_bytes;
 
 #[derive(Debug)]
 pub struct MappedPage {
@@ -26,14 +26,14 @@ impl Kernel {
         if count > 0 {
             let request = ReadRequest {
                 handle: file.handle,
-                offset: (store.page * PAGE_BYTES) as u64,
-                size: (count * PAGE_BYTES) as u32,
+                offset: (store.page * page_bytes()) as u64,
+                size: (count * page_bytes()) as u32,
                 ..ReadRequest::default()
             };
             let data = self
                 .ask(thread, Opcode::Read, inode, &[request.as_bytes()])
                 .await?;
-            let pages = data.chunks(PAGE_BYTES).map(|bytes| MappedPage {
+            let pages = data.chunks(page_bytes()).map(|bytes| MappedPage {
                 bytes: bytes.to_vec(),
                 writer: None,
             });
@@ -44,7 +44,7 @@ impl Kernel {
         let page = pages.get_mut(&store.page).expect("a page within the file");
         store
             .offsets()
-            .for_each(|offset| page.bytes[offset % PAGE_BYTES] = store.value);
+            .for_each(|offset| page.bytes[offset % page_bytes()] = store.value);
         page.writer = Some(file.handle);
         self.stores.borrow_mut().push(store);
         Ok(())
@@ -66,8 +66,8 @@ impl Kernel {
         for run in dirty.chunk_by(|one, next| one.0 + 1 == next.0) {
             let request = WriteRequest {
                 handle: run[0].1,
-                offset: (run[0].0 * PAGE_BYTES) as u64,
-                size: (run.len() * PAGE_BYTES) as u32,
+                offset: (run[0].0 * page_bytes()) as u64,
+                size: (run.len() * page_bytes()) as u32,
                 write_flags: write_flag::CACHE,
                 ..WriteRequest::default()
             };

@@ -23,9 +23,9 @@ use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
 pub use self::files::File;
-use crate::PAGE_BYTES;
 use crate::columns::Store;
 use crate::oracle::{Change, Fact, Number};
+use crate::page_bytes;
 use crate::tasks::{Lock, preempt, until};
 
 pub type Result<T> = std::result::Result<T, Errno>;
@@ -151,11 +151,11 @@ impl Inode {
     }
 
     fn size(&self) -> usize {
-        self.attributes.get().size as usize / PAGE_BYTES
+        self.attributes.get().size as usize / page_bytes()
     }
 
     fn set_size(&self, pages: usize) {
-        let size = (pages * PAGE_BYTES) as u64;
+        let size = (pages * page_bytes()) as u64;
         self.attributes.set(Attributes {
             size,
             ..self.attributes.get()
@@ -389,7 +389,7 @@ impl Kernel {
         let mode = u32::from(attributes.mode);
         see(Fact::Mode(mode));
         if mode & libc::S_IFMT == libc::S_IFREG {
-            let size = attributes.size as usize / PAGE_BYTES;
+            let size = attributes.size as usize / page_bytes();
             for fact in [
                 Fact::Size(size, size),
                 Fact::Links(attributes.links),

@@ -437,7 +437,7 @@ impl Kernel {
         };
         let mut request = ReadRequest {
             handle,
-            size: 4096,
+            size: crate::page_bytes() as u32,
             ..ReadRequest::default()
         };
         let mut names = Vec::new();

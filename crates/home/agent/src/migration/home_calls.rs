@@ -16,7 +16,7 @@ use afield_abi::syscalls;
 use afield_home_sys::thread::lock;
 use afield_image::ThreadId;
 use afield_linux::Pid;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 
 use super::{FailedCall, Migrator, debugging};
 use crate::process::refusals::Obstacle;
@@ -30,7 +30,7 @@ fn is_dumped(limit: u64) -> bool {
     match pattern.starts_with('|') {
         // The kernel uses a limit of 1 to recognize the core dump handler itself.
         true => limit != 1,
-        false => limit >= PAGE_BYTES,
+        false => limit >= page_bytes(),
     }
 }
 

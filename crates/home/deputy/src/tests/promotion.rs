@@ -216,7 +216,7 @@ fn only_own_memory_files_are_sealed() {
 fn invalid_objects_are_rejected() {
     let mut deputy = FakeAgent::start(&[]);
     let both = [ONE, OTHER];
-    let small = [0u8; 8192];
+    let small = vec![0u8; 2 * afield_linux::arch::page_bytes() as usize];
     let name = vec![b'x'; NAME_BYTES_MAX + 1];
     let long = memfd(&name, [ONE, 0]);
     let requests = [

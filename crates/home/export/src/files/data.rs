@@ -9,7 +9,7 @@ use afield_abi::fuse::{
     SyncRequest, WRITE_BEHIND_ALLOWED, WRITE_LACKS_ROOM, WriteReply, WriteRequest, write_flag,
 };
 use afield_link::write_ranges;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use afield_linux::scatter;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
@@ -265,7 +265,7 @@ fn write_back(file: &OpenFile, record: &WriteRequest, data: &[u8]) -> Result<()>
     let (mut page, mut end) = (None, 0);
     for &(offset, data) in remaining {
         // Another process may truncate the file meanwhile.
-        if page.replace(offset / PAGE_BYTES) != page {
+        if page.replace(offset / page_bytes()) != page {
             end = size_of_contents(file)?;
         }
 

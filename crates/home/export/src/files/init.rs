@@ -29,8 +29,4 @@ pub const FLAGS_EXCLUDED: u64 = init_flag::WRITEBACK_CACHE
     | init_flag::EXPLICIT_INVALIDATE_DATA
     | init_flag::SUBMOUNTS;
 
-/// Maximum number of 4 KiB pages per request; matches [`DATA_BYTES_MAX`](super::DATA_BYTES_MAX).
-pub const PAGES_MAX: u16 = 256;
-
-const _: () = assert!(PAGES_MAX as usize * 4096 == super::DATA_BYTES_MAX);
 const _: () = assert!(FLAGS_NEEDED & FLAGS_EXCLUDED == 0);

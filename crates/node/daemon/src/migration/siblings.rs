@@ -25,7 +25,7 @@ use std::time::Duration;
 use afield_image::{Clocks, Filler, Image, Span, Template, chunks};
 use afield_link::page_cache::{Chunk, PageId, PageStore};
 use afield_link::wire::Spawn;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use afield_linux::{Limit, lock};
 
 /// Minimum size of the inherited memory for which a template is made.
@@ -139,7 +139,7 @@ impl Siblings {
         templates.retain(|other| other.family != sibling.family);
         templates.push_back(Arc::new(sibling));
 
-        let bytes = |sibling: &Arc<Sibling>| sibling.pages.len() as u64 * PAGE_BYTES;
+        let bytes = |sibling: &Arc<Sibling>| sibling.pages.len() as u64 * page_bytes();
         while templates.len() > TEMPLATES_MAX.get()
             || templates.iter().map(bytes).sum::<u64>() > self.bytes_max
         {
@@ -220,7 +220,7 @@ impl Heap<'_> {
                 id.is_some() && sibling.pages.get(&address).copied() == id && contains(inherited, address)
             });
             match is_untouched && is_inherited {
-                true => self.skipped_bytes += PAGE_BYTES,
+                true => self.skipped_bytes += page_bytes(),
                 false => missing.push(address),
             }
         }
@@ -246,7 +246,7 @@ impl Heap<'_> {
             .iter()
             .filter(|(address, _)| contains(&self.shared, **address));
         let stored = shared.filter_map(|(address, id)| Some((*address, (*id)?)));
-        let bytes = stored.clone().count() as u64 * PAGE_BYTES;
+        let bytes = stored.clone().count() as u64 * page_bytes();
         tracing::debug!("a worker has inherited {} of {bytes} bytes", self.skipped_bytes);
 
         // The template keeps its version of each page that the workers overwrite.
@@ -277,7 +277,7 @@ fn contains(spans: &[Span], address: u64) -> bool {
 fn spans(addresses: impl IntoIterator<Item = u64>) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     for start in addresses {
-        let end = start + PAGE_BYTES;
+        let end = start + page_bytes();
         match spans.last_mut() {
             Some(last) if last.end >= start => last.end = end,
             _ => spans.push(Span { start, end }),

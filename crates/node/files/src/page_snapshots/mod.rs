@@ -21,7 +21,8 @@ pub use self::storage::{Disk, Page};
 use self::storage::{Place, Storage};
 use crate::request::Request;
 
-const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES as usize;
+/// The unit of a snapshot. The kernel fills and drops a larger page as a whole, and so as several of these.
+const PAGE_BYTES: usize = afield_linux::arch::PAGE_BYTES_MIN as usize;
 
 const BLOCK_PAGES: u64 = u64::BITS as u64;
 
@@ -210,7 +211,8 @@ impl PageSnapshots {
         }
         for (number, within, part) in parts(offset, data) {
             if let Ok(page) = part.try_into() {
-                // The kernel caches a whole page without reading it.
+                // The kernel caches a whole page without reading it. If this is only a part of its page, and that is
+                // not cached, the next read replaces the snapshot.
                 self.insert(inode, number, page);
             } else {
                 self.edit(inode, number, |page| {

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use afield_linux::{Errno, Pid, memory};
 
 use super::credentials;
@@ -50,7 +50,7 @@ pub fn read_while_mapped(tid: Pid, address: u64, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < length {
         let at = address.wrapping_add(bytes.len() as u64);
-        let mut chunk = vec![0; ((PAGE_BYTES - at % PAGE_BYTES) as usize).min(length - bytes.len())];
+        let mut chunk = vec![0; ((page_bytes() - at % page_bytes()) as usize).min(length - bytes.len())];
         if read(tid, at, &mut chunk).is_err() {
             break;
         }
@@ -71,9 +71,9 @@ pub fn read_string(tid: Pid, address: u64, length_max: usize) -> io::Result<Vec<
         let wanted = if string.is_empty() {
             SHORT_STRING_BYTES
         } else {
-            PAGE_BYTES
+            page_bytes()
         };
-        let mut chunk = vec![0; (PAGE_BYTES - at % PAGE_BYTES).min(wanted) as usize];
+        let mut chunk = vec![0; (page_bytes() - at % page_bytes()).min(wanted) as usize];
         read(tid, at, &mut chunk)?;
         if let Some(end) = chunk.iter().position(|&byte| byte == 0) {
             string.extend_from_slice(&chunk[..end]);

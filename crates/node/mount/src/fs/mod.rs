@@ -464,7 +464,9 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, Errno> {
         max_background: u16::MAX,
         congestion_threshold: u16::MAX,
         max_write: TRANSFER_BYTES_MAX as u32,
-        max_pages: (TRANSFER_BYTES_MAX / 4096) as u16,
+        // Each piece of a `writev` takes a page of the request, so larger pages must not lower this number.
+        // `max_write` and the mount's `max_read` limit the bytes.
+        max_pages: (TRANSFER_BYTES_MAX as u64 / afield_linux::arch::PAGE_BYTES_MIN) as u16,
         time_granularity: 1,
         ..InitReply::default()
     };

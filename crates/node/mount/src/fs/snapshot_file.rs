@@ -10,7 +10,6 @@ use std::path::PathBuf;
 
 use afield_files::page_snapshots::{Disk, Page};
 use afield_linux::Limit;
-use afield_linux::arch::PAGE_BYTES;
 use rustix::process::{Resource, getrlimit};
 use tracing::{debug, warn};
 
@@ -58,14 +57,14 @@ impl SnapshotFile {
 
 impl Disk for SnapshotFile {
     fn write(&mut self, slot: u32, page: &Page) -> bool {
-        self.write_at(page, u64::from(slot) * PAGE_BYTES)
+        self.write_at(page, u64::from(slot) * size_of::<Page>() as u64)
             .inspect_err(|error| debug!("the snapshot of a mapped page stays in memory: {error}"))
             .is_ok()
     }
 
     fn read(&self, slot: u32, page: &mut Page) -> io::Result<()> {
         let (file, _) = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        file.read_exact_at(page, u64::from(slot) * PAGE_BYTES)
+        file.read_exact_at(page, u64::from(slot) * size_of::<Page>() as u64)
             .inspect_err(|error| warn!("cannot read the snapshot of a mapped page: {error}"))
     }
 

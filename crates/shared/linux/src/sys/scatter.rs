@@ -10,7 +10,7 @@ use std::os::fd::BorrowedFd;
 use rustix::mm::{MapFlags, ProtFlags};
 
 use super::memory::PIECES_MAX;
-use crate::arch::PAGE_BYTES;
+use crate::arch::page_bytes;
 
 /// Fewer ranges are not worth a mapping.
 pub const RANGES_MIN: usize = 32;
@@ -36,7 +36,7 @@ fn store_counting(file: BorrowedFd<'_>, ranges: &[(u64, &[u8])], count: &mut usi
         return Ok(());
     };
 
-    let mapping = Mapping::new(file, start - start % PAGE_BYTES, *end)?;
+    let mapping = Mapping::new(file, start - start % page_bytes(), *end)?;
     for batch in ranges.chunks(PIECES_MAX) {
         mapping.store(batch)?;
         *count += batch.len();

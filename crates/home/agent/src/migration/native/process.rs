@@ -9,7 +9,7 @@ use afield_abi::state::process as rows;
 use afield_deputy::run::stand_in::{self, DeputyHandoff};
 use afield_image::{Image, Injection, Program, Restore, StoppedProcess, check_confinement, replace};
 use afield_link::migration::Refusal;
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::{self, Caller, Injector};
 use afield_linux::{Errno, Pid, features, memory, proc, ptrace};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
@@ -140,14 +140,14 @@ impl Process {
             .inject(|caller, injector| {
                 let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
                 let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
-                let map = Call::new(nr::MMAP, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
+                let map = Call::new(nr::MMAP, [0, page_bytes(), access, kind, u64::MAX, 0]);
                 let place = injector.call_checked(caller, "memory for a channel", map)?;
                 let kind = (libc::SOCK_STREAM | libc::SOCK_CLOEXEC) as u64;
                 let pair = Call::new(nr::SOCKETPAIR, [libc::AF_UNIX as u64, kind, 0, place]);
                 let made = injector.call_checked(caller, "a channel to the agent", pair);
                 let mut numbers = [0; 8];
                 let read = memory::read(caller.tid, place, &mut numbers);
-                injector.call(caller, Call::new(nr::MUNMAP, [place, PAGE_BYTES]))?;
+                injector.call(caller, Call::new(nr::MUNMAP, [place, page_bytes()]))?;
                 made?;
                 let (one, other) = numbers.split_at(4);
                 let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(-1, i32::from_ne_bytes);

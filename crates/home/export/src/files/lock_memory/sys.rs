@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use crate::files::Result;
@@ -36,7 +36,7 @@ pub(super) fn redirect(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> Result
 
 /// Wakes all threads that wait for the futex at `offset` in `file`.
 pub(super) fn wake(file: BorrowedFd<'_>, offset: u64) -> Result<()> {
-    let (length, within) = (PAGE_BYTES as usize, offset % PAGE_BYTES);
+    let (length, within) = (page_bytes() as usize, offset % page_bytes());
     // SAFETY: the kernel chooses an unused address, and only the kernel accesses the page before it is unmapped.
     unsafe {
         let page = mmap(
