@@ -13,6 +13,7 @@ use afield_link::resume::Limits;
 use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
 use afield_link::wire::{self, Welcome};
+use afield_linux::arch::Platform;
 
 cases! {
     /// For an unprivileged user, an execute-only program fails with status 126 and a hint. It runs natively,
@@ -140,6 +141,7 @@ fn peer_of_another_version() {
             cpu: Default::default(),
             protocol: afield_link::PROTOCOL + 1,
             version: "99.0".into(),
+            platform: Platform::local(),
             refusal: None,
             name: "future".into(),
             cpus: 1,

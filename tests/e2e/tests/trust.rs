@@ -15,6 +15,7 @@ use afield_link::resume::Limits;
 use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Welcome};
+use afield_linux::arch::Platform;
 
 modes! {
     unknown_key [remote]: |mode| with_node(mode, unknown);
@@ -422,6 +423,7 @@ fn home_of_another_version() {
     let hello = Hello {
         protocol: afield_link::PROTOCOL + 1,
         version: "99.0".into(),
+        platform: Platform::local(),
         uid: 1,
         gid: 1,
         groups: Vec::new(),

@@ -14,6 +14,7 @@ use afield_link::secure::Fingerprint;
 use afield_link::streams::{self, EVENT, FULL_STATE, MORE, UNKNOWN, WINDOW_BYTES};
 use afield_link::wire::{self, Buffer, CallHeader, HandleHeader, Hello, MountPoint, Welcome};
 use afield_link::{message, preamble, promotion};
+use afield_linux::arch::Platform;
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
@@ -21,6 +22,7 @@ fn hello() -> Hello {
     Hello {
         protocol: afield_link::PROTOCOL,
         version: "0.1.0".into(),
+        platform: Platform::local(),
         uid: 1000,
         gid: 1000,
         groups: vec![4, 20, 1000],
@@ -70,6 +72,7 @@ fn first_words() {
         cpu: Default::default(),
         protocol: afield_link::PROTOCOL,
         version: "0.1.0".into(),
+        platform: Platform::local(),
         refusal: Some(afield_link::wire::SessionRefusal::Other("no".into())),
         name: "node".into(),
         cpus: 4,

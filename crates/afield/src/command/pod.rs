@@ -135,6 +135,12 @@ impl<'a> Launch<'a> {
             fuse,
             ..
         } = self.pod;
+        // Kubernetes uses Go's names.
+        let architecture = match afield_linux::arch::NAME {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
+        };
         let unconfined = json!({"type": "Unconfined"});
         let manifest = json!({
             "apiVersion": "v1",
@@ -146,7 +152,7 @@ impl<'a> Launch<'a> {
                 "automountServiceAccountToken": false,
                 // Time for processes to move away when the pod is deleted or evicted.
                 "terminationGracePeriodSeconds": 120,
-                "nodeSelector": {"kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"},
+                "nodeSelector": {"kubernetes.io/os": "linux", "kubernetes.io/arch": architecture},
                 "containers": [{
                     "name": "node",
                     "image": image,

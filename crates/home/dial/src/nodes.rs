@@ -23,7 +23,8 @@ use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::upgrade::{self, Side};
 use afield_link::wall_clock::{Skew, now_ms};
 use afield_link::wire::{self, Hello, MountPoint, SessionRefusal, Welcome};
-use afield_link::{PROTOCOL, packets};
+use afield_link::{PROTOCOL, packets, platform};
+use afield_linux::arch::Platform;
 use afield_rpc::{BindError, endpoint};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::time::{ClockId, clock_gettime};
@@ -136,6 +137,13 @@ pub enum NodeError {
         theirs: u32,
         /// The node's afield version as it appears in this error's text; empty if unknown.
         version: String,
+    },
+    /// The node's machine cannot run home's programs.
+    #[error("node {node} {source}")]
+    Platform {
+        /// The node's name as the user gave it.
+        node: String,
+        source: platform::Unsupported,
     },
     /// The node rejected home's connection.
     #[error("node {node} refuses: {}", wire::presentable(&why.to_string()))]
@@ -513,6 +521,10 @@ pub fn handshake(
             got: frame.kind,
         }));
     }
+    platform::check(&frame.payload).map_err(|source| NodeError::Platform {
+        node: name.to_owned(),
+        source,
+    })?;
     let theirs = protocol_of(&frame.payload).map_err(|error| strange(error.into()))?;
     let welcome: Result<Welcome, _> = wire::decode(&frame.payload);
     if theirs != PROTOCOL {
@@ -569,6 +581,7 @@ fn hello(mounts: Vec<MountPoint>, (devices, resources): (&DeviceRequest, &NodeRe
     Hello {
         protocol: PROTOCOL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        platform: Platform::local(),
         uid: rustix::process::getuid().as_raw(),
         gid: rustix::process::getgid().as_raw(),
         groups: rustix::process::getgroups()

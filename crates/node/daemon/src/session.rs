@@ -40,6 +40,7 @@ use afield_link::secure::{Fingerprint, SecureError};
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::upgrade::Side;
 use afield_link::wire::{self, Hello, SessionRefusal, Welcome};
+use afield_linux::arch::Platform;
 use afield_linux::{Pid, pidfd};
 use afield_mount::facts::Facts;
 use afield_mount::fs::connections::Connections;
@@ -85,6 +86,9 @@ pub enum SessionError {
         /// The protocol version that this node speaks.
         node: u32,
     },
+    /// This machine cannot run the home's programs.
+    #[error("the home {0}")]
+    Platform(#[from] afield_link::platform::Unsupported),
     /// The home lacks a required RPC interface or version.
     #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
@@ -241,7 +245,9 @@ fn serve_until_end(
     let hello = match greet(&mut reader) {
         Ok(hello) => hello,
         Err(error) => {
-            if let SessionError::Version { .. } | SessionError::Interface(_) = &error {
+            if let SessionError::Version { .. } | SessionError::Platform(_) | SessionError::Interface(_) =
+                &error
+            {
                 refuse_home(&writer, name, &error.to_string())?;
             }
             return Err(error);
@@ -543,6 +549,8 @@ fn greet(reader: &mut Reader) -> Result<Hello, SessionError> {
         }
         .into());
     }
+    afield_link::platform::check(&frame.payload)?;
+
     // In every version, `Hello` begins with the protocol number.
     let protocol = u32::from(*frame.payload.first().unwrap_or(&0) & 0x7f);
     let hello: Hello = match wire::decode(&frame.payload) {
@@ -586,6 +594,7 @@ fn welcome(
     let message = Welcome {
         protocol: afield_link::PROTOCOL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        platform: Platform::local(),
         refusal,
         name: name.to_owned(),
         cpus: thread::available_parallelism().map_or(1, |count| count.get() as u32),

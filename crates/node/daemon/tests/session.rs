@@ -79,6 +79,22 @@ fn another_version_is_refused() {
 }
 
 #[test]
+fn another_architecture_is_refused() {
+    let (mut child, mut reader, writer) = start();
+    let mut other = hello();
+    other.platform.architecture = "riscv64".to_owned();
+    writer
+        .write_frame(Kind::Hello, 0, &[&wire::encode(&other).unwrap()])
+        .unwrap();
+    let refusal = welcome(&mut reader).refusal.unwrap().to_string();
+    assert!(
+        refusal.contains("the home has the architecture riscv64"),
+        "{refusal}"
+    );
+    assert!(!child.wait().unwrap().success());
+}
+
+#[test]
 fn another_interface_is_refused() {
     let (mut child, mut reader, writer) = start();
     let mut other = hello();

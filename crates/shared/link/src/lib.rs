@@ -60,6 +60,7 @@ pub mod outage;
 pub mod packets;
 pub mod page_cache;
 pub mod piggyback;
+pub mod platform;
 pub mod post_op;
 pub mod preamble;
 pub mod prefetch;
@@ -80,4 +81,4 @@ pub mod wire;
 pub mod write_ranges;
 
 /// Version of all wire formats in this crate. Both ends must have exactly the same version.
-pub const PROTOCOL: u32 = 51;
+pub const PROTOCOL: u32 = 52;

@@ -8,6 +8,7 @@ mod operations;
 
 use afield_abi::rendezvous::Mapped;
 pub use afield_abi::usage::{RUSAGE_BYTES, Usage};
+use afield_linux::arch::Platform;
 use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Errno, Pid};
 use afield_rpc::Offer;
@@ -60,6 +61,8 @@ pub struct Hello {
     pub protocol: u32,
     /// Home's afield version, for diagnostics.
     pub version: String,
+    /// Must stay the third field, so that [any architecture](crate::platform) can read it.
+    pub platform: Platform,
     /// Real user id at home.
     pub uid: u32,
     /// Real group id at home.
@@ -128,6 +131,8 @@ pub struct Welcome {
     pub protocol: u32,
     /// The node's afield version, for diagnostics.
     pub version: String,
+    /// Must stay the third field, so that [any architecture](crate::platform) can read it.
+    pub platform: Platform,
     /// The node's reason for refusing to serve this home; `None` if the node accepts.
     pub refusal: Option<SessionRefusal>,
     /// Node name, for `afield ps`.

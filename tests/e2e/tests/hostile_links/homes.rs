@@ -15,6 +15,7 @@ use afield_link::resume::{Limits, ProtocolError};
 use afield_link::secure::Identity;
 use afield_link::stream::{self, LinkError, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Welcome};
+use afield_linux::arch::Platform;
 use afield_linux::{Errno, Pid};
 use afield_rpc::endpoint::Endpoint;
 
@@ -25,6 +26,7 @@ fn hello(home: u64, epoch: u64) -> Hello {
     Hello {
         protocol: afield_link::PROTOCOL,
         version: "test".into(),
+        platform: Platform::local(),
         uid: 0,
         gid: 0,
         groups: Vec::new(),

@@ -16,6 +16,7 @@ use afield_link::resume::proof::Secret;
 use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
 use afield_link::wire::{self, HandleHeader, HandleOp, Welcome};
+use afield_linux::arch::Platform;
 
 use super::raw::{Raw, attacks, whole};
 use super::{BOUND, Scene, soon};
@@ -84,6 +85,7 @@ fn welcome() -> Vec<u8> {
         cpu: Default::default(),
         protocol: afield_link::PROTOCOL,
         version: "test".into(),
+        platform: Platform::local(),
         refusal: None,
         name: "played".into(),
         cpus: 1,

@@ -28,6 +28,7 @@ use afield_link::wire::{
     self, CallHeader, CallReply, Descriptor, HandleHeader, HandleOp, Inherited, MountPoint, Spawn,
     SpawnError, Usage, Welcome,
 };
+use afield_linux::arch::Platform;
 use afield_linux::{Errno, Pid};
 use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{FromDeputy, RunRequest, ToDeputy};
@@ -247,6 +248,7 @@ impl Node {
             cpu: Default::default(),
             protocol: afield_link::PROTOCOL,
             version: String::new(),
+            platform: Platform::local(),
             refusal: None,
             name: "made up".to_owned(),
             cpus: 1,

@@ -99,12 +99,12 @@ const SRUN_VARIABLES: [&str; 9] = [
 /// The shell script that starts afield on a node. It will be enclosed in single quotes, so it contains none.
 /// It also avoids characters that a login shell other than `sh` might interpret.
 ///
-/// `@HASH@` and `@SIZE@` are replaced by the executable's hash and size, and `@TASK@` by the command for a
+/// `@MACHINE@`, `@HASH@` and `@SIZE@` are replaced by the executable's architecture, hash and size, and `@TASK@` by the command for a
 /// [`Task`]. Machines that share the directory may install at the same time. None replaces a valid copy, which on
 /// NFS would crash the daemon that another runs from it.
 const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
 say() { echo "afield-bootstrap $*"; }; say shell;
-m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
+m="$(uname -s) $(uname -m)"; [ "$m" = "Linux @MACHINE@" ] || { say machine "$m"; exit 0; };
 command -v sha256sum > /dev/null || { say tool sha256sum; exit 0; };
 d="${XDG_CACHE_HOME:-$HOME/.cache}/afield"; mkdir -p "$d" 2> /dev/null;
 [ -d "$d" ] && [ -w "$d" ] || { say cache "$d"; exit 0; };
@@ -137,8 +137,9 @@ fn explained(line: &str) -> String {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     match word {
         "machine" => format!(
-            "its machine is {rest}, which is unsupported: both sides need Linux on x86-64, because a node runs home's \
-             programs unchanged; use another machine"
+            "its machine is {rest}, which is unsupported: both sides need Linux on {}, because a node runs home's \
+             programs unchanged; use another machine",
+            afield_linux::arch::NAME.replace('_', "-")
         ),
         "tool" => format!(
             "it has no `{rest}`, which is needed to verify the copy of this program: install coreutils or busybox"

@@ -75,6 +75,7 @@ impl Program {
         };
         let script = SCRIPT
             .replace("@TASK@", &task)
+            .replace("@MACHINE@", afield_linux::arch::NAME)
             .replace("@HASH@", &self.hash)
             .replace("@SIZE@", &self.bytes.to_string());
         // Some shells other than sh reject newlines inside quotes.

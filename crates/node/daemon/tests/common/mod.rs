@@ -12,6 +12,7 @@ use afield_link::frame::Kind;
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Spawn, Welcome};
 use afield_linux::Pid;
+use afield_linux::arch::Platform;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The environment variable that passes a socket's descriptor number to the node process under test. The
@@ -22,6 +23,7 @@ pub fn hello() -> Hello {
     Hello {
         protocol: afield_link::PROTOCOL,
         version: "test".into(),
+        platform: Platform::local(),
         uid: 1000,
         gid: 1000,
         groups: vec![],

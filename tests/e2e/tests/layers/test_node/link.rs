@@ -20,6 +20,7 @@ use afield_link::wire::{
     Welcome,
 };
 use afield_linux::Pid;
+use afield_linux::arch::Platform;
 use afield_rpc::endpoint::{Endpoint, Execution, Remote};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use zerocopy::{FromBytes, IntoBytes};
@@ -65,6 +66,7 @@ impl TestNode {
         let welcome = Welcome {
             protocol: hello.protocol,
             version: hello.version.clone(),
+            platform: Platform::local(),
             refusal: None,
             name: "test".to_owned(),
             cpus: 1,
