@@ -341,8 +341,8 @@ fn object(state: &NodeState, cache: Option<CacheUsage>) -> serde_json::Value {
         "cpu": platform.map(|platform| &platform.cpu),
         "cpu_features_missing": platform.map(|platform| platform.missing.names().collect::<Vec<_>>()),
         "cpu_features_extra": platform.map(|platform| platform.extra.names().collect::<Vec<_>>()),
-        "can_move_there": platform.map(|platform| platform.outbound.is_none()),
-        "can_move_home": platform.map(|platform| platform.inbound.is_none()),
+        "can_move_there": platform.map(|platform| platform.outbound.is_none() && !platform.has_other_page_size()),
+        "can_move_home": platform.map(|platform| platform.inbound.is_none() && !platform.has_other_page_size()),
         "used_for": used_for
             .map(|(name, count)| (name.clone(), (*count).into()))
             .collect::<serde_json::Map<_, _>>(),
@@ -424,6 +424,13 @@ fn details(state: &NodeState) -> String {
 }
 
 fn possible_moves(platform: &Platform) -> String {
+    if platform.has_other_page_size() {
+        return format!(
+            "neither there nor back: it has {}K pages, unlike home",
+            platform.page_bytes >> 10
+        );
+    }
+
     let outbound = match platform.outbound {
         None => "there and back".to_owned(),
         Some(hazard) => format!("there if started with --portable: it {hazard}"),

@@ -206,6 +206,7 @@ pub struct Platform {
     pub kernel: String,
     /// The CPU's model name.
     pub cpu: String,
+    pub page_bytes: u64,
     /// CPU features that home has and the node lacks.
     pub missing: Features,
     /// CPU features that the node has and home lacks.
@@ -220,11 +221,17 @@ pub struct Platform {
 }
 
 impl Platform {
+    /// Returns whether the page size keeps all processes from moving between the node and home.
+    pub fn has_other_page_size(&self) -> bool {
+        self.page_bytes != afield_linux::arch::page_bytes()
+    }
+
     pub fn of(node: &Welcome, skew: Option<Skew>) -> Self {
         let home = local_cpu();
         Self {
             kernel: presentable(&node.kernel),
             cpu: presentable(&node.cpu_model),
+            page_bytes: node.platform.page_bytes,
             missing: home.features - node.cpu.features,
             extra: node.cpu.features - home.features,
             outbound: home.hazard(Features::default(), &node.cpu),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
 use afield_linux::Pid;
+use afield_linux::arch::page_bytes;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
 use afield_sched::{
@@ -50,6 +51,7 @@ const HOME_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 struct Node {
     id: NodeId,
     load: Option<Load>,
+    page_bytes: u64,
     /// True until the agent reports whether this node is usable.
     is_connecting: bool,
     /// The time at which this node may be sent programs again, after it has rejected one.
@@ -105,6 +107,7 @@ impl Placer {
             .map(|name| Node {
                 id: planner.node(name),
                 load: None,
+                page_bytes: page_bytes(),
                 is_connecting: true,
                 retry_at: None,
                 promised_cpus: 0,
@@ -137,6 +140,9 @@ impl Placer {
         (node.is_connecting, node.promised_cpus) = (false, 0);
         if let Some(state) = &state {
             self.planner.set_cpu(node.id, state.cpu);
+            self.planner
+                .set_other_page_size(node.id, state.page_bytes != page_bytes());
+            node.page_bytes = state.page_bytes;
         }
         let taken = self.planner.take_peak_usage(Site::Node(node.id));
         node.load = state.map(|state| node_load(&state, taken));
@@ -233,6 +239,13 @@ impl Placer {
         program.is_compiler || estimate.runs > 0 && estimate.cpu >= cpu && !estimate.executes
     }
 
+    /// Returns the page size of the node with this index.
+    pub fn page_bytes(&self, node: usize) -> u64 {
+        self.nodes
+            .get(node)
+            .map_or_else(page_bytes, |node| node.page_bytes)
+    }
+
     /// Returns the CPUs of each node, or 0 while it takes no programs.
     pub fn node_cpus(&self) -> impl Iterator<Item = u32> {
         self.nodes.iter().map(Node::cpus)
@@ -251,6 +264,7 @@ impl Placer {
             PlacementReason::Pinned => Reason::PinnedHome,
             PlacementReason::Shares => Reason::SharesMemory,
             PlacementReason::ExecutesAtHome => Reason::ExecutesAtHome,
+            PlacementReason::PageSize => Reason::PageSize,
             PlacementReason::Memory => Reason::Memory,
             PlacementReason::Executes => Reason::Launcher,
             PlacementReason::NoCapacity => self.lack_of_nodes(),
@@ -283,6 +297,7 @@ impl Placer {
             Obstacle::RoundTrips => Reason::RoundTrips,
             Obstacle::HasCpu => Reason::HasCpu,
             Obstacle::NoCapacity => self.lack_of_nodes(),
+            Obstacle::PageSize => Reason::PageSize,
             Obstacle::Short => Reason::Forked,
         })
     }

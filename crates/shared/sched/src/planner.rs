@@ -85,6 +85,8 @@ pub enum PlacementReason {
     ExecutesAtHome,
     /// The program stays at home because no suitable node has free capacity, or there are no nodes.
     NoCapacity,
+    /// The program stays at home because it could not come back from any of the nodes that are open.
+    PageSize,
     /// The program goes to a node because home has less free memory than the program needed in earlier runs.
     Memory,
     /// The program stays at home because it spawns other programs, and afield can distribute those to nodes
@@ -107,6 +109,7 @@ impl fmt::Display for PlacementReason {
             Self::ExecutesAtHome => formatter.write_str("it executes a program that can run only at home"),
             Self::Shares => formatter.write_str("it shares memory with other programs"),
             Self::NoCapacity => formatter.write_str("no node has free capacity"),
+            Self::PageSize => formatter.write_str("the nodes have another page size"),
             Self::Memory => formatter.write_str("home has too little free memory"),
             Self::Executes => formatter.write_str("it executes other programs, which can be spread"),
             Self::Soonest { home, node } => write!(
@@ -199,6 +202,8 @@ struct Machine {
     /// The last time at which the machine was given more programs than it has CPUs.
     overcommitted_at: Option<Duration>,
     cpu: CpuMatch,
+    /// Whether its page size differs from home's. The planner then moves nothing to or from it.
+    has_other_page_size: bool,
     /// The latest load report and its arrival time.
     report: Option<(Load, Duration)>,
     /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each program counts as
@@ -342,6 +347,18 @@ impl Planner {
     /// Records how closely a node's CPU matches home's.
     pub fn set_cpu(&mut self, node: NodeId, cpu: CpuMatch) {
         self.machine(Site::Node(node)).cpu = cpu;
+    }
+
+    /// Records whether a node's page size differs from home's.
+    pub fn set_other_page_size(&mut self, node: NodeId, differs: bool) {
+        self.machine(Site::Node(node)).has_other_page_size = differs;
+    }
+
+    /// Returns whether there are open nodes, and all have another page size.
+    fn has_only_other_page_sizes(&self) -> bool {
+        let is_open = |machine: &&Machine| machine.report.is_some_and(|(load, _)| !load.closed);
+        let mut open = self.nodes.iter().filter(is_open).peekable();
+        open.peek().is_some() && open.all(|machine| machine.has_other_page_size)
     }
 
     /// Records that a program used an instruction that its node's CPU lacks. Later runs use only nodes with
@@ -647,6 +664,10 @@ impl Planner {
             self.holders.held_bytes(&program.files),
             program.files.input_bytes(),
         );
+        // A process that cannot move fails if it needs home. Only a build step would run again there.
+        let may_be_stranded = || {
+            is_sent || self.home_penalty > 1.0 || afield_programs::is_build_step(program.name().as_bytes())
+        };
         // The rank, expected seconds and index of the best node so far.
         let mut best: Option<(f64, f64, u32)> = None;
         for (number, machine) in self.nodes.iter().enumerate() {
@@ -655,7 +676,8 @@ impl Planner {
             };
             let idle_cpus = machine.idle_cpus(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed || machine.cpu < cpu || memory < estimate.memory {
+            let is_unsuitable = machine.cpu < cpu || machine.has_other_page_size && !may_be_stranded();
+            if load.closed || is_unsuitable || memory < estimate.memory {
                 continue;
             }
 
@@ -688,7 +710,10 @@ impl Planner {
             }
         }
         let Some((_, node_seconds, node)) = best else {
-            return (Site::Home, PlacementReason::NoCapacity);
+            return match self.has_only_other_page_sizes() && !may_be_stranded() {
+                true => (Site::Home, PlacementReason::PageSize),
+                false => (Site::Home, PlacementReason::NoCapacity),
+            };
         };
         let site = Site::Node(NodeId(node));
         if is_sent {

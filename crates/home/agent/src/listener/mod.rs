@@ -545,6 +545,12 @@ impl Listener {
             Err(error) => refuse(error.to_string()),
 
             Ok(session) => {
+                if let Some(why) = session.page_obstacle(None)
+                    && self.migrator.schedules.covers(pid)
+                {
+                    return refuse(format!("--checkpoint-every cannot save this job: {why}"));
+                }
+
                 node_directories::hidden_files(&request.view)
                     .chain(volume_projects::notices(&session))
                     .try_for_each(|text| tell(ToDeputy::Notice(text)))?;

@@ -21,6 +21,7 @@ use afield_sched::CpuMatch;
 
 use super::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
+use crate::session::home_calls::rerun_at_home;
 use crate::session::notices::Notices;
 use crate::session::{Session, SessionError};
 
@@ -187,6 +188,10 @@ fn compile_natively(
             "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
         );
         return session.notices.notice(pid, &text);
+    }
+
+    if session.has_other_page_size() && rerun_at_home(session, guest) {
+        return Ok(());
     }
 
     // The program has not run yet, so it has not adapted to the node's CPU.

@@ -315,9 +315,13 @@ impl Migrator {
             return Err(MoveError::Silent(session.name.clone()).into());
         }
 
+        if let Some(why) = session.page_obstacle(found.as_ref().map(|(_, source)| &**source)) {
+            return Err(why.into());
+        }
+
         let mut target = Node::new(&session);
         let supervisor = self.supervisors.above(pid);
-        if purpose == Purpose::Balancing || supervisor.is_some() {
+        if (purpose == Purpose::Balancing || supervisor.is_some()) && !session.has_other_page_size() {
             target.store_pages()?;
         }
         target.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
@@ -379,6 +383,9 @@ impl Migrator {
         })?;
         if !source.confinement.view().is_plain() {
             return Err("it has layers or restrictions, and cannot run directly at home".into());
+        }
+        if let Some(why) = source.page_obstacle(None) {
+            return Err(why.into());
         }
 
         self.prepare_failure(&deputy.job_record);

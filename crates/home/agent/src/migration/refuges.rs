@@ -60,6 +60,10 @@ impl<'a> Refuges<'a> {
             .into_iter()
             .zip(states)
             .filter_map(|((place, name), state)| {
+                state
+                    .platform
+                    .as_ref()
+                    .filter(|platform| platform.page_bytes == source.page_bytes())?;
                 let load = state
                     .load
                     .ok()

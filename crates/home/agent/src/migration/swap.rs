@@ -37,7 +37,7 @@ pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
 pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> {
     let _reserved = Claim::new(pid, Activity::Swap, Duration::MAX)?;
     let (deputy, session) = migrator.sessions.find_guest(pid).ok_or(MoveError::Ended)?;
-    if let Some(why) = session.device_obstacle() {
+    if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
         return Err(Refusal::new(why).into());
     }
     if !session.confinement.view().encrypt.is_empty() {

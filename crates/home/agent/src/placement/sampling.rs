@@ -239,6 +239,7 @@ fn capacity(welcome: &Welcome, writer: &Writer) -> Capacity {
     let round_trip = writer.status().and_then(|status| status.round_trip);
     Capacity {
         cpus: welcome.cpus,
+        page_bytes: welcome.platform.page_bytes,
         cpu: crate::migration::cpu::compare(&welcome.cpu),
         round_trip: round_trip.map(|(_, least)| least),
         load: None,

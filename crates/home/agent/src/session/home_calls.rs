@@ -146,6 +146,10 @@ pub(crate) fn call_home(
             .deputy(Pid::new(header.arguments[1].get() as u32))
             .is_some();
     let is_worth_it = may_succeed_at_home(deputy.pid, header);
+    if is_worth_it && session.has_other_page_size() && rerun_at_home(session, deputy) {
+        return Ok(());
+    }
+
     let obstacle = obstacle(session, deputy);
     if counts_guest || !is_worth_it || obstacle.is_some() {
         // A call that would fail at home too needs no explanation.
@@ -180,7 +184,7 @@ pub(crate) fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacl
     let view = session.confinement.view();
     if view.is_restricted() {
         Some(Obstacle::RestrictedNode)
-    } else if let Some(why) = session.device_obstacle() {
+    } else if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
         Some(Obstacle::Move(why))
     } else if !view.is_plain() {
         Some(Obstacle::Layers)
@@ -242,6 +246,27 @@ pub(super) fn name_refusals(notices: &Notices, guest: &DeputyEntry, status: i32)
         .try_for_each(|refusal| notices.notice_once(guest.pid, refusal.to_string()))
 }
 
+/// Tells a spread job that sending the program of `guest` to the node was a wrong prediction. Returns whether the
+/// program starts again at home, which only a build step does.
+pub(crate) fn rerun_at_home(session: &Session, guest: &DeputyEntry) -> bool {
+    let job = &guest.job_record;
+    let Some(supervisor) = job
+        .supervisor
+        .as_ref()
+        .filter(|_| session.confinement.view().is_plain())
+    else {
+        return false;
+    };
+
+    supervisor.send(&ToSupervisor::ExecutesAtHome(guest.job));
+    let is_repeatable = job.is_repeatable_step() && session.recovery.is_recoverable(job);
+    if is_repeatable {
+        let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
+        fencing::evict_everywhere(session, job, &reason);
+    }
+    is_repeatable
+}
+
 /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
 /// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
 pub(crate) fn refuse(
@@ -251,18 +276,11 @@ pub(crate) fn refuse(
     (number, errno): (u32, Errno),
 ) -> Result<(), SessionError> {
     if matches!(number, nr::EXECVE | nr::EXECVEAT) {
-        // Sending the whole program to the node was a wrong prediction. Only a build step starts again for that.
-        if let Some(deputy) = session.deputy(pid)
-            && let Some(supervisor) = &deputy.job_record.supervisor
-            && session.confinement.view().is_plain()
+        if session
+            .deputy(pid)
+            .is_some_and(|deputy| rerun_at_home(session, &deputy))
         {
-            let job = &deputy.job_record;
-            supervisor.send(&ToSupervisor::ExecutesAtHome(deputy.job));
-            if job.is_repeatable_step() && session.recovery.is_recoverable(job) {
-                let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
-                fencing::evict_everywhere(session, job, &reason);
-                return Ok(());
-            }
+            return Ok(());
         }
 
         // The errno alone would suggest a wrong file mode.
@@ -341,6 +359,13 @@ pub(super) fn share_at_home(
         );
     }
 
+    if let Some(why) = session.page_obstacle(None) {
+        remember();
+        return match rerun_at_home(session, deputy) {
+            true => Ok(()),
+            false => refuse_sharing(&session.notices, &session.replies, &request, &why),
+        };
+    }
     if deputy.stays() {
         return refuse_sharing(&session.notices, &session.replies, &request, SEE_VERBOSE);
     }

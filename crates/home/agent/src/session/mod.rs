@@ -70,6 +70,7 @@ mod mounts;
 pub(crate) mod node_directories;
 pub(crate) mod notices;
 mod operations;
+mod page_size;
 mod pending;
 mod poller;
 mod prefetch;
@@ -369,6 +370,7 @@ impl Session {
             content_cache: welcome.caches_contents && embedded_pid.is_none(),
             is_cache_warm: welcome.is_cache_warm,
             direct: welcome.direct.clone(),
+            node_page_bytes: welcome.platform.page_bytes,
             speculates: budget.answers_max > 0 && embedded_pid.is_none(),
             kernel_files: !budget.disabled.contains(Shortcut::KernelFiles),
         };

@@ -100,7 +100,7 @@ fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Re
             // A program of a spread job that cannot move may still start again at home.
             let is_spread = deputy.job_record.supervisor.is_some();
             deputy.phase().has_started()
-                && (is_spread || !status.mobility.stays)
+                && (is_spread || !status.mobility.stays && !session.has_other_page_size())
                 && session.confinement.view().is_plain()
         });
         match ReplyHeader::read_from_prefix(reply) {

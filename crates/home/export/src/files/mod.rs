@@ -33,6 +33,7 @@
 //! | `attributes`, `names`, `open`, `data`, `directory`, `xattr`, `locks`, `working_directory` | request handlers |
 
 mod aliases;
+pub mod alignment;
 mod atime;
 mod attributes;
 mod cache_file;
@@ -217,6 +218,8 @@ pub struct Options {
     pub speculates: bool,
     /// The node may cache parts of `/sys` and `/proc`.
     pub kernel_files: bool,
+    /// The node's page size. It matters only if it exceeds home's.
+    pub node_page_bytes: u64,
 }
 
 /// Decodes one session's FUSE requests and dispatches them. Each part uses only those listed before it.

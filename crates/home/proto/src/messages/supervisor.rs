@@ -74,6 +74,7 @@ pub enum FromSupervisor {
 pub struct Capacity {
     /// How the node's CPU compares with home's.
     pub cpu: afield_sched::CpuMatch,
+    pub page_bytes: u64,
     /// Number of CPUs available to programs on the node.
     pub cpus: u32,
     /// The lowest round-trip time measured between home and the node, if any. The minimum is used because

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
+use afield_export::files::alignment;
 use afield_linux::arch::nr;
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::seccomp::{self, Answer, Notification};
@@ -330,6 +331,7 @@ impl Supervisor {
             .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
         if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(SUBCOMMAND))
             && !crate::ties::must_start_here(pid)
+            && alignment::can_start(path.as_bytes(), self.placing.page_bytes(node))
             && let Ok(undo) = redirect::redirect(
                 pid,
                 &self.program,

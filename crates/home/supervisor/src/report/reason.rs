@@ -17,6 +17,7 @@ pub enum Reason {
     NoNodes,
     Unreachable,
     NoCapacity,
+    PageSize,
     Memory,
     Launcher,
     Short,
@@ -56,6 +57,7 @@ impl fmt::Display for Reason {
             Self::NoNodes => "no node is configured",
             Self::Unreachable => "no node is connected",
             Self::NoCapacity => "no suitable node is free",
+            Self::PageSize => "the nodes have another page size",
             Self::Memory => "home is short of memory",
             Self::Launcher => "executes other programs",
             Self::Short => "expected to be short",
@@ -98,6 +100,9 @@ impl Reason {
             Self::Unreachable => "no node was connected in time (see `afield nodes`)",
             Self::Memory | Self::NoCapacity => {
                 "no node had a free, suitable CPU and enough memory (see `afield nodes`)"
+            }
+            Self::PageSize => {
+                "nodes with another page size get only build steps, and the programs listed in `go`"
             }
             Self::Launcher => "most programs only started other programs",
             Self::Short => "the programs were too short to gain from a node, or ran for the first time",

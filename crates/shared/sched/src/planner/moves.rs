@@ -32,6 +32,8 @@ pub struct Relocation {
 /// Why a running process does not migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
+    /// No open node has the page size of home.
+    PageSize,
     /// The user has pinned it to home.
     Pinned,
     /// Its children are placed from home, or it could not run again after a move.
@@ -172,7 +174,11 @@ impl Planner {
 
         let outlook = self.outlook(now);
         let proposals = self.tickets.iter().filter_map(|(&ticket, followed)| {
-            if followed.moving_to.is_some() || now < followed.cooldown_until {
+            let is_stranded = followed
+                .site
+                .node_index()
+                .is_some_and(|node| self.nodes[node].has_other_page_size);
+            if followed.moving_to.is_some() || now < followed.cooldown_until || is_stranded {
                 return None;
             }
             let (urgency, to) = match self.must_return(followed, &outlook) {
@@ -210,6 +216,7 @@ impl Planner {
         let free = nodes.filter_map(|((machine, (count, bytes)), number)| {
             let (load, _) = machine.report.as_ref()?;
             let has_room = !load.closed
+                && !machine.has_other_page_size
                 && machine.cpu >= cpu
                 && machine.idle_cpus(now, usual) >= FREE_CPU_MIN
                 && count < load.cpus
@@ -249,7 +256,10 @@ impl Planner {
             return None;
         }
 
-        let obstacle = self.best_move(followed, &self.outlook(now)).err()?;
+        let obstacle = match self.best_move(followed, &self.outlook(now)).err()? {
+            Obstacle::NoCapacity if self.has_only_other_page_sizes() => Obstacle::PageSize,
+            other => other,
+        };
         (followed.is_worker || matches!(obstacle, Obstacle::RoundTrips | Obstacle::SharesMemory))
             .then_some(obstacle)
     }
@@ -272,7 +282,7 @@ impl Planner {
             now,
             usual: self.usual_busy(),
             free: machines
-                .filter(|(_, machine)| machine.free_since.is_some())
+                .filter(|(_, machine)| machine.free_since.is_some() && !machine.has_other_page_size)
                 .collect(),
             lock_overhead: self.lock_overhead(),
         }

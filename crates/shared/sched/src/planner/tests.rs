@@ -356,3 +356,48 @@ fn only_a_process_that_keeps_waiting_comes_home() {
         "too large"
     );
 }
+
+#[test]
+fn another_page_size_gets_only_build_steps_and_pinned_programs() {
+    let (mut planner, node) = planner(Pins {
+        go: vec!["wanted".to_owned()],
+        ..Pins::default()
+    });
+    planner.profiles.learn(&program("cc1 a"), &run(2000));
+    planner.set_other_page_size(node, true);
+
+    let others = [(); 6].map(|()| planner.place(program("compiler b"), Duration::ZERO));
+    assert!(
+        others
+            .iter()
+            .all(|other| (other.site, other.why) == (Site::Home, PlacementReason::PageSize))
+    );
+    for line in ["cc1 a", "wanted"] {
+        assert_eq!(
+            planner.place(program(line), Duration::ZERO).site,
+            Site::Node(node)
+        );
+    }
+}
+
+#[test]
+fn nothing_moves_to_another_page_size() {
+    for differs in [false, true] {
+        let (mut planner, node) = planner(Pins::default());
+        planner.mark_unreachable(node);
+        let tickets = [(); 6].map(|()| planner.place(program("compiler b"), Duration::ZERO).ticket);
+        planner.set_other_page_size(node, differs);
+
+        let has_moved = (1..60).map(Duration::from_secs).any(|now| {
+            planner.record_load(Site::Node(node), load(4, 0.0), now);
+            for ticket in tickets {
+                planner.record_progress(ticket, now / 3, true, now);
+            }
+            planner.relocate(now).is_some()
+        });
+        let is_sent = planner
+            .send_waiting(tickets[0], 0, Duration::from_secs(60))
+            .is_some();
+        assert_eq!((has_moved, is_sent), (!differs, !differs));
+    }
+}

@@ -235,7 +235,7 @@ impl<'a> Members<'a> {
 /// if the guests have access to its devices. Also fails if they have isolation settings such as `--hide`,
 /// which a restore would lose.
 fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
-    if let Some(why) = session.device_obstacle() {
+    if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
         return Err(why.into());
     }
     if !session.confinement.view().is_plain() {

@@ -58,6 +58,10 @@ pub(super) fn restore(
             .connections
             .session(place, name, &request.environment, Client::of_move(client.as_fd()));
     let target = session.map_err(MoveError::from)?;
+    if let Some(why) = target.page_obstacle(None) {
+        return Err(why.into());
+    }
+
     let checkpoint = Checkpoint::open(request.file.as_ref())?;
     let state = &checkpoint.state;
     let members = state.processes.iter().zip(&request.deputies).zip(channels);

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use super::{Identity, Inode, Result, Tree};
 use crate::chain::Handle;
+use crate::files::alignment;
 
 const REGISTRY: &str = "/proc/sys/fs/binfmt_misc";
 
@@ -21,11 +22,7 @@ const NEEDS_HOME: Errno = Errno::OPNOTSUPP;
 
 /// Fails if a node must not execute `file`. Returns whether a new link to it could change that.
 pub(super) fn check(tree: &Tree, inode: &Inode, file: &dyn Handle, path: Result<PathBuf>) -> Result<bool> {
-    let mut head = [0; HEAD_BYTES];
-    match file.contents() {
-        Some(contents) => contents.read(&mut head, 0),
-        None => rustix::io::pread(file, &mut head, 0),
-    }?;
+    let head: [u8; HEAD_BYTES] = read_head(file)?;
     // A path can exceed `PATH_MAX`.
     let path = path.unwrap_or_default();
     let path = path.as_os_str().as_bytes();
@@ -55,6 +52,26 @@ pub(super) fn check(tree: &Tree, inode: &Inode, file: &dyn Handle, path: Result<
     } else {
         Ok(goes_by_name)
     }
+}
+
+/// Fails if a node with pages of `page_bytes` cannot load `file`.
+pub(super) fn check_alignment(file: &dyn Handle, page_bytes: u64) -> Result<()> {
+    if alignment::is_stricter(page_bytes) {
+        let head: [u8; alignment::HEAD_BYTES] = read_head(file)?;
+        if alignment::is_misaligned(&head, page_bytes) {
+            return Err(Errno::LIBBAD);
+        }
+    }
+    Ok(())
+}
+
+fn read_head<const N: usize>(file: &dyn Handle) -> Result<[u8; N]> {
+    let mut head = [0; N];
+    match file.contents() {
+        Some(contents) => contents.read(&mut head, 0),
+        None => rustix::io::pread(file, &mut head, 0),
+    }?;
+    Ok(head)
 }
 
 /// Returns whether the node knows a link to `inode` whose name `is_wanted`. The kernel goes by the name that `execve` was given,
@@ -91,6 +108,9 @@ pub(super) fn reason(errno: i32) -> Option<fn(&Path) -> &'static str> {
             Some(|_| "may be executed but not read, and a node has to read what it executes (EACCES)")
         }
         libc::ENOEXEC => Some(|_| "is a 32-bit program, and nodes execute 64-bit ones (ENOEXEC)"),
+        libc::ELIBBAD => Some(
+            |_| "was linked for smaller pages than the node has; `-z max-page-size=65536` suits all (ELIBBAD)",
+        ),
         _ if errno == NEEDS_HOME.raw_os_error() => {
             Some(|path| match starts_snaps(path.as_os_str().as_bytes()) {
                 true => SNAP_ADVICE,

@@ -73,6 +73,7 @@ pub struct OpenFiles {
     has_shared_files: AtomicBool,
     /// Whether files may be opened before a guest asks for them.
     speculates: bool,
+    node_page_bytes: u64,
 }
 
 impl OpenFiles {
@@ -87,6 +88,7 @@ impl OpenFiles {
             offers: Mutex::default(),
             has_shared_files: AtomicBool::new(false),
             speculates: options.speculates,
+            node_page_bytes: options.node_page_bytes,
         }
     }
 
@@ -393,6 +395,9 @@ impl OpenFiles {
         })?;
         if Intent::of_open(flags) == Intent::Change {
             self.cache.notify_peers(inode.id, None);
+        }
+        if asked & OPEN_FOR_EXECUTION != 0 {
+            formats::check_alignment(&*file, self.node_page_bytes)?;
         }
         let goes_by_name = asked & OPEN_FOR_EXECUTION != 0
             && formats::check(&self.tree, inode, &*file, layers.path(&reached.file))?;

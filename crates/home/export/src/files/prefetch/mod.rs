@@ -74,6 +74,7 @@ use super::decode::Request;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
+pub(super) use program::startup_files;
 use round::{ATTRIBUTES_MAX, Round};
 pub use traces::Program;
 use traces::{Operation, TraceEntry, Traces};

@@ -97,6 +97,15 @@ pub fn predict_requests(program: &[u8]) -> Vec<TraceEntry> {
     asks.list
 }
 
+/// Predicts the files that are opened when `program` starts.
+pub fn startup_files(program: &[u8]) -> Vec<Vec<u8>> {
+    let requests = predict_requests(program).into_iter();
+    requests
+        .filter(|entry| matches!(entry.operation, Operation::Open { .. }))
+        .map(|entry| entry.path.to_vec())
+        .collect()
+}
+
 /// The file requests predicted for a program's startup, in order and without duplicates.
 #[derive(Debug, Default)]
 struct RequestList {
