@@ -106,6 +106,9 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
                 client::query_nodes(&runtime, nodes.clone(), preflight::NAMED_TIME_MAX, Purpose::List)?;
             if let Some(platform) = states.first().and_then(|state| state.platform.as_ref()) {
                 report.check_clock(platform.skew);
+                if platform.has_other_page_size() {
+                    report.add_other_page_size(platform.page_bytes);
+                }
             }
         }
     }

@@ -179,7 +179,7 @@ pub fn all(settings: &Settings) -> Vec<Check> {
         calls(
             "time namespace",
             time_namespace,
-            "use a kernel with CONFIG_TIME_NS (5.6 or later)",
+            "use a kernel with CONFIG_TIME_NS (5.6 or later; 5.9 on Arm)",
         ),
         calls(
             "chosen pids (clone3 with set_tid)",

@@ -1,6 +1,7 @@
 //! `afield doctor`: probes every kernel feature that afield needs as home and as node, each in its own child
 //! process.
 
+mod arch;
 mod checks;
 mod devices;
 mod direct;
@@ -11,6 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use afield_daemon::obstacles::{self, Obstacle, Prevents};
+use afield_linux::arch::Platform;
 use afield_linux::seccomp::{LISTENER_REMEDY, LISTENER_TAKEN};
 use serde_json::json;
 
@@ -96,6 +98,7 @@ pub fn examine(settings: &Settings) -> Report {
             remedy: advice_for(check.causes, &obstacles).unwrap_or(check.remedy),
         })
         .chain(system::findings(&kernel))
+        .chain(arch::findings(&Platform::local(), &kernel))
         .chain(devices::findings(settings))
         .collect();
     Report {

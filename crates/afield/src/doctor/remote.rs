@@ -57,6 +57,19 @@ impl Report {
         });
     }
 
+    /// Reports that the node's page size differs from home's.
+    pub fn add_other_page_size(&mut self, page_bytes: u64) {
+        self.findings.push(Finding {
+            role: Role::Node,
+            need: Need::Optional,
+            name: "the page size of home".to_owned(),
+            result: Err(format!("it has {}K pages", page_bytes >> 10)),
+            remedy:
+                "boot kernels with one page size; until then, its jobs cannot come home or be checkpointed"
+                    .to_owned(),
+        });
+    }
+
     /// Adds those results of a node's own `afield doctor --json` that matter for a node by login.
     pub fn import(&mut self, json: &[u8]) -> serde_json::Result<()> {
         let RemoteReport {

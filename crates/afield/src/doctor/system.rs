@@ -73,14 +73,18 @@ pub(super) fn findings(kernel: &str) -> Vec<Finding> {
     findings
 }
 
-fn wsl_kernel(release: &str, has_time_namespaces: bool) -> Verdict {
-    let version: Vec<u32> = release
-        .split('.')
+/// Returns the leading numbers of a kernel's release.
+pub(super) fn version_of(release: &str) -> Vec<u32> {
+    release
+        .split(['.', '-'])
         .map_while(|number| number.parse().ok())
-        .collect();
+        .collect()
+}
+
+fn wsl_kernel(release: &str, has_time_namespaces: bool) -> Verdict {
     if release.ends_with("-Microsoft") {
         Err("WSL 1 has no Linux kernel".to_owned())
-    } else if version < vec![5, 14] {
+    } else if version_of(release) < vec![5, 14] {
         Err(format!("{release} is older than 5.14"))
     } else if !has_time_namespaces {
         Err(format!("{release} lacks time namespaces"))
