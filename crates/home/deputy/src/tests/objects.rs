@@ -159,14 +159,14 @@ fn writing_is_complete_or_interrupted() {
     deputy.cancel(id);
     assert_eq!(deputy.operation_answer(id).0, Errno::EINTR.negated());
     let id = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), 0, &big);
-    let mut page = [0; 4096];
-    rustix::io::read(&reader, &mut page).unwrap();
+    let mut page = vec![0u8; afield_linux::arch::page_bytes() as usize];
+    rustix::io::read(&reader, &mut page[..]).unwrap();
     eventually("it fills the room again", || {
         let pipe = rustix::io::ioctl_fionread(&reader).unwrap();
         pipe >= capacity as u64
     });
     deputy.cancel(id);
-    assert_eq!(deputy.operation_answer(id).0, 4096);
+    assert_eq!(deputy.operation_answer(id).0, page.len() as i64);
 }
 
 #[test]

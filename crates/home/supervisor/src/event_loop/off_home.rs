@@ -12,6 +12,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc::children;
+use afield_linux::arch::page_bytes;
 use afield_linux::{Pid, proc};
 use afield_proto::client;
 use afield_proto::freeze::Freeze;
@@ -63,14 +64,15 @@ impl Supervisor {
 
     /// Returns whether such a program may start, if none has for the time `stalled`.
     pub(super) fn nodes_have_room(&self, stalled: Duration) -> bool {
-        self.emptiest_node(stalled >= STALL_TIME_MAX).is_some()
+        self.emptiest_node(stalled >= STALL_TIME_MAX, |_| true).is_some()
     }
 
     /// Returns the open node with the most CPUs to spare. Unless `overcommits`, it must have one. Only this job's
     /// processes count, because it has nowhere else to go.
-    fn emptiest_node(&self, overcommits: bool) -> Option<usize> {
+    fn emptiest_node(&self, overcommits: bool, is_wanted: impl Fn(usize) -> bool) -> Option<usize> {
         let mut spare: Vec<_> = (self.placing.node_cpus())
-            .map(|cpus| (cpus > 0).then_some(i64::from(cpus)))
+            .enumerate()
+            .map(|(node, cpus)| (cpus > 0 && is_wanted(node)).then_some(i64::from(cpus)))
             .collect();
         for node in self
             .running
@@ -166,8 +168,11 @@ impl Supervisor {
         else {
             return false;
         };
+        // If only other page sizes are on offer, the agent's refusals release the process. It would otherwise stay frozen.
+        let fits = |node| self.placing.page_bytes(node) == page_bytes();
+        let is_hopeless = self.emptiest_node(true, fits).is_none();
         let any = self
-            .emptiest_node(overcommits)
+            .emptiest_node(overcommits, |node| is_hopeless || fits(node))
             .filter(|_| self.balance.moves().count() < MOVES_MAX);
         let Some(node) = self.placing.send_waiting(ticket, memory).or(any) else {
             return false;
