@@ -10,6 +10,11 @@ fn a_step_gets_its_machines_share_and_no_inherited_options() {
 }
 
 #[test]
+fn a_machine_of_another_architecture_is_left_out() {
+    check(script!("launchers/architecture.sh"));
+}
+
+#[test]
 fn batch_scripts_of_flux_have_an_agent_each() {
     check(script!("launchers/flux.sh"));
 }

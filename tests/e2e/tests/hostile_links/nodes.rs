@@ -130,6 +130,33 @@ fn break_the_links_rules() {
     scene.end();
 }
 
+#[test]
+fn have_another_architecture() {
+    let scene = Scene::new();
+    let played = MockNode::new(&scene);
+    // The rest of its message need not be readable here.
+    let start = wire::encode(&(afield_link::PROTOCOL, "test", "riscv64", 4096_u64)).unwrap();
+
+    let job = played.job(&scene);
+    while let Some(raw) = played.accept(&job) {
+        let session = SessionId::random().unwrap();
+        let carrier =
+            Carrier::begin_on_node(Arc::new(raw.stream), Limits::default(), session, soon()).unwrap();
+        carrier.start_maintenance().unwrap();
+        let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
+        reader.set_timeout(Some(BOUND)).unwrap();
+        assert_eq!(reader.read_frame().unwrap().kind, Kind::Hello);
+        writer.write_frame(Kind::Welcome, 0, &[&start]).unwrap();
+        assert!(reader.read_frame().is_err(), "home uses the node");
+    }
+
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    let message = outcome.message();
+    assert!(message.contains("has the architecture riscv64"), "{message}");
+    scene.end();
+}
+
 /// A node cannot use the descriptors of another node's guest.
 #[test]
 fn meddle_with_others() {
