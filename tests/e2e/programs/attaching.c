@@ -1,7 +1,7 @@
 // Mimics a leak checker: a child that shares its parent's memory attaches to each of the parent's threads,
 // reads its registers and detaches. The threads wait in different ways and must not notice.
 #define _GNU_SOURCE
-#include <elf.h>
+#include "arch.h"
 #include <errno.h>
 #include <poll.h>
 #include <pthread.h>
@@ -71,11 +71,13 @@ static void look_at(const char *name, int tid) {
   printf("%s: attach %ld", name, ptrace(PTRACE_ATTACH, tid, 0, 0));
   printf(", wait %d", waitpid(tid, &status, __WALL) == tid);
   printf(" %x", status);
-  printf(", registers %ld", ptrace(PTRACE_GETREGS, tid, 0, &general));
+  printf(", registers %ld", get_registers(tid, &general));
   printf(" %ld", ptrace(PTRACE_GETREGSET, tid, NT_PRSTATUS, &room));
   printf(" %d of %zu", !memcmp(&general, &again, sizeof general), room.iov_len);
   printf(", word %lx", ptrace(PTRACE_PEEKDATA, tid, &mark, 0));
+#ifdef __x86_64__
   printf(", stack %d", ptrace(PTRACE_PEEKUSER, tid, (void *)offsetof(struct user_regs_struct, rsp), 0) == (long)general.rsp);
+#endif
   printf(", again %ld", ptrace(PTRACE_ATTACH, tid, 0, 0));
   printf(", detach %ld\n", ptrace(PTRACE_DETACH, tid, 0, 0));
 }

@@ -1,7 +1,7 @@
 // Memory shared between two programs through a memfd: `common give KIND PATH` or `common take KIND PATH`.
 #include "handing.h"
 
-#define PAGE 4096
+#define PAGE getpagesize()
 #define BYTES (5 * PAGE + 100)
 
 static char *map(int fd, size_t length) {

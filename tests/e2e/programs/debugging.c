@@ -1,8 +1,6 @@
 // A minimal debugger: a non-main thread starts a program, traces it and runs it to completion.
 #include "check.h"
-
-#include <sys/ptrace.h>
-#include <sys/user.h>
+#include "arch.h"
 
 static bool shares_memory;
 
@@ -21,8 +19,8 @@ static void *debug(void *nothing) {
     pid_t pid = start();
     int status = wait_for("executed", pid);
     struct user_regs_struct registers;
-    CALL(ptrace(PTRACE_GETREGS, pid, NULL, &registers));
-    HOLDS(ptrace(PTRACE_PEEKTEXT, pid, registers.rip, NULL) != -1);
+    CALL(get_registers(pid, &registers));
+    HOLDS(ptrace(PTRACE_PEEKTEXT, pid, registers.PC, NULL) != -1);
     CALL(ptrace(PTRACE_SETOPTIONS, pid, NULL, PTRACE_O_EXITKILL | PTRACE_O_TRACESYSGOOD));
     CALL(ptrace(PTRACE_SYSCALL, pid, NULL, NULL));
     status = wait_for("in a call", pid);

@@ -4,6 +4,7 @@
 // A process can have only one seccomp listener and one tracer, and afield uses both. `listen` suits a home that does not spread.
 // `trace` suits a node, and lets go of the processes in its sandboxes.
 #include "check.h"
+#include "arch.h"
 #include <linux/filter.h>
 #include <linux/seccomp.h>
 #include <stddef.h>
@@ -76,13 +77,10 @@ static void trace_calls(void) {
     int status;
     for (pid_t tid; (tid = waitpid(-1, &status, __WALL)) > 0;) {
         struct user_regs_struct r = {0};
-        bool is_call = WSTOPSIG(status) == (SIGTRAP | 0x80) && ptrace(PTRACE_GETREGS, tid, 0, &r) == 0;
-        if (is_call && (long)r.rax == -ENOSYS && is_denied(tid, r.orig_rax, r.rdi, r.rsi)) {
-            r.orig_rax = -1;
-            r.rax = -EACCES;
-            ptrace(PTRACE_SETREGS, tid, 0, &r);
-        }
-        bool is_sandbox = r.orig_rax == SYS_pivot_root || r.orig_rax == SYS_chroot;
+        bool is_call = WSTOPSIG(status) == (SIGTRAP | 0x80) && get_registers(tid, &r) == 0;
+        if (is_call && is_call_entry(&r) && is_denied(tid, r.CALL_NUMBER, r.FIRST_ARGUMENT, r.SECOND_ARGUMENT))
+            fail_call(tid, r, EACCES);
+        bool is_sandbox = r.CALL_NUMBER == SYS_pivot_root || r.CALL_NUMBER == SYS_chroot;
         ptrace(is_sandbox ? PTRACE_DETACH : PTRACE_SYSCALL, tid, 0, is_call || status >> 16 ? 0 : WSTOPSIG(status));
     }
 }

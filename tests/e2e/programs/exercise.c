@@ -61,7 +61,7 @@ int main(int count, char **arguments) {
         case 4:
         case 5:
             if (within) {
-                long page = at & ~4095L;
+                long page = at & -(long)getpagesize();
                 char *map = mmap(NULL, at + within - page, PROT_READ | PROT_WRITE, MAP_SHARED, fd, page);
                 MUST(map == MAP_FAILED ? -1 : 0);
                 compare(step, "mapped read", map + at - page, at, within);

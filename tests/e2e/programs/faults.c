@@ -1,5 +1,6 @@
 // Handled and fatal faults: si_code, address, signal stack and wait status.
 #include "check.h"
+#include "arch.h"
 #include <fenv.h>
 #include <setjmp.h>
 #include <sys/prctl.h>
@@ -15,7 +16,7 @@ static void on_fault(int number, siginfo_t *given, void *context) {
     char here;
     info = *given;
     on_stack = &here >= stack && &here < stack + sizeof stack;
-    at_instruction = ((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP];
+    at_instruction = CONTEXT_PC(context);
     siglongjmp(back, 1);
 }
 
@@ -81,23 +82,25 @@ int main(void) {
     else
         printf("floating point: signal %d code %d\n", info.si_signo, info.si_code);
     if (!sigsetjmp(back, 1))
-        __builtin_trap();
+        __asm__ volatile(TRAP_INSTRUCTION);
     else
         printf("illegal: signal %d code %d at the instruction %d\n", info.si_signo, info.si_code,
                (uintptr_t)info.si_addr == at_instruction);
     if (!sigsetjmp(back, 1))
-        __asm__ volatile("int3");
+        __asm__ volatile(BREAKPOINT);
     else
         printf("break: signal %d code %d address %d\n", info.si_signo, info.si_code, info.si_addr != NULL);
+#ifdef __x86_64__
     if (!sigsetjmp(back, 1))
         __asm__ volatile("pushf; orq $0x100, (%%rsp); popf; nop; nop" ::: "memory");
     else
         printf("step: signal %d code %d at the instruction %d\n", info.si_signo, info.si_code,
                (uintptr_t)info.si_addr == at_instruction);
+#endif
     if (!sigsetjmp(back, 1))
-        __asm__ volatile("hlt");
+        __asm__ volatile(PRIVILEGED_INSTRUCTION);
     else
-        printf("privileged: signal %d code %d address %p\n", info.si_signo, info.si_code, info.si_addr);
+        printf("privileged: signal %d code %d address %d\n", info.si_signo, info.si_code, info.si_addr != NULL);
     FAULT("stack overflow", info.si_addr, char first = 0; deep(&first));
     pthread_t thread;
     pthread_create(&thread, NULL, in_thread, memory + page);
@@ -113,8 +116,8 @@ int main(void) {
     wait_for("null", CHILD(*(volatile char *)NULL = 1));
     wait_for("file", CHILD(*(volatile char *)(mapped + page)));
     wait_for("division", CHILD(zero = 0; zero = 1 / zero));
-    wait_for("illegal", CHILD(__builtin_trap()));
-    wait_for("break", CHILD(__asm__ volatile("int3")));
+    wait_for("illegal", CHILD(__asm__ volatile(TRAP_INSTRUCTION)));
+    wait_for("break", CHILD(__asm__ volatile(BREAKPOINT)));
     wait_for("overflow", CHILD(char first = 0; deep(&first)));
     wait_for("ignored fault", CHILD(signal(SIGSEGV, SIG_IGN); *(volatile char *)NULL = 1));
     wait_for("abort", CHILD(abort()));

@@ -183,6 +183,28 @@ static int hash_entry(const char *path, const struct stat *status, int type, str
     return 0;
 }
 
+// Makes a call that this architecture lacks, in the way that its C library does.
+static long call_successor(const char *name) {
+    long *with = arguments;
+    if (is(name, "chmod"))
+        return chmod((char *)with[0], with[1]);
+    if (is(name, "dup2"))
+        return dup2(with[0], with[1]);
+    if (is(name, "epoll_wait"))
+        return epoll_wait(with[0], (void *)with[1], with[2], with[3]);
+    if (is(name, "futimesat"))
+        return futimesat(with[0], (char *)with[1], (void *)with[2]);
+    if (is(name, "getdents"))
+        return call(SYS_getdents64);
+    if (is(name, "poll"))
+        return poll((void *)with[0], with[1], with[2]);
+    if (is(name, "readlink"))
+        return readlink((char *)with[0], (char *)with[1], with[2]);
+    if (is(name, "select"))
+        return select(with[0], (void *)with[1], (void *)with[2], (void *)with[3], (void *)with[4]);
+    abort();
+}
+
 static long operate(const char *name) {
     char link[32];
     sprintf(link, "/proc/self/fd/%d", (int)arguments[0]);
@@ -196,14 +218,14 @@ static long operate(const char *name) {
         return open(link, arguments[1] | O_NOCTTY);
     if (is(name, "path"))
         return readlink(link, (char *)arguments[1], RECORD_BYTES);
+    if (!is(name, "files") && !is(name, "new"))
+        return call_successor(name);
 
     // The other operations never block, and must not be interrupted.
     if (is_probing)
         ualarm(0, 0);
     if (is(name, "files"))
         return nftw(".", hash_entry, 8, FTW_PHYS) ? -1L : tree_hash;
-    if (!is(name, "new"))
-        abort();
 
     int ends[2];
     open_kind((char *)arguments[0], arguments[1], (char *)arguments[2], ends);

@@ -2,7 +2,7 @@
 
      vdso    changes its vDSO to look like another kernel build's, with a function that no target has
      fault   executes an instruction that is invalid on every CPU, and skips it in a SIGILL handler
-     trap    does the same with ud2
+     trap    does the same with ud2 or udf
      child   does "fault" in a forked child
      maps    counts its executable mappings
      jit     maps memory that is writable and executable
@@ -10,6 +10,7 @@
 
    Meanwhile a second thread reads the clock, and is often interrupted by a signal inside the vDSO. */
 #define _GNU_SOURCE
+#include "arch.h"
 #include <assert.h>
 #include <fcntl.h>
 #include <pthread.h>
@@ -29,8 +30,8 @@ enum { SET_MDWE = 65 };
 static volatile int faults;
 
 static void skip(int number, siginfo_t *info, void *context) {
-    assert(number == SIGILL && info->si_code == ILL_ILLOPN);
-    ((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP] += 2;
+    assert(number == SIGILL && info->si_code == INVALID_INSTRUCTION_CODE);
+    CONTEXT_PC(context) += INVALID_INSTRUCTION_BYTES;
     faults++;
 }
 
@@ -64,7 +65,7 @@ static int scan_mappings(int change) {
         count += strstr(line, " r-xp ") != NULL;
         if (!change || !strstr(line, "[vdso]")) continue;
         assert(sscanf(line, "%lx-%lx", &start, &end) == 2);
-        char *name = memmem((void *)start, end - start, "getcpu", 6);
+        char *name = memmem((void *)start, end - start, RARE_VDSO_FUNCTION, 6);
         int memory = open("/proc/self/mem", O_RDWR);
         assert(name && pwrite(memory, "future", 6, (off_t)name) == 6);
         close(memory);
@@ -86,11 +87,11 @@ int main(void) {
         if (!strcmp(word, "maps")) result = scan_mappings(0);
         if (!strcmp(word, "jit")) mmap(NULL, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
         if (!strcmp(word, "deny")) result = prctl(SET_MDWE, 1, 0, 0, 0);
-        if (!strcmp(word, "fault")) __asm__ volatile(".byte 0x06, 0x90");
-        if (!strcmp(word, "trap")) __asm__ volatile("ud2");
+        if (!strcmp(word, "fault")) __asm__ volatile(INVALID_INSTRUCTION);
+        if (!strcmp(word, "trap")) __asm__ volatile(TRAP_INSTRUCTION);
         if (!strcmp(word, "child")) {
             if (fork() == 0) {
-                __asm__ volatile(".byte 0x06, 0x90");
+                __asm__ volatile(INVALID_INSTRUCTION);
                 _exit(faults);
             }
             wait(&result);

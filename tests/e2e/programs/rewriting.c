@@ -10,7 +10,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-enum { THREADS = 3, AREAS = 24, PAGES_MAX = 512, PAGE = 4096 };
+enum { THREADS = 3, AREAS = 24, PAGES_MAX = 512 };
+#define PAGE getpagesize()
 struct area { char *start; int pages; uint64_t holds[PAGES_MAX]; };
 struct worker { pthread_t thread; uint64_t state; int wrong; struct area areas[AREAS]; };
 static struct worker workers[THREADS];

@@ -1,5 +1,6 @@
 // Signals: handlers and their flags, masks, queues, timers, siginfo, and restarted or interrupted calls.
 #include "check.h"
+#include "arch.h"
 #include <setjmp.h>
 #include <sched.h>
 #include <sys/epoll.h>
@@ -363,7 +364,7 @@ static void faults(void) {
     printf("%d\n", code);
     code = sigsetjmp(back, 1);
     if (!code)
-        __asm__ volatile("int3");
+        __asm__ volatile(BREAKPOINT);
     printf("%d\n", code);
     signal(SIGSEGV, SIG_DFL);
     wait_for("fault", CHILD(*(volatile int *)8 = 1));

@@ -34,6 +34,9 @@ static int probe_count;
         result_;                                                                                   \
     })
 
+// Stands for the probes of something that this architecture lacks.
+#define ABSENT_PROBE(name, reason) PROBE(name) { puts(reason); exit(77); }
+
 // The test sends SIGPWR when it has handled a request. All threads block it.
 static sigset_t request_done;
 

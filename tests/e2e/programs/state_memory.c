@@ -8,7 +8,8 @@
 #include <sys/prctl.h>
 #include <sys/sendfile.h>
 
-enum { PAGE = 4096, READ_WRITE = PROT_READ | PROT_WRITE, DROPPABLE = 8, GUARD_INSTALL = 102, MSEAL = 462 };
+#define PAGE getpagesize()
+enum { READ_WRITE = PROT_READ | PROT_WRITE, DROPPABLE = 8, GUARD_INSTALL = 102, MSEAL = 462 };
 
 static char *map(long pages, int flags) {
     return (char *)MUST(mmap(NULL, pages * PAGE, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | flags, -1, 0));
@@ -47,7 +48,7 @@ static void print_flags(void *address) {
 }
 
 static int recurse(int depth) {
-    volatile char frame[PAGE] = {1};
+    volatile char frame[4096] = {1};
     return depth ? recurse(depth - 1) + frame[0] : 0;
 }
 
@@ -62,11 +63,11 @@ PROBE(HEAP) {
 
 PROBE(ARGUMENTS) {
     const char *paths[] = {"/proc/self/cmdline", "/proc/self/environ", "/proc/self/auxv"};
-    static char contents[2][3][PAGE];
+    static char contents[2][3][4096];
     for (int round = 0; round < 2; round++) {
         for (int i = 0; i < 3; i++) {
             int fd = MUST(open(paths[i], O_RDONLY));
-            HOLDS(read(fd, contents[round][i], PAGE) > 0);
+            HOLDS(read(fd, contents[round][i], sizeof **contents) > 0);
             close(fd);
         }
         if (round == 0)

@@ -1,7 +1,7 @@
 // Probes for the rows of crates/shared/abi/src/state/process.rs.
 #include "state.h"
+#include "arch.h"
 
-#include <asm/ldt.h>
 #include <fenv.h>
 #include <grp.h>
 #include <dlfcn.h>
@@ -216,10 +216,10 @@ static void holding_registers(void) {
     fesetround(FE_UPWARD);
     // The first call resolves the symbol; the second one touches no vector register.
     pthread_barrier_wait(&barrier);
-    __asm__ volatile("movq %0, %%xmm15" ::"r"(value));
+    __asm__ volatile(TO_VECTOR ::"r"(value));
     pthread_barrier_wait(&barrier);
-    __asm__ volatile("movq %%xmm15, %0" : "=r"(vector));
-    printf("%lx %x %x\n", vector, fegetround(), __builtin_ia32_stmxcsr());
+    __asm__ volatile(FROM_VECTOR : "=r"(vector));
+    printf("%lx %x %x\n", vector, fegetround(), FLOAT_CONTROL());
 }
 
 PROBE(REGISTERS) { move_with_thread(holding_registers); }
@@ -232,16 +232,22 @@ PROBE(RSEQ) {
     CALL(syscall(SYS_rseq, (char *)__builtin_thread_pointer() + __rseq_offset, 32, 0, RSEQ_SIG));
 }
 
+#ifdef __x86_64__
+#include <asm/ldt.h>
+
 PROBE(LDT) {
     struct user_desc entry = {.limit = 1, .seg_32bit = 1};
     OPTIONAL(syscall(SYS_modify_ldt, 1, &entry, sizeof entry));
     move_here();
     CALL(syscall(SYS_modify_ldt, 0, &entry, 8));
 }
+#else
+ABSENT_PROBE(LDT, "only x86-64 has a local descriptor table")
+#endif
 
 PROBE(INSTRUCTION_TRAPS) {
     int mode;
-    MUST(prctl(PR_SET_TSC, PR_TSC_SIGSEGV));
+    OPTIONAL(prctl(PR_SET_TSC, PR_TSC_SIGSEGV));
     move_here();
     CALL((prctl(PR_GET_TSC, &mode), mode));
 }
@@ -460,6 +466,7 @@ PROBE(CPU_CLOCKS__busy) {
     pthread_join(thread, NULL);
 }
 
+#ifdef __x86_64__
 static greg_t vdso_entry;
 static int vdso_steps = 1;
 static void (*while_interrupted)(void);
@@ -592,6 +599,9 @@ PROBE(CLOCKS__interrupted_deeply_in_thread) {
     pthread_create(&thread, NULL, interrupt_with_large_buffer, NULL);
     pthread_join(thread, NULL);
 }
+#else
+ABSENT_PROBE(CLOCKS__interrupted, "only on x86-64 can a thread single-step itself")
+#endif
 
 static long statistic(const char *path, const char *key) {
     char text[8192] = "";
@@ -1033,4 +1043,6 @@ static struct timespec distant_time = {.tv_sec = INT_MAX};
 PROBE(SLEEP__restarted) { move_restarted(SYS_nanosleep, (long)&distant_time, (long)&distant_time, 0, 0); }
 PROBE(SLEEP__restarted_clock) { move_restarted(SYS_clock_nanosleep, CLOCK_REALTIME, 0, (long)&distant_time, 0); }
 PROBE(SLEEP__restarted_futex) { move_restarted(SYS_futex, (long)&is_woken, FUTEX_WAIT_BITSET_PRIVATE, 0, (long)&distant_time); }
+#ifdef SYS_poll
 PROBE(SLEEP__restarted_poll) { move_restarted(SYS_poll, (long)&(struct pollfd){.fd = -1}, 1, -1, 0); }
+#endif

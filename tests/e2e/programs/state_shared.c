@@ -7,7 +7,7 @@
 #include <sys/sem.h>
 #include <sys/shm.h>
 
-enum { PAGE = 4096 };
+#define PAGE getpagesize()
 
 static void *map(int fd, off_t offset) {
     int anonymous = fd < 0 ? MAP_ANONYMOUS : 0;
@@ -202,14 +202,14 @@ PROBE(MAPPED_MEMORY_FILE__sealed) {
 
 // The unmodified pages of a private mapping follow the file.
 static void map_privately(int fd, int also_shared) {
-    MUST(ftruncate(fd, 8192));
-    volatile char *private = mmap(NULL, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
-    if (also_shared) MUST((long)mmap(NULL, 8192, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0));
-    private[4096] = private[0] + 'p';
+    MUST(ftruncate(fd, 2 * PAGE));
+    volatile char *private = mmap(NULL, 2 * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
+    if (also_shared) MUST((long)mmap(NULL, 2 * PAGE, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0));
+    private[PAGE] = private[0] + 'p';
     move_here();
     MUST(pwrite(fd, "a", 1, 0));
-    MUST(pwrite(fd, "b", 1, 4096));
-    printf("%d %d\n", private[0], private[4096]);
+    MUST(pwrite(fd, "b", 1, PAGE));
+    printf("%d %d\n", private[0], private[PAGE]);
 }
 
 PROBE(MAPPED_MEMORY_FILE__private) { map_privately(MUST(memfd_create("probe", 0)), 1); }
@@ -303,7 +303,7 @@ PROBE(SYSTEM_V__unused) {
 
 static int await_flag(void *flag) {
     while (!*(_Atomic int *)flag)
-        syscall(SYS_poll, NULL, 0, 5);
+        syscall(SYS_ppoll, NULL, 0, &(struct timespec){.tv_nsec = 5000000}, NULL, 0);
     return 0;
 }
 

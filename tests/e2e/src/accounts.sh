@@ -6,9 +6,9 @@ umask 022
 mount -t tmpfs -o mode=755 afield-e2e "$1"
 cd "$1"
 
-# The toolchain is usually in a home directory that other users cannot enter.
+# The toolchain is usually in a home directory that other users cannot enter. An emulated machine has none.
 mkdir rust
-mount --bind -o ro "$2" rust
+[ ! -d "$2" ] || mount --bind -o ro "$2" rust
 caches=$3
 shift 3
 

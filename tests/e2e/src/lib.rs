@@ -78,6 +78,11 @@ pub fn is_contained() -> bool {
         .is_some_and(|name| name.starts_with(afield_runner::CONTAINED) || name.starts_with("contain::"))
 }
 
+/// Returns the path at which Debian installs a shared library.
+pub fn library(name: &str) -> String {
+    format!("/usr/lib/{}-linux-gnu/{name}", std::env::consts::ARCH)
+}
+
 /// Chooses a test's repeat count: `long` under `tests/long`, otherwise `short`.
 pub fn rounds<T>(short: T, long: T) -> T {
     if Suite::current() == Suite::Long {

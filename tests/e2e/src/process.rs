@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
+use afield_linux::arch::nr;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// The variable that marks everything a test starts; its value is the test's directory.
@@ -160,24 +161,19 @@ impl Process {
     pub fn is_reading_terminal(&self) -> bool {
         self.has_thread_in(|call, file| {
             let link = fs::read_link(format!("/proc/{}/fd/{file}", self.pid)).unwrap_or_default();
-            call == libc::SYS_read && (link.starts_with("/dev/pts") || link == Path::new("/dev/tty"))
+            call == nr::READ && (link.starts_with("/dev/pts") || link == Path::new("/dev/tty"))
         })
     }
 
     /// Returns whether any thread of the process is blocked in `select` or `poll`.
     pub fn is_polling(&self) -> bool {
-        let calls = [
-            libc::SYS_select,
-            libc::SYS_pselect6,
-            libc::SYS_poll,
-            libc::SYS_ppoll,
-        ];
+        let calls = [nr::SELECT, nr::PSELECT6, nr::POLL, nr::PPOLL];
         self.has_thread_in(|call, _| calls.contains(&call))
     }
 
     /// Returns whether any thread is blocked in a system call whose number and first argument satisfy
     /// `is_such`.
-    fn has_thread_in(&self, is_such: impl Fn(i64, u64) -> bool) -> bool {
+    fn has_thread_in(&self, is_such: impl Fn(u32, u64) -> bool) -> bool {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid))
             .into_iter()
             .flatten()

@@ -17,10 +17,13 @@ pub(crate) fn binary() -> &'static Path {
 
 fn build() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    // This test is TARGET/TRIPLE/PROFILE/deps/NAME.
+    // This test is TARGET/[TRIPLE/]PROFILE/deps/NAME.
     let test = std::env::current_exe().expect("a test knows its own path");
     let profile = test.ancestors().nth(2).expect("cargo's layout");
-    let target = profile.ancestors().nth(2).expect("cargo's layout");
+    let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let has_triple = profile.parent().is_some_and(|parent| parent.ends_with(&triple));
+    let target = profile.ancestors().nth(1 + usize::from(has_triple));
+
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     // Remove the variables that describe this test's package. Build scripts that read them would rerun and
@@ -42,7 +45,8 @@ fn build() -> PathBuf {
             "afield",
             "--target-dir",
         ])
-        .arg(target)
+        .arg(target.expect("cargo's layout"))
+        .args(has_triple.then(|| format!("--target={triple}")))
         .args(profile.ends_with("release").then_some("--release"))
         .status()
         .expect("cargo runs");

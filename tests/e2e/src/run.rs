@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
+use afield_runner::time_limit;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
 
@@ -179,7 +180,7 @@ impl Running {
             watch: watch.clone(),
             child,
             started,
-            deadline: Instant::now() + timeout,
+            deadline: Instant::now() + time_limit(timeout),
         }
     }
 
@@ -246,7 +247,7 @@ impl Running {
             let _ = self.child.wait();
             Ended::TimedOut
         };
-        let deadline = Instant::now() + GRACE;
+        let deadline = Instant::now() + time_limit(GRACE);
         let (stdout, is_complete) = self.stdout.finish(deadline);
         let (stderr, is_complete_too) = self.stderr.finish(deadline);
         if !(is_complete && is_complete_too) {
@@ -259,7 +260,7 @@ impl Running {
         // this job only if no other is running.
         let is_alone = self.watch.sessions_count() == 1;
         let is_left = |process: &Process| process.session == pid || is_alone && process.is_guest();
-        let left = self.watch.until_none(GRACE, is_left);
+        let left = self.watch.until_none(time_limit(GRACE), is_left);
         if !left.is_empty() {
             trouble.push(format!("processes left behind:\n{}", crate::process::list(&left)));
             left.iter().for_each(Process::kill);

@@ -10,7 +10,7 @@ const GUEST: &str = script!("coherence/guest.sh");
 
 /// Script that creates the test programs `compare` and `opener.py`.
 ///
-/// `compare` compares mapped files with `repe cmpsb`, an instruction that needs pages of two files at once.
+/// `compare` compares mapped files with `repe cmpsb` on x86-64, which needs pages of two files at once.
 /// `opener.py` keeps opening those files and the `compare` executable.
 const COMPARE: &str = r#"
 cat > compare.c <<'END'
@@ -26,7 +26,11 @@ int main(int count, char **names)
         for (int i = 2; i < count; i++) {
             char *from = maps[1] + at, *to = maps[i] + at;
             long length = 4096;
+#ifdef __x86_64__
             __asm__ volatile("repe cmpsb" : "+S"(from), "+D"(to), "+c"(length) : : "memory", "cc");
+#else
+            length = memcmp(from, to, length);
+#endif
             if (length) printf("%ld of %s\n", at, names[i]);
         }
     puts("compared");

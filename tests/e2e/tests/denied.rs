@@ -151,10 +151,16 @@ fn shared_offsets_are_not_guessed() {
 }
 
 fn sweep(at_home: &str, on_node: &str) {
-    for call in at_home.split_whitespace() {
+    // x86-64 has every call in the lists.
+    let exists = |name: &&str| {
+        std::env::consts::ARCH == "x86_64"
+            || name.starts_with("/proc/")
+            || rows().any(|row| row.name == *name)
+    };
+    for call in at_home.split_whitespace().filter(exists) {
         refused_steps(&rules(call), "", call.trim_start_matches("/proc/"));
     }
-    for call in on_node.split_whitespace() {
+    for call in on_node.split_whitespace().filter(exists) {
         refused_steps("", &rules(call), call.trim_start_matches("/proc/"));
     }
 }

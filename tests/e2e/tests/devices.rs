@@ -10,8 +10,9 @@ const NOBODY: &str = "65534";
 
 /// Runs a function of the script `scenarios`, with nodes that run as the user `uid`.
 fn scenario(function: &str, uid: &str) {
-    // Only root can create the simulated devices.
+    afield_runner::require_x86_64("the simulated driver in /usr/lib64");
 
+    // Only root can create the simulated devices.
     let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/devices/scenarios");
     let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());

@@ -238,8 +238,8 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
     let mut arena = arena(Mode::TCP);
     let script = r#"mkfifo ready moved
         /usr/bin/python3 -c 'if True:
-            import ctypes
-            SET_MEMPOLICY, MPOL_DEFAULT, MPOL_LOCAL = 238, 0, 4
+            import ctypes, os
+            SET_MEMPOLICY, MPOL_DEFAULT, MPOL_LOCAL = {"x86_64": 238, "aarch64": 237}[os.uname().machine], 0, 4
             for mode in MPOL_LOCAL, MPOL_DEFAULT:
                 ctypes.CDLL(None).syscall(SET_MEMPOLICY, mode, None, 0)
                 open("ready", "w").close(); open("moved").read()

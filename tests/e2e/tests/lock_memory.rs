@@ -23,7 +23,7 @@ impl Scene {
             "python3",
             "/usr/lib/python3/dist-packages/lmdb",
             "/usr/lib/python3/dist-packages/bsddb3",
-            "/usr/lib/x86_64-linux-gnu/libtdb.so.1",
+            &afield_e2e::library("libtdb.so.1"),
         ]);
         let mut arena = Arena::new(Mode::TCP);
         arena.set_grace("120");

@@ -31,6 +31,10 @@ spread() {
 /// `expected`.
 #[track_caller]
 fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, expected: &[&str]) {
+    if (home_lacks, node_lacks) != ("", "") {
+        afield_runner::require_x86_64("the CPU features that it hides");
+    }
+
     let mode = Mode::TCP;
     let mut arena = Arena::new(mode);
     arena.mask_cpu_features(home_lacks, node_lacks);

@@ -30,7 +30,7 @@ fn refused(mode: Mode) {
     let rows: Vec<_> = syscalls::rows()
         .filter(|row| matches!(row.class, Class::Never(_)) && row.rules.is_empty())
         .collect();
-    assert!(rows.len() > 50, "{}", rows.len());
+    assert!(rows.len() > 30, "{}", rows.len());
     let mut words = vec![arena.bin().join("probes").display().to_string()];
     words.extend(rows.iter().map(|row| row.number.to_string()));
     let outcome = run_verbosely(&arena, &words);

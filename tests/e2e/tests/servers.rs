@@ -58,7 +58,7 @@ fn postgres() -> Case {
         script!("servers/postgres.sh")
     ))
     .tools(&["bash"])
-    .needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so")
+    .needs(&afield_e2e::library("libnss_wrapper.so"))
     .needs("/usr/lib/postgresql")
     .seconds(300)
 }
@@ -97,7 +97,7 @@ echo $?{SSH_CLEAN}"#
     ))
     .tools(&["ssh", "ssh-keygen"])
     .needs("/usr/sbin/sshd")
-    .needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so")
+    .needs(&afield_e2e::library("libnss_wrapper.so"))
     .seconds(120)
     .stderr("err")
 }
@@ -120,14 +120,14 @@ cases! {
     ssh_shared [unprivileged]: at_home(&format!("{NAMED}\n{SSH}\n{}{SSH_CLEAN}", script!("servers/ssh_shared.sh")))
         .tools(&["ssh"])
         .needs("/usr/sbin/sshd")
-        .needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so")
+        .needs(&afield_e2e::library("libnss_wrapper.so"))
         .seconds(120);
     /// A guest `ssh -L` forwards a port at home. The test signals `ssh` repeatedly to end it, because it can
     /// miss a signal that arrives just before it blocks.
     ssh_forward [unprivileged]: at_home(&format!("{NAMED}\n{SSH}\n{}{SSH_CLEAN}", script!("servers/ssh_forward.sh")))
         .tools(&["ssh", "python3", "curl"])
         .needs("/usr/sbin/sshd")
-        .needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so")
+        .needs(&afield_e2e::library("libnss_wrapper.so"))
         .seconds(120);
 }
 

@@ -92,7 +92,7 @@ if sys.argv[1] == 'immovable':
 print(flag[0], os.getpid(), flush=True)
 while not flag[0]:
     # `FUTEX_WAIT`, which only a process on the same kernel can end.
-    if sys.argv[1] == 'futex': libc.syscall(202, flag, 0, 0, None)
+    if sys.argv[1] == 'futex': libc.syscall({'x86_64': 202, 'aarch64': 98}[os.uname().machine], flag, 0, 0, None)
 print(flag[0])
 END
     cat > store.py <<'END'
@@ -100,7 +100,7 @@ import ctypes, mmap, os, sys, time
 flag = ctypes.c_int.from_buffer(mmap.mmap(os.open('flag', os.O_RDWR), 4))
 while sys.argv[1] == 'immovable' and 'late' not in open('errors').read(): time.sleep(0.05)
 flag.value = 7
-ctypes.CDLL(None).syscall(202, ctypes.byref(flag), 1, 1)
+ctypes.CDLL(None).syscall({'x86_64': 202, 'aarch64': 98}[os.uname().machine], ctypes.byref(flag), 1, 1)
 if sys.argv[1] == 'futex': print(input())
 END
     late() {

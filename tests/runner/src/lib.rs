@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `AFIELD_SUITE` | the [`Suite`]: `basic` (the default), `full`, `rest` or `long` |
 //! | `AFIELD_TEST_STRICT` | if `true`, the lack of something that `tests/install` provides is a failure |
+//! | `AFIELD_TEST_SLOWDOWN` | a factor for time limits, on an emulated machine |
 //! | `RUST_TEST_THREADS` | how many tests run at a time; twice the number of CPUs by default |
 
 mod needs;
@@ -24,17 +25,27 @@ mod process;
 mod runner;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 pub use afield_runner_macros::test;
 #[doc(hidden)]
 pub use inventory::submit;
-pub use needs::{PATH, find, missing, require, require_fuse, require_namespaces};
+pub use needs::{PATH, find, missing, require, require_fuse, require_namespaces, require_x86_64};
 pub use process::{current_name, skip};
 pub use runner::Runner;
 
 /// Runs the program's tests with the default settings.
 pub fn main() -> ExitCode {
     Runner::default().run()
+}
+
+/// Applies `AFIELD_TEST_SLOWDOWN` to the time after which something counts as hung.
+pub fn time_limit(on_hardware: Duration) -> Duration {
+    let factor = std::env::var("AFIELD_TEST_SLOWDOWN");
+    on_hardware
+        * factor.map_or(1, |text| {
+            text.parse::<u32>().expect("the slowdown is a whole number")
+        })
 }
 
 /// How much is tested.

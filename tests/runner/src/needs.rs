@@ -33,6 +33,13 @@ pub fn require(tools: &[&str]) {
     }
 }
 
+/// Skips the test on other architectures, which lack `feature`.
+pub fn require_x86_64(feature: &str) {
+    if std::env::consts::ARCH != "x86_64" {
+        skip(&format!("needs x86-64 for {feature}"));
+    }
+}
+
 /// Requires access to `/dev/fuse`.
 pub fn require_fuse() {
     if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {

@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-use crate::{Suite, Test};
+use crate::{Suite, Test, time_limit};
 
 /// Names the test that this process runs. A test that executes its own program thus runs again there.
 const TEST_VARIABLE: &str = "AFIELD_TEST_NAME";
@@ -48,6 +49,7 @@ pub(crate) fn run_child(test: &Test, environment: &[(&str, OsString)]) -> io::Re
     } else {
         300
     };
+    let seconds = time_limit(Duration::from_secs(seconds)).as_secs() as i64;
     let requested = std::env::var("AFIELD_GENERATED_SECONDS").ok();
     let seconds = seconds + requested.and_then(|text| text.parse().ok()).unwrap_or(0);
     let is_in_time = exits_within(&child, seconds)?;

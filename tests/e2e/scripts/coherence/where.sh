@@ -3,13 +3,14 @@ mkfifo to from
 cat > guest.py << 'END'
 import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)
+GETCWD = {"x86_64": 79, "aarch64": 17}[os.uname().machine]
 def where():
     room = ctypes.create_string_buffer(4096)
-    length = libc.syscall(79, room, 4096)
+    length = libc.syscall(GETCWD, room, 4096)
     if length < 0: return os.strerror(ctypes.get_errno())
     path = room.value.decode()
     assert length == len(path) + 1
-    short = libc.syscall(79, room, length - 1), os.strerror(ctypes.get_errno())
+    short = libc.syscall(GETCWD, room, length - 1), os.strerror(ctypes.get_errno())
     return path.partition('/w/')[2], short
 def see():
     print(where(), flush=True)

@@ -1,8 +1,9 @@
 # Runs a command below a seccomp listener, as mirrored networking does.
 mirrored() {
-    python3 -c 'import ctypes, struct, subprocess, sys
+    python3 -c 'import ctypes, os, struct, subprocess, sys
 libc, allow = ctypes.CDLL(None), ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0x7FFF0000))
-assert libc.prctl(38, 1, 0, 0, 0) == 0 and libc.syscall(317, 1, 8, struct.pack("HP", 1, ctypes.addressof(allow))) > 0
+SECCOMP = {"x86_64": 317, "aarch64": 277}[os.uname().machine]
+assert libc.prctl(38, 1, 0, 0, 0) == 0 and libc.syscall(SECCOMP, 1, 8, struct.pack("HP", 1, ctypes.addressof(allow))) > 0
 sys.exit(subprocess.call(sys.argv[1:], stdout=2))' "$@"
 }
 export WSL_DISTRO_NAME=Ubuntu PATH="$PATH:$PWD/My Profile/AppData/Local/Microsoft/WindowsApps"

@@ -30,8 +30,11 @@ const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
 /// Default number of seconds that home and the node wait for a broken link to reconnect.
 const LINK_GRACE: &str = "2";
+
 /// Timeout for starting or stopping an afield daemon, at home or on a node.
-const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
+fn daemon_timeout() -> Duration {
+    afield_runner::time_limit(Duration::from_secs(10))
+}
 
 /// A command to run in a test's fixture, the [`Arena`].
 #[derive(Clone, Debug)]
@@ -341,7 +344,7 @@ impl Arena {
         let relay = self.start(job);
         self.watch.forget_session(relay.pid());
         assert!(
-            is_listening(relay.pid(), RELAY_PORT, DAEMON_TIMEOUT),
+            is_listening(relay.pid(), RELAY_PORT, daemon_timeout()),
             "the relay does not listen"
         );
         self.relay = Some(relay);
@@ -592,7 +595,7 @@ impl Arena {
         if self.mode.place != Place::Native {
             let nodes = self.node_pids();
             let relay = self.relay.as_ref().map(Running::pid);
-            let left = self.watch.until_none(DAEMON_TIMEOUT, |process| {
+            let left = self.watch.until_none(daemon_timeout(), |process| {
                 nodes.iter().all(|node| !process.is_below(*node)) && relay != Some(process.pid)
             });
             if !left.is_empty() {
@@ -601,7 +604,7 @@ impl Arena {
         }
         self.stop_relay();
         report.extend(self.stop_node());
-        let left = self.watch.until_none(DAEMON_TIMEOUT, |_| true);
+        let left = self.watch.until_none(daemon_timeout(), |_| true);
         if !left.is_empty() {
             report.push(format!("left at the end:\n{}", list(&left)));
             self.watch.kill_all();
@@ -617,7 +620,7 @@ impl Arena {
     /// Waits for the children of killed jobs to exit by themselves, because home's agent daemon refuses to
     /// stop while any remain.
     pub fn wait_for_orphans(&self) {
-        let until = Instant::now() + DAEMON_TIMEOUT;
+        let until = Instant::now() + daemon_timeout();
         let mut pace = Backoff::new();
         while Instant::now() < until {
             let listed = self.run(&self.afield(&["ps", "--json"]));

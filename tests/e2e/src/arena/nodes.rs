@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Arena, DAEMON_TIMEOUT, Job, NODE_PORT, listen_address, make_folder, put};
+use super::{Arena, Job, NODE_PORT, daemon_timeout, listen_address, make_folder, put};
 use crate::Place;
 use crate::process::Process;
 use crate::run::Running;
@@ -63,7 +63,7 @@ impl Arena {
             let job = with_its_own(self.afield(&["node", "--listen", &address]));
             let node = self.start_daemon(job, self.node_namespaces());
             assert!(
-                node.prints_before("listening on ", Instant::now() + DAEMON_TIMEOUT),
+                node.prints_before("listening on ", Instant::now() + daemon_timeout()),
                 "{name} does not listen"
             );
             self.more_nodes.push(node);
@@ -110,7 +110,7 @@ impl Arena {
                 .map(|(_, on_node)| ("AFIELD_CPU_WITHOUT".into(), on_node.into())),
         );
         let node = self.start_daemon(job, namespaces);
-        if !node.prints_before("listening on ", Instant::now() + DAEMON_TIMEOUT) {
+        if !node.prints_before("listening on ", Instant::now() + daemon_timeout()) {
             let is_alive = node.is_alive();
             let hint = self.watch.describe();
             self.watch.kill_all();
@@ -157,7 +157,7 @@ impl Arena {
         }
         let session = node.pid();
         let is_its = |process: &Process| process.is_below(session);
-        let left = self.watch.until_none(DAEMON_TIMEOUT, is_its);
+        let left = self.watch.until_none(daemon_timeout(), is_its);
         let mut report = Vec::new();
         if !left.is_empty() {
             report.push(format!(

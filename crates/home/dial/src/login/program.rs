@@ -101,9 +101,11 @@ mod tests {
 
     #[test]
     fn dynamic_executables_are_detected() {
-        let head = |path: &str| std::fs::read(path).unwrap()[..4096].to_vec();
-        assert!(has_interpreter(&head("/bin/sh")));
-        assert!(!has_interpreter(&head("/proc/self/exe")));
+        let mut head = std::fs::read("/bin/sh").unwrap()[..4096].to_vec();
+        assert!(has_interpreter(&head));
+        // With this `e_phnum`, only `PT_PHDR` remains.
+        head[56] = 1;
+        assert!(!has_interpreter(&head));
         assert!(!has_interpreter(b"\x7fELF"));
         assert!(!has_interpreter(&[0xff; 100]));
     }

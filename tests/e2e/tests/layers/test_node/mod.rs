@@ -196,7 +196,7 @@ fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     let [reader, path] =
         [libc::O_RDONLY, libc::O_PATH].map(|flags| s.open_in_deputy("home/shared/file", flags).unwrap());
     let new = [(); 3].map(|()| s.node.new_handle());
-    let inotify = s.node.call(nr::INOTIFY_INIT, &[], &[]).unwrap();
+    let inotify = s.node.call(nr::INOTIFY_INIT1, &[0], &[]).unwrap();
     let socket = s
         .node
         .call(nr::SOCKET, &[libc::AF_UNIX as u64, libc::SOCK_DGRAM as u64], &[])
@@ -405,7 +405,7 @@ fn send_every_operation(s: &mut Scene) {
 
 fn send_every_call(s: &mut Scene) {
     let (pid, path) = (s.bystander.pid() as u64, s.path("home/private/file"));
-    let handle = s.node.call(nr::INOTIFY_INIT, &[], &[]).unwrap();
+    let handle = s.node.call(nr::INOTIFY_INIT1, &[0], &[]).unwrap();
     // `sync` has its own test, because it can take long.
     for row in syscalls::rows().filter(|row| row.number != nr::SYNC) {
         let mut arguments = [pid, libc::SIGKILL as u64, 1, 0, 0, 0];
