@@ -20,7 +20,7 @@ jobs:
       - name: Prepare the runner
         run: |
           sudo apt-get update
-          sudo apt-get install --no-install-recommends -y rpm
+          sudo apt-get install --no-install-recommends -y rpm gcc-aarch64-linux-gnu libc6-dev-arm64-cross
           pipx install 'maturin>=1.9.3,<2'
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: packaging/build
