@@ -31,23 +31,23 @@ def run(*command: str | Path, cwd: str | Path = ".") -> str:
     return result.stdout
 
 
-def install_packages() -> None:
+def install_packages(packages: list[str] = PACKAGES) -> None:
     known = run("dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n").splitlines()
-    if missing := [package for package in PACKAGES if f"installed {package}" not in known]:
+    if missing := [package for package in packages if f"installed {package}" not in known]:
         if os.geteuid() != 0:
             raise RuntimeError(f"packages are missing: sudo apt-get install {' '.join(missing)}")
         run("apt-get", "update")
         run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "-y", "--no-install-recommends", *missing)
 
 
-def fetch_lists(release: str, directory: Path) -> list[str]:
+def fetch_lists(release: str, directory: Path, *settings: str) -> list[str]:
     """Downloads the package lists of another Debian release from this machine's mirror. Returns the options with which apt uses them."""
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()[0]
     (directory / "sources.list").write_text(f"deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] {mirror} {release} main\n")
     (directory / "lists/partial").mkdir(parents=True)
 
     places = {"Etc::SourceList": "sources.list", "Etc::SourceParts": "none", "State::Lists": "lists", "Cache": "."}
-    options = [f"-oDir::{name}={directory / place}" for name, place in places.items()]
+    options = [f"-oDir::{name}={directory / place}" for name, place in places.items()] + list(settings)
     run("apt-get", *options, "update")
     return options
 
