@@ -1,6 +1,9 @@
 # Sourced by tests/run and .ci/run: runs commands whatever became of earlier ones, and adds up their results.
 passed=0 failed=0 skipped=0 failures=()
 
+# The variable that names a command through which Cargo starts test programs.
+runner_variable=CARGO_TARGET_${HOSTTYPE^^}_UNKNOWN_LINUX_GNU_RUNNER
+
 # step COMMAND...: a command that fails without counting a failed test, as after a crash, counts as one.
 step() {
     local log start=$SECONDS status=0 good bad ignored

@@ -108,10 +108,11 @@ fn redirect(directory: &Path) -> Result<(), String> {
 
 /// Returns the path at which the linker finds the archive `name`.
 fn find(name: &str) -> Result<PathBuf, String> {
-    let output = Command::new("cc")
+    let linker = std::env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
+    let output = Command::new(&linker)
         .arg(format!("-print-file-name={name}"))
         .output()
-        .map_err(|error| format!("cc: {error}"))?;
+        .map_err(|error| format!("{linker}: {error}"))?;
     let path = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
     if path.is_absolute() {
         Ok(path)
