@@ -433,10 +433,14 @@ fn possible_moves(platform: &Platform) -> String {
 
     let outbound = match platform.outbound {
         None => "there and back".to_owned(),
+        Some(hazard) if !hazard.is_avoidable() => format!("only elsewhere: it {hazard}"),
         Some(hazard) => format!("there if started with --portable: it {hazard}"),
     };
     match platform.inbound {
         None => outbound,
+        Some(hazard) if !hazard.is_avoidable() => {
+            format!("{outbound}; jobs started there cannot come home, which {hazard}")
+        }
         Some(hazard) => {
             format!("{outbound}; jobs started there need --portable to come home, which {hazard}")
         }

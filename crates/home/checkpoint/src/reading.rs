@@ -8,6 +8,7 @@ use afield_image::Image;
 use afield_link::migration::MovedGuest;
 use afield_link::wire::{Descriptor, INHERITED_DIRECTORY, Inherited, Spawn};
 use afield_linux::Pid;
+use afield_linux::arch::{self, Platform};
 
 use crate::error::{Error, item};
 use crate::state::{Process, State, Target};
@@ -27,7 +28,10 @@ impl Checkpoint {
     /// Opens a checkpoint file, and verifies its checksums and its process images.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let reader = Reader::open(path)?;
-        let state: State = reader.state()?;
+        // Another architecture's registers do not parse.
+        let state: State = reader
+            .state()
+            .map_err(|error| foreign_architecture(&reader).unwrap_or(error.into()))?;
         let mut pids = HashSet::new();
         for process in &state.processes {
             process.image.check()?;
@@ -173,6 +177,26 @@ impl Checkpoint {
         };
         Ok((guest, image))
     }
+}
+
+/// Returns the refusal for a checkpoint from another architecture.
+fn foreign_architecture(reader: &Reader) -> Option<Error> {
+    #[derive(serde::Deserialize)]
+    struct Head {
+        platform: Option<Platform>,
+    }
+
+    let Head { platform } = reader.state().ok()?;
+    let name = platform
+        .as_ref()
+        .map_or("x86_64", |platform| platform.architecture.as_str());
+    (name != arch::NAME).then(|| {
+        Error::Refused(format!(
+            "the checkpoint was taken on {}, and this machine is {}; restore it on the same architecture",
+            name.escape_debug(),
+            arch::NAME
+        ))
+    })
 }
 
 /// Returns the flags with which to open a file in order to map it.

@@ -13,6 +13,7 @@ use afield_image::Image;
 use afield_link::promotion::Object;
 use afield_link::wire::Inherited;
 use afield_linux::Pid;
+use afield_linux::arch::Platform;
 use serde::{Deserialize, Serialize};
 
 use crate::channels::Channel;
@@ -26,6 +27,9 @@ pub(crate) const MEMFD_PREFIX: &[u8] = b"/memfd:";
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
+    /// The architecture, and the page size of the first process. Earlier releases ran only on x86-64.
+    #[serde(default)]
+    pub(crate) platform: Option<Platform>,
     /// The time at which the processes were stopped for the checkpoint, in microseconds since the Unix epoch.
     pub taken_us: u64,
     /// Whether an undo log began with this checkpoint.

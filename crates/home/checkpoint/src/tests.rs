@@ -85,12 +85,30 @@ fn locks_keep_their_ranges() {
     }
 }
 
+#[test]
+fn another_architecture_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("checkpoint");
+    let state = serde_json::json!({"platform": {"architecture": "riscv64", "page_bytes": 4096}});
+    Writer::create(&path).unwrap().commit(&state).unwrap();
+
+    let refusal = Checkpoint::open(&path).unwrap_err().to_string();
+    assert!(refusal.contains("taken on riscv64"), "{refusal}");
+}
+
 /// Checkpoints in format version 1 must stay readable. If this test fails, make the code read the sample;
 /// never replace the sample.
 #[test]
 fn the_sample_of_version_1_opens() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/samples/version-1.checkpoint");
-    let checkpoint = Checkpoint::open(path.as_ref()).unwrap();
+    let opened = Checkpoint::open(path.as_ref());
+    match afield_linux::arch::NAME {
+        "x86_64" => check_sample(&opened.unwrap()),
+        _ => assert!(opened.unwrap_err().to_string().contains("taken on x86_64")),
+    }
+}
+
+fn check_sample(checkpoint: &Checkpoint) {
     let state = &checkpoint.state;
     assert_eq!((state.processes.len(), state.zombies.len()), (2, 1));
     let root = state.process(state.root).unwrap();

@@ -34,6 +34,11 @@ pub(crate) fn repeat_at_home(mount: &Shared, tid: Pid, mut registers: Registers)
     ptrace::set_registers(tid, &registers)
 }
 
+/// Applies `--portable` to a guest that has executed a program.
+pub(crate) fn hide_cpu_features(tid: Pid) {
+    ptrace::log_failure(tid, "hiding CPU features", afield_image::hide_features(tid));
+}
+
 /// Gives a spread job's module to a guest that has executed Python.
 pub(crate) fn add_python_module(mount: &Shared, tid: Pid, pid: Pid) {
     let module = mount

@@ -223,6 +223,7 @@ impl Tracer {
                     && matches!(thread.operation, Some(Operation::Exec))
                 {
                     thread.operation = None;
+                    exec::hide_cpu_features(tid);
                     exec::add_python_module(&self.mount, tid, pid);
                     self.cpu_requests.start_program(tracees, tid, pid, &arguments);
                 }

@@ -4,19 +4,18 @@ use std::fs::File;
 
 use afield_abi::state::process as rows;
 use afield_abi::usage::{RUSAGE_BYTES, Statistics, Usage};
-use afield_linux::arch::{Call, PAGE_BYTES, RECORD_BYTES, RESCUE_BYTES, Registers, nr};
+use afield_linux::arch::{Call, RECORD_BYTES, RESCUE_BYTES, Registers, nr, page_bytes};
 use afield_linux::inject::{
-    ALL_BUT_TRAP, Caller, Injection, Injector, STUB_PAGE_BYTES, succeeded, wait_for_stop,
-    would_trap_lose_signal,
+    ALL_BUT_TRAP, Caller, Injection, Injector, succeeded, wait_for_stop, would_trap_lose_signal,
 };
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Errno, Pid, memory};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::arch::{self, ExtendedState};
+use crate::arch::{self, ADDRESS_END, ExtendedState};
 use crate::credentials::Ids;
 use crate::error::{Error, Refusal, Step};
-use crate::image::{ADDRESS_END, Disposition, Image, SIGNALS_MAX, Signal, Thread, ThreadId, Timer};
+use crate::image::{Disposition, Image, SIGNALS_MAX, Signal, Thread, ThreadId, Timer};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
 use crate::numa::{self, MemoryPolicy};
 use crate::origin::{self, Origin};
@@ -201,6 +200,10 @@ fn leave_vdso(thread: &mut FrozenThread, vdso: Option<memory::Span>) -> Result<(
         {
             return Ok(());
         }
+        // That code works anywhere, and would replace the signal mask.
+        if arch::is_ending_handler(tid, &thread.registers) {
+            return Ok(());
+        }
         if would_trap_lose_signal(tid) {
             break;
         }
@@ -253,6 +256,10 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     let Some(leader) = callers.first().copied() else {
         return Err(Error::Malformed("no thread"));
     };
+    let states = frozen
+        .iter()
+        .map(|thread| ExtendedState::read(thread.tid))
+        .collect::<Result<_, _>>()?;
     let mut maps = maps::read(leader.tid)?;
     let executable = executable_of(leader.tid, &mut maps)?;
     let Maps { mut mappings, files } = maps;
@@ -263,7 +270,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     let vdso = read_vdso(leader.tid, &mappings)?;
 
     let mut injector = Injector::with(leader.tid, injection)?;
-    let length = STUB_PAGE_BYTES + RECORDS_BYTES + (RECORDS * RESULT_BYTES) as u64;
+    let length = page_bytes() + RECORDS_BYTES + (RECORDS * RESULT_BYTES) as u64;
     let (access, kind) = (
         (libc::PROT_READ | libc::PROT_WRITE) as u64,
         (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64,
@@ -273,7 +280,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     let scratch = Scratch {
         start,
         length,
-        results: start + STUB_PAGE_BYTES + RECORDS_BYTES,
+        results: start + page_bytes() + RECORDS_BYTES,
     };
     let image =
         capture_process_state(&mut injector, frozen, &callers, &scratch, status).and_then(|mut image| {
@@ -281,7 +288,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.files = files;
             image.executable = executable;
             image.vdso = vdso;
-            capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
+            capture_threads(&mut injector, frozen, &callers, states, &scratch, &mut image)?;
             cpu_clocks::add_earlier_time(leader.tid, &mut image);
             capture_memory_policies(&mut injector, &leader, &scratch, &mut image.mappings)?;
             image.keep_copies(leader.tid)?;
@@ -388,7 +395,7 @@ fn capture_process_state(
     let others = answers.add(&[(); 3], |(), _| Call::new(nr::BRK, [0]));
     answers.calls[others + 1] = Call::new(nr::MEMBARRIER, [BARRIER_REGISTRATIONS, 0, 0]);
     answers.calls[others + 2] = Call::new(nr::PRCTL, [libc::PR_GET_DUMPABLE as u64]);
-    let components = answers.add(&[()], |(), place| arch::query_permitted_components(place));
+    let components = answers.add(arch::COMPONENTS_QUERY.as_slice(), |query, place| query(place));
     answers.make(injector, &leader)?;
     let mut origin = Origin::of(leader.tid);
     origin.permitted_components |= answers
@@ -518,7 +525,10 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
 /// Returns the `MCL_FUTURE` and `MCL_ONFAULT` flags that a traced process has set with `mlockall`. The flags
 /// are inferred from their effect on `scratch`, which must be a new mapping in that process.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
-    let invalidate = Call::new(nr::MSYNC, [scratch.start, PAGE_BYTES, libc::MS_INVALIDATE as u64]);
+    let invalidate = Call::new(
+        nr::MSYNC,
+        [scratch.start, page_bytes(), libc::MS_INVALIDATE as u64],
+    );
     if injector.call(leader, invalidate)? != Errno::EBUSY.negated() {
         return Ok(0);
     }
@@ -532,7 +542,7 @@ fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> 
 /// injecting `pkey_mprotect` on an unmapped address. The call fails with `ENOMEM` only if the key is
 /// allocated.
 fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error> {
-    let protect = |key| Call::new(nr::PKEY_MPROTECT, [ADDRESS_END, PAGE_BYTES, 0, key]);
+    let protect = |key| Call::new(nr::PKEY_MPROTECT, [ADDRESS_END, page_bytes(), 0, key]);
     let results = injector.run(leader, &(1..16).map(protect).collect::<Vec<_>>())?;
     let allocated = (1..16)
         .zip(results)
@@ -587,10 +597,11 @@ fn capture_threads(
     injector: &mut Injector,
     frozen: &[FrozenThread],
     callers: &[Caller],
+    states: Vec<ExtendedState>,
     scratch: &Scratch,
     image: &mut Image,
 ) -> Result<(), Error> {
-    for (caller, thread) in callers.iter().zip(frozen) {
+    for ((caller, thread), state) in callers.iter().zip(frozen).zip(states) {
         let FrozenThread {
             inner,
             blocked,
@@ -610,8 +621,6 @@ fn capture_threads(
         // `PR_GET_TID_ADDRESS` may be configured out of the kernel.
         let clear_tid = answers.read(all + 1, "the address of a thread's id")?[0];
 
-        let state = ptrace::extended_state(tid).step("extended registers")?;
-        let state = ExtendedState::parse(&state).ok_or(Error::Malformed("extended registers"))?;
         let sequences = ptrace::rseq_area(tid).step("restartable sequences")?;
         let now_ns = answers.read_clock(now)?;
         checks::by_injection(injector, caller, scratch.results)?;

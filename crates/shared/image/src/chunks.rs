@@ -2,7 +2,7 @@
 
 use std::io;
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use afield_linux::memory::Span;
 
 use crate::{pages, reuse};
@@ -22,7 +22,14 @@ fn parts(chunk: &[u8]) -> impl Iterator<Item = (Span, &[u8])> {
 /// Fails if the chunk is malformed.
 pub fn addresses(chunk: &[u8]) -> io::Result<impl Iterator<Item = u64>> {
     let (spans, _) = pages::parse(chunk).ok_or(io::ErrorKind::InvalidData)?;
-    let pages = |span: Span| (span.start..span.end).step_by(PAGE_BYTES as usize);
+    if !spans
+        .iter()
+        .all(|span| (span.start | span.end).is_multiple_of(page_bytes()))
+    {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    let pages = |span: Span| (span.start..span.end).step_by(page_bytes() as usize);
     Ok(spans.into_iter().flat_map(pages))
 }
 

@@ -1,6 +1,7 @@
 //! Decides whether a captured process can continue on another CPU.
 
 use afield_linux::arch::cpu::{Cpu, Hazard};
+use afield_linux::arch::portable;
 
 use crate::image::Image;
 
@@ -10,9 +11,23 @@ pub enum CpuMismatch {
     /// The program may break on the target's CPU, which differs from its original CPU. The user can force the
     /// move.
     #[error(
-        "compared with the CPU on which its program was started, the target's {0}; start it with `afield run --portable`, which hides such features from common libraries, or use `--force` if it does not use them"
+        "compared with the CPU on which its program was started, the target's {0}; start it with `afield run --portable`{condition}, which hides such features from common libraries, or use `--force` if it does not use them",
+        condition = portable::CONDITION
     )]
     Unsafe(Hazard),
+    /// Likewise, for a difference that cannot be hidden.
+    #[error(
+        "compared with the CPU on which its program was started, the target's {0}; choose a machine of the same kind"
+    )]
+    Unlike(Hazard),
+    /// The page sizes of the process and of the target, in KiB.
+    #[error("its page size is {0}K, and the target's is {1}K; choose a machine with the same page size")]
+    PageSize(u64, u64),
+    /// A mapping ends at this address.
+    #[error(
+        "it has memory up to address {0:#x}, which does not fit the target's address space; choose a machine with wider addresses"
+    )]
+    Address(u64),
     /// A thread has data in registers that cannot be restored on the target machine.
     #[error(
         "a thread has data in {0} registers, which cannot be restored on the target, even with `--force`; `afield run --portable` keeps common libraries from using them, but not code that was compiled for them or checks the CPU itself"
@@ -35,19 +50,32 @@ impl Image {
     /// Checks that the captured process can continue on the CPU `target`.
     ///
     /// # Errors
-    /// Returns the first CPU difference that prevents this. With `force`, all differences except
-    /// [`CpuMismatch::Registers`] are ignored.
+    /// Returns the first CPU difference that prevents this. `force` ignores those that the process may survive.
     pub fn check_cpu(&self, target: &Cpu, force: bool) -> Result<(), CpuMismatch> {
-        // This comes first, so that `--force` is not suggested where it cannot help.
+        // These come first, so that `--force` is not suggested where it cannot help.
+        let (ours, theirs) = (self.origin.cpu.page_bytes(), target.page_bytes());
+        if ours != theirs {
+            return Err(CpuMismatch::PageSize(ours >> 10, theirs >> 10));
+        }
+        if let Some(last) = self
+            .mappings
+            .last()
+            .filter(|last| last.span.end > target.address_end())
+        {
+            return Err(CpuMismatch::Address(last.span.end));
+        }
         if let Some(registers) = self
             .threads
             .iter()
-            .find_map(|thread| thread.state.unsupported_by(target))
+            .find_map(|thread| thread.state.unsupported_by(&self.origin, target))
         {
             return Err(CpuMismatch::Registers(registers));
         }
         if !force && let Some(hazard) = self.origin.cpu.hazard(self.origin.hidden, target) {
-            return Err(CpuMismatch::Unsafe(hazard));
+            return Err(match hazard.is_avoidable() {
+                true => CpuMismatch::Unsafe(hazard),
+                false => CpuMismatch::Unlike(hazard),
+            });
         }
 
         let stacks = self.threads.iter().map(|thread| thread.alternate_stack);

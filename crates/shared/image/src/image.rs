@@ -8,12 +8,12 @@
 
 use afield_abi::usage::{Statistics, Usage};
 use afield_linux::Pid;
-use afield_linux::arch::{PAGE_BYTES, Registers};
+use afield_linux::arch::Registers;
 use afield_linux::memory::Span;
 use afield_linux::ptrace::SIGNAL_INFO_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::arch::{ExtendedState, SignalFrame};
+use crate::arch::{ADDRESS_END, ExtendedState, SignalFrame};
 use crate::credentials::{Credentials, Ids};
 use crate::error::Error;
 use crate::maps::{Content, MappedFile, Mapping};
@@ -22,9 +22,6 @@ use crate::settings::Settings;
 
 /// Image format version. Must change whenever the encoding does.
 const VERSION: u32 = 6;
-
-/// End of the user address space (exclusive).
-pub const ADDRESS_END: u64 = 0x7fff_ffff_f000;
 
 /// Maximum number of threads in an image.
 const THREADS_MAX: usize = 32_768;
@@ -352,11 +349,13 @@ impl Image {
             false => Ok(()),
         };
 
-        check_mappings(&self.mappings, self.files.len())?;
+        // Home also handles the images of nodes with another page size.
+        let page_bytes = self.origin.cpu.page_bytes();
+        check_mappings(&self.mappings, self.files.len(), page_bytes)?;
         let present = self.present.as_deref().unwrap_or_default();
         let ascending = |pair: &[Span]| pair[0].end <= pair[1].start;
         malformed(
-            !present.iter().all(is_aligned) || !present.windows(2).all(ascending),
+            !present.iter().all(|span| is_aligned(span, page_bytes)) || !present.windows(2).all(ascending),
             "pages",
         )?;
 
@@ -397,32 +396,34 @@ impl Image {
 }
 
 /// Returns whether a span is non-empty, page-aligned and within the user address space.
-fn is_aligned(span: &Span) -> bool {
+fn is_aligned(span: &Span, page_bytes: u64) -> bool {
     span.start < span.end
         && span.end <= ADDRESS_END
-        && span.start.is_multiple_of(PAGE_BYTES)
-        && span.end.is_multiple_of(PAGE_BYTES)
+        && span.start.is_multiple_of(page_bytes)
+        && span.end.is_multiple_of(page_bytes)
 }
 
 /// Validates mappings received from another machine.
 ///
 /// # Errors
 /// Fails if the mappings are unaligned, unsorted or outside the user address space.
-pub fn check_mappings(mappings: &[Mapping], files: usize) -> Result<(), Error> {
+pub fn check_mappings(mappings: &[Mapping], files: usize, page_bytes: u64) -> Result<(), Error> {
     let whole = |mapping: &Mapping| {
         let within = |guard: &Span| {
-            is_aligned(guard) && guard.start >= mapping.span.start && guard.end <= mapping.span.end
+            is_aligned(guard, page_bytes)
+                && guard.start >= mapping.span.start
+                && guard.end <= mapping.span.end
         };
         let (file, offset) = match mapping.content {
             Content::File { file, offset, .. } => (Some(file), offset),
             Content::Anonymous { .. } | Content::Kernel { .. } => (None, 0),
         };
-        is_aligned(&mapping.span)
+        is_aligned(&mapping.span, page_bytes)
             && mapping.guards.iter().all(within)
             && mapping.protection <= 7
             && mapping.key < 16
             && file.is_none_or(|file| (file as usize) < files)
-            && offset.is_multiple_of(PAGE_BYTES)
+            && offset.is_multiple_of(page_bytes)
             && offset.checked_add(mapping.span.length()).is_some()
     };
 

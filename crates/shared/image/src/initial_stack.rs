@@ -5,7 +5,7 @@
 
 use std::io;
 
-use afield_linux::arch::{PAGE_BYTES, Registers};
+use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Pid, memory, ptrace};
 
 const WORD_BYTES: usize = size_of::<u64>();
@@ -14,7 +14,7 @@ const WORD_BYTES: usize = size_of::<u64>();
 const VECTOR_BYTES_MAX: usize = 8 << 20;
 
 /// The space below the initial stack pointer that the kernel has already mapped, at least.
-const GROWTH_BYTES_MAX: usize = 64 << 10;
+pub(crate) const GROWTH_BYTES_MAX: usize = 64 << 10;
 
 /// An element of `argv` or `envp`.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct InitialStack {
     pub arguments: Vec<Entry>,
     /// `envp`, without its terminator.
     pub environment: Vec<Entry>,
-    auxiliary: Vec<u64>,
+    pub(crate) auxiliary: Vec<u64>,
     pid: Pid,
     registers: Registers,
     /// The address above the vectors.
@@ -53,7 +53,7 @@ impl InitialStack {
         let (start, mut words) = (registers.stack_pointer(), Vec::new());
         while words.len() * WORD_BYTES < VECTOR_BYTES_MAX {
             let address = start + (words.len() * WORD_BYTES) as u64;
-            let mut page = vec![0; (PAGE_BYTES - address % PAGE_BYTES) as usize];
+            let mut page = vec![0; (page_bytes() - address % page_bytes()) as usize];
             memory::read(pid, address, &mut page)?;
             let word = |bytes: &[u8]| u64::from_ne_bytes(bytes.try_into().unwrap_or_default());
             words.extend(page.chunks_exact(WORD_BYTES).map(word));

@@ -71,7 +71,7 @@ pub mod yama;
 
 pub use afield_linux::inject::Injection;
 pub use afield_linux::memory::Span;
-pub use arch::{ExtendedState, IllegalInstruction, local_cpu, local_cpu_model};
+pub use arch::{ExtendedState, IllegalInstruction, hide_features, local_cpu, local_cpu_model};
 pub use capture::{capture, capture_signal_frames};
 pub use clocks::Clocks;
 pub use compatibility::CpuMismatch;

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::PAGE_BYTES_MIN;
 use afield_linux::proc::{self, Maps, MapsEntry, Status};
 use afield_linux::{Pid, memory, ptrace};
 
@@ -95,9 +95,9 @@ impl MappedLocks {
             .range
             .end
             .min(entry.range.start.saturating_add(SEARCHED_BYTES));
-        let mut page = [[0; 4]; PAGE_BYTES as usize / 4];
+        let mut page = [[0; 4]; PAGE_BYTES_MIN as usize / 4];
 
-        for start in (entry.range.start..end).step_by(PAGE_BYTES as usize) {
+        for start in (entry.range.start..end).step_by(PAGE_BYTES_MIN as usize) {
             // A mapping may extend beyond the end of its file.
             if memory::read(leader, start, page.as_flattened_mut()).is_err() {
                 return;

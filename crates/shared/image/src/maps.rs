@@ -115,11 +115,14 @@ pub mod flags {
     pub const COPIED: u32 = 1 << 16;
     /// Anonymous memory with pages that another process maps too, as after a `fork`.
     pub const INHERITED: u32 = 1 << 17;
+    /// `PROT_BTI`
+    pub const BRANCH_TARGETS: u32 = 1 << 18;
 }
 
 /// The two-letter `VmFlags` names in `/proc/PID/smaps` that are saved in a process image, each with its flag
 /// bit.
-const NAMES: [(&str, u32); 18] = [
+const NAMES: [(&str, u32); 19] = [
+    ("bt", flags::BRANCH_TARGETS),
     ("gd", flags::GROWS_DOWN),
     ("lo", flags::LOCKED),
     ("hg", flags::HUGE_PAGES),
@@ -187,6 +190,19 @@ impl Mapping {
         };
 
         file == other_file && offset <= start && start + other.span.length() <= offset + self.span.length()
+    }
+
+    /// Returns the argument for `mprotect` that restores the mapping's protection on this machine.
+    pub(crate) fn full_protection(&self) -> u32 {
+        match self.flags & flags::BRANCH_TARGETS {
+            0 => self.protection,
+            _ => self.protection | crate::arch::guard_protection(),
+        }
+    }
+
+    /// Returns whether a write from outside could leave stale code in the instruction cache.
+    pub(crate) fn needs_cache_flush(&self) -> bool {
+        !crate::arch::HAS_COHERENT_CODE && self.protection & libc::PROT_EXEC as u32 != 0
     }
 
     /// Returns whether the mapping is provided by the kernel, like the vDSO.
@@ -373,6 +389,7 @@ impl Maps {
             return Err(Refusal::State(match name {
                 "um" | "ui" => rows::USERFAULTFD.refusal(place),
                 "ss" => rows::KERNEL_MEMORY.refusal("a shadow stack"),
+                "mt" => rows::KERNEL_MEMORY.refusal(format!("{place}, with memory tags (MTE)")),
                 "io" | "pf" => rows::KERNEL_MEMORY.refusal(place),
                 _ => rows::KERNEL_MEMORY.refusal(format!("{place}, flag `{name}`")),
             }));

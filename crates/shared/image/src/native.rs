@@ -5,7 +5,7 @@
 use std::fs;
 
 use afield_abi::state::{memory as memory_rows, process as rows};
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::{Caller, Injector, wait_for_stop};
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Errno, Pid, memory};
@@ -117,7 +117,7 @@ impl StoppedProcess {
 
         let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
-        let map = Call::new(nr::MMAP, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
+        let map = Call::new(nr::MMAP, [0, page_bytes(), access, kind, u64::MAX, 0]);
         let scratch = injector.call_checked(&leader, "memory for calls", map)?;
 
         let checked = Credentials::read(&mut injector, &leader, scratch).and_then(|credentials| {
@@ -128,7 +128,7 @@ impl StoppedProcess {
             };
             self.threads.iter().try_for_each(check)
         });
-        injector.call(&leader, Call::new(nr::MUNMAP, [scratch, PAGE_BYTES]))?;
+        injector.call(&leader, Call::new(nr::MUNMAP, [scratch, page_bytes()]))?;
         checked
     }
 }

@@ -9,11 +9,11 @@
 
 use afield_linux::Pid;
 use afield_linux::arch::cpu::{Cpu, Features};
-use afield_linux::arch::{PAGE_BYTES, portable};
+use afield_linux::arch::page_bytes;
 use afield_linux::memory::{self, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::arch::local_cpu;
+use crate::arch::{hidden_features, local_cpu};
 use crate::image::Image;
 
 /// Offset of the serialized `Origin` within its page in a migrated process. The `Origin` describes the
@@ -49,7 +49,7 @@ pub struct Origin {
     /// Address ranges of vDSO copies left by the process's second and later moves. They stay mapped because a
     /// thread may still return into them.
     pub(crate) retired_vdsos: [Option<Span>; 4],
-    /// Mask of the XSAVE components that the process has permission to use. It includes permissions granted
+    /// Mask of the optional registers that the process has permission to use. It includes permissions granted
     /// on earlier machines.
     pub(crate) permitted_components: u64,
 }
@@ -59,7 +59,7 @@ impl Origin {
     /// that record in the process's memory. Returns `None` if there is no record.
     pub fn recorded(tid: Pid) -> Option<Self> {
         let mut auxiliary = std::fs::read(format!("/proc/{tid}/auxv")).ok()?;
-        let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(PAGE_BYTES)?;
+        let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(page_bytes())?;
         let mut record = [0; RECORD_BYTES];
         memory::read(tid, page + RECORD, &mut record).ok()?;
         let origin: Self = postcard::from_bytes(record.strip_prefix(MAGIC)?).ok()?;
@@ -71,7 +71,7 @@ impl Origin {
     pub fn of(tid: Pid) -> Self {
         Self::recorded(tid).unwrap_or_else(|| Self {
             cpu: local_cpu(),
-            hidden: portable::hidden(&std::fs::read(format!("/proc/{tid}/environ")).unwrap_or_default()),
+            hidden: hidden_features(tid),
             ..Self::default()
         })
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Mutex;
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::PAGE_BYTES_MIN;
 use afield_linux::lock;
 use afield_linux::memory::Span;
 
@@ -35,7 +35,7 @@ impl PageBuffer {
     /// # Errors
     /// Fails if the chunk is malformed.
     pub fn insert(&mut self, mut chunk: Vec<u8>) -> io::Result<()> {
-        const PAGE: usize = PAGE_BYTES as usize;
+        const PAGE: usize = PAGE_BYTES_MIN as usize;
         let (spans, _) = pages::parse(&chunk).ok_or(io::ErrorKind::InvalidData)?;
 
         let mut new = ChunkBuilder::default();
@@ -125,12 +125,16 @@ mod tests {
 
     #[test]
     fn later_rounds_replace_pages_and_add_new_ones() {
-        const PAGE: usize = PAGE_BYTES as usize;
+        const PAGE: usize = PAGE_BYTES_MIN as usize;
         let mut buffer = PageBuffer::default();
         for (round, numbers) in [(1, &[1, 2, 3, 7][..]), (2, &[0, 2, 4, 7]), (3, &[3, 4])] {
             let (mut chunk, mut builder) = (vec![round; numbers.len() * PAGE], ChunkBuilder::default());
             for (index, number) in numbers.iter().enumerate() {
-                builder.add(number * PAGE_BYTES, index * PAGE..(index + 1) * PAGE, &mut chunk);
+                builder.add(
+                    number * PAGE_BYTES_MIN,
+                    index * PAGE..(index + 1) * PAGE,
+                    &mut chunk,
+                );
             }
             builder.finish(&mut chunk);
             buffer.insert(chunk).unwrap();
@@ -141,7 +145,7 @@ mod tests {
             let (spans, bytes) = pages::parse(&chunk).unwrap();
             let numbers = spans
                 .iter()
-                .flat_map(|span| span.start / PAGE_BYTES..span.end / PAGE_BYTES);
+                .flat_map(|span| span.start / PAGE_BYTES_MIN..span.end / PAGE_BYTES_MIN);
             found.extend(numbers.zip(bytes.iter().step_by(PAGE).copied()));
         }
         found.sort_unstable();

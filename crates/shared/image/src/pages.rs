@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
 use afield_linux::Pid;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::{PAGE_BYTES_MIN, page_bytes};
 use afield_linux::memory::{self, PIECES_MAX, Span};
 
 use crate::image::Image;
@@ -220,7 +220,7 @@ impl Pages {
     ///
     /// Reading is fastest if `piece` is a recently used buffer.
     pub fn next(&mut self, most_bytes: usize, piece: &mut Vec<u8>) -> io::Result<bool> {
-        let capacity = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
+        let capacity = (most_bytes as u64).max(page_bytes()) / page_bytes() * page_bytes();
         while let Some(file) = self.files.last_mut() {
             if file.next(self.tid, capacity, piece)? {
                 return Ok(true);
@@ -310,8 +310,8 @@ impl Pages {
         let mut kept = ChunkBuilder::default();
         let mut at = 0;
         for (span, zeros_are_new) in taken {
-            for address in (span.start..span.end).step_by(PAGE_BYTES as usize) {
-                let page = at..at + PAGE_BYTES as usize;
+            for address in (span.start..span.end).step_by(page_bytes() as usize) {
+                let page = at..at + page_bytes() as usize;
                 at = page.end;
                 if !zeros_are_new || !is_zero(&bytes[page.clone()]) {
                     kept.add(address, page, bytes);
@@ -328,10 +328,10 @@ impl Pages {
         };
 
         spans.iter().max_by_key(|span| span.length()).is_some_and(|span| {
-            let mut entries = vec![0; (span.length() / PAGE_BYTES * ENTRY_BYTES) as usize];
+            let mut entries = vec![0; (span.length() / page_bytes() * ENTRY_BYTES) as usize];
             let read = self
                 .pagemap
-                .read_exact_at(&mut entries, span.start / PAGE_BYTES * ENTRY_BYTES);
+                .read_exact_at(&mut entries, span.start / page_bytes() * ENTRY_BYTES);
             read.is_ok() && entries.as_chunks().0.iter().any(is_inherited)
         })
     }
@@ -343,11 +343,11 @@ impl Pages {
         let mut kept = ChunkBuilder::default();
         bytes.clear();
         for span in spans {
-            for address in (span.start..span.end).step_by(PAGE_BYTES as usize) {
+            for address in (span.start..span.end).step_by(page_bytes() as usize) {
                 let at = bytes.len();
-                bytes.resize(at + PAGE_BYTES as usize, 0);
+                bytes.resize(at + page_bytes() as usize, 0);
                 match memory.read_exact_at(&mut bytes[at..], address) {
-                    Ok(()) => kept.add(address, at..at + PAGE_BYTES as usize, bytes),
+                    Ok(()) => kept.add(address, at..at + page_bytes() as usize, bytes),
                     Err(_) => bytes.truncate(at),
                 }
             }
@@ -370,7 +370,8 @@ impl Pages {
 }
 
 fn is_zero(page: &[u8]) -> bool {
-    page == [0; PAGE_BYTES as usize]
+    page.chunks(PAGE_BYTES_MIN as usize)
+        .all(|part| part == [0; PAGE_BYTES_MIN as usize])
 }
 
 /// Appends to `found` the private pages that `range` selects. Returns the address at which the
@@ -409,19 +410,19 @@ fn scan(pagemap: &File, range: ScanRange, found: &mut Vec<Span>) -> io::Result<u
 /// Finds written private pages from individual pagemap entries, for kernels before Linux 6.7.
 fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<u64> {
     const ENTRIES: u64 = 8192;
-    let end = span.end.min(span.start + ENTRIES * PAGE_BYTES);
-    let mut entries = vec![0; ((end - span.start) / PAGE_BYTES * ENTRY_BYTES) as usize];
-    pagemap.read_exact_at(&mut entries, span.start / PAGE_BYTES * ENTRY_BYTES)?;
+    let end = span.end.min(span.start + ENTRIES * page_bytes());
+    let mut entries = vec![0; ((end - span.start) / page_bytes() * ENTRY_BYTES) as usize];
+    pagemap.read_exact_at(&mut entries, span.start / page_bytes() * ENTRY_BYTES)?;
 
     for (entry, start) in entries
         .chunks_exact(ENTRY_BYTES as usize)
-        .zip((span.start..).step_by(PAGE_BYTES as usize))
+        .zip((span.start..).step_by(page_bytes() as usize))
     {
         let entry = entry.first_chunk().copied().map_or(0, u64::from_ne_bytes);
         if entry & (entry::PRESENT | entry::SWAPPED) == 0 || entry & entry::FILE != 0 {
             continue;
         }
-        let end = start + PAGE_BYTES;
+        let end = start + page_bytes();
         match found.last_mut() {
             Some(last) if last.end == start => last.end = end,
             _ => found.push(Span { start, end }),
@@ -446,7 +447,8 @@ pub(crate) struct ChunkBuilder {
 
 impl ChunkBuilder {
     pub(crate) fn add(&mut self, address: u64, page: std::ops::Range<usize>, bytes: &mut [u8]) {
-        let end = address + PAGE_BYTES;
+        let length = page.len();
+        let end = address + length as u64;
         match self.spans.last_mut() {
             Some(last) if last.end == address => last.end = end,
             _ => self.spans.push(Span { start: address, end }),
@@ -454,7 +456,7 @@ impl ChunkBuilder {
         if page.start != self.length {
             bytes.copy_within(page, self.length);
         }
-        self.length += PAGE_BYTES as usize;
+        self.length += length;
     }
 
     /// Completes a chunk of memory pages by appending their address ranges and the number of ranges. Returns
@@ -484,7 +486,7 @@ pub(crate) fn parse(piece: &[u8]) -> Option<(Vec<Span>, &[u8])> {
     for head in heads.chunks_exact(HEAD_BYTES) {
         let (start, end) = head.split_at(8);
         let [start, end] = [start, end].map(|word| word.first_chunk().copied().map_or(0, u64::from_le_bytes));
-        if start >= end || !start.is_multiple_of(PAGE_BYTES) || !end.is_multiple_of(PAGE_BYTES) {
+        if start >= end || !start.is_multiple_of(PAGE_BYTES_MIN) || !end.is_multiple_of(PAGE_BYTES_MIN) {
             return None;
         }
         length = length.checked_add(end - start)?;
@@ -534,12 +536,12 @@ mod tests {
 
     #[test]
     fn chunks_are_parsed() {
-        let page = |byte| vec![byte; PAGE_BYTES as usize];
+        let page = |byte| vec![byte; PAGE_BYTES_MIN as usize];
         let mut bytes = [page(1), page(2), page(0), page(3)].concat();
         let mut kept = ChunkBuilder::default();
         for (index, address) in [(0, 0x1000), (1, 0x2000), (3, 0x9000)] {
-            let start = index * PAGE_BYTES as usize;
-            kept.add(address, start..start + PAGE_BYTES as usize, &mut bytes);
+            let start = index * PAGE_BYTES_MIN as usize;
+            kept.add(address, start..start + PAGE_BYTES_MIN as usize, &mut bytes);
         }
         assert!(kept.finish(&mut bytes));
         let piece = bytes;

@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use afield_abi::state::memory as rows;
 use afield_linux::Pid;
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::page_bytes;
 use afield_linux::memory::Span;
 use afield_linux::proc::{Census, Holders, Maps, MapsEntry, Reference, empty_if_gone};
 
@@ -80,16 +80,16 @@ fn find_writer(file: &MappedFile) -> std::io::Result<bool> {
 /// Finds the address at which a mapped file ends, rounded up to a page boundary. Returns `span.end` if the
 /// file covers the whole mapping `span`.
 pub(crate) fn end_of_file(memory: &File, span: Span) -> std::io::Result<u64> {
-    let (mut low, mut high) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
+    let (mut low, mut high) = (span.start / page_bytes(), span.end / page_bytes());
     while low < high {
         let middle = low.midpoint(high);
-        match memory.read_exact_at(&mut [0], middle * PAGE_BYTES) {
+        match memory.read_exact_at(&mut [0], middle * page_bytes()) {
             Ok(()) => low = middle + 1,
             Err(error) if error.raw_os_error() == Some(libc::EIO) => high = middle,
             Err(error) => return Err(error),
         }
     }
-    Ok(low * PAGE_BYTES)
+    Ok(low * page_bytes())
 }
 
 impl Image {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::{self, Caller, Injector, succeeded};
 use afield_linux::ptrace::{self, Resume, SIGNAL_INFO_BYTES, log_failure};
 use afield_linux::{Pid, memory};
@@ -88,7 +88,7 @@ fn place_arguments(
     };
     let pointers = program.arguments.len() + program.environment.len() + 2;
     let text: usize = strings().map(|string| string.len() + 1).sum();
-    let length = ((pointers * 8 + text) as u64 + RESULT_BYTES).next_multiple_of(PAGE_BYTES);
+    let length = ((pointers * 8 + text) as u64 + RESULT_BYTES).next_multiple_of(page_bytes());
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
     let call = Call::new(nr::MMAP, [0, length, access, kind, u64::MAX, 0]);

@@ -38,6 +38,11 @@ pub enum Setting {
 /// stored with those of the main thread. A setting that is absent is left unchanged on restore.
 pub type Settings = BTreeMap<Setting, i64>;
 
+const PR_GET_SPECULATION_CTRL: i32 = 52;
+const PR_SET_SPECULATION_CTRL: i32 = 53;
+const PR_SPEC_STORE_BYPASS: i32 = 0;
+const PR_SPEC_INDIRECT_BRANCH: i32 = 1;
+const PR_SPEC_PRCTL: u32 = 1;
 const PR_SET_MDWE: i32 = 65;
 const PR_GET_MDWE: i32 = 66;
 const PR_SET_MEMORY_MERGE: i32 = 67;
@@ -69,7 +74,7 @@ fn write_file(tid: Pid, name: &str, value: i64) -> io::Result<()> {
 
 /// Reads a thread's `prctl`, scheduling and `/proc` settings, omitting those that this kernel lacks.
 pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) -> Result<Settings, Error> {
-    let speculation = |which: i32| prctl(libc::PR_GET_SPECULATION_CTRL, which as u64, 0);
+    let speculation = |which: i32| prctl(PR_GET_SPECULATION_CTRL, which as u64, 0);
     let mut queries = vec![
         (
             Setting::Personality,
@@ -77,11 +82,8 @@ pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) ->
         ),
         (Setting::TimerSlack, prctl(libc::PR_GET_TIMERSLACK, 0, 0)),
         (Setting::MachineCheckKill, prctl(libc::PR_MCE_KILL_GET, 0, 0)),
-        (Setting::StoreBypass, speculation(libc::PR_SPEC_STORE_BYPASS)),
-        (
-            Setting::IndirectBranch,
-            speculation(libc::PR_SPEC_INDIRECT_BRANCH),
-        ),
+        (Setting::StoreBypass, speculation(PR_SPEC_STORE_BYPASS)),
+        (Setting::IndirectBranch, speculation(PR_SPEC_INDIRECT_BRANCH)),
         (
             Setting::IoPriority,
             Call::new(nr::IOPRIO_GET, [IOPRIO_WHO_PROCESS, 0]),
@@ -110,9 +112,7 @@ pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) ->
         let value = match setting {
             _ if result < 0 => continue,
             // The machine has chosen the mitigation, not the thread.
-            Setting::StoreBypass | Setting::IndirectBranch
-                if result & i64::from(libc::PR_SPEC_PRCTL) == 0 =>
-            {
+            Setting::StoreBypass | Setting::IndirectBranch if result & i64::from(PR_SPEC_PRCTL) == 0 => {
                 continue;
             }
             Setting::Nice => NICE_BIAS - result,
@@ -141,9 +141,9 @@ pub(crate) fn restore(
         let bits = value as u64;
         let speculation = |which: i32| {
             prctl(
-                libc::PR_SET_SPECULATION_CTRL,
+                PR_SET_SPECULATION_CTRL,
                 which as u64,
-                bits & !u64::from(libc::PR_SPEC_PRCTL),
+                bits & !u64::from(PR_SPEC_PRCTL),
             )
         };
         let call = match setting {
@@ -169,8 +169,8 @@ pub(crate) fn restore(
             Setting::Personality => Call::new(nr::PERSONALITY, [bits]),
             Setting::TimerSlack => prctl(libc::PR_SET_TIMERSLACK, bits, 0),
             Setting::MachineCheckKill => prctl(libc::PR_MCE_KILL, libc::PR_MCE_KILL_SET as u64, bits),
-            Setting::StoreBypass => speculation(libc::PR_SPEC_STORE_BYPASS),
-            Setting::IndirectBranch => speculation(libc::PR_SPEC_INDIRECT_BRANCH),
+            Setting::StoreBypass => speculation(PR_SPEC_STORE_BYPASS),
+            Setting::IndirectBranch => speculation(PR_SPEC_INDIRECT_BRANCH),
             Setting::IoPriority => Call::new(nr::IOPRIO_SET, [IOPRIO_WHO_PROCESS, 0, bits]),
             Setting::Nice => Call::new(nr::SETPRIORITY, [0, 0, bits]),
             Setting::Policy => {

@@ -6,7 +6,7 @@
 use std::io;
 
 use afield_linux::Pid;
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::Injector;
 use afield_linux::memory::Span;
 
@@ -37,8 +37,8 @@ impl Swap {
         let areas = image.threads.iter().filter_map(|thread| thread.sequences);
         let mut areas: Vec<Span> = areas
             .map(|(address, size, _)| Span {
-                start: address / PAGE_BYTES * PAGE_BYTES,
-                end: (address + u64::from(size)).next_multiple_of(PAGE_BYTES),
+                start: address / page_bytes() * page_bytes(),
+                end: (address + u64::from(size)).next_multiple_of(page_bytes()),
             })
             .collect();
         areas.sort_unstable_by_key(|span| (span.start, span.end));
@@ -46,6 +46,7 @@ impl Swap {
         let eligible = image.mappings.iter().filter(|mapping| {
             matches!(mapping.content, Content::Anonymous { .. })
                 && mapping.protection & libc::PROT_WRITE as u32 != 0
+                && !mapping.needs_cache_flush()
                 && mapping.flags & RESIDENT == 0
         });
         let eligible: Vec<Span> = eligible.map(|mapping| mapping.span).collect();

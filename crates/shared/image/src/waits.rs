@@ -14,9 +14,9 @@
 use std::collections::HashMap;
 
 use afield_abi::syscalls::is_interrupted_by_stop;
-use afield_linux::arch::{RESTART_BLOCK, Registers, nr};
+use afield_linux::arch::{CALLS, RESTART_BLOCK, Registers, nr};
 use afield_linux::proc::{self, Stat};
-use afield_linux::{Errno, Pid, memory};
+use afield_linux::{Errno, Pid, memory, ptrace};
 use zerocopy::IntoBytes;
 
 use crate::arch;
@@ -77,7 +77,7 @@ impl SleepSamples {
         };
         // The stop itself counts as one switch. More mean that the thread began another sleep at an unknown
         // time. Its timeout then starts over, so it may expire late but never early.
-        match now.waits <= before.waits + 1 && now.processor == before.processor {
+        match now.waits <= before.waits + 1 + ptrace::hidden_stops(tid) && now.processor == before.processor {
             true => ((now.last_run_ms - before.last_run_ms).max(0.0) * 1e6) as u64,
             false => 0,
         }
@@ -182,7 +182,8 @@ fn call_by_arguments(tid: Pid, [first, second, third, fourth, ..]: [u64; 6]) -> 
     ];
     let mut fitting = candidates
         .into_iter()
-        .filter_map(|(call, fits)| fits.then_some(call));
+        .filter_map(|(call, fits)| fits.then_some(call))
+        .filter(|call| CALLS.iter().any(|known| known.number == *call));
     fitting.next().filter(|_| fitting.next().is_none())
 }
 

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_linux::arch::{Call, PAGE_BYTES, Registers, nr};
+use afield_linux::arch::{Call, Registers, nr};
 use afield_linux::inject::{Caller, Injection, Injector, call_instruction, succeeded, wait_for_stop};
 use afield_linux::proc::{self, Maps, Status};
 use afield_linux::ptrace::{self, EVENT_STOP, Resume, RseqArea};
@@ -30,6 +30,11 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum time for each further stop, for which the descendant needs only a CPU.
 const CALL_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Enough for the longest vector registers.
+pub(crate) const BUFFER_BYTES: u64 = 16 << 10;
+
+const PTRACE_GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -104,12 +109,12 @@ pub fn permit_through(ancestor: Pid, pid: Pid) -> Result<(), Error> {
 }
 
 /// The temporary thread in the ancestor.
-struct Delegate {
-    thread: Caller,
+pub(crate) struct Delegate {
+    pub thread: Caller,
     injector: Injector,
     /// Memory in the ancestor for the arguments and results of calls.
-    page: u64,
-    descendant: Pid,
+    pub page: u64,
+    pub descendant: Pid,
 }
 
 impl Delegate {
@@ -156,11 +161,11 @@ impl Delegate {
         );
         self.page = self.call(Call::new(
             nr::MMAP,
-            [0, PAGE_BYTES, access as u64, kind as u64, u64::MAX, 0],
+            [0, BUFFER_BYTES, access as u64, kind as u64, u64::MAX, 0],
         ))?;
 
         let result = work(self);
-        self.call(Call::new(nr::MUNMAP, [self.page, PAGE_BYTES]))
+        self.call(Call::new(nr::MUNMAP, [self.page, BUFFER_BYTES]))
             .and(result)
     }
 
@@ -193,7 +198,7 @@ impl Delegate {
         Ok(value)
     }
 
-    fn request(&mut self, request: libc::c_uint, address: u64, data: u64) -> io::Result<()> {
+    pub fn request(&mut self, request: libc::c_uint, address: u64, data: u64) -> io::Result<()> {
         self.call(Call::new(
             nr::PTRACE,
             [request.into(), u64::from(self.descendant), address, data],
@@ -202,17 +207,17 @@ impl Delegate {
     }
 
     /// Makes a request that returns a value. Those with a variable size take it as their address; the others ignore that.
-    fn get<T: FromBytes + IntoBytes>(&mut self, request: libc::c_uint) -> io::Result<T> {
+    pub fn get<T: FromBytes + IntoBytes>(&mut self, request: libc::c_uint) -> io::Result<T> {
         self.request(request, size_of::<T>() as u64, self.page)?;
         self.read_page()
     }
 
-    fn set<T: IntoBytes + Immutable>(&mut self, request: libc::c_uint, value: &T) -> io::Result<()> {
+    pub fn set<T: IntoBytes + Immutable>(&mut self, request: libc::c_uint, value: &T) -> io::Result<()> {
         memory::write(self.thread.tid, self.page, value.as_bytes())?;
         self.request(request, size_of::<T>() as u64, self.page)
     }
 
-    fn peek(&mut self, address: u64) -> io::Result<u64> {
+    pub fn peek(&mut self, address: u64) -> io::Result<u64> {
         self.request(libc::PTRACE_PEEKDATA, address, self.page)?;
         self.read_page()
     }
@@ -250,27 +255,28 @@ impl Delegate {
     fn allow_tracing(&mut self) -> io::Result<()> {
         let sleepers = SleepSamples::sample(self.descendant);
         self.request(libc::PTRACE_SEIZE, 0, libc::PTRACE_O_TRACESYSGOOD as u64)?;
+        let was_asleep = proc::Stat::of(self.descendant)?.is_in("S");
         self.request(libc::PTRACE_INTERRUPT, 0, 0)?;
         self.await_interrupt(STOP_TIME_MAX)?;
 
         let (slept_ns, [now_ns, _]) = (sleepers.slept_ns(self.descendant), Clocks::of(self.descendant).0);
         let blocked: u64 = self.get(libc::PTRACE_GETSIGMASK)?;
-        let mut registers = self.resume_registers(blocked)?;
+        let mut registers = self.resume_registers(blocked, was_asleep)?;
 
-        let called = self.call_prctl(&registers);
-        self.set(libc::PTRACE_SETREGS, &registers)?;
+        let called = self.keeping_vectors(|this| this.call_prctl(&registers));
+        self.set_registers(&registers)?;
         self.set(libc::PTRACE_SETSIGMASK, &blocked)?;
 
         // An interrupted sleep continues as `restart_syscall`, which would hide its deadline from a capture.
         if waits::wait_of(self.descendant, &mut registers, slept_ns, now_ns as u64).is_some() {
-            self.set(libc::PTRACE_SETREGS, &registers)?;
+            self.set_registers(&registers)?;
         }
         self.request(libc::PTRACE_DETACH, 0, 0).and(called)
     }
 
     /// Returns the registers with which the descendant continues as if it had only been preempted.
-    fn resume_registers(&mut self, blocked: u64) -> io::Result<Registers> {
-        let registers: Registers = self.get(libc::PTRACE_GETREGS)?;
+    fn resume_registers(&mut self, blocked: u64, was_asleep: bool) -> io::Result<Registers> {
+        let registers = self.registers(was_asleep)?;
         if !registers.is_native() {
             return Err(io::Error::other(crate::Refusal::NotNative));
         }
@@ -294,7 +300,7 @@ impl Delegate {
 
     /// Reads the fields of the descendant's current `struct rseq_cs`.
     fn restartable_sequence(&mut self) -> io::Result<[u64; 3]> {
-        let area: RseqArea = self.get(libc::PTRACE_GET_RSEQ_CONFIGURATION)?;
+        let area: RseqArea = self.get(PTRACE_GET_RSEQ_CONFIGURATION)?;
         let sequence = self.peek(area.address + 8)?;
         let mut field = |offset| self.peek(sequence.wrapping_add(offset));
         Ok([field(8)?, field(16)?, field(24)?])
@@ -308,11 +314,15 @@ impl Delegate {
 
         let call = Call::new(nr::PRCTL, [libc::PR_SET_PTRACER as u64, u64::from(own)]);
         self.set(libc::PTRACE_SETSIGMASK, &u64::MAX)?;
-        self.set(libc::PTRACE_SETREGS, &registers.calling(instruction, call))?;
+        self.set_registers(&registers.calling(instruction, call))?;
+        self.pass_call_stops(libc::PTRACE_SYSCALL, 2)
+    }
 
+    /// Resumes the descendant with `request` until it has made `count` syscall stops, and then interrupts it.
+    pub fn pass_call_stops(&mut self, request: libc::c_uint, count: u32) -> io::Result<()> {
         let (deadline, mut call_stops, mut signal) = (Instant::now() + CALL_TIME_MAX, 0, 0);
-        while call_stops < 2 {
-            self.request(libc::PTRACE_SYSCALL, 0, std::mem::take(&mut signal))?;
+        while call_stops < count {
+            self.request(request, 0, std::mem::take(&mut signal))?;
             match self.next_stop(deadline)? {
                 (_, code) if code >> 8 == EVENT_STOP => {}
                 (libc::SIGTRAP, _) => call_stops += 1,

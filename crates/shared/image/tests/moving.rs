@@ -11,6 +11,8 @@ use std::process::{Command, Stdio};
 
 use afield_image::{Image, StoppedProcess, capture};
 use afield_linux::Pid;
+use afield_linux::arch::{Call, nr};
+use afield_linux::inject::{Injection, Injector};
 use support::{Directory, Running};
 
 const PLAIN: &str = "ready
@@ -153,6 +155,66 @@ fn a_kernel_of_another_build_has_other_code() {
         .relocate_as(&directory, differ)
         .relocate_as(&directory, differ);
     assert_eq!(moved.let_finish(), PLAIN);
+}
+
+fn start_arm_program(directory: &Directory, arguments: &[&str]) -> Running {
+    if afield_linux::arch::NAME != "aarch64" {
+        afield_runner::skip("needs an Arm CPU");
+    }
+
+    let running = Running::start(directory, Command::new(directory.build("arm.c")).args(arguments));
+    running.await_line("ready");
+    running
+}
+
+#[test]
+fn arm_state_is_preserved() {
+    let directory = Directory::create();
+    let running = start_arm_program(&directory, &[]);
+    let moved = running.relocate(&directory).relocate(&directory);
+    assert_eq!(moved.let_finish(), "ready\nintact\n");
+}
+
+#[test]
+fn arm_state_that_cannot_move_is_named() {
+    let sme = afield_image::local_cpu()
+        .features
+        .has("sme")
+        .then_some(("sme", "SME"));
+    for (argument, name) in [("tags", "MTE")].into_iter().chain(sme) {
+        let directory = Directory::create();
+        let running = start_arm_program(&directory, &[argument]);
+        let held = StoppedProcess::stop(running.pid).unwrap();
+        let refusal = capture(&held.threads, &held.sleepers).unwrap_err().to_string();
+        held.release();
+
+        assert!(refusal.contains(name), "{refusal}");
+        assert_eq!(running.let_finish(), "ready\nintact\n");
+    }
+}
+
+#[test]
+fn arm_state_survives_a_tracer_that_ends_during_a_call() {
+    let directory = Directory::create();
+    let running = start_arm_program(&directory, &[]);
+
+    for tid in afield_linux::proc::threads(running.pid).unwrap() {
+        let held = StoppedProcess::stop_for(running.pid, Injection::Recoverable).unwrap();
+        let mut injector = Injector::with(running.pid, held.injection).unwrap();
+        let caller = injector.prepare(tid).unwrap();
+        let abandoned = injector.run_with(&caller, |results| {
+            if !results.is_empty() {
+                held.release();
+            }
+            results.is_empty().then(|| Call::new(nr::GETPID, []))
+        });
+        assert!(abandoned.is_err());
+
+        // The injector's end removes the code, which unblocks the signals last.
+        let blocked = || afield_linux::proc::Status::of(tid).unwrap().mask("SigBlk");
+        support::await_some("the thread's return", || blocked().filter(|mask| mask & 1 == 0));
+    }
+    assert_eq!(running.let_finish(), "ready\nintact\n");
 }
 
 /// Without Yama the `prctl` has no effect, but all other steps are the same.

@@ -14,6 +14,7 @@ use afield_image::Image;
 use afield_link::migration::MovedGuest;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::Pid;
+use afield_linux::arch::Platform;
 use afield_linux::proc::FdInfo;
 
 use self::descriptions::OpenFile;
@@ -68,6 +69,11 @@ impl Recorder {
         memory: MemoryRecords,
         resolve: impl Fn(&Inherited) -> Result<OwnedFd, E>,
     ) -> Result<(), Error> {
+        self.state.platform.get_or_insert_with(|| Platform {
+            page_bytes: image.origin.cpu.page_bytes(),
+            ..Platform::local()
+        });
+
         let pid = guest.spawn.pid;
         let resolve = |object: &Inherited| resolve(object).map_err(|why| Error::Refused(why.to_string()));
         let (mut descriptors, mut private) = (Vec::new(), HashMap::new());

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use afield_export::files::alignment;
 use afield_linux::arch::nr;
+use afield_linux::arch::portable;
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::seccomp::{self, Answer, Notification};
 use afield_linux::{Pid, pidfd};
@@ -140,7 +141,7 @@ impl Supervisor {
         if let Some(traced) = self.traced.get_mut(&call.tid) {
             traced.step = Step::Detaching;
         }
-        if self.may_need_module(call.tid, &path) {
+        if portable::needs_tracer() || self.may_need_module(call.tid, &path) {
             self.trace(call.tid, Step::Staying);
         }
         if came_back {
@@ -279,7 +280,7 @@ impl Supervisor {
             }
             (libc::PTRACE_EVENT_EXEC, Step::Staying | Step::Detaching) => {
                 self.traced.remove(&pid);
-                self.give_module(pid);
+                self.prepare_at_home(pid);
                 // The `execve` took too long to be redirected.
                 if self
                     .running
@@ -297,7 +298,7 @@ impl Supervisor {
             }
             (0, Step::Redirected(undo)) if signal == libc::SIGTRAP => {
                 let outcome = redirect::restore(pid, undo).and_then(|()| {
-                    self.give_module(pid);
+                    self.prepare_at_home(pid);
                     ptrace::detach(pid, 0)
                 });
                 self.traced.remove(&pid);
@@ -344,8 +345,14 @@ impl Supervisor {
         }
         self.traced.remove(&pid);
         self.mark_at_home(pid);
-        self.give_module(pid);
+        self.prepare_at_home(pid);
         ptrace::detach(pid, 0)
+    }
+
+    /// Prepares a process that is stopped after its `execve` and stays at home.
+    fn prepare_at_home(&self, pid: Pid) {
+        ptrace::log_failure(pid, "hiding CPU features", afield_image::hide_features(pid));
+        self.give_module(pid);
     }
 }
 

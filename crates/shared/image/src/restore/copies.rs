@@ -24,14 +24,9 @@ impl Restore {
             .filter(|mapping| mapping.flags & flags::COPIED != 0);
         let copied: Vec<Mapping> = copied.cloned().collect();
 
-        for Mapping {
-            span,
-            protection,
-            content,
-            ..
-        } in copied
-        {
-            let Content::Anonymous { name: Some(path) } = content else {
+        for mapping in copied {
+            let (span, protection) = (mapping.span, mapping.full_protection());
+            let Content::Anonymous { name: Some(path) } = mapping.content else {
                 return Err(Error::Malformed("a copy without a path"));
             };
             let file = self.store(&path, span)?;

@@ -1,6 +1,6 @@
 //! Recreates a restored process's shared memory. Memory that has no backing file is placed in a new `memfd`.
 
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 
 use crate::error::Error;
 use crate::maps::{Content, MappedFile, Mapping};
@@ -68,9 +68,9 @@ impl Restore {
             .filter(|(_, file)| file.is_copied());
         let extend = |(index, _): (usize, &MappedFile)| {
             // Allocating the last page extends the file but never truncates it.
-            let start = self.mapped_end(index).saturating_sub(PAGE_BYTES);
+            let start = self.mapped_end(index).saturating_sub(page_bytes());
             let file = self.files[index] as u64;
-            Call::new(nr::FALLOCATE, [file, 0, start, PAGE_BYTES])
+            Call::new(nr::FALLOCATE, [file, 0, start, page_bytes()])
         };
         let calls: Vec<Call> = memory.map(extend).collect();
         self.injector.run(&self.caller, &calls)?;

@@ -1,12 +1,12 @@
 //! Clears the address space of the process being restored and moves its vDSO to the image's address.
 
 use afield_linux::Pid;
-use afield_linux::arch::{Call, PAGE_BYTES, RECORD_BYTES, nr};
-use afield_linux::inject::{Caller, Injector, STUB_PAGE_BYTES};
+use afield_linux::arch::{Call, RECORD_BYTES, nr, page_bytes};
+use afield_linux::inject::{Caller, Injector};
 use afield_linux::memory::{self, Span};
 
 use crate::error::{Error, Refusal, Step};
-use crate::image::{ADDRESS_END, Image};
+use crate::image::Image;
 use crate::maps::{self, Content, Mapping};
 use crate::restore::SCRATCH_BYTES;
 
@@ -33,7 +33,7 @@ pub(super) struct Layout {
 
 impl Layout {
     pub(super) fn data(&self) -> u64 {
-        self.scratch.start + STUB_PAGE_BYTES + RECORDS_BYTES
+        self.scratch.start + page_bytes() + RECORDS_BYTES
     }
 }
 
@@ -60,7 +60,7 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     taken.sort_unstable_by_key(|span| span.start);
     for span in taken {
         // The gap keeps the kernel from merging copies of the vDSO with their neighbours.
-        let end = span.end + PAGE_BYTES;
+        let end = span.end + page_bytes();
         if (Span { end, ..span }).overlaps(&free_range) {
             free_range = Span {
                 start: end,
@@ -93,10 +93,10 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     let (from, to) = (extent(&ours), extent(&wanted));
     let is_same = has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
 
-    let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
+    let scratch_bytes = page_bytes() + RECORDS_BYTES + SCRATCH_BYTES;
     // Leave one unmapped page between the vDSO and the scratch memory.
     let free_range = find_free_range(
-        from.length() + PAGE_BYTES + scratch_bytes,
+        from.length() + page_bytes() + scratch_bytes,
         [&present, &image.mappings],
     );
     let move_kernel = |injector: &mut Injector, from: u64, to: u64| -> Result<(), Error> {
@@ -124,14 +124,14 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         },
         Span {
             start: kept.end,
-            end: ADDRESS_END,
+            end: crate::arch::local_cpu().address_end(),
         },
     ] {
         let call = Call::new(nr::MUNMAP, [span.start, span.length()]);
         injector.call_checked(caller, "emptying the new process", call)?;
     }
     let scratch = Span {
-        start: kept.end + PAGE_BYTES,
+        start: kept.end + page_bytes(),
         end: free_range.end,
     };
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
@@ -170,7 +170,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
 pub(super) fn inherit(tid: Pid, layout: &Layout) -> Result<(Injector, Caller), Error> {
     let (mut injector, caller) = (Injector::new(tid)?, Caller::prepare(tid)?);
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
-    let call = Call::new(nr::MPROTECT, [layout.scratch.start, STUB_PAGE_BYTES, access]);
+    let call = Call::new(nr::MPROTECT, [layout.scratch.start, page_bytes(), access]);
     injector.call_checked(&caller, "memory for calls", call)?;
     injector.place_stub(&caller, layout.scratch.start, RECORDS)?;
     Ok((injector, caller))

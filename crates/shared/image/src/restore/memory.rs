@@ -45,7 +45,7 @@ impl Image {
     }
 }
 
-/// Returns whether a non-writable mapping is temporarily made writable while its pages are filled.
+/// Returns whether a mapping is temporarily made writable, and not executable, while its pages are filled.
 fn is_temporarily_writable(layout: &Layout, image: &Image, mapping: &Mapping) -> bool {
     if mapping.protection & libc::PROT_EXEC as u32 != 0 && !layout.may_add_code {
         return false;
@@ -58,14 +58,18 @@ fn is_temporarily_writable(layout: &Layout, image: &Image, mapping: &Mapping) ->
         Content::Anonymous { .. } => mapping.flags & flags::ACCOUNTED != 0,
         _ => false,
     };
-    mapping.protection & libc::PROT_WRITE as u32 == 0 && (mapping.written || opens_without_pages)
+    match mapping.protection & libc::PROT_WRITE as u32 {
+        0 => mapping.written || opens_without_pages,
+        // The kernel flushes a page when it becomes executable.
+        _ => mapping.needs_cache_flush() && (mapping.is_private() || opens_without_pages),
+    }
 }
 
 /// Returns the `PROT_*` bits that a mapping has while its contents are being restored.
 pub(super) fn first_protection(layout: &Layout, image: &Image, mapping: &Mapping) -> u32 {
     match is_temporarily_writable(layout, image, mapping) {
         true => (libc::PROT_READ | libc::PROT_WRITE) as u32,
-        false => mapping.protection,
+        false => mapping.full_protection(),
     }
 }
 
@@ -296,7 +300,7 @@ impl Restore {
             .filter(|mapping| mapping.key != 0 && keys >> mapping.key & 1 != 0);
         let calls: Vec<Call> = keyed
             .map(|mapping| {
-                let (span, protection) = (mapping.span, mapping.protection.into());
+                let (span, protection) = (mapping.span, mapping.full_protection().into());
                 Call::new(
                     nr::PKEY_MPROTECT,
                     [span.start, span.length(), protection, mapping.key.into()],
@@ -332,7 +336,7 @@ impl Restore {
             .iter()
             .filter(|mapping| is_temporarily_writable(&self.layout, &self.image, mapping))
             .map(|mapping| {
-                let (span, protection) = (mapping.span, mapping.protection.into());
+                let (span, protection) = (mapping.span, mapping.full_protection().into());
                 Call::new(nr::MPROTECT, [span.start, span.length(), protection])
             })
             .collect();

@@ -27,7 +27,7 @@ use crate::image::{Image, ThreadId};
 use crate::maps::{self, Content, MappedFile, Maps};
 use crate::pages;
 use crate::reuse;
-use afield_linux::arch::{Call, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::{ALL_BUT_TRAP, Caller, Injector, wait_for_stop};
 use afield_linux::memory::{self as process_memory, Span};
 use afield_linux::ptrace::{self, Resume};
@@ -74,6 +74,9 @@ impl Restore {
     pub fn begin(leader: ThreadId, image: Image, files: &[i32]) -> Result<Self, Error> {
         if files.len() != image.files.len() {
             return Err(Error::Malformed("count of descriptors"));
+        }
+        if image.origin.cpu.page_bytes() != page_bytes() {
+            return Err(Error::Malformed("another page size"));
         }
 
         leave_exec(leader.outer)?;
@@ -145,7 +148,7 @@ impl Restore {
     /// Fails if the dynamic linker's code cannot be read.
     pub fn adapt_to_cpu(&mut self) -> Result<(), Error> {
         if !self.is_adapted {
-            crate::arch::adapt_dynamic_linker(self.leader.outer, &mut self.image)?;
+            crate::arch::adapt_program(self.leader.outer, &mut self.image)?;
             self.is_adapted = true;
         }
         Ok(())

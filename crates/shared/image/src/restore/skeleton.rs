@@ -1,26 +1,26 @@
 //! The minimal program that a process executes to get an empty address space, into which an image is then
 //! restored.
 
-/// A one-page static x86-64 ELF program. A process calls `execve` on it only to get an almost empty address
+use afield_linux::arch::ELF_MACHINE;
+
+use crate::arch::EXIT_CODE;
+
+/// A one-page static ELF program. A process calls `execve` on it only to get an almost empty address
 /// space, so the program's code never runs.
 pub const SKELETON: &[u8] = &program();
 
 const ADDRESS: u64 = 0x10_0000;
 const HEADER_BYTES: usize = 64;
 const SEGMENT_BYTES: usize = 56;
-const CODE: [u8; 9] = [
-    0xb8, 0xe7, 0x00, 0x00, 0x00, // mov $231, %eax (exit_group)
-    0x0f, 0x05, // syscall
-    0x0f, 0x0b, // ud2
-];
-const BYTES: usize = HEADER_BYTES + SEGMENT_BYTES + CODE.len();
+const BYTES: usize = HEADER_BYTES + SEGMENT_BYTES + EXIT_CODE.len();
 
 const fn program() -> [u8; BYTES] {
     let mut program = [0; BYTES];
     // ELF, 64 bits, little-endian.
     put(&mut program, 0, &[0x7f, b'E', b'L', b'F', 2, 1, 1]);
-    // An executable file for x86-64.
-    put(&mut program, 16, &[2, 0, 62, 0, 1]);
+    // An executable file for this architecture.
+    put(&mut program, 16, &[2, 0, 0, 0, 1]);
+    put(&mut program, 18, &ELF_MACHINE.to_le_bytes());
     let entry = ADDRESS + (HEADER_BYTES + SEGMENT_BYTES) as u64;
     put(&mut program, 24, &entry.to_le_bytes());
     put(&mut program, 32, &(HEADER_BYTES as u64).to_le_bytes());
@@ -36,7 +36,7 @@ const fn program() -> [u8; BYTES] {
     put(&mut program, HEADER_BYTES + 32, &(BYTES as u64).to_le_bytes());
     put(&mut program, HEADER_BYTES + 40, &(BYTES as u64).to_le_bytes());
     put(&mut program, HEADER_BYTES + 48, &4096u64.to_le_bytes());
-    put(&mut program, HEADER_BYTES + SEGMENT_BYTES, &CODE);
+    put(&mut program, HEADER_BYTES + SEGMENT_BYTES, &EXIT_CODE);
     program
 }
 

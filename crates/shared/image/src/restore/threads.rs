@@ -91,12 +91,7 @@ impl Restore {
         }
 
         for ((thread, caller), registers) in threads.iter().zip(&callers).zip(&registers) {
-            let mut state = ptrace::extended_state(caller.tid).step("extended registers")?;
-            thread
-                .state
-                .fill(&mut state)
-                .map_err(|part| Refusal::ExtendedState { part })?;
-            ptrace::set_extended_state(caller.tid, &mut state).step("extended registers")?;
+            thread.state.write(caller.tid)?;
             ptrace::set_registers(caller.tid, registers).step("registers")?;
             ptrace::set_blocked(caller.tid, thread.blocked).step("blocked signals")?;
         }

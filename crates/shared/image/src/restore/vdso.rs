@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use afield_linux::arch::{Call, PAGE_BYTES, nr};
+use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::memory::{self, Span};
 use object::read::elf::{FileHeader, Sym};
 use object::{LittleEndian, elf};
@@ -49,7 +49,7 @@ fn functions(vdso: &[u8]) -> Option<impl Iterator<Item = (&str, Range<u64>)>> {
 
 /// The byte range of a function in a vDSO.
 fn function(vdso: &[u8], name: &str) -> Option<Range<u64>> {
-    let found = functions(vdso)?.find(|(other, _)| other.trim_start_matches("__vdso_") == name);
+    let found = functions(vdso)?.find(|(other, _)| other.trim_start_matches(arch::VDSO_PREFIX) == name);
     found.map(|(_, range)| range)
 }
 
@@ -65,7 +65,7 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
             0 => cpu_clocks::CODE,
             _ => origin::TRAMPOLINES + (index * TRAMPOLINE_BYTES) as u64,
         };
-        let jump = arch::jump(offset.checked_add(PAGE_BYTES)?, trampoline);
+        let jump = arch::jump(offset.checked_add(page_bytes())?, trampoline);
         vdso.get_mut(offset as usize..)?
             .get_mut(..jump.len())?
             .copy_from_slice(&jump);
@@ -136,7 +136,7 @@ impl Restore {
                     .ok_or(Refusal::Vdso)?;
                 *origin::vdso_entry(&mut self.image.memory.auxiliary).ok_or(Refusal::Vdso)? =
                     address.to_ne_bytes();
-                origin.page = Some(address - PAGE_BYTES);
+                origin.page = Some(address - page_bytes());
             }
             self.write_code(area, &[(address, &code)])?;
         }
@@ -156,7 +156,7 @@ impl Restore {
         let page = Span {
             start,
             end: start
-                .checked_add(PAGE_BYTES)
+                .checked_add(page_bytes())
                 .ok_or(Error::Malformed("origin page"))?,
         };
 

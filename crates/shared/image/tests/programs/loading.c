@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 static void pause_at(const char *step) {
     sigset_t set;
@@ -18,7 +19,7 @@ static void pause_at(const char *step) {
 
 int main(void) {
     setvbuf(stdout, 0, _IOLBF, 0);
-    const size_t room = 16 << 20, page = 4096;
+    const size_t room = 16 << 20, page = getpagesize();
     char *library = mmap(0, room, PROT_READ, MAP_PRIVATE, open("/proc/self/exe", O_RDONLY), 0);
     pause_at("reserved");
     char *data = mmap(library + room - page, page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);

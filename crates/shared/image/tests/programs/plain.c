@@ -28,7 +28,7 @@ static void on_timer(int signal, siginfo_t *info, void *context) {
 
 int main(int count, char **arguments) {
     setvbuf(stdout, 0, _IOLBF, 0);
-    size_t bytes = (count > 1 ? atoi(arguments[1]) : 8) << 20;
+    size_t page = getpagesize(), bytes = (count > 1 ? atoi(arguments[1]) : 8) << 20;
     uint64_t *memory = malloc(bytes), state = 88172645463325252ull, sum = 0;
     for (size_t i = 0; i < bytes / 8; i++) {
         state ^= state << 13, state ^= state >> 7, state ^= state << 17;
@@ -36,22 +36,22 @@ int main(int count, char **arguments) {
     }
     // A privately modified file mapping, shared memory mapped twice, and unreadable memory.
     int own = open("/proc/self/exe", O_RDONLY);
-    char *file = mmap(0, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE, own, 0);
+    char *file = mmap(0, 2 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE, own, 0);
     strcpy(file + 100, "changed");
     close(own);
     int shared = memfd_create("twice", 0);
-    ftruncate(shared, 16384);
-    char *one = mmap(0, 16384, PROT_READ | PROT_WRITE, MAP_SHARED, shared, 0);
-    char *other = mmap(0, 8192, PROT_READ, MAP_SHARED, shared, 8192);
+    ftruncate(shared, 4 * page);
+    char *one = mmap(0, 4 * page, PROT_READ | PROT_WRITE, MAP_SHARED, shared, 0);
+    char *other = mmap(0, 2 * page, PROT_READ, MAP_SHARED, shared, 2 * page);
     close(shared);
-    strcpy(one + 8192, "seen");
-    char *hidden = mmap(0, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    strcpy(one + 2 * page, "seen");
+    char *hidden = mmap(0, 2 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     strcpy(hidden, "hidden");
-    mprotect(hidden, 8192, PROT_NONE);
+    mprotect(hidden, 2 * page, PROT_NONE);
     // An untouched page splits a mapping during the move. Afterwards `mremap` needs it merged again.
-    char *split = mmap(0, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    split[0] = split[2 * 4096] = 1;
-    mprotect(split + 4096, 4096, PROT_READ);
+    char *split = mmap(0, 3 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    split[0] = split[2 * page] = 1;
+    mprotect(split + page, page, PROT_READ);
 
     stack_t stack = {.ss_sp = alternate, .ss_size = sizeof alternate};
     sigaltstack(&stack, 0);
@@ -102,16 +102,16 @@ int main(int count, char **arguments) {
     sigprocmask(SIG_UNBLOCK, &set, 0);
     raise(SIGUSR1);
     raise(SIGPIPE);
-    strcpy(one + 8192, "seen again");
-    mprotect(hidden, 8192, PROT_READ);
-    mprotect(split + 4096, 4096, PROT_READ | PROT_WRITE);
-    if (mremap(split, 3 * 4096, 8 * 4096, MREMAP_MAYMOVE) == MAP_FAILED) printf("mremap: %m\n");
+    strcpy(one + 2 * page, "seen again");
+    mprotect(hidden, 2 * page, PROT_READ);
+    mprotect(split + page, page, PROT_READ | PROT_WRITE);
+    if (mremap(split, 3 * page, 8 * page, MREMAP_MAYMOVE) == MAP_FAILED) printf("mremap: %m\n");
     char program[4096] = "";
     readlink("/proc/self/exe", program, sizeof program - 1);
     memset(name, 0, sizeof name);
     prctl(PR_GET_NAME, name);
-    void *more = sbrk(4096);
-    memset(more, 1, 4096);
+    void *more = sbrk(page);
+    memset(more, 1, page);
     printf("memory %s, file %s, shared %s, %s; handled %d then %d; ticks %d; name %s; program %s; pid %s\n",
            sum == again ? "same" : "lost", file + 100, other, hidden, before, handled, ticks, name,
            strrchr(program, '/') + 1, getenv("PLAIN_PID") || getpid() > 2 ? "kept" : "changed");

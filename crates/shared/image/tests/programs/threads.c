@@ -49,8 +49,13 @@ static void *wait_for_condition(void *argument) {
 static void *wait_in_poll(void *argument) {
     struct timespec begun;
     clock_gettime(CLOCK_MONOTONIC, &begun);
+#ifdef SYS_poll
     struct pollfd nothing = {-1, POLLIN, 0};
     if (syscall(SYS_poll, &nothing, 1, 4000)) return strerror(errno);
+#else
+    // ppoll has no restart block.
+    if (syscall(SYS_nanosleep, &(struct timespec){4, 0}, 0)) return strerror(errno);
+#endif
     return (void *)judge(since(&begun), 4);
 }
 static void *wait_in_futex(void *argument) {

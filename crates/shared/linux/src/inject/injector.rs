@@ -184,7 +184,7 @@ impl Injector {
         };
         let (code, registers) = (rescue.address, ptrace::registers(tid).step("registers")?);
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
-        rescue.save(&registers, blocked).step("writing code")?;
+        rescue.save(tid, &registers, blocked).step("writing code")?;
         // Signals are blocked only while the thread points into the code that would unblock them.
         let mut inject = || -> Result<(), Error> {
             while let Some(call) = next(&results) {

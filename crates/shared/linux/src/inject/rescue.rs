@@ -10,6 +10,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::Pid;
@@ -34,39 +35,53 @@ pub enum Injection {
 pub struct RescueArea {
     memory: File,
     pub address: u64,
-    original: [u8; RESCUE_BYTES],
+    /// The address and original contents of the code, and of its data.
+    originals: [(u64, Vec<u8>); 2],
 }
 
 impl RescueArea {
     /// Prepares to overwrite the end of a tracee's vDSO with injected code, and saves the original bytes.
     /// Fails if the kernel does not let a tracer write to code pages.
     pub fn open(tid: Pid) -> io::Result<Self> {
-        let address = Maps::of(tid)?.vdso().ok_or(io::ErrorKind::NotFound)?.end - RESCUE_BYTES as u64;
+        let maps = Maps::of(tid)?;
+        let address = maps.vdso().ok_or(io::ErrorKind::NotFound)?.end - RESCUE_BYTES as u64;
         let memory = File::options()
             .read(true)
             .write(true)
             .open(format!("/proc/{tid}/mem"))?;
-        let mut original = [0; RESCUE_BYTES];
-        memory.read_exact_at(&mut original, address)?;
-        memory.write_all_at(&original, address)?;
+
+        let borrow = |range: Range<u64>| {
+            let mut original = vec![0; (range.end - range.start) as usize];
+            memory.read_exact_at(&mut original, range.start)?;
+            memory.write_all_at(&original, range.start)?;
+            io::Result::Ok((range.start, original))
+        };
+        let originals = [
+            borrow(address..address + RESCUE_BYTES as u64)?,
+            borrow(arch::rescue_data(tid, &maps)?)?,
+        ];
         Ok(Self {
             memory,
             address,
-            original,
+            originals,
         })
     }
 
     /// Writes recovery code into the tracee before a system call is injected. If the tracer dies, that code
     /// resumes the thread with `registers` and the signal mask `blocked`.
-    pub fn save(&self, registers: &Registers, blocked: u64) -> io::Result<()> {
-        self.memory
-            .write_all_at(&arch::rescue_code(registers, blocked), self.address)
+    pub fn save(&self, tid: Pid, registers: &Registers, blocked: u64) -> io::Result<()> {
+        let [_, (data_address, _)] = self.originals;
+        let [code, data] = arch::rescue_code(tid, data_address, registers, blocked)?;
+        self.memory.write_all_at(&data, data_address)?;
+        self.memory.write_all_at(&code, self.address)
     }
 }
 
 impl Drop for RescueArea {
     fn drop(&mut self) {
-        // This fails only if the process has been killed.
-        let _ = self.memory.write_all_at(&self.original, self.address);
+        for (address, original) in &self.originals {
+            // This fails only if the process has been killed.
+            let _ = self.memory.write_all_at(original, *address);
+        }
     }
 }

@@ -2,24 +2,14 @@
 
 use std::sync::OnceLock;
 
-use afield_linux::arch::cpu::{Cpu, Features};
+use afield_linux::arch::cpu::Cpu;
 use afield_linux::{Pid, memory, ptrace};
 
-use crate::sys::machine;
+use super::sys;
+use crate::arch::IllegalInstruction;
 
-/// Describes this machine's CPU, omitting the comma-separated features in the environment variable
-/// `AFIELD_CPU_WITHOUT`.
-pub fn local_cpu() -> Cpu {
-    static CPU: OnceLock<Cpu> = OnceLock::new();
-    *CPU.get_or_init(|| {
-        let cpu = Cpu::detect(machine::word, machine::enabled_state());
-        let masked = std::env::var("AFIELD_CPU_WITHOUT").unwrap_or_default();
-        let masked = Features::matching(|name| masked.split(',').any(|other| other.trim() == name));
-        Cpu {
-            features: cpu.features - masked,
-            ..cpu
-        }
-    })
+pub(crate) fn detect_cpu() -> Cpu {
+    Cpu::detect(sys::word, sys::enabled_state())
 }
 
 /// The model name of this machine's CPU.
@@ -28,7 +18,7 @@ pub fn local_cpu_model() -> &'static str {
     MODEL.get_or_init(|| {
         let words =
             (0x8000_0002..=0x8000_0004).flat_map(|leaf| (0..4).map(move |register| (leaf, 0, register)));
-        let bytes = words.flat_map(|word| machine::word(word).to_le_bytes());
+        let bytes = words.flat_map(|word| sys::word(word).to_le_bytes());
         let name: String = bytes.take_while(|&byte| byte != 0).map(char::from).collect();
         name.replace("(R)", "")
             .replace("(TM)", "")
@@ -36,18 +26,6 @@ pub fn local_cpu_model() -> &'static str {
             .collect::<Vec<_>>()
             .join(" ")
     })
-}
-
-/// The cause of a `SIGILL`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IllegalInstruction {
-    /// The `SIGILL` would occur on any CPU: a process sent it, or the program executed a trap instruction.
-    Intended,
-    /// The instruction that raised `SIGILL` has been emulated. The thread continues without receiving the
-    /// signal.
-    Emulated,
-    /// This CPU does not support the instruction at this address, but another CPU may.
-    Missing(u64),
 }
 
 impl IllegalInstruction {
@@ -89,10 +67,10 @@ fn save_registers(tid: Pid, buffer: u64, requested: u8) -> Option<()> {
     const UP_TO_AVX: u8 = 0b111;
     const AVX: u8 = 0b100;
     const AVX_END: usize = 832;
-    if machine::enabled_state() != u64::from(UP_TO_AVX) || requested & AVX == 0 {
+    if sys::enabled_state() != u64::from(UP_TO_AVX) || requested & AVX == 0 {
         return None;
     }
-    let mut state = ptrace::extended_state(tid).ok()?;
+    let mut state = super::state::read_area(tid).ok()?.1;
     *state.get_mut(super::state::IN_USE.start)? &= requested;
     memory::write(tid, buffer, state.get(..AVX_END)?).ok()
 }

@@ -106,7 +106,7 @@ impl Prologue {
 }
 
 /// Adapts the process `tid`, which already has the memory of `image`, to the local CPU.
-pub(crate) fn adapt_dynamic_linker(tid: Pid, image: &mut Image) -> Result<(), Error> {
+pub(crate) fn adapt_program(tid: Pid, image: &mut Image) -> Result<(), Error> {
     let has_only_run_here = image.origin.cpu == local_cpu() && image.origin.page.is_none();
     let Some(linker) = linker_code(image).filter(|_| !has_only_run_here) else {
         return Ok(());

@@ -6,21 +6,35 @@ mod cpu_clocks;
 mod lazy_binding;
 mod signal_frame;
 mod state;
+mod sys;
 mod thread_id;
 mod unwind;
 mod wait_tag;
+mod yama;
 
-use afield_linux::arch::{Call, Registers, nr};
+pub use afield_linux::arch::cpu::ADDRESS_END;
+use afield_linux::arch::cpu::Features;
+use afield_linux::arch::{Call, Registers, nr, portable};
 use afield_linux::{Pid, memory, ptrace};
 pub(crate) use checks::check_thread;
 
-pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
+use super::local_cpu;
+pub(crate) use cpu::detect_cpu;
+pub use cpu::local_cpu_model;
 pub use cpu_clocks::{CPU_CLOCK_CODE, CPU_CLOCK_TABLE_DISTANCE};
-pub(crate) use lazy_binding::adapt_dynamic_linker;
+pub(crate) use lazy_binding::adapt_program;
 pub use signal_frame::SignalFrame;
 pub(crate) use signal_frame::SignalFrames;
-pub use state::{ExtendedState, query_permitted_components, request_components};
+pub use state::{COMPONENTS_QUERY, ExtendedState, request_components};
 pub(crate) use wait_tag::{has_wait_tag, set_wait_tag};
+
+/// Whether instruction fetches see all earlier stores.
+pub const HAS_COHERENT_CODE: bool = true;
+
+/// `mov $SYS_exit_group, %eax; syscall; ud2`.
+pub const EXIT_CODE: [u8; 9] = [0xb8, 0xe7, 0, 0, 0, 0x0f, 0x05, 0x0f, 0x0b];
+
+pub const VDSO_PREFIX: &str = "__vdso_";
 
 /// The vDSO functions that read kernel data, each with its equivalent system call.
 ///
@@ -104,4 +118,24 @@ pub(crate) fn enter_function(
             ..registers.after_call(0).at(function)
         },
     )
+}
+
+/// Signal handlers do not return through the vDSO.
+pub(crate) fn is_ending_handler(_: Pid, _: &Registers) -> bool {
+    false
+}
+
+/// No protection bit restricts the targets of branches.
+pub(crate) fn guard_protection() -> u32 {
+    0
+}
+
+/// Hides CPU features from a tracee at its exec event. Here its environment already does that.
+pub fn hide_features(_: Pid) -> std::io::Result<()> {
+    Ok(())
+}
+
+/// Returns the features that are hidden from a program that has started on this machine.
+pub(crate) fn hidden_features(tid: Pid) -> Features {
+    portable::hidden(&std::fs::read(format!("/proc/{tid}/environ")).unwrap_or_default())
 }

@@ -2,10 +2,15 @@
 
 use afield_linux::arch::cpu::{Cpu, TILE_DATA};
 use afield_linux::arch::nr;
+use afield_linux::{Pid, ptrace};
 use serde::{Deserialize, Serialize};
 
-use super::Call;
-use crate::sys::machine;
+use super::{Call, sys};
+use crate::error::{Error, Refusal, Step};
+use crate::origin::Origin;
+
+const NT_X86_XSTATE: u64 = 0x202;
+const STEP: &str = "extended registers";
 
 /// Size of the legacy FXSAVE area, whose layout is the same on all CPUs.
 const LEGACY_BYTES: usize = 512;
@@ -33,14 +38,37 @@ pub(super) fn component_range(part: u8) -> std::ops::Range<usize> {
     if super::local_cpu().components & 1 << (part % 64) == 0 {
         return 0..0;
     }
-    let size = machine::word((LEAF, part.into(), 0)) as usize;
-    let start = machine::word((LEAF, part.into(), 1)) as usize;
+    let size = sys::word((LEAF, part.into(), 0)) as usize;
+    let start = sys::word((LEAF, part.into(), 1)) as usize;
     start..start + size
 }
 
+/// Returns the register set that holds a thread's extended registers, and its contents.
+pub(super) fn read_area(tid: Pid) -> std::io::Result<(u64, Vec<u8>)> {
+    let read = |kind| ptrace::register_set(tid, kind).map(|area| (kind, area));
+    match read(NT_X86_XSTATE) {
+        // The CPU has no XSAVE, as in virtual machines with a generic CPU model.
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => read(libc::NT_PRFPREG as u64),
+        result => result,
+    }
+}
+
 impl ExtendedState {
+    /// Reads the state of a stopped thread.
+    pub(crate) fn read(tid: Pid) -> Result<Self, Error> {
+        Self::parse(&read_area(tid).step(STEP)?.1).ok_or(Error::Malformed(STEP))
+    }
+
+    /// Gives the state to a stopped thread.
+    pub(crate) fn write(&self, tid: Pid) -> Result<(), Error> {
+        let (kind, mut area) = read_area(tid).step(STEP)?;
+        self.fill(&mut area)
+            .map_err(|part| Refusal::ExtendedState { part })?;
+        ptrace::write_set(tid, kind, &area).step(STEP)
+    }
+
     /// Parses a thread's XSAVE area as returned by ptrace.
-    pub fn parse(state: &[u8]) -> Option<Self> {
+    fn parse(state: &[u8]) -> Option<Self> {
         let legacy = state.get(..LEGACY_BYTES)?.to_vec();
         let in_use = match state.get(IN_USE) {
             Some(bytes) => u64::from_le_bytes(bytes.try_into().ok()?),
@@ -60,7 +88,7 @@ impl ExtendedState {
 
     /// Returns the name of the first register set, such as AVX-512, that holds data and cannot be restored on
     /// `target`.
-    pub fn unsupported_by(&self, target: &Cpu) -> Option<&'static str> {
+    pub(crate) fn unsupported_by(&self, _: &Origin, target: &Cpu) -> Option<&'static str> {
         self.parts.iter().find_map(|&(number, _)| match number {
             // ptrace can set them only in a thread that has already used them.
             TILE_DATA => Some("AMX tile"),
@@ -77,7 +105,7 @@ impl ExtendedState {
     ///
     /// # Errors
     /// Returns the number of a component that this CPU lacks.
-    pub fn fill(&self, state: &mut [u8]) -> Result<(), u8> {
+    fn fill(&self, state: &mut [u8]) -> Result<(), u8> {
         let mut in_use = self.in_use & 3;
         let kept = (0..LEGACY_BYTES).filter(|at| !SOFTWARE_RESERVED.contains(at));
         for at in kept {
@@ -107,10 +135,10 @@ impl ExtendedState {
 
 /// Builds the `arch_prctl` call that stores at `address` the mask of XSAVE components that the process may
 /// use.
-pub fn query_permitted_components(address: u64) -> Call {
+pub const COMPONENTS_QUERY: Option<fn(u64) -> Call> = Some(|address| {
     const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
     Call::new(nr::ARCH_PRCTL, [ARCH_GET_XCOMP_PERM, address])
-}
+});
 
 /// Builds the `arch_prctl` call that lets a restored process use AMX tile data again. `permitted` is the mask
 /// of XSAVE components that the process was allowed to use before. Returns `None` if that mask or this CPU

@@ -15,12 +15,16 @@ impl Thread {
     /// That is the `clear_child_tid` address, except since glibc 2.43, which has the kernel clear another field. The
     /// addresses that the thread has registered show whether it has glibc's block.
     pub fn id_address(&self) -> u64 {
-        let block = self.registers.fs_base;
+        let block = self.pointer();
         let is_glibc = self.robust_list.0.wrapping_sub(block) == ROBUST_LIST_OFFSET
             || (ID_OFFSET..BLOCK_BYTES_MAX).contains(&self.clear_tid.wrapping_sub(block));
         match is_glibc {
             true => block.wrapping_add(ID_OFFSET),
             false => self.clear_tid,
         }
+    }
+
+    pub(crate) fn pointer(&self) -> u64 {
+        self.registers.fs_base
     }
 }

@@ -5,7 +5,7 @@
 //! A finished handler may count as running if the stack cannot be unwound, as with generated code, Go, musl,
 //! DWARF expressions, or `gcc -static` without `-Wl,--eh-frame-hdr`.
 
-use afield_linux::arch::PAGE_BYTES;
+use afield_linux::arch::PAGE_BYTES_MIN;
 use afield_linux::{Pid, memory};
 use gimli::{BaseAddresses, CfaRule, EhFrame, RegisterRule, UnwindContext, UnwindSection, X86_64};
 use object::read::elf::{FileHeader, ProgramHeader};
@@ -127,7 +127,7 @@ fn elf_header(image: &Image, position: u64) -> Option<u64> {
 
 /// Returns the address of `.eh_frame_hdr` in the ELF file that is loaded at `start`.
 fn find_index(tid: Pid, start: u64) -> Option<u64> {
-    let page: [u8; PAGE_BYTES as usize] = read(tid, start)?;
+    let page: [u8; PAGE_BYTES_MIN as usize] = read(tid, start)?;
     let header = elf::FileHeader64::<LittleEndian>::parse(&page[..]).ok()?;
     let segments = header.program_headers(LittleEndian, &page[..]).ok()?;
     let address = |kind| {

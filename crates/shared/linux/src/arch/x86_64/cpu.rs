@@ -5,9 +5,10 @@
 //! identifies the CPU differences that cannot be handled that way.
 
 use std::fmt;
-use std::ops::{BitAnd, BitOr, Sub};
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::arch::features::Features;
 
 /// A word of `CPUID`: leaf, subleaf and register (0 to 3 for `eax` to `edx`).
 pub type CpuidWord = (u32, u32, usize);
@@ -101,6 +102,9 @@ const PERVASIVE: &[&str] = &[
     "ssse3", "sse4_1", "sse4_2", "xsave", "avx", "avx2", "bmi2", "avx512f", "avx512bw", "avx512vl",
 ];
 
+/// The end of the addresses that the kernel chooses.
+pub const ADDRESS_END: u64 = 0x7fff_ffff_f000;
+
 /// The `XCR0` bit of the AVX registers.
 const AVX_STATE: u64 = 1 << 2;
 /// The `XCR0` bit of the MPX bound registers.
@@ -110,21 +114,12 @@ const AVX512_STATE: u64 = 0b111 << 5;
 /// The XSAVE component of the AMX tile registers, which a process must request before using them.
 pub const TILE_DATA: u8 = 18;
 
-/// A set of CPU features.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Features(u128);
+/// Returns each known feature's bit in [`Features`], and its name.
+pub(crate) fn known_features() -> impl Iterator<Item = (usize, &'static str)> {
+    FEATURES.iter().map(|(name, ..)| *name).enumerate()
+}
 
 impl Features {
-    /// The features whose name satisfies `predicate`.
-    pub fn matching(predicate: impl Fn(&str) -> bool) -> Self {
-        Self::select(|(name, ..)| predicate(name))
-    }
-
-    /// The features with these names. Unknown names are ignored.
-    pub fn named(names: &[&str]) -> Self {
-        Self::matching(|name| names.contains(&name))
-    }
-
     fn select(predicate: impl Fn(&(&str, CpuidWord, u32)) -> bool) -> Self {
         let selected = FEATURES
             .iter()
@@ -146,51 +141,6 @@ impl Features {
             .enumerate()
             .filter(move |(index, _)| self.0 & 1 << index != 0);
         present.map(|(_, feature)| feature)
-    }
-
-    /// The features' names, as in `/proc/cpuinfo`.
-    pub fn names(self) -> impl Iterator<Item = &'static str> {
-        self.entries().map(|(name, ..)| *name)
-    }
-
-    /// Whether the set contains the named feature.
-    pub fn has(self, name: &str) -> bool {
-        self.names().any(|other| other == name)
-    }
-
-    /// Whether the set is empty.
-    pub fn is_empty(self) -> bool {
-        self.0 == 0
-    }
-}
-
-impl Sub for Features {
-    type Output = Self;
-
-    fn sub(self, other: Self) -> Self {
-        Self(self.0 & !other.0)
-    }
-}
-
-impl BitOr for Features {
-    type Output = Self;
-
-    fn bitor(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
-}
-
-impl BitAnd for Features {
-    type Output = Self;
-
-    fn bitand(self, other: Self) -> Self {
-        Self(self.0 & other.0)
-    }
-}
-
-impl fmt::Display for Features {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.names().collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -215,6 +165,13 @@ pub enum Hazard {
     /// The target CPU lacks these essential features. Either nearly every program uses them, or their absence
     /// causes wrong results instead of `SIGILL`.
     Missing(Features),
+}
+
+impl Hazard {
+    /// Whether `--portable` removes the hazard.
+    pub fn is_avoidable(self) -> bool {
+        true
+    }
 }
 
 impl fmt::Display for Hazard {
@@ -243,6 +200,16 @@ impl Cpu {
             signal_state_bytes: ends.max().unwrap_or(LEGACY_AND_HEADER_BYTES),
             signature: cpuid((1, 0, 0)) & !STEPPING,
         }
+    }
+
+    /// The page size.
+    pub fn page_bytes(&self) -> u64 {
+        4096
+    }
+
+    /// The end of the user address space.
+    pub fn address_end(&self) -> u64 {
+        ADDRESS_END
     }
 
     /// Returns why migrating a program from this CPU to `target` is unsafe, or `None`. `self` must be the CPU

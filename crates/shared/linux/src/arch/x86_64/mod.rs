@@ -11,7 +11,7 @@ mod stub;
 pub use calls::{AUDIT_ARCH, CALLS, X32_BIT, nr};
 pub use registers::{CALL_BYTES, Registers, find_call_instruction};
 pub use rescue::RESCUE_BYTES;
-pub(crate) use rescue::{TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
+pub(crate) use rescue::{TEMPORARY_THREAD_ENTRY, rescue_code, rescue_data, rescue_entry};
 pub(crate) use stub::{STUB, STUB_END};
 
 /// The `e_machine` of native ELF files.

@@ -9,6 +9,9 @@ use super::cpu::Features;
 /// the variable because the target CPU need not support those features.
 const HIDDEN: &str = "AFIELD_HIDDEN_CPU_FEATURES";
 
+/// Follows the advice to use `--portable`.
+pub const CONDITION: &str = "";
+
 /// The names of each CPU feature in `/proc/cpuinfo`, `GLIBC_TUNABLES` and `GODEBUG`. A name is empty if glibc
 /// or Go cannot disable the feature.
 const NAMES: &[[&str; 3]] = &[
@@ -175,6 +178,11 @@ pub fn hidden(environ: &[u8]) -> Features {
         names.push("xsave");
     }
     Features::named(&names)
+}
+
+/// Returns whether the programs that this process starts need a tracer to hide features from them.
+pub fn needs_tracer() -> bool {
+    false
 }
 
 #[cfg(test)]

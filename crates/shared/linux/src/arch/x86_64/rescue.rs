@@ -2,7 +2,12 @@
 //!
 //! The code uses no stack and changes no flags.
 
+use std::io;
+use std::ops::Range;
+
 use super::{Registers, nr};
+use crate::Pid;
+use crate::proc::Maps;
 
 /// Size in bytes of the machine code that `rescue_code` builds. That code resumes a thread's program if the
 /// tracer dies during an injected system call.
@@ -46,10 +51,15 @@ pub fn rescue_entry(number: u32) -> u64 {
     }
 }
 
+/// Returns memory for the data of [`rescue_code`], which has none.
+pub fn rescue_data(_: Pid, _: &Maps) -> io::Result<Range<u64>> {
+    Ok(0..0)
+}
+
 /// Builds the machine code through which afield injects system calls into a traced thread. If afield dies
 /// during such a call, the code restores `registers` and the signal mask `blocked`, so that the thread
 /// resumes its program.
-pub fn rescue_code(registers: &Registers, blocked: u64) -> Vec<u8> {
+pub fn rescue_code(_: Pid, _: u64, registers: &Registers, blocked: u64) -> io::Result<[Vec<u8>; 2]> {
     // The kernel no longer knows about the interrupted call, so the code has to restart it.
     let resumed = match registers.system_call().map(|_| registers.result()) {
         Some(-514..=-512) => registers.before_call(),
@@ -79,5 +89,5 @@ pub fn rescue_code(registers: &Registers, blocked: u64) -> Vec<u8> {
     code.extend(resumed.rip.to_le_bytes());
     code.extend(blocked.to_le_bytes());
     debug_assert_eq!(code.len(), RESCUE_BYTES);
-    code
+    Ok([code, Vec::new()])
 }
