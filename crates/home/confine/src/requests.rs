@@ -173,7 +173,7 @@ impl Filter<'_> {
             nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR
                 if buffer(1).starts_with(b"system.posix_acl_") => {}
             nr::IOCTL if second == libc::TIOCGPTPEER as i32 => {}
-            nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR | nr::IOCTL | nr::MKNOD => {
+            nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR | nr::IOCTL | nr::MKNODAT => {
                 unless_restricted()?
             }
             nr::SOCKET => self.socket(first, second)?,

@@ -69,14 +69,10 @@ pub fn rewrite_anchor(
         return Ok(None);
     };
     let (index, prefix) = match header.number.get() {
-        nr::GETXATTR
-        | nr::LGETXATTR
-        | nr::SETXATTR
-        | nr::LSETXATTR
-        | nr::REMOVEXATTR
-        | nr::LREMOVEXATTR
-        | nr::MKNOD => (0, &[][..]),
-        nr::INOTIFY_ADD_WATCH | nr::LINKAT => (1, &[][..]),
+        nr::GETXATTR | nr::LGETXATTR | nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR => {
+            (0, &[][..])
+        }
+        nr::INOTIFY_ADD_WATCH | nr::LINKAT | nr::MKNODAT => (1, &[][..]),
         nr::BIND | nr::CONNECT => (1, &UNIX_FAMILY[..]),
         _ => return Ok(None),
     };
@@ -150,7 +146,7 @@ fn rewrite_call(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<
         nr::SETXATTR | nr::LSETXATTR => (nr::SETXATTR, 0, Purpose::ChangeAttribute),
         nr::REMOVEXATTR | nr::LREMOVEXATTR => (nr::REMOVEXATTR, 0, Purpose::ChangeAttribute),
         nr::IOCTL => (original, 0, Purpose::ChangeAttribute),
-        nr::MKNOD => (original, 0, Purpose::MakeDevice),
+        nr::MKNODAT => (original, 1, Purpose::MakeDevice),
         nr::INOTIFY_ADD_WATCH => (original, 1, Purpose::Watch),
         nr::BIND => (original, 1, Purpose::Bind(arguments[0])),
         nr::CONNECT => (original, 1, Purpose::Connect),

@@ -195,7 +195,7 @@ impl Children {
     /// Writes the total CPU times of reaped children into a `struct tms`.
     pub fn put_reaped_times(&self, bytes: &mut [u8]) {
         let reaped = lock(&self.table).reaped;
-        // Ticks are 1/100 s on x86-64.
+        // Ticks are 1/100 s.
         for (offset, micros) in [(16, reaped.user_us), (24, reaped.system_us)] {
             if let Some(place) = bytes.get_mut(offset..offset + 8) {
                 place.copy_from_slice(&(micros / 10_000).to_le_bytes());

@@ -74,7 +74,7 @@ const FORWARDED_EVENTS: [u32; 12] = [
     nr::LSETXATTR,
     nr::REMOVEXATTR,
     nr::LREMOVEXATTR,
-    nr::MKNOD,
+    nr::MKNODAT,
     nr::LINKAT,
     nr::IOCTL,
 ];
@@ -325,6 +325,10 @@ fn check_option(number: u32, registers: &[u64; 6]) -> Result<(), CallError> {
 fn shape_of<'a>(row: &'a Row, registers: &[u64; 6]) -> Result<&'a [Arg; 6], CallError> {
     match row.class(registers) {
         Class::Home | Class::Both => Ok(row.shape(registers)),
+        // Another number would be one of the deputy's own descriptors.
+        _ if row.number == nr::MKNODAT && registers[0] as i32 != libc::AT_FDCWD => {
+            Err(CallError::NotHome(row.number))
+        }
         _ if FORWARDED_EVENTS.contains(&row.number) => match row.shape(registers) {
             // The call is not forwarded with these arguments.
             [Arg::None, ..] => Err(CallError::NotHome(row.number)),

@@ -6,6 +6,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use afield_link::identity::{STAT_BYTES, STAT_MOUNT};
 use afield_linux::Errno;
 use rustix::fs::{Access, AtFlags, OFlags, StatxFlags};
 use rustix::io::{IoSlice, IoSliceMut, ReadWriteFlags};
@@ -413,9 +414,9 @@ pub fn record_lock(
 }
 
 /// Calls `fstat` and returns the kernel's `struct stat` as bytes, with the mount ID added.
-pub fn status(file: BorrowedFd<'_>) -> Result<[u8; 144], Errno> {
-    let mut status = [0u8; 144];
-    // SAFETY: `struct stat` is 144 bytes on x86-64.
+pub fn status(file: BorrowedFd<'_>) -> Result<[u8; STAT_BYTES], Errno> {
+    let mut status = [0u8; STAT_BYTES];
+    // SAFETY: the buffer has the size of a `struct stat`.
     let outcome = unsafe { libc::syscall(libc::SYS_fstat, file.as_raw_fd(), status.as_mut_ptr()) };
     if outcome < 0 {
         return Err(Errno::last());
@@ -423,7 +424,7 @@ pub fn status(file: BorrowedFd<'_>) -> Result<[u8; 144], Errno> {
 
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let extended = rustix::fs::statx(file, c"", flags, StatxFlags::MNT_ID)?;
-    status[afield_link::identity::STAT_MOUNT..][..8].copy_from_slice(&extended.stx_mnt_id.to_ne_bytes());
+    status[STAT_MOUNT..][..8].copy_from_slice(&extended.stx_mnt_id.to_ne_bytes());
     Ok(status)
 }
 

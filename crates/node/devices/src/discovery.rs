@@ -16,7 +16,7 @@ const AMD_VENDOR_ID: &str = "0x1002";
 
 /// Directories that are searched for NVIDIA's libraries, after those in the dynamic linker's cache.
 const LIBRARY_DIRECTORIES: [&str; 5] = [
-    "/usr/lib/x86_64-linux-gnu",
+    afield_linux::arch::MULTIARCH_DIRECTORY,
     "/usr/lib64",
     "/usr/lib",
     "/usr/local/nvidia/lib64",

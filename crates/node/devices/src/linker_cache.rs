@@ -4,7 +4,7 @@
 //! subdirectories to which entries refer by index. Before glibc 2.32, a table in an older format came first.
 
 use std::cmp::Reverse;
-use std::ffi::{CStr, OsStr};
+use std::ffi::{CStr, OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
@@ -20,8 +20,8 @@ const LITTLE_ENDIAN: usize = 2;
 const SECTIONS_MAGIC: usize = 0xeaa4_2174;
 const HWCAPS_SECTION: usize = 1;
 
-/// The flags of an entry for an x86-64 glibc library.
-const NATIVE: usize = 0x0303;
+/// The flags of an entry for a native glibc library.
+const NATIVE: usize = afield_linux::arch::LINKER_CACHE_FLAGS as usize;
 
 /// Maximum total size of the library names and paths decoded from `ld.so.cache`. The file's size does not
 /// bound this total, because many entries can point to the same string.
@@ -54,7 +54,7 @@ fn push_words(bytes: &mut Vec<u8>, words: &[usize]) {
 /// this order. Runs of digits compare by numeric value, and sort after all other characters.
 fn sort_key(name: &[u8]) -> Vec<(bool, i64)> {
     let token = |run: &[u8]| match run {
-        [byte] if !byte.is_ascii_digit() => (false, i64::from(*byte as i8)),
+        [byte] if !byte.is_ascii_digit() => (false, i64::from(*byte as c_char)),
         // glibc computes in an `int`, which long numbers overflow.
         digits => (
             true,

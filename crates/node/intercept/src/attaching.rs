@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
+use afield_abi::syscalls::{GET_FLOAT_REGISTERS, GET_REGISTERS};
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::CallContext;
+use afield_linux::arch::HAS_USER_AREA;
 use afield_linux::{Errno, Pid, kcmp};
 use afield_mount::session::Shared;
 use afield_trace::{Handle, Order, Task, Waiter};
@@ -169,6 +171,9 @@ fn request(
             memory::read(target, address, &mut word).map_err(|_| Errno::EIO)?;
             put(data, &word)
         }
+        libc::PTRACE_PEEKUSER | GET_REGISTERS | GET_FLOAT_REGISTERS if !HAS_USER_AREA => {
+            registers(GENERAL).and(Err(Errno::EIO))
+        }
         libc::PTRACE_PEEKUSER => {
             let registers = registers(GENERAL)?;
             let word = registers
@@ -176,8 +181,8 @@ fn request(
                 .and_then(|rest| rest.first_chunk::<8>());
             put(data, word.ok_or(Errno::EIO)?)
         }
-        libc::PTRACE_GETREGS => put(data, &registers(GENERAL)?),
-        libc::PTRACE_GETFPREGS => put(data, &registers(FLOATING_POINT)?),
+        GET_REGISTERS => put(data, &registers(GENERAL)?),
+        GET_FLOAT_REGISTERS => put(data, &registers(FLOATING_POINT)?),
         libc::PTRACE_GETREGSET => {
             let registers = registers(address)?;
             // `data` points to a `struct iovec`, whose length is updated to the number of bytes written.

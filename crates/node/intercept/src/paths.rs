@@ -404,20 +404,22 @@ pub(super) fn make_device(
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
     let tid = call.tid;
-    let (directory, arguments) = match call.number {
-        nr::MKNOD => (libc::AT_FDCWD as u32, call.arguments),
-        _ => {
-            let [directory, path, mode, device, ..] = call.arguments;
-            (directory as u32, [path, mode, device, 0, 0, 0])
-        }
+    let [directory, path, mode, device] = match (call.number, call.arguments) {
+        (nr::MKNOD, [path, mode, device, ..]) => [libc::AT_FDCWD as u64, path, mode, device],
+        (_, [directory, path, mode, device, ..]) => [directory, path, mode, device],
     };
-    let path = read_path(tid, arguments[0])
+    let (directory, arguments) = (
+        directory as u32,
+        [libc::AT_FDCWD as u64, path, mode, device, 0, 0],
+    );
+
+    let path = read_path(tid, path)
         .ok()
         .filter(|path| !path.is_empty())
         .and_then(|path| locate::locate_at_home(descriptors, tid, directory, &path, false)?.path());
     match path {
         Some(path) => forwarder.forward_named(
-            &call.replaced_by(nr::MKNOD, arguments),
+            &call.replaced_by(nr::MKNODAT, arguments),
             &[path],
             ReplyAction::Answer,
         ),

@@ -9,6 +9,7 @@ use std::thread;
 use afield_guests::Guests;
 use afield_link::control::HomeClient;
 use afield_link::frame::Kind;
+pub use afield_link::identity::STAT_BYTES;
 use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
@@ -124,9 +125,6 @@ pub enum Correction {
     /// Add the resources that the guest used on earlier machines to the result of `getrusage`.
     Usage(Box<afield_abi::usage::Usage>),
 }
-
-/// Size of the kernel's `struct stat` on x86-64.
-pub const STAT_BYTES: usize = 144;
 
 /// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`.
 pub fn is_status_call(number: u32) -> bool {

@@ -42,7 +42,7 @@ pub fn may_inject(arch: u32, call: Call) -> bool {
 #[cfg(test)]
 mod tests {
     use afield_abi::syscalls::NUMBERS;
-    use afield_linux::arch::X32_BIT;
+    use afield_linux::arch::FOREIGN_CALL_BIT;
 
     use super::*;
 
@@ -72,7 +72,7 @@ mod tests {
             }
         }
 
-        assert!(!allows(nr::MMAP | X32_BIT, [0, 0]));
+        assert!(!allows(nr::MMAP | FOREIGN_CALL_BIT, [0, 0]));
         assert!(!may_inject(!AUDIT_ARCH, Call::new(nr::MMAP, [])));
     }
 

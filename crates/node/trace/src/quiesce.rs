@@ -51,7 +51,7 @@ pub struct InjectedCall {
 }
 
 /// Size of an injected call's memory argument, which is a `struct epoll_event`.
-const DATA_BYTES: usize = 12;
+const DATA_BYTES: usize = size_of::<libc::epoll_event>();
 
 impl InjectedCall {
     /// Creates a call to the fake system call number `TAKE_DESCRIPTORS`. A guest thread that makes this call
@@ -67,7 +67,7 @@ impl InjectedCall {
     pub fn watch(epoll: u32, number: u32, events: u32, data: u64) -> Self {
         let mut event = [0; DATA_BYTES];
         event[..4].copy_from_slice(&events.to_ne_bytes());
-        event[4..].copy_from_slice(&data.to_ne_bytes());
+        event[std::mem::offset_of!(libc::epoll_event, u64)..].copy_from_slice(&data.to_ne_bytes());
         Self {
             call: Call::new(
                 nr::EPOLL_CTL,

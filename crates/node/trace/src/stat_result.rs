@@ -218,7 +218,7 @@ fn identity_by_name(mount: &Shared, pid: Pid, at_home: &[u8]) -> (Option<u64>, u
 
     // Pipes, sockets and memfds have no name to agree with.
     let has_name =
-        (is_device || matches!(kind, libc::S_IFREG | libc::S_IFDIR)) && word(at_home, stat::LINKS) > 0;
+        (is_device || matches!(kind, libc::S_IFREG | libc::S_IFDIR)) && half(at_home, stat::LINKS) > 0;
     ((!has_name).then_some(home), inode)
 }
 
@@ -245,8 +245,8 @@ fn show(shown: &mut [u8], extended: bool, at_home: &[u8]) {
 
     set_device(shown, true, word(at_home, stat::DEVICE));
     let mut put32 = |at: usize, value: u32| shown[at..at + 4].copy_from_slice(&value.to_ne_bytes());
-    put32(statx::BLOCK_BYTES, word(at_home, stat::BLOCK_BYTES) as u32);
-    put32(statx::LINKS, word(at_home, stat::LINKS) as u32);
+    put32(statx::BLOCK_BYTES, half(at_home, stat::BLOCK_BYTES));
+    put32(statx::LINKS, half(at_home, stat::LINKS));
     put32(statx::UID, half(at_home, stat::UID));
     put32(statx::GID, half(at_home, stat::GID));
     let rdev = word(at_home, stat::RDEV);

@@ -5,7 +5,7 @@
 //! loaded. The kernel caches such calls in a bitmap if they are allowed, and then skips the filter entirely.
 
 use afield_linux::Errno;
-use afield_linux::arch::{PAGE_BYTES_MIN, X32_BIT, nr};
+use afield_linux::arch::{FOREIGN_CALL_BIT, PAGE_BYTES_MIN, nr};
 use afield_linux::seccomp::{Action, Filter, INSTRUCTIONS_MAX, Word};
 
 use crate::syscalls::{Class, Interception, MARKED_SEEK, NUMBERS, Row, SHARED_STATE_CALLS, Test, row};
@@ -185,7 +185,7 @@ pub fn build(options: &FilterOptions) -> Filter {
             segments.push((number, leaf));
         }
     }
-    const { assert!(NUMBERS < X32_BIT as usize) };
+    const { assert!(NUMBERS < FOREIGN_CALL_BIT as usize) };
 
     let fragments = segments
         .into_iter()
@@ -398,7 +398,9 @@ mod tests {
                     "call {number} {arguments:x?} is {class:?} ({options:?})"
                 );
             };
-            for number in (0..NUMBERS as u32 + 50).chain([1 << 16, X32_BIT - 1, i32::MAX as u32, u32::MAX]) {
+            for number in
+                (0..NUMBERS as u32 + 50).chain([1 << 16, FOREIGN_CALL_BIT - 1, i32::MAX as u32, u32::MAX])
+            {
                 for &value in &values {
                     for index in 0..3 {
                         let mut arguments = [0; 6];
@@ -422,7 +424,7 @@ mod tests {
         let program = build(&FilterOptions::default());
         for number in 0..NUMBERS as u32 + 50 {
             // x32, and i386.
-            for (number, arch) in [(number | X32_BIT, AUDIT_ARCH), (number, 0x4000_0003)] {
+            for (number, arch) in [(number | FOREIGN_CALL_BIT, AUDIT_ARCH), (number, 0x4000_0003)] {
                 let data = Data {
                     number,
                     arch,

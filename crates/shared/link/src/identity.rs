@@ -1,9 +1,16 @@
 //! How home and a node identify a file without using its name.
 
 use std::cell::Cell;
+use std::mem::offset_of;
+
+/// Size of the kernel's `struct stat`.
+pub const STAT_BYTES: usize = size_of::<libc::stat>();
 
 /// Offset of the reserved word of a `struct stat` in which home sends the file's mount ID.
-pub const STAT_MOUNT: usize = 120;
+pub const STAT_MOUNT: usize = offset_of!(libc::stat, st_ctime_nsec) + 8;
+
+/// The index of the word of a `struct stat` that begins with `st_mode`.
+const MODE_WORD: usize = offset_of!(libc::stat, st_mode) / 8;
 
 /// Returns the inode number that guests see for a file whose file system has no FUSE connection of its own,
 /// and therefore shares the `st_dev` of another. Applying the function twice restores `inode`.
@@ -73,8 +80,9 @@ pub fn recorded_file<T: Copy>(devices: &[(u64, u64)], files: &[(u64, T)]) -> imp
     let earlier = Cell::new([0; 2]);
     move |pair @ [first, second]| {
         let numbers = earlier.replace([earlier.get()[1], first]);
-        // In `struct stat`, `st_nlink` and `st_mode` follow the numbers.
-        let is_root_status = numbers[1] <= ROOT_INODE_MAX && second as u32 & libc::S_IFMT == libc::S_IFDIR;
+        // In `struct stat`, `st_mode` is in one of the two words after the numbers.
+        let is_root_status =
+            numbers[1] <= ROOT_INODE_MAX && pair[MODE_WORD - 2] as u32 & libc::S_IFMT == libc::S_IFDIR;
         let root = is_root_status.then(|| file(numbers)).flatten();
         root.or_else(|| file(pair).filter(|_| second > ROOT_INODE_MAX))
     }
@@ -125,7 +133,9 @@ mod tests {
             words.windows(2).find_map(|pair| test([pair[0], pair[1]]))
         };
         assert_eq!(find(&[0, 49, 1, 0, 0]), None);
-        assert_eq!(find(&[0, 49, 1, 200, u64::from(libc::S_IFDIR | 0o555)]), Some(3));
+        let mut status = [0, 49, 1, 200, 200];
+        status[1 + MODE_WORD] = u64::from(libc::S_IFDIR | 0o555);
+        assert_eq!(find(&status), Some(3));
         assert_eq!(find(&[49, 4711]), Some(4));
     }
 }

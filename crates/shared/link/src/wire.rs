@@ -442,7 +442,7 @@ pub struct CallHeader {
     pub pid: WirePid,
     /// Id of the calling thread, as the guest sees it.
     pub tid: WirePid,
-    /// System call number, x86-64.
+    /// System call number.
     pub number: U32,
     /// Number of the system call's memory arguments that follow this header, at most six.
     pub buffers: U32,

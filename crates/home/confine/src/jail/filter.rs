@@ -2,7 +2,7 @@
 //! and Landlock leave open.
 
 use afield_linux::Errno;
-use afield_linux::arch::{X32_BIT, nr};
+use afield_linux::arch::{FOREIGN_CALL_BIT, nr};
 use afield_linux::seccomp::{Action, Filter, Test, Word, call};
 
 /// System calls that the sandbox rejects because seccomp cannot inspect their arguments. They fail with
@@ -46,7 +46,7 @@ pub(super) fn program(has_network: bool) -> Filter {
     // The kernel ignores the upper half of every argument that is tested here.
     let mut deny = |errno, tests: &[Test]| filter.rule(tests, Action::Fail(errno));
 
-    deny(Errno::ENOSYS, &[Word::NUMBER.is_at_least(X32_BIT)]);
+    deny(Errno::ENOSYS, &[Word::NUMBER.is_at_least(FOREIGN_CALL_BIT)]);
     UNAVAILABLE
         .iter()
         .for_each(|&number| deny(Errno::ENOSYS, &[call(number)]));

@@ -187,7 +187,7 @@ fn many_calls_wait_at_once() {
 fn groups_and_limits_are_the_deputys() {
     let mut deputy = FakeAgent::start(&[]);
     assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
-    assert_eq!(deputy.simple(nr::GETPGRP, [0; 6]), i64::from(deputy.pid));
+    assert_eq!(deputy.simple(nr::GETPGID, [0; 6]), i64::from(deputy.pid));
     let limit: Vec<u8> = [5000u64, 6000].iter().flat_map(|n| n.to_le_bytes()).collect();
     let processes = libc::RLIMIT_NPROC as u64;
     let id = deputy.call(nr::PRLIMIT64, [0, processes, 1, 0, 0, 0], &[input(2, &limit)]);

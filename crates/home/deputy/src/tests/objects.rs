@@ -48,7 +48,7 @@ fn the_offset_of_a_file_is_shared() {
     assert_eq!(deputy.operation_answer(id), (0, vec![]));
     let id = deputy.operate(HandleOp::Stat, 1, (0, 0, 0), 0, &[]);
     let (result, status) = deputy.operation_answer(id);
-    assert_eq!((result, status.len()), (0, 144));
+    assert_eq!((result, status.len()), (0, size_of::<libc::stat>()));
     assert_eq!(status[48..56], 16u64.to_le_bytes());
     let length = 64u64.to_le_bytes();
     let id = deputy.operate(HandleOp::Allocate, 1, (0, 0, 0), 0, &length);

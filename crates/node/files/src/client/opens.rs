@@ -5,6 +5,7 @@ use afield_abi::fuse::{
     OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
 };
 use afield_link::shortcuts::Shortcut;
+use afield_linux::arch::LARGE_FILE;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -20,7 +21,6 @@ use crate::write_behind::CloseMode;
 const PLAIN_FLAGS: u32 = (libc::O_NONBLOCK | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC) as u32
     | LARGE_FILE
     | OPEN_FOR_EXECUTION;
-const LARGE_FILE: u32 = 0o100000;
 
 /// Number of seconds for which home keeps a file open for reuse after guests stop using it. An `inotify`
 /// watcher at home sees the close event that much later.

@@ -1,6 +1,6 @@
 //! The FUSE wire format, major version 7, as in the kernel's `include/uapi/linux/fuse.h`.
 //!
-//! All values are in native byte order, since both ends of a link are x86-64. Records are plain data without
+//! All values are in native byte order, since both ends of a link have one architecture. Records are plain data without
 //! implicit padding. A request is a [`RequestHeader`], the record for its [`Opcode`], and then NUL-terminated
 //! names or data. A reply is a [`ReplyHeader`], the reply record and then data. A notification is a
 //! [`ReplyHeader`] whose `unique` is zero and whose `error` is a [`Notification`], followed by its record.

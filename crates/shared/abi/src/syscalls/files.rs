@@ -141,11 +141,11 @@ pub(super) const ROWS: &[Row] = &[
         .note(LINKS),
     call(nr::MKNOD, File)
         .handler(Handler::Device)
-        .rules(&[rule(1, MaskSet(DEVICE), Event(Notify), IS_DEVICE).shaped([String, Value, Value])])
+        .rules(&[rule(1, MaskSet(DEVICE), Event(Notify), IS_DEVICE)])
         .note(DEVICES),
     call(nr::MKNODAT, File)
         .handler(Handler::Device)
-        .rules(&[rule(2, MaskSet(DEVICE), Event(Notify), IS_DEVICE)])
+        .rules(&[rule(2, MaskSet(DEVICE), Event(Notify), IS_DEVICE).shaped([Value, String, Value, Value])])
         .note(DEVICES),
     call(nr::CHMOD, File),
     call(nr::FCHMOD, File),

@@ -2,7 +2,7 @@
 //!
 //! The table drives the seccomp filter ([`crate::filter`]), dispatch on the node, validation at home and the
 //! generated documentation ([`markdown`]). It covers every call in Linux 6.18. Any other call fails with
-//! `ENOSYS`.
+//! `ENOSYS`. The rows of calls that the architecture lacks are ignored.
 //!
 //! Where a call's handling depends on an argument, only the low 32 bits are compared. The kernel ignores the
 //! upper bits of all such arguments.
@@ -23,12 +23,12 @@ use std::fmt::Write as _;
 
 use afield_linux::Errno;
 
-use afield_linux::arch::CALLS;
 pub use afield_linux::arch::nr;
+use afield_linux::arch::{CALLS, has_call};
 pub use contained::{Contained, ContainedFilter};
 pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER};
 pub use handler::Handler;
-pub use process::{HOME_LIMITS, TRACERS_FILTER};
+pub use process::{GET_FLOAT_REGISTERS, GET_REGISTERS, HOME_LIMITS, TRACERS_FILTER};
 
 /// A fake system call number for a guest's `lseek` on a file whose offset is kept at home. afield substitutes
 /// this number with ptrace, and answers the resulting seccomp user notification.
@@ -280,7 +280,7 @@ impl NewDescriptor {
 /// The table entry for one system call.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// System call number on x86-64.
+    /// System call number.
     pub number: u32,
     /// System call name.
     pub name: &'static str,
@@ -406,7 +406,7 @@ impl Rule {
 const fn call(number: u32, class: Class) -> Row {
     Row {
         number,
-        name: name_of(number),
+        name: if has_call(number) { name_of(number) } else { "" },
         class,
         rules: &[],
         handler: Handler::Class,
@@ -480,8 +480,10 @@ const fn index() -> [Option<&'static Row>; NUMBERS] {
         let mut row = 0;
         while row < AREAS[area].len() {
             let number = AREAS[area][row].number as usize;
-            assert!(index[number].is_none(), "two rows for one call");
-            index[number] = Some(&AREAS[area][row]);
+            if has_call(number as u32) {
+                assert!(index[number].is_none(), "two rows for one call");
+                index[number] = Some(&AREAS[area][row]);
+            }
             row += 1;
         }
         area += 1;
@@ -607,6 +609,7 @@ Where each system call of a guest is executed. This page is generated from the t
 | never | not supported on a node: fails with the errno given, and `afield run -v` names it once. A process that may mount, make namespaces, or use `bpf` or `perf` at home is taken there for that call, unless it was started with `--stay` |
 
 Calls that are not listed fail with `ENOSYS`, as on a kernel without them.
+The published page is that of x86-64. aarch64 has other numbers and lacks older calls such as `open`; `afield syscalls` lists the local ones.
 
 | interrupted | a signal that arrives while the call blocks |
 |---|---|
@@ -715,8 +718,14 @@ mod tests {
     fn the_published_list_is_the_table() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/syscalls.md");
         let published = std::fs::read_to_string(path).unwrap_or_default();
+        let has_line =
+            |line: &str| published.contains(line.trim_start_matches(|it: char| "| 0123456789".contains(it)));
+        let is_current = match afield_linux::arch::NAME {
+            "x86_64" => published == markdown(),
+            _ => markdown().lines().all(has_line),
+        };
         assert!(
-            published == markdown(),
+            is_current,
             "docs/reference/syscalls.md is not what the table says: run `cargo run -- syscalls --markdown > docs/reference/syscalls.md`"
         );
     }

@@ -17,6 +17,11 @@ const SIGINFO_BYTES: u32 = 128;
 /// Size of `struct rlimit64`.
 const RLIMIT_BYTES: u32 = 16;
 
+/// `PTRACE_GETREGS`, which not every architecture has.
+pub const GET_REGISTERS: u32 = 12;
+/// `PTRACE_GETFPREGS`, likewise.
+pub const GET_FLOAT_REGISTERS: u32 = 14;
+
 /// The `waitid` ID type for a pidfd.
 const P_PIDFD: u32 = 3;
 
@@ -129,8 +134,8 @@ pub(super) const ROWS: &[Row] = &[
                 libc::PTRACE_PEEKTEXT,
                 libc::PTRACE_PEEKDATA,
                 libc::PTRACE_PEEKUSER,
-                libc::PTRACE_GETREGS,
-                libc::PTRACE_GETFPREGS,
+                GET_REGISTERS,
+                GET_FLOAT_REGISTERS,
                 libc::PTRACE_GETREGSET,
             ]),
             Event(Notify),

@@ -30,8 +30,8 @@ pub enum HandleOp {
     /// Call `lseek` on the deputy's open file, with `offset` as the offset and `argument` as `whence`. Reply:
     /// the new file position.
     Seek = 5,
-    /// Call `fstat` on the deputy's open file. Home replies with 0 and the kernel's `struct stat` (144
-    /// bytes), with the mount ID at [`STAT_MOUNT`](crate::identity::STAT_MOUNT).
+    /// Call `fstat` on the deputy's open file. Home replies with 0 and the kernel's `struct stat`,
+    /// with the mount ID at [`STAT_MOUNT`](crate::identity::STAT_MOUNT).
     Stat = 6,
     /// Close the deputy's descriptor for an open file, because the guest has closed its last descriptor for
     /// that file. Home does not reply.

@@ -5,6 +5,7 @@
 
 #[cfg(target_arch = "aarch64")]
 mod aarch64;
+mod calls;
 mod features;
 mod platform;
 #[cfg(target_arch = "x86_64")]
@@ -14,12 +15,17 @@ use zerocopy::IntoBytes;
 
 #[cfg(target_arch = "aarch64")]
 pub use aarch64::*;
+pub(crate) use calls::call_in_use;
+pub use calls::{FOREIGN_CALL_BIT, has_call};
 pub use platform::{NAME, PAGE_BYTES_MIN, Platform, page_bytes};
 #[cfg(target_arch = "x86_64")]
 pub use x86_64::*;
 
 /// An address at which no program has code. A tracer uses it to ask a seccomp filter for a notification.
 pub const NOTIFY_ADDRESS: u64 = 0xffff_8000_0000_0000;
+
+/// The kernel's `O_LARGEFILE`, which the C library defines as 0.
+pub const LARGE_FILE: u32 = rustix::fs::OFlags::LARGEFILE.bits();
 
 /// The result of an interrupted call that restarts unless a handler without `SA_RESTART` runs (`-ERESTARTSYS`).
 pub const RESTART_SYS: i64 = -512;

@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::OFlags;
 use rustix::process::{DumpableBehavior, dumpable_behavior};
 
-use crate::arch::{CALLS, nr};
+use crate::arch::{CALLS, call_in_use, nr};
 use crate::{Errno, proc};
 
 // Each list has system calls and files. The tests in `denied` find what belongs here.
@@ -170,7 +170,11 @@ fn file_refusal(entry: &str) -> Option<Errno> {
 
 fn require(lists: &[&'static str], others: &[(&'static str, bool)]) -> Result<(), Missing> {
     let (mut absent, mut denied, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
-    for name in lists.iter().flat_map(|list| list.split_whitespace()) {
+    for name in lists
+        .iter()
+        .flat_map(|list| list.split_whitespace())
+        .map(call_in_use)
+    {
         let file = name.strip_prefix("/proc/");
         let call = || refusal(CALLS.iter().find(|call| call.name == name)?.number);
         match file.map_or_else(call, file_refusal) {

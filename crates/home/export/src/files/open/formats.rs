@@ -28,7 +28,8 @@ pub(super) fn check(tree: &Tree, inode: &Inode, file: &dyn Handle, path: Result<
     let path = path.as_os_str().as_bytes();
 
     let is_elf = head.starts_with(b"\x7fELF\x02");
-    let is_native = is_elf && head[18..20] == libc::EM_X86_64.to_le_bytes() || head.starts_with(b"#!");
+    let is_native =
+        is_elf && head[18..20] == afield_linux::arch::ELF_MACHINE.to_le_bytes() || head.starts_with(b"#!");
     let entries = if is_native { Some(Vec::new()) } else { registry() };
     let mut all = entries.iter().flatten();
     let is_registered = |name: &[u8]| {

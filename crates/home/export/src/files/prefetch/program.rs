@@ -11,6 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use afield_link::contents::CHUNK_BYTES;
+use afield_linux::arch::LINKER_CACHE_FLAGS;
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 use object::{LittleEndian, ReadCache, ReadRef, elf};
 
@@ -320,8 +321,6 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
     const NAME: &[u8] = b"glibc-ld.so.cache1.1";
     const HEAD_BYTES: usize = 48;
     const ENTRY_BYTES: usize = 24;
-    /// The flags of an `ld.so.cache` entry for an x86-64 glibc library: `FLAG_ELF_LIBC6 | FLAG_X8664_LIB64`.
-    const OWN: u32 = 0x0303;
 
     let word = |at: usize| {
         let bytes = bytes.get(at..)?.first_chunk()?;
@@ -337,7 +336,7 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
     let mut found = HashMap::new();
     for number in 0..entries.len() {
         let at = HEAD_BYTES + number * ENTRY_BYTES;
-        if word(at) != Some(OWN) {
+        if word(at) != Some(LINKER_CACHE_FLAGS) {
             continue;
         }
         let (name, path) = (text(word(at + 4)? as usize)?, text(word(at + 8)? as usize)?);

@@ -13,7 +13,7 @@ use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
 use afield_link::shortcuts::Shortcut;
 use afield_link::wire::{HandleOp, Variant, tty_signals};
-use afield_linux::arch::nr;
+use afield_linux::arch::{has_call, nr};
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid, lock};
 use zerocopy::IntoBytes;
@@ -739,8 +739,11 @@ fn lock_start(tid: Pid, address: u64) -> Result<(u64, i64), Errno> {
 /// Returns whether a thread polls three descriptors for no events and without waiting. Runtimes such as Rust's do
 /// that at startup, to find out whether the standard descriptors are open.
 fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
-    let is_check = |call: CurrentCall| {
-        call.number == nr::POLL && (call.arguments[1], call.arguments[2] as i32) == (3, 0)
+    let is_check = |call: CurrentCall| match (call.number, call.arguments) {
+        (nr::POLL, [_, 3, timeout, ..]) => timeout as i32 == 0,
+        // The timeout is in memory, but a poll that may wait asks for a notification.
+        (nr::PPOLL, [_, 3, 1..=u64::MAX, 0, ..]) => !has_call(nr::POLL),
+        _ => false,
     };
     events & !((libc::POLLERR | libc::POLLHUP) as u32) == 0 && current_call(tid).is_some_and(is_check)
 }

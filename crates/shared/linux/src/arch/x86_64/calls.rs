@@ -1,26 +1,9 @@
 //! Numbers and names of the system calls of x86-64, as of Linux 6.18.
 
-use crate::arch::CallName;
+use crate::arch::calls::calls;
 
 /// `AUDIT_ARCH_X86_64`, which a filter finds in `seccomp_data.arch`.
 pub const AUDIT_ARCH: u32 = 0xc000_003e;
-
-/// Bit set in x32 system call numbers. x32 has the same `AUDIT_ARCH` as x86-64.
-pub const X32_BIT: u32 = 0x4000_0000;
-
-/// Defines a number constant for each system call, and the table of call names.
-macro_rules! calls {
-    ($($number:literal $constant:ident $name:literal)*) => {
-        /// System call numbers.
-        pub mod nr {
-            #![allow(missing_docs)]
-            $(pub const $constant: u32 = $number;)*
-        }
-
-        /// All system calls and their names, sorted by number.
-        pub const CALLS: &[CallName] = &[$(CallName { number: $number, name: $name }),*];
-    };
-}
 
 calls! {
     0 READ "read"

@@ -8,7 +8,7 @@ mod rescue;
 pub(crate) mod stops;
 mod stub;
 
-pub use calls::{AUDIT_ARCH, CALLS, X32_BIT, nr};
+pub use calls::{AUDIT_ARCH, CALLS, nr};
 pub use registers::{CALL_BYTES, Registers, find_call_instruction};
 pub use rescue::RESCUE_BYTES;
 pub(crate) use rescue::{TEMPORARY_THREAD_ENTRY, rescue_code, rescue_data, rescue_entry};
@@ -16,6 +16,15 @@ pub(crate) use stub::{STUB, STUB_END};
 
 /// The `e_machine` of native ELF files.
 pub const ELF_MACHINE: u16 = libc::EM_X86_64;
+
+/// Where Debian and its derivatives keep native libraries.
+pub const MULTIARCH_DIRECTORY: &str = "/usr/lib/x86_64-linux-gnu";
+
+/// The flags of a native library in `ld.so.cache`: `FLAG_ELF_LIBC6 | FLAG_X8664_LIB64`.
+pub const LINKER_CACHE_FLAGS: u32 = 0x0303;
+
+/// Whether `PTRACE_PEEKUSER`, `PTRACE_GETREGS` and `PTRACE_GETFPREGS` exist.
+pub const HAS_USER_AREA: bool = true;
 
 /// Returns a word of machine code that makes system call `number` and then hits a breakpoint.
 pub const fn call_and_trap(number: u32) -> u64 {
