@@ -1,8 +1,7 @@
 //! Operates on POSIX semaphores for a guest that has only [placeholders](afield_abi::semaphore) of them.
 //!
 //! The node sends the registers and the code around each access. The deputy interprets that code on the real
-//! memory for as long as it needs no other memory, so a compare-and-swap loop takes one round trip and cannot
-//! starve.
+//! memory.
 
 mod arch;
 

@@ -1,51 +1,17 @@
-//! The x86-64 stub of an interruptible call, and the signal handler that makes it skip the call.
+//! The stub of an interruptible call, and the signal handler that makes it skip the call.
+
+#[cfg(target_arch = "aarch64")]
+mod aarch64;
+#[cfg(target_arch = "x86_64")]
+mod x86_64;
 
 use std::ffi::{c_int, c_void};
 
+#[cfg(target_arch = "aarch64")]
+use self::aarch64::instruction_pointer;
+#[cfg(target_arch = "x86_64")]
+use self::x86_64::instruction_pointer;
 use super::SIGNAL;
-
-std::arch::global_asm!(
-    ".pushsection .text.afield_interruptible, \"ax\", @progbits",
-    ".p2align 4",
-    ".hidden afield_interruptible_call",
-    ".globl afield_interruptible_call",
-    ".type afield_interruptible_call, @function",
-    // rdi: the flag, rsi: the call's number, rdx: its six arguments.
-    "afield_interruptible_call:",
-    "mov rcx, rdi",
-    "mov rax, rsi",
-    "mov r11, rdx",
-    "mov rdi, [r11]",
-    "mov rsi, [r11 + 8]",
-    "mov rdx, [r11 + 16]",
-    "mov r10, [r11 + 24]",
-    "mov r8, [r11 + 32]",
-    "mov r9, [r11 + 40]",
-    ".hidden afield_interruptible_look",
-    ".globl afield_interruptible_look",
-    "afield_interruptible_look:",
-    "cmp dword ptr [rcx], 0",
-    "jne afield_interruptible_exit",
-    "syscall",
-    ".hidden afield_interruptible_done",
-    ".globl afield_interruptible_done",
-    "afield_interruptible_done:",
-    "ret",
-    ".hidden afield_interruptible_exit",
-    ".globl afield_interruptible_exit",
-    "afield_interruptible_exit:",
-    "mov rax, {skipped}",
-    "ret",
-    ".size afield_interruptible_call, . - afield_interruptible_call",
-    ".p2align 4",
-    ".hidden afield_signal_return",
-    ".globl afield_signal_return",
-    "afield_signal_return:",
-    "mov eax, 15",
-    "syscall",
-    ".popsection",
-    skipped = const afield_linux::arch::RESTART_ALWAYS,
-);
 
 unsafe extern "C" {
     pub(super) fn afield_interruptible_call(flag: *const u32, number: u64, arguments: *const [u64; 6])
@@ -75,7 +41,7 @@ pub fn install() {
         restorer: afield_signal_return as *const () as usize,
         mask: u64::MAX,
     };
-    // SAFETY: `action` has the kernel's x86-64 layout, and 8 is the size of its mask. libc refuses handlers
+    // SAFETY: `action` has the kernel's layout, and 8 is the size of its mask. libc refuses handlers
     // for this signal, hence the raw call and our own restorer.
     unsafe {
         libc::syscall(
@@ -94,8 +60,8 @@ extern "C" fn on_interrupt(_signal: c_int, _info: *mut c_void, context: *mut c_v
     let exit = &raw const afield_interruptible_exit as usize;
     // SAFETY: the kernel passes an `SA_SIGINFO` handler a `ucontext_t` to which it has exclusive access.
     let context = unsafe { &mut *context.cast::<libc::ucontext_t>() };
-    let position = &mut context.uc_mcontext.gregs[libc::REG_RIP as usize];
+    let position = instruction_pointer(context);
     if (check_address..done).contains(&(*position as usize)) {
-        *position = exit as i64;
+        *position = exit as _;
     }
 }

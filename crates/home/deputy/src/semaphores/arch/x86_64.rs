@@ -40,7 +40,7 @@ enum Location {
     Memory(usize),
 }
 
-pub(super) struct Interpreter<'a> {
+pub(crate) struct Interpreter<'a> {
     pub registers: Registers,
     pub semaphore: &'a Semaphore,
     /// The semaphore's address in the guest.
@@ -342,21 +342,14 @@ fn arithmetic(opcode: Opcode, left: u64, right: u64, bits: u32) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsFd;
-
+    use super::super::test_semaphore;
     use super::*;
-
-    fn semaphore() -> Semaphore {
-        let file = rustix::fs::memfd_create("semaphore", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
-        rustix::fs::ftruncate(&file, afield_abi::semaphore::BYTES).unwrap();
-        Semaphore::map(file.as_fd()).unwrap()
-    }
 
     #[test]
     fn a_compare_and_swap_loop_takes_one_request() {
         // again: lea rdx, [rax + 1]; lock cmpxchg [rdi], rdx; jne again; ret
         let code = b"\x48\x8d\x50\x01\xf0\x48\x0f\xb1\x17\x75\xf5\xc3";
-        let semaphore = &semaphore();
+        let semaphore = &test_semaphore();
         semaphore.words()[0].store(7, SeqCst);
 
         let registers = Registers {
@@ -378,7 +371,7 @@ mod tests {
 
     #[test]
     fn an_unsupported_instruction_changes_nothing() {
-        let (mut random, semaphore) = (fastrand::Rng::with_seed(1), &semaphore());
+        let (mut random, semaphore) = (fastrand::Rng::with_seed(1), &test_semaphore());
         let memory = || format!("{:?}", semaphore.words());
 
         for _ in 0..50_000 {
