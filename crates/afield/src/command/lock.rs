@@ -115,7 +115,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     };
     let watch = move || {
         let why = lock.wait_until_lost();
-        lost.store(true, Ordering::Relaxed);
+        lost.store(true, Ordering::Release);
         // One write, so that a notice about the link cannot land inside the line.
         let line = format!("afield: lock {name} is lost, terminating its command: {why}\n");
         let _ = io::stderr().write_all(line.as_bytes());
@@ -132,7 +132,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     }
 
     let status = child.wait().map_err(Failure::internal)?;
-    Ok(match is_lost.load(Ordering::Relaxed) {
+    Ok(match is_lost.load(Ordering::Acquire) {
         true => EXIT_INTERNAL,
         false => coordination::code(status),
     })

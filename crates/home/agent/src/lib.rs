@@ -394,7 +394,7 @@ impl Agent {
             || afield_image::monitor::is_active()
             || listener.queue.is_busy()
             || !listener.migrator.frozen.is_empty()
-            || listener.coordination_usage.in_use.load(Ordering::Relaxed)
+            || listener.coordination_usage.in_use.load(Ordering::Acquire)
         {
             connections.activity.touch();
             // The agent is busy. Check again later; precision is not needed.

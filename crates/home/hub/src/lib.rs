@@ -242,10 +242,10 @@ impl Service {
         for number in std::mem::take(&mut self.ready_clients) {
             self.handle_client(now, number);
         }
-        self.holdings.count.store(self.hub.holdings(), Ordering::Relaxed);
+        self.holdings.count.store(self.hub.holdings(), Ordering::Release);
         self.holdings
             .in_use
-            .store(self.hub.is_in_use(), Ordering::Relaxed);
+            .store(self.hub.is_in_use(), Ordering::Release);
         accepted
     }
 

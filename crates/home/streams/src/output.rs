@@ -203,7 +203,7 @@ impl Output {
         if began.is_some_and(|began| began.was_slow()) {
             (self.slow_since, self.file_bytes) = (Some(Instant::now()), SLOW_FILE_BYTES);
         }
-        self.unwritten.fetch_sub(written, Ordering::Relaxed);
+        self.unwritten.fetch_sub(written, Ordering::AcqRel);
         Ok(written)
     }
 }

@@ -41,7 +41,7 @@ impl Flag {
 
     /// Returns whether any call with this flag has reached the kernel.
     pub fn has_begun(&self) -> bool {
-        self.has_begun.load(Ordering::Relaxed)
+        self.has_begun.load(Ordering::Acquire)
     }
 
     /// Sets this cancellation flag and signals thread `tid`, to interrupt the system call that the thread is
@@ -71,7 +71,7 @@ pub unsafe fn call(flag: &Flag, number: i64, arguments: [u64; 6]) -> i64 {
     if result == RESTART_ALWAYS {
         return Errno::EINTR.negated();
     }
-    flag.has_begun.store(true, Ordering::Relaxed);
+    flag.has_begun.store(true, Ordering::Release);
     result
 }
 

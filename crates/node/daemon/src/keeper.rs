@@ -209,7 +209,7 @@ impl Keeper {
             } else {
                 WATCH_STEPS
             };
-            if self.silence().is_some() || !self.has_news.swap(false, Ordering::Relaxed) && step % period != 0
+            if self.silence().is_some() || !self.has_news.swap(false, Ordering::AcqRel) && step % period != 0
             {
                 continue;
             }
@@ -433,7 +433,7 @@ impl Keeper {
             )?;
             claim.keep(&mut state.lost)?;
             state.lost.clear();
-            self.has_news.store(true, Ordering::Relaxed);
+            self.has_news.store(true, Ordering::Release);
         }
         claim.check_room(
             bytes(&unconfirmed),

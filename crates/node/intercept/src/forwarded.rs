@@ -325,12 +325,12 @@ impl Calls {
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {
             process.timers = true;
         }
-        self.timers.store(true, Ordering::Relaxed);
+        self.timers.store(true, Ordering::Release);
     }
 
     /// Returns whether a process has ever armed a timer.
     pub fn has_timer(&self, pid: Pid) -> bool {
-        self.timers.load(Ordering::Relaxed)
+        self.timers.load(Ordering::Acquire)
             && self
                 .mount
                 .guests

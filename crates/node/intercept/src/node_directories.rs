@@ -46,12 +46,12 @@ impl NodeDirectories {
 
     /// Call before the first guest starts.
     pub fn mark_lent(&self) {
-        self.1.store(true, Ordering::Relaxed);
+        self.1.store(true, Ordering::Release);
     }
 
     /// Returns whether a directory may have sockets of an account that the home cannot use.
     pub fn are_lent(&self) -> bool {
-        self.1.load(Ordering::Relaxed)
+        self.1.load(Ordering::Acquire)
     }
 
     pub fn is_empty(&self) -> bool {

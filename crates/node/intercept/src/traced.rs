@@ -72,7 +72,7 @@ impl Session for SupervisorState {
     }
 
     fn threads_under_timer(&self) -> Vec<Pid> {
-        if !self.calls.timers.load(Ordering::Relaxed) {
+        if !self.calls.timers.load(Ordering::Acquire) {
             return Vec::new();
         }
         let register = self.mount.guests.lock();

@@ -79,7 +79,7 @@ impl DirectFile {
 
     /// Returns whether reads need home's hashes or data.
     pub fn has_failed(&self) -> bool {
-        self.has_failed.load(Ordering::Relaxed)
+        self.has_failed.load(Ordering::Acquire)
     }
 }
 
@@ -110,7 +110,7 @@ impl DirectAccess {
             return Some(data);
         };
 
-        file.has_failed.store(true, Ordering::Relaxed);
+        file.has_failed.store(true, Ordering::Release);
         match self.has_warned.swap(true, Ordering::Relaxed) {
             false => warn!(
                 "{:?} is compared with home's hashes, or read through home: {error}",

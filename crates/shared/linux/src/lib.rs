@@ -20,7 +20,7 @@ mod sys;
 pub use errno::Errno;
 pub use limit::Limit;
 pub use pid::Pid;
-pub use sync::lock;
+pub use sync::{lock, reference_count};
 pub use sys::{
     clone, features, kcmp, lease, memory, owner, process, ptrace, same_file, scatter, socket_options,
 };

@@ -56,7 +56,7 @@ impl Unlocks {
 
     /// Stops waiting, because the link has failed and the deputies' answers may go unread.
     pub fn close(&self) {
-        self.update(|_| self.is_closed.store(true, Ordering::Relaxed));
+        self.update(|_| self.is_closed.store(true, Ordering::Release));
     }
 
     /// Returns the deputy and the id of each pending request.
@@ -91,7 +91,7 @@ impl Unlocks {
 
         let asked = asked();
         let waited = self.changed.wait_while(lock(&self.pending), |pending| {
-            !self.is_closed.load(Ordering::Relaxed) && pending.values().any(|deputy| Some(*deputy) != asked)
+            !self.is_closed.load(Ordering::Acquire) && pending.values().any(|deputy| Some(*deputy) != asked)
         });
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }

@@ -400,7 +400,7 @@ impl Listener {
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {
-            let held = self.coordination_usage.count.load(Ordering::Relaxed);
+            let held = self.coordination_usage.count.load(Ordering::Acquire);
             if held == 0 || Instant::now() >= deadline {
                 return held;
             }

@@ -116,21 +116,21 @@ impl Job {
     }
 
     pub(crate) fn reports_stops(&self) -> bool {
-        self.reports_stops.load(Ordering::Relaxed)
+        self.reports_stops.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_reports_stops(&self, reports: bool) {
-        self.reports_stops.store(reports, Ordering::Relaxed);
+        self.reports_stops.store(reports, Ordering::Release);
     }
 
     /// Records that a process of the job has executed a program on a node.
     pub(crate) fn executed(&self, pid: Pid) {
-        self.executes.fetch_or(pid != self.pid, Ordering::Relaxed);
+        self.executes.fetch_or(pid != self.pid, Ordering::AcqRel);
     }
 
     /// Whether the job executes other programs, as build tools do.
     pub(crate) fn executes(&self) -> bool {
-        self.executes.load(Ordering::Relaxed)
+        self.executes.load(Ordering::Acquire)
     }
 
     /// Adds the CPU time of an exiting process to the job's total.

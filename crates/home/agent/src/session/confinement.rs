@@ -80,7 +80,7 @@ impl Confinement {
     pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
         self.owner
             .get()
-            .is_none_or(|(_, idle)| Arc::strong_count(session) > *idle)
+            .is_none_or(|(_, idle)| afield_linux::reference_count(session) > *idle)
     }
 }
 

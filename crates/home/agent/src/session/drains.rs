@@ -82,12 +82,12 @@ pub(super) fn confirm(session: &Arc<Session>) {
     let drains = &session.recovery.drains;
     let mut asked = drains.all();
     asked.retain(|deputy| !session.deputies.contains(deputy));
-    if asked.is_empty() || drains.is_asking.swap(true, Ordering::Relaxed) {
+    if asked.is_empty() || drains.is_asking.swap(true, Ordering::AcqRel) {
         return;
     }
 
     let answered = move |session: &Session, guests: Option<Vec<Pid>>| {
-        session.recovery.drains.is_asking.store(false, Ordering::Relaxed);
+        session.recovery.drains.is_asking.store(false, Ordering::Release);
         let Some(guests) = guests else { return };
         for deputy in asked {
             deputy
@@ -96,7 +96,7 @@ pub(super) fn confirm(session: &Arc<Session>) {
         }
     };
     if !fencing::ask_guests(session, answered) {
-        drains.is_asking.store(false, Ordering::Relaxed);
+        drains.is_asking.store(false, Ordering::Release);
     }
 }
 

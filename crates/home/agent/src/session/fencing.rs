@@ -76,7 +76,7 @@ impl Recovery {
 
     /// Returns whether the session takes no more jobs.
     pub fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed)
+        self.is_retired.load(Ordering::Acquire)
     }
 
     /// Waits for the changes that fenced guests had begun. Returns false, and logs the guest, after `timeout`.
@@ -259,7 +259,7 @@ pub(super) fn confirm(session: &Arc<Session>) {
 pub(crate) fn retire(session: &Session, why: &SessionError) {
     let has_abandoned = !session.recovery.fence.evicted().is_empty();
     match session.recovery.drains.count() > 0 || has_abandoned && !ends_with_job(session.confinement.view()) {
-        true => session.recovery.is_retired.store(true, Ordering::Relaxed),
+        true => session.recovery.is_retired.store(true, Ordering::Release),
         false => session.ending.end(why),
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
         return Ok(());
     }
 
-    deputy.has_reported.store(true, Ordering::Relaxed);
+    deputy.has_reported.store(true, Ordering::Release);
     let received = match receive(deputy, &mut incoming) {
         Ok(received) => received,
         Err(error) => return drop_deputy(session, deputy, &error),

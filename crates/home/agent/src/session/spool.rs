@@ -55,11 +55,11 @@ impl Spool {
 
     /// Returns whether home is catching up with the node.
     pub(super) fn is_arriving(&self) -> bool {
-        self.is_arriving.load(Ordering::Relaxed)
+        self.is_arriving.load(Ordering::Acquire)
     }
 
     pub(super) fn set_arriving(&self, is_arriving: bool) {
-        self.is_arriving.store(is_arriving, Ordering::Relaxed);
+        self.is_arriving.store(is_arriving, Ordering::Release);
     }
 
     /// Records that a FUSE request is about to run concurrently with later ones.

@@ -68,7 +68,7 @@ impl LifeCycle<'_> {
 
 /// Returns whether a deputy has sent nothing since the last call, although it would report a child's stop.
 fn is_quiet(deputy: &DeputyEntry) -> bool {
-    !deputy.has_reported.swap(false, Ordering::Relaxed)
+    !deputy.has_reported.swap(false, Ordering::AcqRel)
         && deputy.job_record.reports_stops()
         && deputy
             .life

@@ -30,7 +30,7 @@ fn claim(session: &Session) -> io::Result<Vec<String>> {
         .filter(|directory| directory.source.is_none())
         .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
         .collect::<io::Result<Vec<_>>>()?;
-    if claims.is_empty() || confinement.owns_volumes.load(Ordering::Relaxed) {
+    if claims.is_empty() || confinement.owns_volumes.load(Ordering::Acquire) {
         return Ok(Vec::new());
     }
 
@@ -49,7 +49,7 @@ fn claim(session: &Session) -> io::Result<Vec<String>> {
     }
     confinement
         .owns_volumes
-        .store(warnings.is_empty(), Ordering::Relaxed);
+        .store(warnings.is_empty(), Ordering::Release);
     Ok([warnings, news].concat())
 }
 

@@ -114,7 +114,7 @@ impl Messages {
     pub fn final_text(&self) -> String {
         let deadline = Instant::now() + DRAIN_TIME_MAX;
         // The reading thread holds a reference until the end of the stream.
-        while Arc::strong_count(&self.0) > 1 && Instant::now() < deadline {
+        while afield_linux::reference_count(&self.0) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.since(0).0.join("\n")

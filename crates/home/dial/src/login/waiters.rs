@@ -147,7 +147,7 @@ impl Logins {
     /// Cancels the logins to nodes that are still waiting for a remote shell. Waits a limited time for the
     /// login commands to exit, so that a command such as Slurm's `srun` can cancel its queued job.
     pub fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
+        self.stopping.store(true, Ordering::Release);
         let deadline = Instant::now() + 2 * POLL_PERIOD + TERMINATE_TIME_MAX;
         for waiters in self.all() {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -241,7 +241,7 @@ impl Waiters {
     /// Returns an error if logging in to the node should be abandoned. That is the case if the agent is
     /// stopping, or if every waiting client has given up.
     pub fn check(&self) -> Result<(), String> {
-        if self.stopping.load(Ordering::Relaxed) {
+        if self.stopping.load(Ordering::Acquire) {
             return Err("the agent was stopped".to_owned());
         }
         let state = lock(&self.state);

@@ -302,7 +302,7 @@ impl fmt::Debug for Coherence {
 impl Coherence {
     /// Sets whether nodes may begin to cache files on shared file systems.
     pub fn set_watches_shared(&self, watches: bool) {
-        self.watches_shared.store(watches, Ordering::Relaxed);
+        self.watches_shared.store(watches, Ordering::Release);
     }
 
     /// Starts the thread that sends cache invalidations to idle nodes.

@@ -203,7 +203,7 @@ impl Session {
         file: BorrowedFd<'_>,
     ) -> Result<Arc<Mark>, WatchError> {
         on.check_watchable()?;
-        if on.is_shared() && !self.coherence.watches_shared.load(Ordering::Relaxed) {
+        if on.is_shared() && !self.coherence.watches_shared.load(Ordering::Acquire) {
             return Err(WatchError::Disabled);
         }
         let askable = self.coherence.root

@@ -114,12 +114,12 @@ impl CachePolicy {
     /// the watch would reveal. For example, prefetching a file would raise an event for an open that no guest
     /// made.
     pub fn watch(&self, events: u32) {
-        self.watched.fetch_or(events, Ordering::Relaxed);
+        self.watched.fetch_or(events, Ordering::AcqRel);
     }
 
     /// Whether any guest has set up an `inotify` watch for one of `events`.
     pub(super) fn guests_watch(&self, events: u32) -> bool {
-        self.watched.load(Ordering::Relaxed) & events != 0
+        self.watched.load(Ordering::Acquire) & events != 0
     }
 
     /// Returns whether file caching is enabled but excludes `inode`, because home cannot watch that

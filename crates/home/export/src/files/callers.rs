@@ -57,7 +57,7 @@ impl Callers {
     /// Records that this node's guests may have different IDs or capabilities. A lookup cached for one guest
     /// may then be invalid for another. Call before a guest changes its credentials.
     pub fn set_mixed_credentials(&self) {
-        self.rights_differ.store(true, Ordering::Relaxed);
+        self.rights_differ.store(true, Ordering::Release);
         if let Some(session) = self.cache.coherence() {
             session.set_mixed_credentials();
         }
@@ -74,7 +74,7 @@ impl Callers {
     /// returns the effective, permitted and inheritable sets that its deputy must adopt. `no_root` is true if
     /// the guest has `SECBIT_NOROOT` set.
     pub fn executes(&self, pid: Pid, no_root: bool) -> Option<[u64; 3]> {
-        if !self.rights_differ.load(Ordering::Relaxed) {
+        if !self.rights_differ.load(Ordering::Acquire) {
             return None;
         }
         let before = Rights::of(pid)?;

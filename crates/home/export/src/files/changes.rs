@@ -1,6 +1,6 @@
 //! Counts a node's own changes to files, for which it gets no invalidations.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use afield_abi::fuse::{Opcode, OpenRequest};
 
@@ -29,6 +29,7 @@ impl Changes {
     pub(super) fn begin(&self, opcode: Opcode, request: &Request<'_>) -> Option<ChangeGuard<'_>> {
         changes(opcode, request).then(|| {
             self.begun.fetch_add(1, Ordering::SeqCst);
+            fence(Ordering::Release);
             ChangeGuard(self)
         })
     }
@@ -36,6 +37,8 @@ impl Changes {
     /// Returns how many of the node's file-modifying requests have completed, or `None` while one is in
     /// progress.
     pub(super) fn settled(&self) -> Option<u64> {
+        // As in a seqlock: a caller that has seen part of a change must also see that it has begun.
+        fence(Ordering::Acquire);
         let ended = self.ended.load(Ordering::SeqCst);
         (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
     }

@@ -320,7 +320,7 @@ fn write_at(file: &OpenFile, data: &[u8], offset: u64, flags: u32) -> Result<usi
     }
 
     // A deputy that shares the open file may have changed its flags.
-    let appends = match file.transferred.load(Ordering::Relaxed) {
+    let appends = match file.transferred.load(Ordering::Acquire) {
         true => rustix::fs::fcntl_getfl(file)?.contains(OFlags::APPEND),
         false => file.appends,
     };

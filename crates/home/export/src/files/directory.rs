@@ -283,7 +283,7 @@ fn entry_of(
     };
     // Probing for writers opens the file, which watchers at home would see. That is acceptable for a
     // guest's request, but not for a prefetch.
-    let unasked = directory.is_prefetch.load(Ordering::Relaxed);
+    let unasked = directory.is_prefetch.load(Ordering::Acquire);
     if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT)
         || unasked && is_recently_changed(&stat)
         || super::overlay_links::is_ambiguous(file, &stat)

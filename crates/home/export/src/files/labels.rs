@@ -68,7 +68,7 @@ impl Labels {
 
     /// Makes SELinux appear disabled to the session's guests.
     pub fn hide(&self) {
-        self.is_hidden.store(true, Ordering::Relaxed);
+        self.is_hidden.store(true, Ordering::Release);
     }
 
     pub fn inherit(&self, parent: Pid, child: Pid) {
@@ -123,7 +123,7 @@ impl Labels {
         reply: &mut Reply<'_>,
     ) -> Result<bool> {
         let (inode, pid) = (request.header.inode, request.header.pid);
-        let is_hidden = self.is_hidden.load(Ordering::Relaxed);
+        let is_hidden = self.is_hidden.load(Ordering::Acquire);
         let is_setting = || !is_hidden && is_fscreate(tree, inode, pid) == Ok(true);
 
         match opcode {

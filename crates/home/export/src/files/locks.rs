@@ -67,7 +67,7 @@ impl Creator {
     fn of(tree: &Tree, file: &OpenFile) -> Option<Self> {
         let (tables, identity) = (tree.inodes.chain.peers.all(), &file.inode.0.identity);
         let creator = tables.iter().find_map(|table| table.find(identity)?.creator());
-        let creator = creator.filter(|creator| !creator.locks.load(Ordering::Relaxed))?;
+        let creator = creator.filter(|creator| !creator.locks.load(Ordering::Acquire))?;
 
         let born = stat_descriptor(file)
             .ok()
@@ -82,7 +82,7 @@ impl Creator {
     }
 
     fn may_lock(&self) -> bool {
-        let is_unlocked = |file: Arc<OpenFile>| !file.locks.load(Ordering::Relaxed);
+        let is_unlocked = |file: Arc<OpenFile>| !file.locks.load(Ordering::Acquire);
         Instant::now() < self.until && self.file.upgrade().is_some_and(is_unlocked)
     }
 }
@@ -169,8 +169,8 @@ fn lock_now(
     if record.flags & LOCK_FLOCK != 0 {
         let open = open_files.open_any(record.handle, inode)?;
         match &open {
-            Open::File(file) => file.locks.store(true, Ordering::Relaxed),
-            Open::Directory(directory) => directory.locks.store(true, Ordering::Relaxed),
+            Open::File(file) => file.locks.store(true, Ordering::Release),
+            Open::Directory(directory) => directory.locks.store(true, Ordering::Release),
         }
         return flock(tree, request, &record, wait, open);
     }
@@ -212,7 +212,7 @@ fn lock_now(
         });
     }
 
-    file.locks.store(true, Ordering::Relaxed);
+    file.locks.store(true, Ordering::Release);
     // OFD lock commands require `l_pid` to be zero.
     lock.l_pid = 0;
     if opcode == Opcode::GetLock {

@@ -72,7 +72,7 @@ impl Names {
     }
 
     pub(super) fn frees_in_order(&self) -> bool {
-        self.frees_in_order.load(Ordering::Relaxed)
+        self.frees_in_order.load(Ordering::Acquire)
     }
 
     /// Looks up a name in a directory and increments the inode's lookup count.
@@ -477,7 +477,7 @@ impl Names {
         // Only root may ask for the quota of another user, such as the owner of `/tmp`.
         let owner = Some(self.tree.credentials.own()).filter(|(uid, _)| *uid != 0);
         if !inode.is_unwatchable() && !super::write_behind::has_room(directory, owner) {
-            self.frees_in_order.store(true, Ordering::Relaxed);
+            self.frees_in_order.store(true, Ordering::Release);
         }
     }
 

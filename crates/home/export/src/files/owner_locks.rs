@@ -92,7 +92,7 @@ impl OwnerLocks {
         };
 
         // Another thread of the owner may be waiting for a lock through a duplicate of the descriptor.
-        if let Some(file) = file.filter(|_| Arc::strong_count(&owner) <= 2) {
+        if let Some(file) = file.filter(|_| afield_linux::reference_count(&owner) <= 2) {
             lock(&file.owners).remove(&id);
         }
         owner.set(range(libc::F_UNLCK, 0, 0))
@@ -114,7 +114,7 @@ impl Owner {
         let description = match &union {
             Some(union) => reopen(lock(union).memfd.as_fd())?,
             None => {
-                file.locks.store(true, Ordering::Relaxed);
+                file.locks.store(true, Ordering::Release);
                 match reopen(real) {
                     // Its creator can lock a file that no process may open.
                     Err(Errno::ACCESS) if others.is_empty() => rustix::io::fcntl_dupfd_cloexec(real, 0)?,

@@ -36,7 +36,7 @@ pub(super) fn offer(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> Option<R
     if !file.writes()
         || inode.is_private()
         || file.handle.contents().is_some()
-        || file.transferred.load(Ordering::Relaxed)
+        || file.transferred.load(Ordering::Acquire)
         || fs::fstatfs(&file).ok()?.f_type as u32 != libc::TMPFS_MAGIC as u32
     {
         return None;
@@ -57,7 +57,7 @@ pub(super) fn offer(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> Option<R
     if *is_mirrored {
         return None;
     }
-    inode.is_retainable.store(true, Ordering::Relaxed);
+    inode.is_retainable.store(true, Ordering::Release);
     Some(RetainableFile {
         inode: inode.id,
         size,
@@ -108,7 +108,7 @@ pub(super) fn write_retained(
         .handle
         .changing(crate::chain::Extent::At(record.offset, record.size.into()));
     // A full file system must fail this write, and not the transfer of the data.
-    let reserves = file.inode.0.is_retainable.load(Ordering::Relaxed);
+    let reserves = file.inode.0.is_retainable.load(Ordering::Acquire);
     if reserves && record.size > 0 {
         let reserve = || {
             fs::fallocate(
@@ -153,8 +153,8 @@ pub(super) fn write_spilled(
     let inode = tree.inodes.get(request.header.inode);
     if data.is_empty() {
         let inode = inode?;
-        let errno = inode.spill_error.swap(0, Ordering::Relaxed);
-        inode.is_incomplete.store(errno != 0, Ordering::Relaxed);
+        let errno = inode.spill_error.swap(0, Ordering::AcqRel);
+        inode.is_incomplete.store(errno != 0, Ordering::Release);
         return match errno {
             0 => Ok(Outcome::Reply),
             errno => Err(Errno::from_raw_os_error(errno)),
@@ -169,7 +169,7 @@ pub(super) fn write_spilled(
             }
         })
     {
-        inode.spill_error.store(errno.raw_os_error(), Ordering::Relaxed);
+        inode.spill_error.store(errno.raw_os_error(), Ordering::Release);
     }
     Ok(Outcome::NoReply)
 }

@@ -76,7 +76,7 @@ impl StartPaths {
     ///
     /// Returns `None` if the entry is not on the path saved for job `pid`.
     pub(super) fn find(&self, pid: Pid, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
-        if !self.any.load(Ordering::Relaxed) {
+        if !self.any.load(Ordering::Acquire) {
             return None;
         }
         let paths = self.lock();
@@ -94,7 +94,7 @@ impl StartPaths {
     /// makes that directory's path resolve, but only for the new job.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |start: &StartPath| start.steps.iter().any(|step| step.parent == directory);
-        self.any.load(Ordering::Relaxed)
+        self.any.load(Ordering::Acquire)
             && self
                 .lock()
                 .values()
@@ -134,7 +134,7 @@ impl StartPaths {
         let start = self.reconstruct_path(directory, path)?;
         let mut paths = self.lock();
         let old = paths.insert(pid, start);
-        self.any.store(true, Ordering::Relaxed);
+        self.any.store(true, Ordering::Release);
         drop(paths);
         self.release_path(old.unwrap_or_default());
         Ok(())
@@ -146,12 +146,12 @@ impl StartPaths {
     /// Returns guards for the directories on the path. While a guard is held, its directory stays accessible
     /// even if renamed or removed.
     pub fn end_start(&self, pid: Pid) -> Vec<WorkingDirectoryPin> {
-        if !self.any.load(Ordering::Relaxed) {
+        if !self.any.load(Ordering::Acquire) {
             return Vec::new();
         }
         let mut paths = self.lock();
         let start = paths.remove(&pid);
-        self.any.store(!paths.is_empty(), Ordering::Relaxed);
+        self.any.store(!paths.is_empty(), Ordering::Release);
         drop(paths);
         self.release_path(start.unwrap_or_default())
     }

@@ -253,7 +253,7 @@ impl Streams {
     /// Returns true if the node may still need an update about guests' open files. An update carries
     /// read-ahead data, poll readiness, and how much guests may write without waiting for home.
     pub fn is_unfinished(&self) -> bool {
-        self.unfinished.load(Ordering::Acquire)
+        self.unfinished.load(Ordering::SeqCst)
     }
 
     /// Sets whether inherited descriptors get read-ahead and write-behind, which delays their errors.

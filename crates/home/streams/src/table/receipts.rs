@@ -31,7 +31,7 @@ impl StreamTable {
             return;
         }
         let count = Arc::clone(self.unwritten.entry(queue).or_default());
-        count.fetch_add(bytes, Ordering::Relaxed);
+        count.fetch_add(bytes, Ordering::AcqRel);
         if let Some(output) = flow.and_then(|flow| flow.output.as_mut()) {
             output.unwritten = Arc::clone(&count);
         }
@@ -59,7 +59,7 @@ impl Streams {
         let unwritten = table
             .unwritten
             .get(&handle)
-            .map_or(0, |count| count.load(Ordering::Relaxed));
+            .map_or(0, |count| count.load(Ordering::Acquire));
         if backlog == 0 {
             table.unwritten.remove(&handle);
         }

@@ -162,8 +162,9 @@ impl Streams {
             flow.write_allowance(handle, &is_limited, notes.payload);
         }
 
-        self.unfinished.store(!left.is_empty(), Ordering::Release);
-        if !left.is_empty() && self.active_senders.load(Ordering::Acquire) == 0 {
+        // Either this sees that the last sender has left, or that sender sees the flag.
+        self.unfinished.store(!left.is_empty(), Ordering::SeqCst);
+        if !left.is_empty() && self.active_senders.load(Ordering::SeqCst) == 0 {
             self.wake_event_loop();
         }
         (known.dirty, known.scratch) = (left, scratch);
@@ -189,7 +190,7 @@ impl Streams {
                 break;
             }
         }
-        self.active_senders.fetch_sub(1, Ordering::AcqRel);
+        self.active_senders.fetch_sub(1, Ordering::SeqCst);
         if !result? {
             // Events are edge-triggered, so remember to retry.
             self.unfinished.store(true, Ordering::Release);

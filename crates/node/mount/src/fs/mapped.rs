@@ -88,7 +88,7 @@ impl MappingBarrier {
     /// was delayed.
     pub fn hold(&self, shared: &Arc<Shared>, request: &Request<'_>, lane: Option<usize>) -> bool {
         if is_writeback(request) {
-            self.writebacks.fetch_add(1, Ordering::Relaxed);
+            self.writebacks.fetch_add(1, Ordering::AcqRel);
         }
         if self.is_active() && matches!(request.opcode, Opcode::Read | Opcode::Write) {
             self.limit_memory(shared);
@@ -319,7 +319,7 @@ fn write_out(shared: &Arc<Shared>) {
         return debug!("mapped files are not written out: {error}");
     }
     // The kernel may have queued more writes than one batch serves.
-    let writebacks = || shared.files.mapped.writebacks.load(Ordering::Relaxed);
+    let writebacks = || shared.files.mapped.writebacks.load(Ordering::Acquire);
     let mut idle = 0;
     while idle < IDLE_BATCHES_MAX {
         let before = writebacks();

@@ -62,7 +62,7 @@ pub struct MountPoints {
 impl MountPoints {
     /// Records that home's file systems are about to be mounted at `points` in the sandbox.
     pub(super) fn begin(&self, points: &[MountPoint]) {
-        self.is_made.store(false, Ordering::Relaxed);
+        self.is_made.store(false, Ordering::Release);
         *lock(&self.points) = points.to_vec();
     }
 
@@ -72,8 +72,8 @@ impl MountPoints {
         if let Some(made) = made {
             *lock(&self.made) = made;
         }
-        self.is_made.store(true, Ordering::Relaxed);
-        self.was_made.store(true, Ordering::Relaxed);
+        self.is_made.store(true, Ordering::Release);
+        self.was_made.store(true, Ordering::Release);
     }
 
     /// Returns whether each of home's file systems can have its own FUSE connection. `connections` is the
@@ -87,7 +87,7 @@ impl MountPoints {
     /// Returns whether home's file systems are still being mounted for the first time. During that phase, the
     /// sandbox contains only afield's setup processes.
     pub fn is_building(&self) -> bool {
-        !self.was_made.load(Ordering::Relaxed)
+        !self.was_made.load(Ordering::Acquire)
     }
 
     /// Returns whether a mount ID belongs to one of home's file systems.
@@ -184,7 +184,7 @@ impl MountPoints {
     ///
     /// `inner` is a pid in the sandbox's pid namespace.
     pub fn is_mounter(&self, inner: Pid) -> bool {
-        inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
+        inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Acquire) || self.is_building()
     }
 
     /// Returns whether a FUSE request concerns a directory or name that afield creates only to mount home's

@@ -63,7 +63,7 @@ impl Readers {
     fn begin_inspection(&self) -> bool {
         let take = |left: usize| left.checked_sub(1);
         self.inspectors
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, take)
             .is_ok()
     }
 }
@@ -81,7 +81,7 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
         .files
         .readers
         .inspectors
-        .store(count - 1, Ordering::Relaxed);
+        .store(count - 1, Ordering::Release);
 
     for index in 1..=count {
         let shared = Arc::clone(shared);
@@ -171,7 +171,7 @@ fn serve_next(shared: &Arc<Shared>, connection: usize, buffer: &mut [u8], is_rea
 /// Runs an inspection that has [begun](Readers::begin_inspection), while another reader watches `connection`.
 fn inspect<T>(shared: &Shared, connection: usize, inspection: impl FnOnce() -> T) -> Result<T> {
     let result = shared.files.connections.rearm(connection).map(|()| inspection());
-    shared.files.readers.inspectors.fetch_add(1, Ordering::Relaxed);
+    shared.files.readers.inspectors.fetch_add(1, Ordering::AcqRel);
     result
 }
 

@@ -154,7 +154,7 @@ pub(super) fn change_of(shared: &Shared, request: &[u8]) -> Option<Change> {
         }
         // The first question may overtake the rename.
         Opcode::Rename | Opcode::Rename2 => {
-            shared.files.receipts.renames.store(3, Ordering::Relaxed);
+            shared.files.receipts.renames.store(3, Ordering::Release);
             return None;
         }
         Opcode::Create if is_deferred(&header) => (assigned_id(&header), truncation(0)),
@@ -205,7 +205,7 @@ pub(super) fn send(
 pub fn ask(shared: &Shared) {
     let receipts = &shared.files.receipts;
     let _order = lock(&receipts.order);
-    if receipts.renames.load(Ordering::Relaxed) > 0 {
+    if receipts.renames.load(Ordering::Acquire) > 0 {
         receipts.ledger().note_rename();
     }
     let (targets, through) = receipts.ledger().ask();
@@ -213,7 +213,7 @@ pub fn ask(shared: &Shared) {
     for targets in targets.chunks(TARGETS_MAX).map(<[_]>::to_vec) {
         let answers = Arc::clone(&receipts.answers);
         let before = answers.doubts.load(Ordering::SeqCst);
-        answers.outstanding.fetch_add(1, Ordering::Relaxed);
+        answers.outstanding.fetch_add(1, Ordering::AcqRel);
         let asked = shared.home.receipts_then(targets.clone(), move |answer| {
             // Without an answer the session is ending, and keeps the writes.
             for (target, mut receipt) in targets.into_iter().zip(answer.unwrap_or_default()) {
@@ -226,7 +226,7 @@ pub fn ask(shared: &Shared) {
                 }
                 lock(&answers.ledger).settle(target, through, receipt);
             }
-            answers.outstanding.fetch_sub(1, Ordering::Relaxed);
+            answers.outstanding.fetch_sub(1, Ordering::AcqRel);
         });
         if let Err(error) = asked {
             return debug!("asking for receipts: {error}");
@@ -250,9 +250,9 @@ pub fn refresh(shared: &Shared) {
     }));
     files.receipts.ledger().set_open(&open);
 
-    if files.receipts.answers.outstanding.load(Ordering::Relaxed) == 0 {
-        if files.receipts.renames.load(Ordering::Relaxed) > 0 {
-            files.receipts.renames.fetch_sub(1, Ordering::Relaxed);
+    if files.receipts.answers.outstanding.load(Ordering::Acquire) == 0 {
+        if files.receipts.renames.load(Ordering::Acquire) > 0 {
+            files.receipts.renames.fetch_sub(1, Ordering::AcqRel);
         }
         ask(shared);
     }

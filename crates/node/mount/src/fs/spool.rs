@@ -73,7 +73,7 @@ impl Spool {
     pub fn allow(&self, bytes: usize, queued_bytes: usize) {
         let mut budget = lock(&self.budget);
         (budget.allowed_bytes, budget.used_bytes) = (bytes, queued_bytes.max(budget.used_bytes));
-        self.has_refused.store(false, Ordering::Relaxed);
+        self.has_refused.store(false, Ordering::Release);
     }
 
     pub fn set_disk_room(&self, bytes: usize) {
@@ -102,18 +102,18 @@ impl Spool {
         let cost = if bytes == 0 { 0 } else { bytes + OVERHEAD_BYTES };
         let fits = cost <= room.0 && budget.take(bytes);
         *room = (room.0 - if fits { cost } else { 0 }, room.1 || cost > room.0);
-        self.has_refused.fetch_or(!fits, Ordering::Relaxed);
+        self.has_refused.fetch_or(!fits, Ordering::AcqRel);
         fits
     }
 
     /// Records that a descriptor has used up its own share.
     pub(super) fn note_refusal(&self) {
-        self.has_refused.store(true, Ordering::Relaxed);
+        self.has_refused.store(true, Ordering::Release);
     }
 
     /// Returns whether a write has found no capacity since the last allowance.
     pub fn is_full(&self) -> bool {
-        self.has_refused.load(Ordering::Relaxed)
+        self.has_refused.load(Ordering::Acquire)
     }
 
     /// Returns the time since `start` or since the end of the last outage, whichever is less. For timeouts.

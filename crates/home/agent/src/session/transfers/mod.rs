@@ -69,7 +69,7 @@ impl Transfers {
     }
 
     pub(super) fn set_starter(&self, pid: Pid) {
-        self.starter.store(pid.get(), Ordering::Relaxed);
+        self.starter.store(pid.get(), Ordering::Release);
     }
 
     /// Counts data of a guest. Returns whether its meter has yet to learn a file's name in this period.
@@ -103,7 +103,7 @@ impl Transfers {
     }
 
     fn starter(&self) -> Option<Arc<DeputyEntry>> {
-        self.deputies.get(Pid::new(self.starter.load(Ordering::Relaxed)))
+        self.deputies.get(Pid::new(self.starter.load(Ordering::Acquire)))
     }
 
     pub(super) fn count_prefetch(&self, bytes: usize) {

@@ -74,8 +74,8 @@ impl InodeTable {
             false => inode.identity.device,
         };
         let on = self.devices.file_system(device, file)?;
-        inode.is_shared.store(on.is_shared(), Ordering::Relaxed);
-        inode.is_loose.store(on.is_loose(), Ordering::Relaxed);
+        inode.is_shared.store(on.is_shared(), Ordering::Release);
+        inode.is_loose.store(on.is_loose(), Ordering::Release);
         Ok(on)
     }
 
@@ -117,7 +117,7 @@ impl InodeTable {
     /// unlink. Call before removing one of its names.
     pub fn survive_unlink(&self, inode: Arc<Inode>, credentials: &Credentials) -> Option<Arc<Inode>> {
         self.descriptor(&inode, credentials).ok()?;
-        inode.nameless.store(true, Ordering::Relaxed);
+        inode.nameless.store(true, Ordering::Release);
         Some(inode)
     }
 
@@ -126,7 +126,7 @@ impl InodeTable {
     ///
     /// Call after the unlink. Until then, a concurrent lookup can make the descriptor evictable again.
     pub fn unlinked(&self, inode: &Inode) {
-        inode.nameless.store(true, Ordering::Relaxed);
+        inode.nameless.store(true, Ordering::Release);
     }
 
     /// Closes the cached `O_PATH` descriptors that have not been used recently. A descriptor is closed after

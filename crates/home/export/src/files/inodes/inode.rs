@@ -202,24 +202,24 @@ impl Inode {
     }
 
     pub fn is_unwatchable(&self) -> bool {
-        self.unwatchable.load(Ordering::Relaxed)
+        self.unwatchable.load(Ordering::Acquire)
     }
 
     pub fn set_unwatchable(&self) {
-        self.unwatchable.store(true, Ordering::Relaxed);
+        self.unwatchable.store(true, Ordering::Release);
     }
 
     /// Returns true if this open inode is a temporary file that only one job uses. The node may keep such a
     /// file's data instead of sending it home.
     pub fn is_private(&self) -> bool {
-        self.is_retainable.load(Ordering::Relaxed)
+        self.is_retainable.load(Ordering::Acquire)
             || self.resident().is_some_and(|resident| resident.file.is_private())
     }
 
     /// Fails with `EIO` if home's copy of this file is incomplete. A node may hold a temporary file's data
     /// and write it back to home later, and that write-back can fail.
     pub fn check_complete(&self) -> Result<()> {
-        match self.is_incomplete.load(Ordering::Relaxed) {
+        match self.is_incomplete.load(Ordering::Acquire) {
             true => Err(Errno::IO),
             false => Ok(()),
         }
@@ -230,12 +230,12 @@ impl Inode {
     }
 
     pub fn lookups(&self) -> u64 {
-        self.lookups.load(Ordering::Relaxed)
+        self.lookups.load(Ordering::Acquire)
     }
 
     /// Keeps this inode's cached `O_PATH` descriptor open until the returned guard is dropped.
     pub fn pin(self: &Arc<Self>) -> Pin {
-        self.pins.fetch_add(1, Ordering::Relaxed);
+        self.pins.fetch_add(1, Ordering::AcqRel);
         self.index_pins();
         Pin(Arc::clone(self))
     }
@@ -250,7 +250,7 @@ impl Inode {
     }
 
     pub fn is_open(&self) -> bool {
-        self.pins.load(Ordering::Relaxed) > 0
+        self.pins.load(Ordering::Acquire) > 0
     }
 
     /// Returns the cached `O_PATH` descriptor, if any.
@@ -259,15 +259,15 @@ impl Inode {
     }
 
     pub fn is_shared(&self) -> bool {
-        self.is_shared.load(Ordering::Relaxed)
+        self.is_shared.load(Ordering::Acquire)
     }
 
     pub fn is_loose(&self) -> bool {
-        self.is_loose.load(Ordering::Relaxed)
+        self.is_loose.load(Ordering::Acquire)
     }
 
     pub fn is_nameless(&self) -> bool {
-        self.nameless.load(Ordering::Relaxed)
+        self.nameless.load(Ordering::Acquire)
     }
 
     /// Whether a descriptor would keep the inode in its directory after a removal.
@@ -277,7 +277,7 @@ impl Inode {
 
     /// Whether the node has removed this file, but NFS keeps it under another name.
     pub fn awaits_removal(&self) -> bool {
-        self.is_shared_file() && self.nameless.load(Ordering::Relaxed) && self.resident().is_some()
+        self.is_shared_file() && self.nameless.load(Ordering::Acquire) && self.resident().is_some()
     }
 
     /// Takes the cached descriptor, even if the inode is pinned.
@@ -286,7 +286,7 @@ impl Inode {
     }
 
     pub(super) fn is_evictable(&self) -> bool {
-        !self.is_open() && (self.is_shared_file() || !self.nameless.load(Ordering::Relaxed))
+        !self.is_open() && (self.is_shared_file() || !self.nameless.load(Ordering::Acquire))
     }
 
     /// Closes the descriptor if it is still evictable. The close happens outside the inode's lock.
@@ -308,7 +308,7 @@ impl Clone for Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        if self.0.pins.fetch_sub(1, Ordering::Relaxed) == 1 && self.0.is_shared_file() {
+        if self.0.pins.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.is_shared_file() {
             self.0.close();
         }
         self.0.index_pins();

@@ -86,7 +86,7 @@ impl InodeTable {
             trimmed: Mutex::new([0; 2]),
         };
         let inode = inodes.enter(identity, None);
-        inode.pins.store(1, Ordering::Relaxed);
+        inode.pins.store(1, Ordering::Release);
         inodes.cache_descriptor(&inode, root);
         inodes
     }
@@ -167,7 +167,7 @@ impl InodeTable {
         let entry = match shard.entry(identity) {
             Entry::Occupied(entry) => {
                 let inode = Arc::clone(entry.get());
-                inode.lookups.fetch_add(1, Ordering::Relaxed);
+                inode.lookups.fetch_add(1, Ordering::AcqRel);
                 drop(shard);
                 self.set_location(&inode, place);
                 return inode;
@@ -182,7 +182,7 @@ impl InodeTable {
             name: name.to_owned(),
         });
         let inode = Arc::new(Inode::new(id, identity, place, &self.open_directories));
-        inode.lookups.store(1, Ordering::Relaxed);
+        inode.lookups.store(1, Ordering::Release);
 
         let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
         ids.insert(id, Arc::clone(&inode));
@@ -207,7 +207,7 @@ impl InodeTable {
             return None;
         };
         let inode = entry.insert(Arc::new(Inode::new(id, identity, None, &self.open_directories)));
-        inode.lookups.store(1, Ordering::Relaxed);
+        inode.lookups.store(1, Ordering::Release);
         shard.insert(identity, Arc::clone(inode));
         Some(Arc::clone(inode))
     }
@@ -222,7 +222,7 @@ impl InodeTable {
             Arc::clone(inode)
         });
         shard.entry(inode.identity).or_insert_with(|| Arc::clone(inode));
-        inode.lookups.fetch_add(1, Ordering::Relaxed);
+        inode.lookups.fetch_add(1, Ordering::AcqRel);
     }
 
     pub fn find(&self, identity: &Identity) -> Option<Arc<Inode>> {
@@ -257,7 +257,7 @@ impl InodeTable {
         let is_gone = match inode.resident().map(|descriptor| stat_descriptor(&*descriptor)) {
             Some(Ok(stat)) => stat.stx_nlink == 0 && !inode.is_shared_file(),
             Some(Err(errno)) => errno == Errno::STALE,
-            None => inode.nameless.load(Ordering::Relaxed),
+            None => inode.nameless.load(Ordering::Acquire),
         };
         if is_gone {
             let mut shard = self.identities(identity);
@@ -278,7 +278,7 @@ impl InodeTable {
         if lock(&inode.descriptor).is_none() {
             return None;
         }
-        inode.lookups.fetch_add(1, Ordering::Relaxed);
+        inode.lookups.fetch_add(1, Ordering::AcqRel);
         drop(shard);
         inode
             .touched
@@ -308,15 +308,15 @@ impl InodeTable {
         }
         drop(current);
         // The inode can be reopened by name again.
-        inode.nameless.store(false, Ordering::Relaxed);
+        inode.nameless.store(false, Ordering::Release);
     }
 
     /// Decreases an inode's lookup count. At zero, removes the inode and returns it.
     pub fn forget(&self, id: u64, lookups: u64) -> Option<Arc<Inode>> {
         let inode = self.get(id).ok()?;
         let mut shard = self.identities(&inode.identity);
-        let left = inode.lookups.load(Ordering::Relaxed).saturating_sub(lookups);
-        inode.lookups.store(left, Ordering::Relaxed);
+        let left = inode.lookups.load(Ordering::Acquire).saturating_sub(lookups);
+        inode.lookups.store(left, Ordering::Release);
         if left > 0 || id == ROOT_INODE {
             return None;
         }

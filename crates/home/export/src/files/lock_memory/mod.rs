@@ -89,7 +89,7 @@ impl LockMemory {
 
         // A layer may have copied the file since.
         let id = id_of(file)?;
-        let is_exclusive = flags.intersects(OWN_FLAGS) || file.locks.load(Ordering::Relaxed);
+        let is_exclusive = flags.intersects(OWN_FLAGS) || file.locks.load(Ordering::Acquire);
         let existing = current.get(&inode.id).and_then(Weak::upgrade);
         if let Some(description) = opened_as.filter(|it| it.id == id) {
             *own = Some(description);
@@ -148,7 +148,7 @@ fn unshare(files: &FileService, file: &Arc<OpenFile>) -> Result<()> {
     if files.open_files.of_inode(file.inode.0.id).iter().any(shares) {
         let own = rustix::fs::open(&*proc_path(file), OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
         sys::redirect(own.as_fd(), file.as_fd())?;
-        file.locks.store(true, Ordering::Relaxed);
+        file.locks.store(true, Ordering::Release);
         *lock(&file.description) = None;
     }
     Ok(())

@@ -111,7 +111,7 @@ impl Open {
     /// Releases the locks that belong to the open file description.
     pub(super) fn unlock(&self, release_flags: u32) -> Result<()> {
         // The locks on a shared description are another handle's.
-        if matches!(self, Self::File(file) if !file.locks.load(Ordering::Relaxed) && file.description().is_some())
+        if matches!(self, Self::File(file) if !file.locks.load(Ordering::Acquire) && file.description().is_some())
         {
             return Ok(());
         }
@@ -121,7 +121,7 @@ impl Open {
             _ => rustix::fs::flock(self.lockable()?, FlockOperation::Unlock),
         };
 
-        if matches!(self, Self::File(file) if file.locks.load(Ordering::Relaxed)) {
+        if matches!(self, Self::File(file) if file.locks.load(Ordering::Acquire)) {
             let mut all = libc::flock {
                 l_type: libc::F_UNLCK as i16,
                 l_whence: libc::SEEK_SET as i16,
@@ -138,9 +138,11 @@ impl Open {
     /// hold the only references, and no file lock may ever have been requested.
     fn is_idle(&self) -> bool {
         match self {
-            Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
+            Self::File(file) => {
+                afield_linux::reference_count(file) == 2 && !file.locks.load(Ordering::Acquire)
+            }
             Self::Directory(directory) => {
-                Arc::strong_count(directory) == 2 && !directory.locks.load(Ordering::Relaxed)
+                afield_linux::reference_count(directory) == 2 && !directory.locks.load(Ordering::Acquire)
             }
         }
     }
@@ -229,7 +231,7 @@ impl Handles {
     }
 
     pub(super) fn insert(&self, open: Open) -> u64 {
-        let handle = self.next.fetch_add(1, Ordering::Relaxed);
+        let handle = self.next.fetch_add(1, Ordering::AcqRel);
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         table.insert(handle, Slot::Open(open));
         handle

@@ -118,8 +118,8 @@ impl OpenFiles {
         self.tree.inodes.evict_all();
 
         let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
-        let next = self.handles.next.load(Ordering::Relaxed);
-        let recalled = self.handles.recalled.swap(next, Ordering::Relaxed);
+        let next = self.handles.next.load(Ordering::Acquire);
+        let recalled = self.handles.recalled.swap(next, Ordering::AcqRel);
         let cached = table.iter().filter(|&(&handle, slot)| {
             handle >= recalled
                 && match slot {
@@ -136,10 +136,10 @@ impl OpenFiles {
     /// Withdraws the unused prefetched opens of shared files, so that they can be removed at once and the next job
     /// revalidates them. Home can tell that they are unused only if `is_last_guest` returns true.
     pub fn close_shared_files(&self, is_last_guest: impl FnOnce() -> bool) {
-        if !self.has_shared_files.load(Ordering::Relaxed) || !is_last_guest() {
+        if !self.has_shared_files.load(Ordering::Acquire) || !is_last_guest() {
             return;
         }
-        self.has_shared_files.store(false, Ordering::Relaxed);
+        self.has_shared_files.store(false, Ordering::Release);
 
         let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
         let unused: Vec<(u64, Open)> = table
@@ -353,7 +353,7 @@ impl OpenFiles {
             return 0;
         }
 
-        self.has_shared_files.store(true, Ordering::Relaxed);
+        self.has_shared_files.store(true, Ordering::Release);
         if inode.mark().is_some()
             && inode.is_loose()
             && let Err(errno) = sync_attributes(file)
@@ -618,7 +618,7 @@ impl OpenFiles {
         if matches!(&open, Open::File(file) if file.writes) {
             self.note_own_write(&open.pin().0);
         }
-        if matches!(&open, Open::File(file) if file.transferred.load(Ordering::Relaxed)) {
+        if matches!(&open, Open::File(file) if file.transferred.load(Ordering::Acquire)) {
             drop(open);
             drop(self.handles.remove(record.handle));
             return Ok(());
@@ -647,11 +647,11 @@ impl OpenFiles {
         };
         let file = match self.handles.find(record.handle, request.header.inode) {
             Ok(Ok(Open::File(file))) => file,
-            Ok(Ok(Open::Directory(directory))) => return directory.locks.load(Ordering::Relaxed),
+            Ok(Ok(Open::Directory(directory))) => return directory.locks.load(Ordering::Acquire),
             Ok(Err(_)) | Err(_) => return false,
         };
         // Closing an unlinked file frees its blocks, which can be slow and is not observable.
-        file.locks.load(Ordering::Relaxed)
+        file.locks.load(Ordering::Acquire)
             || file.inode.0.is_shared()
             || file.writes && stat_descriptor(&file.handle).is_ok_and(|status| status.stx_nlink > 0)
     }
@@ -691,7 +691,7 @@ impl OpenFiles {
                 return Err(Errno::OPNOTSUPP);
             }
             file.description().inspect(|description| description.escape());
-            file.transferred.store(true, Ordering::Relaxed);
+            file.transferred.store(true, Ordering::Release);
             rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };
         give().map_err(afield_linux::Errno::from)

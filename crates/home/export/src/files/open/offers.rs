@@ -77,7 +77,7 @@ impl OpenFiles {
         };
         if file.handle.contents().is_some()
             || file.description().is_some()
-            || file.locks.load(Ordering::Relaxed)
+            || file.locks.load(Ordering::Acquire)
             || compared(rustix::fs::fcntl_getfl(file)?) != compared(flags)
         {
             return Ok(None);

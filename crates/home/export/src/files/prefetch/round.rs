@@ -419,7 +419,7 @@ impl<'a> Round<'a> {
         if open.open_flags & open_reply_flag::KEEP_CACHE != 0
             && let Ok(listing) = files.open_files.open_listing(open.handle, inode)
         {
-            listing.is_prefetch.store(true, Ordering::Relaxed);
+            listing.is_prefetch.store(true, Ordering::Release);
             if let Some(quiet) = quiet {
                 listing.quiet.get_or_init(|| quiet);
             }

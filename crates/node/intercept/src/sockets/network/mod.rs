@@ -71,11 +71,11 @@ enum Obstacle {
 impl Network {
     /// Call before the first guest starts.
     pub fn enable(&self) {
-        self.is_enabled.store(true, Ordering::Relaxed);
+        self.is_enabled.store(true, Ordering::Release);
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.is_enabled.load(Ordering::Relaxed)
+        self.is_enabled.load(Ordering::Acquire)
     }
 
     pub(super) fn keep_at_home(&self, handle: u64) {

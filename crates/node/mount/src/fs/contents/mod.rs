@@ -79,7 +79,7 @@ impl DiskCache {
     pub(super) fn save(&self, chunks: Chunks) {
         let bytes: usize = chunks.iter().map(|(_, data)| data.len()).sum();
         let mut unsaved = lock(&self.unsaved);
-        if !self.is_full.load(Ordering::Relaxed) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX.get() {
+        if !self.is_full.load(Ordering::Acquire) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX.get() {
             unsaved.extend(chunks.iter().cloned());
             self.writes.push(chunks, bytes);
         }
@@ -170,13 +170,13 @@ impl DiskCache {
 
     /// Writes chunks to the disk. The first error disables further writes.
     fn write(&self, shared: &Shared, chunks: &Chunks) {
-        if !self.is_full.load(Ordering::Relaxed)
+        if !self.is_full.load(Ordering::Acquire)
             && let Err(error) = self
                 .store
                 .add(chunks.iter().map(|(hash, data)| (*hash, &data[..])))
         {
             warn!("content caching is disabled for the rest of this session: {error}");
-            self.is_full.store(true, Ordering::Relaxed);
+            self.is_full.store(true, Ordering::Release);
             shared.files.home.client().handle_disk_full();
         }
 

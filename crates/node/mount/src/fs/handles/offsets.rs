@@ -133,7 +133,7 @@ impl Transfers {
     pub fn begin(&self, tid: Pid, transfer: Transfer) {
         let mut all = lock(&self.by_thread);
         all.insert(tid, transfer);
-        self.has_any.store(true, Ordering::Relaxed);
+        self.has_any.store(true, Ordering::Release);
     }
 
     /// Returns how much of `size` thread `tid` may read, and counts that.
@@ -147,7 +147,7 @@ impl Transfers {
 
     /// Records that thread `tid` has read `count` bytes at the offset of `handle`.
     pub(super) fn note_read(&self, tid: Pid, handle: u64, count: i64) {
-        if self.has_any.load(Ordering::Relaxed)
+        if self.has_any.load(Ordering::Acquire)
             && let Some(transfer) = lock(&self.by_thread).get_mut(&tid)
             && transfer.handle == handle
         {
@@ -157,7 +157,7 @@ impl Transfers {
 
     /// Records the result of a write by thread `tid` to a file at home. A failure ends the call, and settles its transfer.
     pub(super) fn note_write(&self, shared: &Shared, tid: Pid, result: i64) {
-        if !self.has_any.load(Ordering::Relaxed) {
+        if !self.has_any.load(Ordering::Acquire) {
             return;
         }
 
@@ -171,7 +171,7 @@ impl Transfers {
 
     /// Call before serving a write to a file in home's tree.
     pub(crate) fn note_request(&self, shared: &Shared, write: &RequestHeader) {
-        if self.has_any.load(Ordering::Relaxed)
+        if self.has_any.load(Ordering::Acquire)
             && let Some((tid, _)) = shared.guests.find_inner(write.pid)
         {
             self.settle_requester(shared, tid);
@@ -183,7 +183,7 @@ impl Transfers {
 
     /// Call before the kernel gets any reply.
     pub(crate) fn note_reply(&self, reply: &[u8]) {
-        if self.has_any.load(Ordering::Relaxed)
+        if self.has_any.load(Ordering::Acquire)
             && let Ok((header, body)) = ReplyHeader::read_from_prefix(reply)
             && let Ok(WriteReply { size, .. }) = WriteReply::read_from_bytes(body)
             && let Some(transfer) = lock(&self.by_thread)
@@ -231,7 +231,7 @@ impl Transfers {
     /// Seeks back over what the selected transfers have read in excess. If a `deputy` is given, it seeks, which orders
     /// that before its next operation.
     fn settle(&self, shared: &Shared, deputy: Option<Pid>, is_due: impl Fn(Pid, &Transfer) -> bool) {
-        if !self.has_any.load(Ordering::Relaxed) {
+        if !self.has_any.load(Ordering::Acquire) {
             return;
         }
 
@@ -247,7 +247,7 @@ impl Transfers {
                 is_short.then(|| (transfer, transfer.advance - transferred))
             })
             .collect();
-        self.has_any.store(!all.is_empty(), Ordering::Relaxed);
+        self.has_any.store(!all.is_empty(), Ordering::Release);
         drop(all);
 
         for (Transfer { pid, handle, .. }, excess) in excesses {

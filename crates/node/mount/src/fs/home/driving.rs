@@ -115,7 +115,7 @@ pub fn serve(
     context: &mut Context,
 ) -> Result<Outcome, Question> {
     let (unique, sender) = (request.header.unique, &shared.files.home.sender);
-    let failures = sender.failures.load(Ordering::Relaxed);
+    let failures = sender.failures.load(Ordering::Acquire);
     let (question, (mut events, has_requests)) = feed(&shared.files.home, |client| {
         client.handle_request(request, context)
     });
@@ -129,7 +129,7 @@ pub fn serve(
         false => drop(lock(&sender.order)),
     }
 
-    let has_failed = has_requests && sender.failures.load(Ordering::Relaxed) != failures;
+    let has_failed = has_requests && sender.failures.load(Ordering::Acquire) != failures;
     for event in events {
         carry_out(shared, event, has_failed);
     }
@@ -190,7 +190,7 @@ fn flush(shared: &Arc<Shared>) {
         let change = receipts::change_of(shared, &request);
         if let Err(error) = receipts::send(shared, change, false, || send(shared, request)) {
             debug!("sending a file request: {error}");
-            home.sender.failures.fetch_add(1, Ordering::Relaxed);
+            home.sender.failures.fetch_add(1, Ordering::AcqRel);
             step(shared, Sending::Later, |client| client.handle_unsent(unique));
         }
     }

@@ -123,12 +123,12 @@ impl Home {
     pub fn set_kernel(&self, flags: u64, expires: bool) {
         self.client().set_kernel(flags, expires);
         self.has_short_setxattr
-            .store(flags & init_flag::SETXATTR_EXTENDED == 0, Ordering::Relaxed);
+            .store(flags & init_flag::SETXATTR_EXTENDED == 0, Ordering::Release);
     }
 
     /// Returns whether the kernel's `SETXATTR` requests have a layout that home would misread.
     pub fn has_short_setxattr(&self) -> bool {
-        self.has_short_setxattr.load(Ordering::Relaxed)
+        self.has_short_setxattr.load(Ordering::Acquire)
     }
 
     /// Wakes the guests that poll files in home's tree, so that the kernel polls again.

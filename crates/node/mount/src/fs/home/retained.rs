@@ -372,7 +372,7 @@ impl RetainedFiles {
         let Some(file) = state.files.get(&forget.inode) else {
             return false;
         };
-        file.lookups.fetch_add(forget.lookups, Ordering::Relaxed);
+        file.lookups.fetch_add(forget.lookups, Ordering::AcqRel);
         let header = own_header(shared, Opcode::GetAttributes, forget.inode);
         state
             .awaited
@@ -390,7 +390,7 @@ impl RetainedFiles {
             return;
         };
         shared.with_memory(Box::new(move |shared| {
-            let lookups = file.lookups.load(Ordering::Relaxed);
+            let lookups = file.lookups.load(Ordering::Acquire);
             step(shared, Sending::Now, |client| {
                 client.send_forgets(&[ForgetOne { inode, lookups }])
             });
@@ -490,7 +490,7 @@ impl Retained {
     }
 
     fn read(&self, offset: u64, size: usize) -> Result<Vec<u8>, Errno> {
-        if self.is_stale.load(Ordering::Relaxed) {
+        if self.is_stale.load(Ordering::Acquire) {
             return Err(Errno::IO);
         }
 
@@ -526,13 +526,13 @@ impl Retained {
     fn record(&self, changed: io::Result<()>) {
         if let Err(error) = changed {
             warn!("a temporary file is no longer readable: cannot change it: {error}");
-            self.is_stale.store(true, Ordering::Relaxed);
+            self.is_stale.store(true, Ordering::Release);
         }
     }
 
     fn truncate(&self, size: u64) {
         match self.data.set_len(size) {
-            Ok(()) if size == 0 => self.is_stale.store(false, Ordering::Relaxed),
+            Ok(()) if size == 0 => self.is_stale.store(false, Ordering::Release),
             changed => self.record(changed),
         }
     }

@@ -236,7 +236,7 @@ impl Proc {
         if inode == ROOT_INODE {
             return (name == b"proc").then_some(uncached(Target::Root));
         }
-        if inode == self.root.load(Ordering::Relaxed) {
+        if inode == self.root.load(Ordering::Acquire) {
             let pid = std::str::from_utf8(name).ok()?.parse().ok()?;
             // A guest that arrives reopens its files before it runs.
             shared.guests.process(pid)?;
@@ -268,7 +268,7 @@ impl Proc {
         }
 
         match sought.target {
-            Target::Root => self.root.store(inode, Ordering::Relaxed),
+            Target::Root => self.root.store(inode, Ordering::Release),
             Target::Known(what) => {
                 lock(&self.known).insert(inode, what);
             }
@@ -358,7 +358,7 @@ impl Proc {
 
     /// If a lookup names a `/proc` symlink that is served locally, such as `self`, returns that link.
     fn link_of(&self, shared: &Shared, request: &Request<'_>) -> Option<Link> {
-        let root = self.root.load(Ordering::Relaxed);
+        let root = self.root.load(Ordering::Acquire);
         let inode = request.header.inode;
         let name = request.name().ok()?;
         if root == 0 {

@@ -77,7 +77,7 @@ impl Streams {
 
     /// Lets no further read wait on the node.
     pub fn block_at_home(&self) {
-        self.blocks_at_home.store(true, Ordering::Relaxed);
+        self.blocks_at_home.store(true, Ordering::Release);
     }
 
     /// Sends the request `id` home if it has been withheld, so that it can be cancelled there.
@@ -113,7 +113,7 @@ impl Streams {
         let mut state = lock(&flow.state);
         state.has_blocked_reads = !withheld.is_empty();
         let may_wait =
-            state.blocks_on_node() && state.failed.is_none() && !self.blocks_at_home.load(Ordering::Relaxed);
+            state.blocks_on_node() && state.failed.is_none() && !self.blocks_at_home.load(Ordering::Acquire);
         drop(state);
 
         let ((read, _), mut data) = (withheld.front()?, Vec::new());
