@@ -1,8 +1,8 @@
 //! Records the commit for `--version`, and links the binary statically however it is built, so that a copy
 //! runs on any node.
 //!
-//! The repository's `.cargo/config.toml` enables static linking, but `cargo install --git` does not read that
-//! file, and a build script cannot set `target-feature=+crt-static`. It can pass linker arguments, so this
+//! `cargo install --git` does not read the repository's `.cargo/config.toml`,
+//! and a build script cannot set `target-feature=+crt-static`. It can pass linker arguments, so this
 //! script adds a directory, searched before the system ones, in which the names of the shared system
 //! libraries resolve to the static archives.
 
