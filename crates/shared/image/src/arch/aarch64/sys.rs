@@ -64,10 +64,8 @@ pub fn test_signature() -> Option<u64> {
         let is_ready = ptrace::write_set(signer, NT_ARM_PACA_KEYS, &keys).is_ok()
             && ptrace::write_set(signer, NT_ARM_PAC_ENABLED_KEYS, 1u64.as_bytes()).is_ok();
         // SAFETY: takes no pointers. Unlike `ptrace::resume`, it does not allocate.
-        if !is_ready
-            || unsafe { libc::ptrace(libc::PTRACE_CONT, signer.as_raw(), 0u64, 0u64) } != 0
-            || await_stop(signer)
-        {
+        let resume = || unsafe { libc::ptrace(libc::PTRACE_CONT, signer.as_raw(), 0u64, 0u64) };
+        if !is_ready || resume() != 0 || await_stop(signer) {
             crate::sys::process::signal(signer, libc::SIGKILL);
             await_stop(signer);
         }
