@@ -78,6 +78,7 @@ fn an_unreadable_sibling_keeps_sharing_the_offset() {
 
 /// Starts `stopped_waits`, runs `before`, and then stops, continues and moves the program.
 fn check_stopped_wait(kind: &str, before: &str) {
+    afield_runner::require_x86_64("the system call poll");
     let text = format!(
         r#"
         mkfifo in out; $BIN/stopped_waits {kind} < in > out & p=$!

@@ -46,8 +46,8 @@ fn reincarnation(mode: Mode) {
         assert_eq!(job.wait().ended, Ended::Exit(125));
         arena.run(&arena.afield_script("exit 7")).expect_exit(7);
         let left = arena.watch().all();
-        let same = |process: &&Process| process.pid == session.pid && process.is_afield();
-        assert!(left.iter().find(same).is_none(), "round {round}: {left:?}");
+        let same = |process: &Process| process.pid == session.pid && process.is_afield();
+        assert!(!left.iter().any(same), "round {round}: {left:?}");
     }
     arena.expect_clean();
 }

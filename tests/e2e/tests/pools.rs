@@ -17,7 +17,6 @@ mkfifo signal stopped
 "#;
 
 fn run(needs: &[&'static str], script: &str) {
-    afield_runner::require_x86_64("semaphores that are shared between machines");
     let mode = Mode::TCP;
     require(&["python3"]);
     require(needs);

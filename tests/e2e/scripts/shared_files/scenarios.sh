@@ -152,19 +152,22 @@ if name != "keyring":
     fcntl.ioctl(top, 0xc0506617, key)  # FS_IOC_ADD_ENCRYPTION_KEY
 else:
     call, session = ctypes.CDLL(None).syscall, ctypes.c_long(-3)
-    serial = call(248, b"logon", b"fscrypt:" + descriptor.hex().encode(), struct.pack("I64sI", 0, secret, 64), 72, session)
+    ADD_KEY, KEYCTL = {"x86_64": (248, 250), "aarch64": (217, 219)}[os.uname().machine]
+    serial = call(ADD_KEY, b"logon", b"fscrypt:" + descriptor.hex().encode(), struct.pack("I64sI", 0, secret, 64), 72, session)
     assert serial > 0
 
 if action == "create":
     policy = bytes([2, 1, 4, 0, 0, 0, 0, 0]) + key[8:24] if name == "v2" else bytes([0, 1, 4, 0]) + descriptor
     fcntl.ioctl(os.open("shared/" + name, 0), 0x800c6613, policy)  # FS_IOC_SET_ENCRYPTION_POLICY
 elif action == "lock" and name == "keyring":
-    assert call(250, 9, serial, session) == 0  # KEYCTL_UNLINK
+    assert call(KEYCTL, 9, serial, session) == 0  # KEYCTL_UNLINK
 elif action == "lock":
     fcntl.ioctl(top, 0xc0406618, key[:40] + bytes(24))  # FS_IOC_REMOVE_ENCRYPTION_KEY
 END
     # Gives this shell a session keyring of its own.
-    python3 -c 'import ctypes; call = ctypes.CDLL(None).syscall; assert call(250, 1, None) > 0 and call(250, 18) == 0'
+    python3 -c 'import ctypes, os
+call, KEYCTL = ctypes.CDLL(None).syscall, {"x86_64": 250, "aarch64": 219}[os.uname().machine]
+assert call(KEYCTL, 1, None) > 0 and call(KEYCTL, 18) == 0'
     each() { for name in v1 v2 keyring; do python3 key.py $1 $name; done; }
     mkdir shared/{v1,v2,keyring}
     each create
