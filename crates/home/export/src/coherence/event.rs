@@ -153,7 +153,7 @@ mod tests {
         bytes.extend(1i32.to_ne_bytes());
         bytes.extend(handle);
         bytes.extend(name);
-        while bytes.len() % 4 != 0 {
+        while !bytes.len().is_multiple_of(4) {
             bytes.push(0);
         }
         let length = bytes.len() as u16;
