@@ -114,10 +114,17 @@ impl ExtendedState {
     pub(crate) fn read(tid: Pid) -> Result<Self, Error> {
         check(tid)?;
 
+        // ptrace reports the size for the longest possible vectors.
+        let mut sve = if_supported(ptrace::register_set(tid, NT_ARM_SVE)).step(STEP)?;
+        if let Some(set) = &mut sve {
+            let size = VectorHeader::of(set).size as usize;
+            set.truncate(size.next_multiple_of(16));
+        }
+
         Ok(Self {
             thread_pointer: get(tid, NT_ARM_TLS)?.ok_or(Error::Malformed(STEP))?,
             fpsimd: ptrace::register_set(tid, NT_PRFPREG).step(STEP)?,
-            sve: if_supported(ptrace::register_set(tid, NT_ARM_SVE)).step(STEP)?,
+            sve,
             address_keys: get(tid, NT_ARM_PACA_KEYS)?,
             generic_key: get(tid, NT_ARM_PACG_KEYS)?,
             enabled_keys: get(tid, NT_ARM_PAC_ENABLED_KEYS)?,

@@ -110,10 +110,12 @@ pub fn rescue_code(tid: Pid, data: u64, registers: &Registers, blocked: u64) -> 
 
 /// Returns a thread's `struct sve_context`, or nothing if it has no SVE registers in use.
 fn sve_record(tid: Pid) -> io::Result<Vec<u8>> {
-    let set = match ptrace::register_set(tid, NT_ARM_SVE) {
+    let mut set = match ptrace::register_set(tid, NT_ARM_SVE) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Vec::new(),
         set => set?,
     };
+    // ptrace reports the size for the longest possible vectors.
+    set.truncate(set.first_chunk().copied().map_or(0, u32::from_le_bytes) as usize);
 
     // `struct user_sve_header` has the same size, and the same layout follows it.
     Ok(match set.split_first_chunk::<16>() {
