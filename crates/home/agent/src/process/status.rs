@@ -176,6 +176,8 @@ pub struct Mobility {
     pub crashes: bool,
     /// The session whose report of missing CPU features is being handled. Its further reports are ignored.
     pub needs_cpu: Option<u64>,
+    /// The deputy has run the program itself, and so may have used up timer ids.
+    pub was_native: bool,
     pub prepared: Option<Prepared>,
     pub swap: SwapState,
     /// The number of moves, and the most recent ones, oldest first.

@@ -8,6 +8,7 @@ use crate::error::{Error, Step};
 use crate::image::{Disposition, Memory, Timer};
 use crate::procfs;
 use crate::restore::Restore;
+use crate::sys::process::TIMER_IDS;
 
 /// `struct prctl_mm_map`
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -19,8 +20,6 @@ struct MemoryMap {
     executable: i32,
 }
 
-/// `PR_TIMER_CREATE_RESTORE_IDS`, since Linux 6.16.
-const TIMER_IDS: u64 = 77;
 /// Maximum number of attempts to recreate a POSIX timer with its original ID. Older kernels do not let the
 /// caller choose the ID, so timers are created and deleted until it comes up.
 const TIMERS_PASSED_MAX: i32 = 10_000;

@@ -5,6 +5,16 @@ use std::process::Command;
 
 use afield_linux::Pid;
 
+/// `PR_TIMER_CREATE_RESTORE_IDS`, since Linux 6.16.
+pub(crate) const TIMER_IDS: u64 = 77;
+
+/// Returns whether this kernel lets a process choose the id of a POSIX timer.
+pub fn can_choose_timer_ids() -> bool {
+    const GET: u64 = 2;
+    // SAFETY: takes no pointers.
+    unsafe { libc::prctl(TIMER_IDS as i32, GET, 0u64, 0u64, 0u64) >= 0 }
+}
+
 /// Sends a signal to a process, if it exists.
 pub fn signal(pid: Pid, signal: i32) {
     // SAFETY: takes no pointers.

@@ -193,6 +193,14 @@ impl Migration<'_> {
     /// Makes the deputy reopen the guest's files, and performs a dry run of the restore in a child of the
     /// deputy.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
+        // The dry run's process has fresh timer ids, but `execve` does not reset the deputy's.
+        if !guest.image.timers.is_empty()
+            && lock(&self.deputy.status).mobility.was_native
+            && !afield_image::sys::process::can_choose_timer_ids()
+        {
+            return Err("its POSIX timers need their ids, which a process that has left home can get back only since Linux 6.16; move it to `embedded` instead".to_owned().into());
+        }
+
         let keeps_ids = self.check_ids(guest)?;
         let mapped_owners = match keeps_ids {
             true => Vec::new(),
