@@ -92,3 +92,27 @@ fn a_directory_that_cannot_be_shared_is_named() {
 fn another_jobs_queued_descriptors_obstruct_nothing() {
     check("stranger afield run --on node", "b'one'\nb'two'\n");
 }
+
+#[test]
+fn restored_processes_share_what_they_shared() {
+    let script = r#"
+        save() {
+            touch go; python3 restored.py $1 9< /usr > native; rm go ready
+            { $launcher python3 restored.py $1 < /dev/null > out 2> errors & } 9< /usr
+            until [ -e ready ]; do sleep 0.02; done
+            afield checkpoint --exit -o image $! > why 2>&1 || cat why
+            wait $! 2> /dev/null || touch go
+        }
+        compare() { : > out; afield restore "$@" image 2> why || cat why; diff native out && echo same; }
+        for launcher in env 'afield run --portable --on node'; do
+            save empty; compare --on node2
+            save watch; compare
+        done
+        : > out; afield restore --on node2 image 2>&1 | grep -c 'copy of a shared epoll instance'"#;
+    let program = script!("holders/restored.py");
+    crate::spread_safely::check(
+        &["python3"],
+        &format!("cat > restored.py <<'END'\n{program}\nEND\n{script}"),
+        "same\nsame\nsame\nsame\n1\n",
+    );
+}

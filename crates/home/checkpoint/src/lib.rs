@@ -32,6 +32,7 @@ mod sys;
 mod terminal;
 #[cfg(test)]
 mod tests;
+mod ties;
 pub mod tree;
 
 pub use container::{FileError, Reader, Writer};

@@ -102,7 +102,9 @@ impl Checkpoint {
 
         let mut described = HashSet::new();
         for (number, target) in &process.descriptors {
-            let object = match *target {
+            let lender = self.state.lender_on_node(process, *number);
+            let borrowed = lender.map(|(pid, number)| Target::Portable(Inherited::Borrowed { pid, number }));
+            let object = match *borrowed.as_ref().unwrap_or(target) {
                 Target::Description(_) => continue,
                 Target::File { file, flags, offset } => open(file, flags, offset)?,
                 Target::Private { object, end } => Inherited::NodeLocal {

@@ -82,6 +82,9 @@ pub struct Process {
     pub(crate) limits: Vec<(u64, u64)>,
     /// The descriptor table, in ascending order.
     pub(crate) descriptors: Vec<(u32, Target)>,
+    /// The directories, signalfds and `epoll` instances that are shared with an earlier process, each with that one's pid and descriptor.
+    #[serde(default)]
+    pub(crate) borrowed: BTreeMap<u32, (Pid, u32)>,
     pub(crate) closed_on_exec: Vec<u32>,
     /// The process's POSIX record locks, as `(descriptor number, lock)`. A restore takes each lock again
     /// through that descriptor.

@@ -25,6 +25,7 @@ use crate::ReadWatch;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};
 use crate::state::{MemoryRecords, Process, State, Target, Zombie, reads, writes};
+use crate::ties::Lenders;
 use crate::{Writer, tree};
 
 /// Collects the state for one checkpoint. Call [`add`](Self::add) for each process and then
@@ -32,6 +33,7 @@ use crate::{Writer, tree};
 pub struct Recorder {
     state: State,
     files: Files,
+    lenders: Lenders,
     /// Duplicates of the checkpointed processes' descriptors, one per open file description. The order
     /// matches `State::descriptions`.
     open: Vec<OpenFile>,
@@ -52,6 +54,7 @@ impl Recorder {
                 ..State::default()
             },
             files: Files::default(),
+            lenders: Lenders::default(),
             open: Vec::new(),
             input: None,
             input_losses: Vec::new(),
@@ -152,6 +155,9 @@ impl Recorder {
             directory = b"/".to_vec();
         }
 
+        let borrowed = self
+            .lenders
+            .resolve(&mut self.state, pid, &descriptors, &guest.ties);
         self.state.processes.push(Process {
             pid,
             arguments: proc::bytes(&format!("{pid}/cmdline")).unwrap_or_default(),
@@ -167,6 +173,7 @@ impl Recorder {
             limits: guest.spawn.limits,
             devices: guest.spawn.devices.unwrap_or_default(),
             descriptors,
+            borrowed,
             closed_on_exec: guest.closed_on_execve,
             locks,
             mapped,

@@ -1,8 +1,8 @@
 //! Reopens the files that restored processes may share. This happens before the processes are forked, so that
 //! they inherit the same open file descriptions.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
@@ -19,7 +19,7 @@ use super::unnamed::UnnamedFiles;
 use crate::Checkpoint;
 use crate::error::{Context, Error, item};
 use crate::sockets::{lost_input, reset_connection};
-use crate::state::{Description, Kind, Process, State, Target, reads, shown};
+use crate::state::{Description, Kind, Process, State, Target, as_path, reads, shown};
 
 /// The reopened files of one process being restored from a checkpoint. Each is paired with its descriptor
 /// number in the restored process.
@@ -71,6 +71,11 @@ pub(super) fn open_all(
     let descriptions = descriptions.collect::<Result<Vec<_>, _>>()?;
     opener.unnamed.set_attributes(state)?;
 
+    let lent: HashSet<(Pid, u32)> = state
+        .processes
+        .iter()
+        .flat_map(|process| process.borrowed.values().copied())
+        .collect();
     let (mut tables, mut memory): (Vec<Table>, _) = (Vec::new(), MemoryFiles::default());
     for process in &state.processes {
         let mapped = (0..process.mapped.len()).filter_map(|index| {
@@ -79,7 +84,10 @@ pub(super) fn open_all(
         });
         let (mut table, mapped) = (Table::new(), mapped.collect::<Vec<_>>());
         for (number, target) in process.descriptors.iter().chain(&mapped) {
-            let file = match *target {
+            let is_lent = lent.contains(&(process.pid, *number));
+            let lender = process.borrowed.get(number);
+            let borrowed = lender.map(|&(pid, number)| Target::Portable(Inherited::Borrowed { pid, number }));
+            let file = match *borrowed.as_ref().unwrap_or(target) {
                 Target::Description(index) => match item(&descriptions, index)? {
                     Some(file) => set_aside(state, file)?,
                     None => set_aside(
@@ -110,6 +118,16 @@ pub(super) fn open_all(
                         .find(|(other, _)| *other == number);
                     set_aside(state, &found.ok_or(Error::Inconsistent)?.1)?
                 }
+                Target::Portable(Inherited::Path {
+                    ref path,
+                    flags,
+                    offset,
+                }) if is_lent => set_aside(state, files::open(as_path(path), flags, offset)?)?,
+                // The skeleton adds the registrations, which are tied to its descriptor numbers.
+                Target::Portable(Inherited::Epoll { flags, .. }) => set_aside(
+                    state,
+                    afield_descriptors::recreate::epoll(flags).context("epoll")?,
+                )?,
                 Target::Portable(_) => continue,
             };
             table.push((*number, file));

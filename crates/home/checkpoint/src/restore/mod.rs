@@ -156,6 +156,7 @@ fn prepare(
     let mut notices = checkpoint.substitute_programs()?;
     let (checkpoint, state) = (&*checkpoint, &checkpoint.state);
     check(checkpoint, options)?;
+    notices.extend(state.copies_on_node().filter(|_| !options.nodes.is_empty()));
     if options.resumption.is_none() {
         check_original(state, state.process(state.root).ok_or(Error::Inconsistent)?)?;
     }

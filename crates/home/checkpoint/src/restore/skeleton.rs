@@ -19,7 +19,6 @@ use afield_home_sys::signals::{self, Disposition};
 use afield_link::wire::Inherited;
 use afield_linux::Pid;
 use afield_proto::channel;
-use rustix::event::epoll;
 use rustix::net::RecvFlags;
 use rustix::thread::CapabilitySet;
 
@@ -186,7 +185,7 @@ impl<'a> Skeletons<'a> {
         process::close_all_but(&kept);
 
         let inventory = match self.is_home {
-            true => self.open_own(process).map(|()| Inventory::default())?,
+            true => self.open_own(process, table).map(|()| Inventory::default())?,
             false => Inventory::take().context("its descriptors")?,
         };
         for (number, lock) in &process.locks {
@@ -200,7 +199,7 @@ impl<'a> Skeletons<'a> {
     }
 
     /// Reopens the mapped files and unshared descriptors of a process that is restored at home.
-    fn open_own(&self, process: &Process) -> Result<(), Error> {
+    fn open_own(&self, process: &Process, table: &Table) -> Result<(), Error> {
         let place = |file: OwnedFd, number: u32| match file.as_raw_fd() == number as i32 {
             true => {
                 process::clear_cloexec(&file);
@@ -216,18 +215,17 @@ impl<'a> Skeletons<'a> {
                 continue;
             };
             let file = match object {
+                Inherited::Epoll { watched, .. } if !process.borrowed.contains_key(number) => {
+                    epolls.push((*number, watched));
+                    continue;
+                }
+                Inherited::Path { .. } if table.iter().any(|(shared, _)| shared == number) => continue,
                 Inherited::Path { path, flags, offset } => {
                     open(&process.renumber(path, Pid::current()), *flags, *offset)?
                 }
                 Inherited::Device { name, flags } => open(format!("/dev/{name}").as_bytes(), *flags, 0)?,
                 Inherited::Proc => open(b"/proc", libc::O_PATH as u32, 0)?,
                 Inherited::Duplicate { number } => rustix::io::dup(borrow(*number)).context("dup")?,
-                Inherited::Epoll { flags, watched } => {
-                    epolls.push((*number, watched));
-                    let instance = epoll::create(epoll::CreateFlags::CLOEXEC).context("epoll")?;
-                    afield_descriptors::recreate::set_flags(&instance, *flags).context("epoll")?;
-                    instance
-                }
                 _ => continue,
             };
             place(file, *number);

@@ -181,7 +181,9 @@ impl Open {
                 None if entry.class() == FileClass::Epoll => {
                     let watched = open_files::epoll_registrations((tid, number), tie.as_mut(), &signalfds)?;
                     // Each member of a group gets handles of its own, so none could poll the files that another has registered.
-                    tie.iter_mut().for_each(|tie| tie.holders.clear());
+                    if let (Some(tie), Some(_)) = (&mut tie, target) {
+                        tie.holders.clear();
+                    }
                     image.bind_signal_watches(number, &watched, &signalfds);
                     Some(Inherited::Epoll { flags, watched })
                 }
