@@ -9,7 +9,7 @@ use afield_image::MappedLocks;
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
 use afield_link::sharing::{FileUser, LOCK_MEMORY_PAUSE, MappedInode};
-use afield_linux::proc::{self, Maps, Status, empty_if_gone};
+use afield_linux::proc::{self, Census, Holders, Reference, Status, empty_if_gone};
 use afield_linux::{Pid, lock};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::{drain_requests, mapped};
@@ -54,11 +54,10 @@ fn processes(mount: &Shared) -> Vec<(Pid, Pid)> {
 pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>> {
     let mut found = Vec::new();
     for (pid, leader) in processes(mount) {
-        let maps = empty_if_gone(Maps::of(leader))?;
-        if maps
-            .iter()
-            .any(|entry| entry.is_shared && entry.is_writable() && file.has_number(entry.inode))
-        {
+        let writable = Census::mappings(leader, |entry| {
+            (entry.is_shared && entry.is_writable() && file.has_number(entry.inode)).then_some(())
+        })?;
+        if !writable.is_empty() {
             found.push(pid);
         }
     }
@@ -68,21 +67,20 @@ pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>>
 
 /// Returns whether a process maps `file` or has it open. Home may already have permitted a mapping that does not exist yet.
 fn uses(mount: &Shared, leader: Pid, file: MappedInode) -> io::Result<bool> {
-    // The main thread may have exited before the others.
-    for tid in empty_if_gone(proc::threads(leader))? {
-        // In this order, a process that maps and closes the file meanwhile is found.
-        let is_file = |number: &u32| inode_of(mount, tid, &format!("fd/{number}")) == Some(file.id);
-        if empty_if_gone(proc::descriptors(tid))?.iter().any(is_file) {
-            return Ok(true);
-        }
-        let maps = empty_if_gone(Maps::of(tid))?;
-        if !maps.0.is_empty() {
-            return Ok(maps
-                .iter()
-                .any(|entry| entry.is_shared && file.has_number(entry.inode)));
-        }
+    // In this order, a process that maps and closes the file meanwhile is found.
+    let is_file =
+        |open: &Reference| inode_of(mount, open.tid, &format!("fd/{}", open.number)) == Some(file.id);
+    // A guest is hidden only while it exits.
+    match Census::of([(leader, leader)]).find(is_file, |_| false) {
+        Holders::Some(_) => return Ok(true),
+        Holders::Unknown(doubt) => return Err(io::Error::other(doubt)),
+        Holders::None => {}
     }
-    Ok(false)
+
+    let shared = Census::mappings(leader, |entry| {
+        (entry.is_shared && file.has_number(entry.inode)).then_some(())
+    })?;
+    Ok(!shared.is_empty())
 }
 
 /// Pauses the users of `file`, and sends their stores and writes home.

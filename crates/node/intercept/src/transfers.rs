@@ -13,7 +13,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_link::wire::{CallHeader, HandleOp};
-use afield_linux::proc::FileClass;
+use afield_linux::proc::{Census, FileClass, Holders};
 use afield_linux::{Errno, Pid, proc};
 use afield_mount::fs::handles::offsets::Transfer;
 use afield_mount::session::Shared;
@@ -343,7 +343,10 @@ fn holds_reader(tid: Pid, number: u32) -> bool {
         })
     };
     is_reader(number.wrapping_sub(1))
-        || proc::descriptors(tid).is_ok_and(|all| all.into_iter().any(is_reader))
+        || matches!(
+            Census::without_links(tid).find(|open| is_reader(open.number), |_| false),
+            Holders::Some(_)
+        )
 }
 
 /// Returns whether a descriptor refers to a pipe of the node's kernel.

@@ -15,7 +15,7 @@ use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_link::write_ranges;
 use afield_linux::Pid;
-use afield_linux::proc::FdInfo;
+use afield_linux::proc::{Census, FdInfo};
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
 use zerocopy::FromBytes;
 
@@ -118,13 +118,15 @@ fn extents(file: &OwnedFd, header: &HandleHeader, data: &[u8]) -> io::Result<Vec
 /// Returns the position and flags of each descriptor through which process `pid` can write to `file`.
 fn writers(pid: Pid, file: &OwnedFd) -> io::Result<Vec<(u64, u64)>> {
     let (wanted, mut found) = (fs::fstat(file)?, Vec::new());
-    let numbers = match proc::descriptors(pid) {
-        // A deputy that is being killed has no memory map, and writes nothing.
-        Err(_) if proc::empty_if_gone(proc::bytes(&format!("{pid}/cmdline")))?.is_empty() => Vec::new(),
-        numbers => numbers?,
-    };
+    let census = Census::without_links(pid);
+    // A deputy that is being killed has no memory map, and writes nothing.
+    if let Some(doubt) = census.doubt(|_| true)
+        && !proc::empty_if_gone(proc::bytes(&format!("{pid}/cmdline")))?.is_empty()
+    {
+        return Err(io::Error::other(doubt));
+    }
 
-    for number in numbers {
+    for number in census.references.iter().map(|open| open.number) {
         // Other descriptors may be closed meanwhile.
         if let Ok(open) = fs::stat(format!("/proc/{pid}/fd/{number}"))
             && (open.st_dev, open.st_ino) == (wanted.st_dev, wanted.st_ino)

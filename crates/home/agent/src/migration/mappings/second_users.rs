@@ -13,7 +13,7 @@ use afield_export::files::lock_memory::Tenure;
 use afield_home_sys::thread::lock;
 use afield_life::home::Phase;
 use afield_linux::Pid;
-use afield_linux::proc::{self, Maps, MapsEntry, empty_if_gone};
+use afield_linux::proc::{self, Census};
 
 use super::split_jobs::is_partly_at_home;
 use super::watchlist::{Entry, name};
@@ -225,21 +225,27 @@ pub(super) fn find(migrator: &Migrator, entry: &Entry) -> io::Result<Vec<User>> 
     Ok(users)
 }
 
-/// The writable shared mappings on the home machine: a pid and a line of its `maps`.
-type Natives = Vec<(Pid, Vec<u8>)>;
+/// A writable shared mapping on the home machine.
+struct NativeMapping {
+    pid: Pid,
+    device: (u32, u32),
+    inode: u64,
+    name: Vec<u8>,
+}
+
+type Natives = Vec<NativeMapping>;
 
 fn native_mappings() -> io::Result<Natives> {
     let mut found = Vec::new();
     for pid in proc::processes()? {
-        let maps = empty_if_gone(Maps::of(pid))?;
-        let is_wanted =
-            |line: &&[u8]| matches!(line.split(|&byte| byte == b' ').nth(1), Some([_, b'w', _, b's']));
-        found.extend(
-            maps.0
-                .split(|&byte| byte == b'\n')
-                .filter(is_wanted)
-                .map(|line| (pid, line.to_vec())),
-        );
+        found.extend(Census::mappings(pid, |entry| {
+            (entry.is_shared && entry.is_writable()).then(|| NativeMapping {
+                pid,
+                device: entry.device,
+                inode: entry.inode,
+                name: entry.name.to_vec(),
+            })
+        })?);
     }
     Ok(found)
 }
@@ -254,7 +260,7 @@ fn at_home(session: &Session, entry: &Entry, natives: &mut Option<Natives>) -> i
     let (device, inode) = entry.file.id;
     let mounts = |pid: Pid| proc::link(&format!("{pid}/ns/mnt")).ok();
     // On btrfs and overlayfs, `maps` has another device than `stat`. A guest on this machine has the same path too.
-    let is_file = |pid, mapping: MapsEntry<'_>| {
+    let is_file = |mapping: &&NativeMapping| {
         mapping.inode == inode
             && (mapping.device == (rustix::fs::major(device), rustix::fs::minor(device))
                 || mapping.name
@@ -264,10 +270,13 @@ fn at_home(session: &Session, entry: &Entry, natives: &mut Option<Natives>) -> i
                         .shown_path(entry.file.inode, None)
                         .as_os_str()
                         .as_bytes()
-                    && mounts(pid) == mounts(Pid::current()))
+                    && mounts(mapping.pid) == mounts(Pid::current()))
     };
-    let users = natives
-        .iter()
-        .filter(|(pid, line)| MapsEntry::parse(line).is_some_and(|mapping| is_file(*pid, mapping)));
-    Ok(users.map(|&(pid, _)| User { pid, session: None }).collect())
+    let users = natives.iter().filter(is_file);
+    Ok(users
+        .map(|mapping| User {
+            pid: mapping.pid,
+            session: None,
+        })
+        .collect())
 }
