@@ -116,3 +116,13 @@ fn restored_processes_share_what_they_shared() {
         "same\nsame\nsame\nsame\n1\n",
     );
 }
+
+#[test]
+fn a_contained_job_seeks_on_a_duplicate_of_its_output() {
+    let script = r#"code='import os; os.dup2(1, 40); os.write(1, b"abcdef"); os.lseek(1, 0, 1); os.write(40, b"gh"); os.lseek(40, -3, 1)'
+        for launcher in env 'afield run --contain --on node'; do
+            { $launcher python3 -c "$code" < /dev/null; printf X; } 2>&1 > out | cat
+            cat out; echo
+        done"#;
+    crate::spread_safely::check(&["python3"], script, &"abcdeXgh\n".repeat(2));
+}

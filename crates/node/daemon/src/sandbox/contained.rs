@@ -183,9 +183,8 @@ impl FirstProcess {
                     }
                 }
                 Inherited::Handle { stream: true, .. } => filter.streams.push(descriptor.number),
-                Inherited::Handle { flags, .. } => {
-                    filter.has_seekable_input |= *flags as i32 & libc::O_ACCMODE != libc::O_WRONLY
-                }
+                // A writer may seek on a duplicate too, and no filter can be added later.
+                Inherited::Handle { .. } => filter.has_seekable_input = true,
                 // The process still has init's capabilities when it opens this.
                 Inherited::Path { flags, .. } if *flags as i32 & libc::O_PATH == 0 => {
                     *flags |= libc::O_DIRECTORY as u32
