@@ -35,6 +35,7 @@ cases! {
     a_pipe_in_transit_stays_connected [remote]: case("transit");
     a_move_does_not_disturb_peeks [remote]: case("peeked");
     an_inherited_directory_has_one_offset: case("listed").comes_home();
+    paths_from_a_received_directory_need_no_move: case("unlocked");
     paths_from_an_inherited_directory_need_no_move:
         Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
 }
@@ -44,6 +45,14 @@ fn what_cannot_be_shared_is_refused() {
     check(
         "refused afield run -v --on node 2> why; grep -oE 'a signalfd|an epoll instance|in-flight descriptors' why | LC_ALL=C sort -u",
         "True\nTrue\nTrue\na signalfd\nan epoll instance\nin-flight descriptors\n",
+    );
+}
+
+#[test]
+fn the_lock_of_a_received_directory_is_named() {
+    check(
+        "locked afield run --on node 2> why; grep -c 'the lock of a directory' why",
+        "True\n1\n",
     );
 }
 

@@ -150,6 +150,17 @@ def listed():
         say(os.lseek(9, 0, os.SEEK_CUR) == 0, os.get_blocking(9))
 
 
+def unlocked(operation=fcntl.LOCK_UN):
+    if is_guest: return say(os.access('holders.py', os.R_OK, dir_fd=take()[0]))
+    fcntl.flock(directory := os.open('.', os.O_RDONLY), operation)
+    give(directory)
+    peer.recv(1)
+
+
+def locked():
+    unlocked(fcntl.LOCK_SH)
+
+
 def forks():
     if is_guest: return
     uses = dict(wait=lambda: poll.poll(), add=lambda: poll.register(spare, select.EPOLLIN), remove=lambda: poll.unregister(counter),
