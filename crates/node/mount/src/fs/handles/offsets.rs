@@ -47,6 +47,13 @@ pub(super) fn writes_at_offset(call: CurrentCall) -> bool {
     }
 }
 
+/// Returns whether a thread's system call may not be read. That holds for a contained job's first process until its
+/// `execve`, whose failure it reports with a plain `write`.
+pub(super) fn hides_call(tid: Pid) -> bool {
+    afield_linux::proc::read(&format!("{tid}/syscall"))
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+}
+
 pub(super) fn is_transfer(call: CurrentCall) -> bool {
     matches!(call.number, nr::SENDFILE | nr::COPY_FILE_RANGE)
 }

@@ -19,7 +19,7 @@ use afield_linux::{Errno, Pid, lock};
 use zerocopy::IntoBytes;
 
 use super::keys::Wait;
-use super::offsets::{follow_seek, is_transfer, reads_at_offset, writes_at_offset};
+use super::offsets::{follow_seek, hides_call, is_transfer, reads_at_offset, writes_at_offset};
 use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, is_continuation, is_nonblocking_splice};
 use super::streams::{BlockedRead, Read, ReadOptions};
@@ -383,7 +383,9 @@ impl Call<'_> {
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
         let call = (!known.stream).then(|| current_call(tid)).flatten();
-        let shared_offset = known.stream || call.is_some_and(writes_at_offset);
+        let shared_offset = known.stream
+            || call.is_some_and(writes_at_offset)
+            || call.is_none() && known.offset == request.offset as i64 && hides_call(tid);
         let call_flags = call.map_or(0, write_flags);
         let appends = appends(request.flags, call_flags);
         if shared_offset && appends {
