@@ -14,6 +14,7 @@
 
 #if defined __x86_64__
 
+#define KERNEL_LARGEFILE 0100000
 #define BREAKPOINT "int3"
 #define PRIVILEGED_INSTRUCTION "hlt"
 // No CPU has the first instruction. The second is the one that is meant to raise SIGILL.
@@ -45,6 +46,7 @@ static inline void fail_call(pid_t tid, struct user_regs_struct registers, int e
 
 #elif defined __aarch64__
 
+#define KERNEL_LARGEFILE 0400000
 #define BREAKPOINT "brk #0"
 #define PRIVILEGED_INSTRUCTION "msr daifset, #2"
 #define INVALID_INSTRUCTION ".inst 0x02000000"

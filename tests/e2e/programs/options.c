@@ -270,7 +270,7 @@ static void print_control(struct msghdr *message) {
             char name[IF_NAMESIZE] = "";
             printf(": to %s by %s", inet_ntoa(info->ipi_addr), if_indextoname(info->ipi_ifindex, name));
         } else if (header->cmsg_level != SOL_SOCKET)
-            printf(": %d", *(int *)CMSG_DATA(header));
+            printf(": %d", header->cmsg_len == CMSG_LEN(1) ? *CMSG_DATA(header) : *(int *)CMSG_DATA(header));
         printf("\n");
     }
 }

@@ -3,6 +3,7 @@
 #define SOCKETS_H
 
 #include "check.h"
+#include "arch.h"
 #include <arpa/inet.h>
 #include <net/if.h>
 #include <netinet/in.h>
@@ -148,7 +149,7 @@ static inline void unix_pair(int ends[2], int type) {
 }
 
 // Returns the file status flags without `O_LARGEFILE` and `O_ASYNC` (docs/compatibility.md).
-static inline int flags_of(int fd) { return fcntl(fd, F_GETFL) & ~(0100000 | O_ASYNC); }
+static inline int flags_of(int fd) { return fcntl(fd, F_GETFL) & ~(KERNEL_LARGEFILE | O_ASYNC); }
 
 // Polls one descriptor and returns its `revents`, or -1 on error.
 static inline int ready(int fd, short events, int timeout_ms) {
