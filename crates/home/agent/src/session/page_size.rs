@@ -1,4 +1,4 @@
-//! What follows if a node's page size differs from home's.
+//! Compares a node's page size with those of other machines.
 //!
 //! A process lays its memory out for the page size with which it starts, so it cannot move between the two.
 
