@@ -406,9 +406,9 @@ static void session(int master) {
     print_rest("restarted", slave);
     waitpid(typist, NULL, 0);
     HOLDS(got[SIGINT] >= 1);
-    // Simulated input.
+    // Simulated input. Since Linux 6.2, it may be disabled.
     for (const char *text = "sti\r"; *text; text++)
-        CALL(ioctl(slave, TIOCSTI, text));
+        if (CALL(ioctl(slave, TIOCSTI, text)) < 0) write(master, text, 1);
     print_rest("as if typed", slave);
 
     title("the background");
