@@ -1,4 +1,4 @@
-//! What the architectures' tables of system calls have in common.
+//! Definitions that each architecture's table of system calls uses.
 //!
 //! Every name in [`nr`](super::nr) exists everywhere. Portable code may therefore match an older call such as `open`, but must also
 //! match its successor, and may make only that.
