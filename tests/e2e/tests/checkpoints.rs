@@ -13,6 +13,10 @@ fn scenario(words: &str, mode: Mode) {
         .filter(|word| ["xz", "ffmpeg", "java", "go"].contains(word))
         .collect();
     require(&tools);
+    if words.starts_with("sample ") {
+        afield_runner::require_x86_64("the stored checkpoints");
+    }
+
     let mut arena = Arena::new(mode);
     arena.set_grace("600");
     arena.start_node();

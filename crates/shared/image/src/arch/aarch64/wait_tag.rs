@@ -1,4 +1,4 @@
-//! Tags a thread's current system call, so that it can be told from a later one with the same arguments.
+//! Tags a thread's current system call, to distinguish it from a later one with the same arguments.
 //!
 //! The tag is a combination of condition flags that no arithmetic produces: all four. The kernel preserves it across stops and
 //! restarts, and the program erases it with its next comparison.

@@ -1,6 +1,6 @@
 //! CPU features, and which differences between two machines a running process can survive.
 //!
-//! Most missing instructions raise `SIGILL`, from which afield recovers by moving the process again. This module
+//! A missing instruction usually raises `SIGILL`, from which afield recovers by moving the process again. This module
 //! identifies the differences that cannot be handled that way.
 
 use std::fmt;
@@ -128,7 +128,7 @@ impl Cpu {
         let missing = (visible - target.features) & Features::named(ESSENTIAL);
         let has_sme = (visible & target.features).has("sme");
 
-        // Those that `--portable` cannot remove come first.
+        // Hazards that `--portable` cannot remove come first.
         let hazards = [
             (
                 self.page_bits != target.page_bits,

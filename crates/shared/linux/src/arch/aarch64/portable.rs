@@ -13,7 +13,7 @@ pub const CONDITION: &str = " on a node or the embedded node";
 /// their state cannot move. With `cpuid`, libraries would ask the CPU itself.
 const ALWAYS_HIDDEN: [&str; 6] = ["sve", "sme", "pac", "mte", "gcs", "cpuid"];
 
-/// What stands in for a machine whose CPU is unknown.
+/// The features assumed for a machine whose CPU is unknown.
 const BASELINE: &[&str] = &["fp", "asimd", "crc32"];
 
 fn listed(names: &str) -> Features {
