@@ -85,7 +85,7 @@ modes! {
 
 cases! {
     descriptors_and_status [basic]: Case::guest("cat; echo error >&2; echo 1 > file; exit 3").stdin("input").stderr("error").exits(3);
-    a_failed_start_leaves_its_message: Case::home("echo '#!/missing' > s; chmod +x s; { $AF ./s; seq 99; } > out 2>&1; grep -cF ./s out");
+    a_failed_start_leaves_its_message: Case::home("echo '#!/missing' > s; chmod +x s; { $AF ./s; seq 99; } > out 2>&1; grep -cF ./s out && rm out");
     signals: Case::home(script!("contain/signals.sh")).tools(&["flock"]);
     pipes_passed_to_another_job: Case::home(script!("contain/passing.sh")).tools(&["python3"]);
     process_substitution: Case::home("$AF bash -c 'seq 100000 > >(sleep 0.3; gzip -n > a.gz; echo done)' | cat; zcat a.gz | cksum").tools(&["bash", "gzip"]);
