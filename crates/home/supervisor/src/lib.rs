@@ -161,9 +161,6 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
             .map_err(io::Error::other)
             .map_err(failed("spreading"))?;
     }
-    if let Err(missing) = afield_linux::features::check_dispatch() {
-        afield_proto::print_notice(format!("programs stay at home, because {missing}"));
-    }
 
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
@@ -201,6 +198,11 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         }
     };
     drop(ours);
+
+    // Only now is this process known not to be a guest, which trying `ptrace` would send home.
+    if let Err(missing) = afield_linux::features::check_dispatch() {
+        afield_proto::print_notice(format!("programs stay at home, because {missing}"));
+    }
     outlive(&spread, child);
     serve(spread, (child, Some(listener)), pass, Some(agent))
 }
