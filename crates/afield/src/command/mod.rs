@@ -367,8 +367,13 @@ fn output(text: &str) -> Result<(), Failure> {
 /// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging. Returns a handle for
 /// replacing the log filter.
 fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry>, Failure> {
-    afield_home_sys::signals::ignore_broken_pipes();
+    use afield_home_sys::signals::{self, Disposition};
+
+    signals::ignore_broken_pipes();
+    // A tracer that has inherited an ignored `SIGCHLD` would not hear of stops.
+    signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0).map_err(Failure::internal)?;
     afield_proto::panic::exit_on_panic_in_daemon();
+
     let filter = settings.log_filter().map_err(Failure::internal)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
