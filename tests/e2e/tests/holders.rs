@@ -62,8 +62,8 @@ fn a_descriptor_that_misses_a_confined_guest_is_unusable() {
 }
 
 #[test]
-fn a_checkpoint_names_the_unread_data_that_it_omits() {
-    check("unread afield", "2\n");
+fn a_checkpoint_that_would_omit_unread_data_is_refused() {
+    check("unread afield", "True False\n");
 }
 
 #[test]

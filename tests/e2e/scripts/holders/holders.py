@@ -282,7 +282,7 @@ def unread():
         give(writer)
         return peer.recv(1)
     take()
-    say(afield('checkpoint', '-o', 'image', guest.pid).stderr.count('will lose its unread data'))
+    say('its unread data cannot be saved' in afield('checkpoint', '-o', 'image', guest.pid).stderr, os.path.exists('image'))
 
 
 if is_guest:
