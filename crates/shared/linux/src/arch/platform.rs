@@ -1,4 +1,4 @@
-//! What two machines must have in common for a process to move between them.
+//! The architecture and page size, which must be equal on both sides of a move.
 
 use std::fmt;
 
