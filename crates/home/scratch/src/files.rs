@@ -316,22 +316,27 @@ impl Item {
             return Ok(());
         }
 
+        let to = as_owner(&target.fd, || reopen(&target.fd, OFlags::WRONLY))?;
+        self.copy_into(&to.into())
+    }
+
+    /// Replaces the contents of `to` by those of this regular file.
+    pub fn copy_into(&self, mut to: &File) -> Result<()> {
         let from = reader(&self.fd)?;
-        let mut to = File::from(as_owner(&target.fd, || reopen(&target.fd, OFlags::WRONLY))?);
         // ext4 starts writeback on closing a truncated file, so avoid truncating a new one.
-        if target.stat.stx_size > 0 {
-            fs::ftruncate(&to, 0)?;
+        if fs::fstat(to)?.st_size > 0 {
+            fs::ftruncate(to, 0)?;
         }
 
         let mut end = 0;
         while end < self.stat.stx_size {
             let start = match fs::seek(&from, SeekFrom::Data(end)) {
-                Err(Errno::NXIO) => return fs::ftruncate(&to, self.stat.stx_size),
+                Err(Errno::NXIO) => return fs::ftruncate(to, self.stat.stx_size),
                 start => start?,
             };
             end = fs::seek(&from, SeekFrom::Hole(start))?.max(start + 1);
             fs::seek(&from, SeekFrom::Start(start))?;
-            fs::seek(&to, SeekFrom::Start(start))?;
+            fs::seek(to, SeekFrom::Start(start))?;
             io::copy(&mut (&from).take(end - start), &mut to).map_err(errno)?;
         }
         Ok(())

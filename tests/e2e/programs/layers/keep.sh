@@ -98,6 +98,17 @@ two_layers_are_kept_at_once() {
     equal "$(contents)" 'a:a b:b new/a:a new/b:b'
 }
 
+a_writer_waits_for_a_rewrite() {
+    echo old > file; ln file link; job sh -c 'echo new > file'
+    exec 3< <(strace -f -o /dev/stdout -P "$PWD/file" -P "$PWD/link" -e ftruncate -e inject=ftruncate:signal=STOP:when=1 $afield changes --keep 2> ~/first)
+    while read -u 3 pid event; [[ $event != *stopped* ]]; do test -n "$pid"; done
+
+    echo late >> link &
+    until grep -q BREAKING /proc/"$pid"/fdinfo/* || ! kill -0 $! 2> /dev/null; do sleep 0.02; done
+    kill -CONT "$pid"; wait $!; equal "$(grep -c 'exited with 0' <&3)" 1
+    equal "$(xargs < file)" 'new late'
+}
+
 read_only_directories_survive_a_kill() {
     mkdir -p sealed/gone; echo old | tee sealed/gone/file > sealed/file; chmod -R a-w sealed
     job sh -c 'chmod -R u+w sealed; mv sealed/gone sealed/moved; echo new > sealed/file; chmod -R a-w sealed'

@@ -2,8 +2,11 @@
 //! only its attributes change. The former data is first copied into the store.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
+use afield_linux::lease;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::{self, Errno};
 use serde::{Deserialize, Serialize};
@@ -95,7 +98,12 @@ impl Update {
 
         // The lock excludes another `--keep`. Not all file systems have locks.
         let open = |_| as_owner(&home.fd, || files::reopen(&home.fd, OFlags::WRONLY));
-        let lock = self.data.as_ref().map(open).transpose()?;
+        let lock = self.data.as_ref().map(open).transpose()?.map(File::from);
+        // The lease makes a writer that comes after the checks wait for the rewrite.
+        if let Some(Err(error)) = lock.as_ref().map(|file| lease::exclude_users(file.as_fd())) {
+            tracing::debug!("rewriting {} without a lease: {error}", self.original.display());
+        }
+
         let is_locked =
             |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::AGAIN);
         if lock.as_ref().is_some_and(is_locked) && writers.is_some()
@@ -104,10 +112,10 @@ impl Update {
             return Err(Errno::AGAIN);
         }
 
-        if let Some(StoredPath(data)) = &self.data {
+        if let (Some(StoredPath(data)), Some(file)) = (&self.data, &lock) {
             let upper = store.layer.get(data)?;
             self.mark(store, true)?;
-            as_owner(&upper.fd, || upper.copy_data(&home))?;
+            as_owner(&upper.fd, || upper.copy_into(file))?;
         }
         home.set_metadata(&self.metadata)?;
         self.set_mtime(&home, self.mtime)

@@ -1,5 +1,6 @@
 //! Tests for other open file descriptions of a file with a brief lease. Unlike `/proc`, that covers all users.
 
+use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use crate::Errno;
@@ -19,19 +20,30 @@ pub fn has_users(file: BorrowedFd<'_>) -> Option<bool> {
     is_refused(file, libc::F_WRLCK)
 }
 
+/// Makes each `open` of `file` wait until it is closed, for up to `fs.lease-break-time`.
+///
+/// # Errors
+/// Fails if the file is open elsewhere or belongs to another user, or if its file system has no leases.
+pub fn exclude_users(file: BorrowedFd<'_>) -> io::Result<()> {
+    set(file, libc::F_WRLCK)
+}
+
 fn is_refused(file: BorrowedFd<'_>, kind: libc::c_int) -> Option<bool> {
+    let Err(error) = set(file, kind).and_then(|()| control(file, libc::F_SETLEASE, libc::F_UNLCK)) else {
+        return Some(false);
+    };
+    let is_remote =
+        rustix::fs::fstatfs(file).is_ok_and(|system| NETWORK_FILE_SYSTEMS.contains(&(system.f_type as u32)));
+    (Errno::from(&error) == Errno::EAGAIN && !is_remote).then_some(true)
+}
+
+fn set(file: BorrowedFd<'_>, kind: libc::c_int) -> io::Result<()> {
     // An `open` during the lease raises a signal. Unlike `SIGIO`, `SIGURG` is ignored by default.
-    for (command, argument) in [
-        (F_SETSIG, libc::SIGURG),
-        (libc::F_SETLEASE, kind),
-        (libc::F_SETLEASE, libc::F_UNLCK),
-    ] {
-        // SAFETY: all arguments are integers.
-        if let Err(error) = super::check(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }.into()) {
-            let is_remote = rustix::fs::fstatfs(file)
-                .is_ok_and(|system| NETWORK_FILE_SYSTEMS.contains(&(system.f_type as u32)));
-            return (Errno::from(&error) == Errno::EAGAIN && !is_remote).then_some(true);
-        }
-    }
-    Some(false)
+    control(file, F_SETSIG, libc::SIGURG)?;
+    control(file, libc::F_SETLEASE, kind)
+}
+
+fn control(file: BorrowedFd<'_>, command: libc::c_int, argument: libc::c_int) -> io::Result<()> {
+    // SAFETY: this module's commands take only integers.
+    super::check(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }.into()).map(drop)
 }

@@ -23,6 +23,7 @@ scenarios! {
     open_files_are_conflicts: TCP;
     make_notices_edits: TCP, "make";
     two_layers_are_kept_at_once: TCP, "strace";
+    a_writer_waits_for_a_rewrite: TCP, "strace";
     read_only_directories_survive_a_kill: TCP, "strace";
     plain_renames_suffice: TCP, "strace";
     overlayfs_is_rolled_back: EMBEDDED, "strace";
