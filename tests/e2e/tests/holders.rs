@@ -35,7 +35,9 @@ cases! {
     a_pipe_in_transit_stays_connected [remote]: case("transit");
     a_move_does_not_disturb_peeks [remote]: case("peeked");
     an_inherited_directory_has_one_offset: case("listed").comes_home();
-    paths_from_a_received_directory_need_no_move: case("unlocked");
+    a_sent_directory_has_one_offset: case("sent").comes_home();
+    a_received_directory_has_one_offset: case("received").comes_home();
+    a_received_directory_keeps_its_lock_without_a_move: case("locked");
     paths_from_an_inherited_directory_need_no_move:
         Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
 }
@@ -49,10 +51,10 @@ fn what_cannot_be_shared_is_refused() {
 }
 
 #[test]
-fn the_lock_of_a_received_directory_is_named() {
+fn a_directory_that_cannot_be_sent_is_named() {
     check(
-        "locked afield run --on node 2> why; grep -c 'the lock of a directory' why",
-        "True\n1\n",
+        "sent afield run --stay --on node 2> why || grep -c 'to pass a directory' why",
+        "[]\n1\n",
     );
 }
 
@@ -91,10 +93,10 @@ fn a_pool_moves_with_its_event_loop() {
 #[test]
 fn a_directory_that_cannot_be_shared_is_named() {
     let script = r#"exec 9< .
-        for option in --stay --read-only=/usr; do
+        for option in --stay --read-only=/usr --contain; do
             afield run $option --on node python3 -c 'import os; os.listdir(9)' 2> why || grep -c 'come home to use a directory' why
         done"#;
-    crate::spread_safely::check(&["python3"], script, "1\n1\n");
+    crate::spread_safely::check(&["python3"], script, "1\n1\n1\n");
 }
 
 #[test]

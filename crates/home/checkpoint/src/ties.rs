@@ -3,10 +3,10 @@
 //! The first saved holder recreates the object, and the others borrow it. Each also has its own description, from which it gets a
 //! copy, with a warning, where borrowing is impossible.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use afield_link::migration::Tie;
-use afield_link::wire::Inherited;
+use afield_link::wire::{INHERITED_DIRECTORY, Inherited};
 use afield_linux::Pid;
 
 use crate::state::{Process, State, Target};
@@ -27,7 +27,7 @@ impl Lenders {
         descriptors: &[(u32, Target)],
         ties: &[Tie],
     ) -> BTreeMap<u32, Slot> {
-        let mut borrowed = BTreeMap::new();
+        let (mut borrowed, mut copies) = (BTreeMap::new(), BTreeSet::new());
         for tie in ties {
             let can_share = match target(descriptors, tie.number) {
                 None | Some(Target::Description(_) | Target::Portable(Inherited::Duplicate { .. })) => {
@@ -52,12 +52,26 @@ impl Lenders {
                     .iter()
                     .any(|(other, _)| state.process(*other).is_some())
             {
-                state.losses.push(format!(
-                    "process {pid}: descriptor {} will be a copy, although other processes may share it now",
-                    tie.number
-                ));
+                copies.insert(tie.number);
             }
         }
+
+        // Ties cover one machine, but a process that was saved earlier may hold the original on another.
+        let mark = INHERITED_DIRECTORY | libc::O_DIRECTORY as u32;
+        for (number, target) in descriptors.iter().filter(|_| !state.processes.is_empty()) {
+            if matches!(target, Target::File { flags, .. } if flags & mark == mark)
+                && !borrowed.contains_key(number)
+            {
+                copies.insert(*number);
+            }
+        }
+
+        let describe = |number| {
+            format!(
+                "process {pid}: descriptor {number} will be a copy, although other processes may share it now"
+            )
+        };
+        state.losses.extend(copies.into_iter().map(describe));
         borrowed
     }
 }

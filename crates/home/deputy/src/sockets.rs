@@ -269,7 +269,6 @@ fn report_unusable(channel: &Channel, file: BorrowedFd<'_>) {
         FileClass::Epoll => "an epoll instance",
         FileClass::IoUring => "an io_uring instance",
         FileClass::Signalfd => "a signalfd",
-        FileClass::File if is_locked_directory(file) => "the lock of a directory",
         _ => return,
     };
     let text = format!(
@@ -278,12 +277,6 @@ fn report_unusable(channel: &Channel, file: BorrowedFd<'_>) {
     // A daemon's standard error is often `/dev/null`.
     channel.log(text.clone());
     channel.send_message(0, &FromDeputy::Notice(text));
-}
-
-/// The guest opens a directory again by its path, which leaves the lock behind.
-fn is_locked_directory(file: BorrowedFd<'_>) -> bool {
-    rustix::fs::fstat(file).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_dir())
-        && crate::locks::has_lock(file.as_raw_fd() as u32)
 }
 
 pub(crate) fn filter(operation: &Operation) {

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, RequestHeader};
 use afield_link::invalidation::Change;
+use afield_link::wire::INHERITED_DIRECTORY;
 use afield_linux::Pid;
 
 use crate::caches::effects::ReplyEffect;
@@ -151,8 +152,9 @@ impl PendingOpen {
             is_read_only: opcode == Opcode::OpenDirectory
                 || opcode == Opcode::Open && access == libc::O_RDONLY,
             is_mappable: access == libc::O_RDWR,
-            // Only home knows the file's current end, and thus where an append goes.
-            is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0,
+            // Only home knows the file's current end, and thus where an append goes. The server must see each listing of a shared directory.
+            is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0
+                || opcode == Opcode::OpenDirectory && flags & INHERITED_DIRECTORY != 0,
             key: None,
             requested_at,
         }

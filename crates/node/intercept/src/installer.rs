@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use afield_guests::sys::seccomp::{self, Answer, Listener};
 use afield_guests::sys::sockets;
-use afield_link::wire::NODE_HANDLE;
+use afield_link::wire::{INHERITED_DIRECTORY, NODE_HANDLE};
 use afield_linux::seccomp::Listener as KernelListener;
 use afield_linux::{Errno, Pid, lock, pidfd};
 use afield_mount::fs::connections::{self, ConnectionSet};
@@ -393,7 +393,12 @@ impl Installer {
         sought: ExpectedFile<'_>,
         flags: u32,
     ) -> io::Result<i32> {
-        let kept = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC;
+        let kept = libc::O_PATH
+            | libc::O_NONBLOCK
+            | libc::O_APPEND
+            | libc::O_DIRECTORY
+            | libc::O_NOFOLLOW
+            | libc::O_CLOEXEC;
         let pinned = listener.pin(notification)?;
         let request = InitRequest {
             opcode: OPEN,
@@ -401,7 +406,7 @@ impl Installer {
             notification: pinned.kernel_id,
             handle: sought.inode,
             offset: sought.device.map_or(-1, |device| device as i64),
-            flags: flags & kept as u32,
+            flags: flags & (kept as u32 | INHERITED_DIRECTORY),
             answers: sought.path.len() as u32,
         };
         self.ask_with(request, sought.path)

@@ -32,12 +32,14 @@ pub struct Received {
     /// True if the guest received a descriptor for a seekable file that is open at home. The node must then
     /// intercept the guest's `lseek` calls.
     pub seekable: bool,
+    /// True if it received a directory that [stays at home](crate::inherited).
+    pub has_directory: bool,
 }
 
 impl Received {
     /// Returns true if the descriptors that a guest received with `SCM_RIGHTS` need no further setup.
     pub fn is_complete(&self) -> bool {
-        self.sockets.is_empty() && !self.seekable
+        self.sockets.is_empty() && !self.seekable && !self.has_directory
     }
 
     /// Prepares to replace the temporary sockets of a thread that is leaving its receive call.

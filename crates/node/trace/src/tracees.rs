@@ -94,8 +94,8 @@ pub(crate) struct Thread {
     pub completion: Option<Box<Injection>>,
     /// Descriptors to install at the next interrupt stop.
     pub pending_descriptors: Option<Received>,
-    /// A filter to install at the next interrupt stop.
-    pub pending_filter: Option<Watch>,
+    /// Filters to install at the next interrupt stop.
+    pub pending_filters: Vec<Watch>,
     /// How to resume the thread, if it is parked.
     parked: Option<Resume>,
     at_safe_point: bool,
@@ -127,14 +127,14 @@ impl Thread {
 
     /// Returns whether the thread's count of seccomp filters may be about to change.
     pub fn may_gain_filter(&self) -> bool {
-        self.is_in_injected_call() || self.pending_filter.is_some()
+        self.is_in_injected_call() || !self.pending_filters.is_empty()
     }
 
     pub fn is_at_safe_point(&self) -> bool {
         self.at_safe_point
             && matches!(self.parked, Some(Resume::Run(0)))
             && self.operation.is_none()
-            && self.pending_filter.is_none()
+            && self.pending_filters.is_empty()
             && self.pending_descriptors.is_none()
     }
 
@@ -630,7 +630,7 @@ impl Tracees {
             && process.filters.are_all_of(tid)
         {
             process.filters.add(watch);
-            thread.pending_filter = Some(watch);
+            thread.pending_filters.push(watch);
             interrupt(tid);
         }
     }
@@ -648,7 +648,7 @@ impl Tracees {
                 .pending_descriptors
                 .take()
                 .map(|received| received.injection(tid));
-            match descriptors.or_else(|| Some(thread.pending_filter.take()?.injection(tid))) {
+            match descriptors.or_else(|| Some(thread.pending_filters.pop()?.injection(tid))) {
                 Some(Ok(injection)) => return self.inject(injection),
                 Some(Err(error)) => log_failure(tid, "preparing injected calls", Err(error)),
                 None => return self.resume_at(tid, Resume::Run(0), at_safe_point),

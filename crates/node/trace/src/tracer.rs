@@ -326,7 +326,10 @@ impl Tracer {
                 then.0();
             }
             Order::AnswerReceived { received, answer } => {
-                if received.seekable {
+                if received.has_directory {
+                    tracees.watch(answer.tid, Watch::Shared);
+                }
+                if received.seekable || received.has_directory {
                     watches::start(&self.mount, tracees, answer.tid, Watch::Seeks);
                 }
                 if !received.sockets.is_empty()

@@ -46,7 +46,7 @@ impl Handle {
             tracer
                 .tracees
                 .thread(tid)
-                .is_some_and(|thread| thread.pending_filter.is_some())
+                .is_some_and(|thread| !thread.pending_filters.is_empty())
         });
         is_pending.unwrap_or_else(|error| {
             tracing::warn!("intercepting lseek in thread {tid}: {error}");

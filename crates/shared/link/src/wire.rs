@@ -269,7 +269,7 @@ impl Inherited {
 /// Marks, among the flags of an [`Inherited::Handle`], an `epoll` instance. A guest moves home to use it.
 pub const INHERITED_EPOLL: u32 = 1 << 30;
 
-/// Marks, among its status flags, a directory whose open file stays with the job's first deputy, because it is shared or locked. The node's
+/// Marks, among its status flags, a directory whose open file stays with a deputy, because it may be shared or locked. The node's
 /// own open file serves only to resolve paths. `O_ASYNC` has no effect on a directory, and `F_SETFL` cannot change it there.
 pub const INHERITED_DIRECTORY: u32 = libc::O_ASYNC as u32;
 

@@ -150,15 +150,42 @@ def listed():
         say(os.lseek(9, 0, os.SEEK_CUR) == 0, os.get_blocking(9))
 
 
-def unlocked(operation=fcntl.LOCK_UN):
-    if is_guest: return say(os.access('holders.py', os.R_OK, dir_fd=take()[0]))
-    fcntl.flock(directory := os.open('.', os.O_RDONLY), operation)
-    give(directory)
-    peer.recv(1)
-
-
 def locked():
-    unlocked(fcntl.LOCK_SH)
+    """The lock lasts until the guest closes the directory."""
+    if is_guest:
+        [directory] = take()
+        say(os.access('holders.py', os.R_OK, dir_fd=directory))
+        turn()
+        os.close(directory)
+        return peer.recv(1)
+    fcntl.flock(directory := os.open('.', os.O_RDONLY), fcntl.LOCK_EX)
+    give(directory)
+    os.close(directory)
+    peer.recv(1)
+    say(libc.flock(other := os.open('.', os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB))
+    peer.send(b'.')
+    say(libc.flock(other, fcntl.LOCK_EX))
+
+
+def share_directory(is_sender):
+    def has_entries(directory): return libc.getdents64(directory, ctypes.create_string_buffer(999), 999) > 0
+
+    if is_sender:
+        os.mkdir('empty')
+        give(directory := os.open('empty', os.O_RDONLY))
+        peer.recv(1)
+        say(has_entries(directory))
+    else:
+        say([has_entries(directory) for directory in take()])
+        libc.write(peer.fileno(), b'.', 1)
+
+
+def sent():
+    share_directory(is_guest)
+
+
+def received():
+    share_directory(not is_guest)
 
 
 def forks():

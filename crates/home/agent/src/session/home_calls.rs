@@ -107,10 +107,10 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
     }
 }
 
-/// Returns whether a node forwards this call only for a directory or `epoll` instance that has stayed at home.
+/// Returns whether a node forwards this call only for a directory or `epoll` instance that it would share with home.
 fn uses_shared_state(header: &CallHeader) -> bool {
     match header.number.get() {
-        nr::LSEEK | nr::FLOCK => true,
+        nr::LSEEK | nr::FLOCK | nr::SENDMSG | nr::SENDMMSG => true,
         nr::FCNTL => header.arguments[1].get() as i32 == libc::F_SETFL,
         number => syscalls::SHARED_STATE_CALLS.contains(&number),
     }
@@ -294,6 +294,9 @@ pub(crate) fn refuse(
     } else if number == nr::LSEEK || syscalls::SHARED_STATE_CALLS.contains(&number) {
         // Many programs take an error of `readdir` for the end of the directory.
         let text = "a process cannot come home to use a directory or epoll instance that it shares with a process there; open it in the job, or use `--on home`";
+        session.notices.notice_once(pid, text.to_owned())?;
+    } else if matches!(number, nr::SENDMSG | nr::SENDMMSG) {
+        let text = "a process cannot come home to pass a directory to a process there; open it with O_PATH, or use `--on home`";
         session.notices.notice_once(pid, text.to_owned())?;
     } else if !LOCKING.contains(&number) {
         session.notices.unsupported(pid, number, errno)?;

@@ -168,7 +168,10 @@ impl FirstProcess {
             has_account: terms.has_account,
             has_cpu_limit: terms.has_cpu_limit,
             has_single_owner: guest.correct_owners,
-            seekable: guest.seekable.clone(),
+            shares_offset: spawn
+                .descriptors
+                .iter()
+                .any(|open| open.object.is_inherited_directory()),
             sockets: containment.sockets.clone(),
             ..ContainedFilter::default()
         };
@@ -183,8 +186,7 @@ impl FirstProcess {
                     }
                 }
                 Inherited::Handle { stream: true, .. } => filter.streams.push(descriptor.number),
-                // A writer may seek on a duplicate too, and no filter can be added later.
-                Inherited::Handle { .. } => filter.has_seekable_input = true,
+                Inherited::Handle { .. } => filter.shares_offset = true,
                 // The process still has init's capabilities when it opens this.
                 Inherited::Path { flags, .. } if *flags as i32 & libc::O_PATH == 0 => {
                     *flags |= libc::O_DIRECTORY as u32

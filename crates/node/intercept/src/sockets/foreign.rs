@@ -224,6 +224,7 @@ fn install(
             .collect(),
         cloexec,
         seekable: shared.is_some_and(|handle| mount.files.handles.is_seekable(handle)),
+        has_directory: false,
     };
     Ok((given.number.into(), rest))
 }

@@ -1,21 +1,24 @@
 //! `recvfrom`, `recvmsg` and `recvmmsg`.
 
+use std::ffi::CString;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::message::{
     self, BufferSizes, CONTROL_BYTES_MAX, DATA_BYTES_MAX, Incoming, NAME_BYTES_MAX, ReceiveRequest,
 };
-use afield_link::wire::{HandleOp, Inherited};
+use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, Inherited};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles;
 use afield_mount::fs::handles::streams::{self, BlockedRead, Completion, Read};
 use afield_mount::session::Shared;
+use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{CallAnswer, Handle, Order};
 use tracing::debug;
 
@@ -417,6 +420,7 @@ impl ReceiveTarget {
             sockets: Vec::new(),
             cloexec: self.how.cloexec,
             seekable: false,
+            has_directory: false,
         };
         if reply.result < 0 {
             return Ok(received);
@@ -534,6 +538,7 @@ impl Installed<'_> {
                         }
                         self.received.seekable |=
                             matches!(object.file, Inherited::Handle { stream: false, .. });
+                        self.received.has_directory |= is_inherited_directory(call.tid, given.number as u32);
                         *place = given.number.to_ne_bytes();
                         placed += 1;
                     }
@@ -609,7 +614,11 @@ fn install(
     let place = object.location.as_ref();
     if let Some(given) = place.and_then(|place| open(&calls.mount, &calls.installer, call, flags, place, how))
     {
-        calls.close_object(call.pid, handle);
+        let link = CString::new(format!("/proc/{}/fd/{}", call.tid, given.number)).ok()?;
+        match fuse_inode(&link).filter(|_| !given.in_socket) {
+            Some((_, inode)) => calls.mount.files.home.shared_directories.keep(inode, handle),
+            None => calls.close_object(call.pid, handle),
+        }
         return Some(given);
     }
     calls.mount.files.handles.import(&object.file);
@@ -646,7 +655,12 @@ fn open(
         path: &place.path,
     };
     let cloexec = if how.cloexec { libc::O_CLOEXEC as u32 } else { 0 };
-    let flags = flags & !(libc::O_CLOEXEC as u32) | cloexec;
+    let mark = if flags & libc::O_PATH as u32 == 0 {
+        INHERITED_DIRECTORY
+    } else {
+        0
+    };
+    let flags = flags & !(libc::O_CLOEXEC as u32) | cloexec | mark;
     match installer.open(&call.listener, call.notification, sought, flags) {
         Ok(number) => Some(InstalledDescriptor {
             number,

@@ -619,7 +619,7 @@ pub(super) fn query(call: &Call, number: u32, [one, two, three, four, five]: [u6
 /// guest; otherwise the passed descriptors are first recreated at home.
 fn send_files_to(
     calls: &Arc<Calls>,
-    call: Call,
+    mut call: Call,
     mut letter: OutgoingMessages,
     to: (u64, u32),
     is_guest: bool,
@@ -635,6 +635,19 @@ fn send_files_to(
         let refusal = Refusal::Kind("an unnamed file that is local to the node");
         return promotion::refuse(calls, call, refusal);
     }
+
+    // A directory cannot be replaced by one at home, because the node resolves paths from it.
+    if letter
+        .files
+        .iter()
+        .any(|file| !file.only_path && !file.has_offset)
+    {
+        let header = query(&call, call.number, [0; 5]);
+        call.restart = Restart::Always;
+        drop(letter);
+        return fail_unsent(calls, calls.request_homecoming(call, &header), reply);
+    }
+
     let files: Vec<_> = (letter.files.iter())
         .filter_map(|file| {
             let node = file.inode.filter(|_| file.has_offset)?;

@@ -7,7 +7,7 @@ use afield_linux::Errno;
 use afield_linux::seccomp::{Action, Filter, Word};
 
 use super::{Class, Handler, NUMBERS, Row, nr, row};
-use crate::filter::{self, REDIRECTED, SEEKABLE_MAX};
+use crate::filter::{self, SEEKABLE_MAX};
 
 /// How a call of a contained job is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,11 +86,9 @@ pub struct ContainedFilter {
     pub has_cpu_limit: bool,
     /// Whether the sandbox maps only one user and group.
     pub has_single_owner: bool,
-    /// The inherited descriptors that are regular files.
-    pub seekable: Vec<u32>,
-    /// Whether one of those is readable. Readers seek on duplicates too.
-    pub has_seekable_input: bool,
-    /// All other descriptors that are open at home.
+    /// Whether the job inherits an offset from home. It may seek on any duplicate, and no filter can be added later.
+    pub shares_offset: bool,
+    /// The descriptors that are open at home, and have no offset.
     pub streams: Vec<u32>,
     /// Those of `streams` that are sockets.
     pub sockets: Vec<u32>,
@@ -136,9 +134,8 @@ impl ContainedFilter {
                 return filter.otherwise(Action::Notify);
             }
 
-            (nr::LSEEK, _) if self.has_seekable_input => return filter.otherwise(Action::Notify),
-            (nr::LSEEK, _) if self.seekable.is_empty() => {}
-            (nr::LSEEK, _) => return notify_for(filter, &[&self.seekable[..], &REDIRECTED].concat()),
+            (nr::LSEEK, _) if self.shares_offset => return filter.otherwise(Action::Notify),
+            (nr::LSEEK, _) => {}
             (nr::IOCTL, _) => {
                 filter.rule(&[!second.is(libc::FIONREAD as u32)], Action::Allow);
                 return notify_for(filter, &self.streams);

@@ -138,7 +138,7 @@ impl Migration<'_> {
                 let original = super::sharing::inherited_directory(self.source, &self.deputy, node)
                     .map_err(MoveError::system("its open files"))?;
                 opened = Some(original.ok_or_else(|| Refusal::new(format!(
-"its descriptor {number} is a directory that the job has inherited, and its first process has closed that or has it open twice"
+"its descriptor {number} is a directory that it shares with home, where that is closed or open twice"
 )))?);
             }
             if opened.is_none() && number < first_mapped {

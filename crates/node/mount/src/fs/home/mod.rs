@@ -12,6 +12,7 @@ mod forgets;
 pub mod renames;
 mod replies;
 pub mod retained;
+mod shared_directories;
 
 use std::collections::HashSet;
 use std::ops::DerefMut;
@@ -66,6 +67,7 @@ pub struct Home {
     owner_requests: contained::OwnerRequests,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
+    pub shared_directories: shared_directories::SharedDirectories,
 }
 
 impl Home {
@@ -88,6 +90,7 @@ impl Home {
             owner_requests: Default::default(),
             limit_files: cgroup::LimitFiles::default(),
             retained: retained::RetainedFiles::default(),
+            shared_directories: Default::default(),
         }
     }
 
@@ -191,6 +194,8 @@ impl Home {
         }
 
         let caller = tid.zip(context.caller.map(|caller| caller.pid));
+        self.shared_directories
+            .check(shared, request, caller.map(|(_, pid)| pid))?;
         let is_contained = shared.guests.are_contained();
         if let Some((_, pid)) = caller.filter(|_| is_contained)
             && let Some(outcome) = contained::answer(shared, request, pid)?
