@@ -1,5 +1,9 @@
 //! Denies system calls and files of `/proc`, as containers do. Each step of `steps.sh` must then give the native result, or be
 //! refused in words that name the cause.
+//!
+//! The tests leave out the calls that the program itself needs. Files are not denied to the supervisor of a
+//! spread job, or inside a finished sandbox. A spread job must run its program on the node, or say why it
+//! does not.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! `afield recover`, and what other commands show of undelivered writes and orphaned jobs.
+//!
+//! The next `afield ps`, `afield nodes` or job without `--spread` announces writes from an outage of 6 s or
+//! more, or from before a restart. `recover` warns if a file has changed since the fetch, or over three
+//! seconds after the last contact.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -15,6 +15,13 @@
 //!
 //! Standard error is treated like a terminal if that of `afield restore` is the same file, which lets a
 //! requeued batch job continue in its emptied log.
+//!
+//! A checkpoint is refused while unread data cannot be copied exactly, or without disturbing another process:
+//!
+//! * A FIFO, or a pipe that another process has open, has data but no reader.
+//! * A socket pair has messages and a closed peer or a pending error, or an empty message at which an earlier
+//!   checkpoint has peeked.
+//! * A socket pair has several messages, and a process that is not saved may have it open.
 
 mod channels;
 mod container;

@@ -2,6 +2,10 @@
 //!
 //! The first saved holder recreates the object, and the others borrow it. Each also has its own description, from which it gets a
 //! copy, with a warning, where borrowing is impossible.
+//!
+//! That is the case for a directory in `/proc` or with holders on several machines. It is also the case for
+//! an `epoll` instance that watches a signalfd, a file that its eldest holder lacks or, on a node, a file
+//! that is open at home.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

@@ -18,6 +18,8 @@
 //! changed only through a writable descriptor. Peers of a socket in a scratch or encrypted directory see an
 //! address in `/proc/self/fd`. After a crash, the node's `core_pattern` applies, and a parent at home does
 //! not see the flag for a core dump.
+//!
+//! Inherited files can be reopened only in the same access mode.
 
 #[cfg(test)]
 #[macro_use(test)]

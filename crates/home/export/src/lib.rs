@@ -14,6 +14,9 @@
 //!
 //! While a file with a spare inode is open and empty, its times may be a round trip too early.
 //!
+//! Under `--own`, a new file's birth time can be two seconds too early, and `inotify` at home reports names
+//! like `#1234`. `files.shortcuts_off = ["spare-inodes"]` prevents both.
+//!
 //! # Lock order
 //!
 //! - Lock an open directory's listing, or the table of cgroup placeholders, before the inode table.

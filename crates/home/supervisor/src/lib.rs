@@ -17,6 +17,16 @@
 //!
 //! The supervisor starts that daemon before the job. A daemon started from within the job would inherit the
 //! filter and pass it to all its guests.
+//!
+//! # Differences from Linux
+//!
+//! `execve`, `sem_open`, and calls for CPU affinity or children's usage wait briefly for afield, and so can
+//! fail with `EINTR` if a signal's handler lacks `SA_RESTART`.
+//!
+//! A pool's worker that uses a semaphore on a node resets a blocked or ignored `SIGBUS`.
+//!
+//! Without a supervisor, the first process at home of a job that has lost a worker is traced from then on,
+//! and can no longer be moved, frozen or debugged.
 
 mod abandoned;
 mod accounting;

@@ -18,6 +18,20 @@
 //!
 //! When the first process has ended, the relay sends what is left, and the session reports that process's status as the relay's. If other
 //! members remain, the relay forks first. Its child, the *heir*, takes them over, with a deputy of its own.
+//!
+//! # Differences from Linux
+//!
+//! `docs/reference/contained-jobs.md` lists those that programs commonly meet. These are the rarer ones.
+//!
+//! | case | difference |
+//! |---|---|
+//! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd`. | `EINTR` |
+//! | A process at home renames the working directory. | `getcwd` fails with `ENOENT`. |
+//! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |
+//! | `PR_SET_DUMPABLE` with 0 | `EPERM` |
+//! | The absolute path of one of home's sockets exceeds 107 bytes. | `ENAMETOOLONG` |
+//! | An `inotify` descriptor | It is a socket, and each `read` returns one event. |
+//! | `postmaster.pid`, `.s.PGSQL.N.lock`, `mysqld.sock.lock` or `.XN-lock` among home's files | `EPERM`, with a message |
 
 mod init;
 mod messages;

@@ -7,6 +7,8 @@
 //! | `KillUserProcesses=yes` | under `systemd --user` | until 10 s after the user's last logout |
 //!
 //! An agent does the same, and also leaves any unit of `systemd --user`, since it serves the jobs of other units too.
+//!
+//! Its own scope is `afield-agent-PID.scope`. It stays in a system service or batch job.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -15,6 +15,14 @@
 //! | `kernel_files`, `libraries`, `linker_cache` | the drivers' parts of `/proc` and `/sys`, and their libraries |
 //! | `directories`, `volumes`, `shifted_ids` | `--node-dir` and `--node-volume`, and their owners on a node that runs as root |
 //! | `install` | adds all this to the sandbox |
+//!
+//! # Differences from Linux
+//!
+//! A datagram can carry a device only to a socket that a guest has already bound, by the same name without
+//! other symbolic links. `pidfd_getfd` works between guests of one session and user, regardless of Yama.
+//!
+//! Before Linux 6.2, each lookup of a directory above a driver's file, such as `/usr/lib`, takes a round
+//! trip.
 
 mod allocation;
 mod catalog;

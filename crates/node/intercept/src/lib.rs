@@ -32,6 +32,9 @@
 //! | a UNIX socket addressed through a descriptor (`/proc/self/fd/3/name`) | The full path becomes the address. If it is too long for one, `getsockname` shows another descriptor number, and `sendto` fails with `ENAMETOOLONG`; `bind` and `connect` work. |
 //! | `recvmmsg` with a valid buffer for the first message and an invalid one for a later message | `EFAULT`; the messages already received are lost |
 //! | a datagram received into invalid memory | stays in the queue |
+//! | `bind` or `connect` on one end of a socket pair; `RWF_NOWAIT` | `EOPNOTSUPP` |
+//! | `io_submit` with an offset | It ignores the offset instead of failing with `ESPIPE`. |
+//! | `EPOLLET` | It may report an event twice. |
 //!
 //! A descriptor that is sent to a guest which closes the socket without receiving it stays open until the
 //! session ends.
@@ -46,6 +49,8 @@
 //! | `splice` without a pipe that a guest has created; `splice` from a blocking pipe into a non-blocking one, or from a blocking pipe at home into one whose read end the caller lacks; `sendfile` from a socket or terminal to a pipe from home; `sendfile` or `copy_file_range` within one open file, at its offset | `EINVAL`, after which programs fall back to `read` and `write`. `splice` moves the process home instead if it or one of its pipes has moved. |
 //! | `RLIMIT_FSIZE` set by another process (`prlimit`), or by a process with its own seccomp filter | also applies to home's sockets, pipes and terminals |
 //! | `splice` or `sendfile` to home's sockets, pipes and terminals under `RLIMIT_FSIZE` | may fail with `EFBIG` |
+//! | closing a received directory | Its lock is released once guests have closed all received descriptors of that directory, or at the exit of one that has changed nodes. |
+//! | a descriptor that was sent to a guest, but that a process at home receives, or that guest just as it moves | Reading and writing fail with `EBADF`. |
 //!
 //! Other calls:
 //!
@@ -63,6 +68,11 @@
 //! | the link in `/proc/self/fd` of an open namespace | starts with `/proc/PID/ns/` |
 //! | closing the master of one's own controlling terminal | `close` does not wait for home, so `SIGHUP` may arrive after it has returned |
 //! | `get_robust_list` on a zombie | `ESRCH` |
+//!
+//! Paths may lead through `/dev/fd` and `/proc/PID`. Of a process at home, a guest can open only pipes and
+//! named files in this way. `readlink` shows the former path and ` (deleted)` after a process at home has
+//! renamed the file. ACLs, `inotify` and socket addresses fail with `EOPNOTSUPP` if their path reaches a
+//! descriptor only through another link or `..`.
 //!
 //! # Lock order
 //!

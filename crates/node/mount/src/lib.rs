@@ -36,6 +36,13 @@
 //! | `st_ctime` after `chattr` at home | may be stale on the node until the next change |
 //! | a guest renames a directory that was moved at home since the guest last looked it up | may fail with `ESTALE` |
 //! | `/proc/PID/maps` after a change to the attributes of a mapped file's directory, or to home's mounts | The name may end in ` (deleted)` if the node is older than Linux 6.2, if a lookup of it was a thread's latest file request, or if a later lookup is denied. `exe` and `fd/N` are right until the file is renamed. |
+//! | `copy_file_range` between file systems; `O_DIRECT` with an unaligned buffer | They succeed. |
+//! | `lseek` to the end of a directory | It returns the directory's size. |
+//! | a mapped file that another machine keeps writing | An access can stall until the writer pauses. `read` does not. |
+//! | `F_SETLEASE`, `F_NOTIFY`, `RENAME_WHITEOUT` | `EINVAL` |
+//! | `FALLOC_FL_COLLAPSE_RANGE`, `FALLOC_FL_INSERT_RANGE`, `RWF_DONTCACHE` | `EOPNOTSUPP` |
+//! | a working directory below two consecutive directories that you may not search | `afield run` refuses to start. |
+//! | a call that fails for two reasons | It may report the other error. |
 //!
 //! Guests may see the daily update of an access time under `relatime` 50 minutes late. Several small writes
 //! may cause a single `IN_MODIFY`. With `files.cache` off, a mapping shows home's changes only when the guest
@@ -57,6 +64,18 @@
 //! | `mmap` of a stream | A one-byte mapping, which programs use as a probe, fails with `ENODEV`. A longer one succeeds, and accessing it raises `SIGBUS`. |
 //! | reopening a pipe or terminal that came from home | It keeps its access mode: a read end does not become a write end. |
 //! | `/proc/PID/fd/N` of a guest on another node | It shows the deputy's descriptors, which follow the guest's about a second late. |
+//! | `lseek` on a device, eventfd, timerfd or `inotify` instance | It fails with `ESPIPE`. |
+//! | `fadvise` on a pipe; a transfer of no bytes; `sendfile` or `splice` to an eventfd, or to a file on which another holder has since set `O_APPEND` | They may succeed instead of failing. A `splice` to a timerfd fails only once it has data. |
+//! | `pwrite` to a file on which another holder has since cleared `O_APPEND` | `ESPIPE`. Clear the flag in the job too. |
+//! | a mapped file that grows | The new part is accessible once the guest has queried the size or made a shared mapping. |
+//! | a terminal or pipe that is blocked when a signal ends the job | Up to 32 KiB of output may appear after the exit. |
+//!
+//! If a write fails after the job's first process has exited, the message also goes to the job's standard
+//! error, provided that the writer still has that open.
+//!
+//! A file system reports the device number of the enclosing one if it was mounted during the job, or is
+//! beyond the first 63. So do btrfs subvolumes that are not mount points, and all file systems on nodes
+//! before Linux 6.2.
 //!
 //! # Lock order
 //!

@@ -38,6 +38,15 @@
 //!
 //! After `renice` by another process, a guest's priority follows within a second.
 //!
+//! A guest's `/proc/PID/stat` omits its children's CPU time, which `times` and `getrusage` report, and the
+//! `pos` in its `fdinfo` is wrong for a file whose offset is at home.
+//!
+//! | case | difference |
+//! |---|---|
+//! | `RLIMIT_NPROC` | It counts afield's processes, but not a guest's threads. |
+//! | hard limits above those of the agent or the node | They are reduced to those. |
+//! | owner ids above 65535, on a node with subordinate ids | An unprivileged user sees 65534. |
+//!
 //! # Lock order
 //!
 //! This crate's mutexes are not nested within each other. Callbacks for injected system calls run, and are

@@ -2,6 +2,9 @@
 //!
 //! In a pattern, `*` stands for any bytes, including slashes, and `?` for one. A pattern that does not start with a slash may match
 //! from the start of any component of the path.
+//!
+//! A file that matches patterns of both kinds is lock memory. The entries for Realm, Firebird, Podman and
+//! Fast DDS are untested.
 
 use serde::{Deserialize, Serialize};
 

@@ -21,6 +21,17 @@
 //! closing any descriptor of the file would release them. The move is refused if the process needs one of
 //! these descriptor numbers. Record locks on a file that stays at home are not released by closing a
 //! duplicate, or by closing a descriptor that was opened on a node and never used for locking.
+//!
+//! Up to 32 regular files that a process opened at home are cached on its node, if they have a name and are
+//! neither locked, mapped for writing, shared with another process nor a standard stream. If afield cannot
+//! inspect a related process, such as `sshd`, they also need `O_CLOEXEC`. A pipe or memfd that moves gets a
+//! new inode number.
+//!
+//! Any queued descriptor could refer to the process's pipes and files, so these then stay at home, and a move
+//! from a node waits if the socket belongs to the same job.
+//!
+//! A guest with a directory from home can move there only while its deputy and the job's first process have
+//! exactly one open file for it.
 
 pub mod capture;
 pub mod open_files;

@@ -27,6 +27,24 @@
 //!
 //! Under Yama, when afield first reaches a descendant, one of its ancestors is stopped for a moment. An
 //! ancestor that reads `SIGCHLD` from a signalfd sees an extra one.
+//!
+//! A process can leave home if it has no more seccomp filters than the agent. The kernel shows only their
+//! number, so afield assumes that they are those of a container around both.
+//!
+//! These conditions also prevent a move:
+//!
+//! | route | reason |
+//! |---|---|
+//! | to home | A thread that would get another id awaits a robust mutex in shared memory, or holds a lock there whose owner cannot be corrected. The move waits for that. |
+//! | all | A stop has interrupted a timed wait, and neither its code nor its arguments identify the call. The move waits for it to end. |
+//! | all | It has called `PR_SET_MDWE`, and the target is older than Linux 6.3 or cannot restore its code under that rule. |
+//!
+//! On x86-64, these rules apply to a target with other registers:
+//!
+//! | the target | the move |
+//! |---|---|
+//! | has more registers | is refused if a signal stack is smaller than about 7.5 KiB, or the dynamic linker is not recognized |
+//! | saves registers in another layout | may wait for a signal handler to return; with Go, musl or generated code, a finished one can seem to be running |
 
 pub mod affinity;
 mod arch;

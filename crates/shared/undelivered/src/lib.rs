@@ -5,6 +5,9 @@
 //! completed [`copy`] of each file.
 //!
 //! This crate never writes to a path that a node has named.
+//!
+//! If the job has a writable node directory, home syncs the file's file system, in the background, before it
+//! sends the receipt.
 
 pub mod copy;
 pub mod directory;

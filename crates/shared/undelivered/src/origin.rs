@@ -1,4 +1,7 @@
 //! Tells a home that has restarted from another machine with the same key.
+//!
+//! A restart is recognized by the same machine id, host name and user, together with a boot since the last
+//! contact or a dead agent. Anything else counts as another machine, whose jobs and writes are left alone.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -12,6 +12,8 @@
 //! | `regressions.txt` | fixed programs; paste a shrunk one here to repeat it |
 //!
 //! `AFIELD_GENERATED_SHRINK=0` prints the programs that differ without shrinking them.
+//!
+//! At most a tenth of the programs may be abandoned, and over two thirds of the moves must succeed.
 
 mod comparison;
 mod grammar;

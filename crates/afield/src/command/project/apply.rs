@@ -1,6 +1,15 @@
 //! Adds the options of an approved `afield.toml` to those of `afield run`.
 //!
 //! The user's options and settings always win. A message names whatever yields, because the job then sees other files.
+//!
+//! | with | left out |
+//! |---|---|
+//! | `--spread`, `--fallback`, `--retry`, `--checkpoint-every`, `--encrypt`, `--scratch`, `--audit` | the whole file |
+//! | a node that afield chooses, as for `--on any` | the volumes |
+//! | `--read-only`, `--hide`, `--allow`, or another directory of the node | each volume that it would conflict with |
+//! | a symbolic link or a file in a path | that path |
+//! | `--no-network`, or a restricted node without `network` | the ports |
+//! | a port that is in use at home, as by the project's previous job | that port of `publish` |
 
 use std::fmt::Display;
 use std::io::ErrorKind;

@@ -2,6 +2,14 @@
 //!
 //! A volume starts empty and hides home's files, so only directories that a tool fills by itself are proposed. Neither
 //! `.venv` nor `node_modules` is such a directory, and `npm ci` could not remove a volume inside the latter.
+//!
+//! | project | volumes | own |
+//! |---|---|---|
+//! | cargo | `target` | |
+//! | Python | `.pytest_cache`; `.mypy_cache`, `.ruff_cache` and `.tox` if those tools are in use | |
+//! | Node.js | | `node_modules` |
+//! | Go | `~/.cache/go-build` | |
+//! | CMake, Autoconf | `build`, unless it has files and is no build directory | |
 
 use std::path::Path;
 

@@ -1,5 +1,8 @@
 //! Connects and reconnects to a node through a remote shell. Either ssh or a configured command provides the
 //! shell.
+//!
+//! A reconnection that reaches a machine with another host name is repeated: every 30 s after 16 misses. A
+//! machine that was replaced therefore counts as unreachable.
 
 use std::io;
 use std::net::TcpStream;

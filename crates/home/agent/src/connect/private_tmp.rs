@@ -2,6 +2,10 @@
 //!
 //! Such a session serves one job at a time, and its `/tmp` is emptied between them. After anything unusual, such as a move or an
 //! outage, it ends with its job instead.
+//!
+//! The next job with the same options reuses the session and its caches, for ten minutes, or 30 s if it is
+//! confined. That does not apply to restricted nodes, or with `--retry`, `--audit`, `--scratch` or
+//! `--encrypt`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

@@ -1,6 +1,12 @@
 //! Keeps directories, signalfds and `epoll` instances shared among processes that move together.
 //!
 //! The first holder, which is the eldest, recreates the object. The others borrow it from that process.
+//!
+//! # Differences from Linux
+//!
+//! A shared `epoll` instance cannot leave home in this way. On other routes it must be close-on-exec, and
+//! watch only files that the eldest holder has open, and no signalfd. On a node, the other holders get
+//! `ENOENT` if they change an earlier registration.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,14 @@
 //! Tells the user, once, why a job mostly waits for home, and which command would help.
+//!
+//! | it mostly waits for | option |
+//! |---|---|
+//! | creating, renaming and removing files in one tree | `--own DIR` |
+//! | its own processes, `/proc` or sockets | `--contain` |
+//! | other work in a directory that it has made, such as locks and `fsync`, on a node that is reached by ssh | `--node-volume DIR` |
+//! | anything else | `--spread`, as in `afield run --spread --on big sh -c './configure && make -j$(nproc)'` |
+//!
+//! The advice appears if standard error is a terminal and `--quiet` is not given, and names only options that
+//! combine with the job's own.
 
 use std::ffi::OsStr;
 use std::fs::File;

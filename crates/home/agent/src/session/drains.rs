@@ -6,6 +6,17 @@
 //! until the node answers, because only the node knows who shares them.
 //!
 //! The checks have their own thread, which never waits for the link: `SIGKILL` must work while the event loop or a move does.
+//!
+//! # Differences from Linux
+//!
+//! The parent's `wait` returns before the guest is gone in these cases:
+//!
+//! * The link has been down for two seconds, or silent for four.
+//! * The writes have made no progress for a minute. A restricted node has one minute in all.
+//! * The agent may not use `ptrace`, `RLIMIT_NPROC` is below 1024, or a debugger has stopped the deputy
+//!   before.
+//!
+//! If the child's node is lost, a message says that its CPU time is missing from the parent's totals.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,10 @@
 //! Tells a starting job which of its volumes are new, or were made for another directory.
 //!
 //! A session is not reused once a directory above a volume has been replaced, so only its first job waits for the node.
+//!
+//! A volume records the inode number and birth time of the directory above it. Without birth times, as on
+//! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
+//! empty or removed.
 
 use std::io;
 use std::path::Path;

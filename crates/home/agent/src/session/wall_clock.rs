@@ -1,4 +1,6 @@
 //! Warns the jobs on a node whose wall clock is off.
+//!
+//! The clocks are compared when home connects, and whenever it asks for the node's load.
 
 use std::sync::Mutex;
 use std::time::Instant;

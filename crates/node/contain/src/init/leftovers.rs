@@ -1,4 +1,6 @@
 //! Keeps the files that a job has left in `/dev/shm` or `TMPDIR`, which may be its results.
+//!
+//! Empty files in `TMPDIR` do not count, nor do the work areas of pytest, Node.js, Jest, tsx and the JVM.
 
 use std::ffi::OsString;
 use std::fs;

@@ -2,6 +2,8 @@
 //!
 //! It is in `TMPDIR`, or else in `/var/tmp`, because `/tmp` is often memory. It takes at most half of the free space, and
 //! no more than the node's memory, beyond which the kernel cannot be caching all those pages.
+//!
+//! When it is full, the node fetches pages again.
 
 use std::fs::File;
 use std::io;

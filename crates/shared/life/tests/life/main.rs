@@ -7,6 +7,11 @@
 //! |---|---|
 //! | `AFIELD_LIFE_SEED` | the first seed |
 //! | `AFIELD_LIFE_RUNS` | the number of seeds |
+//!
+//! Guests also write, and are killed behind a backlog on a slow link, with outages and restarts of home. Each
+//! write must be applied or kept before its process's lock is released, none may be applied afterwards, and
+//! none may be refused while the link delivers. The node's store of undelivered writes is a model too.
+//! `faulty_drains_are_caught` falsifies what a drain observes, and expects these checks to fail.
 
 mod agent;
 mod mover;

@@ -3,6 +3,9 @@
 //! The kernel blocks the newcomer's `open` until the lease ends. Before that, the guests that use the file are frozen and their
 //! writes are flushed, so that to the newcomer they are merely slow. They resume if the file can soon be leased again, and
 //! otherwise move home. If they can do neither, or the node does not confirm the flush in time, their jobs are fenced and ended.
+//!
+//! The guests move after half a second, and the node must answer within half of `fs.lease-break-time`. If the
+//! node or the agent was lost, a robust mutex stays locked until the program resets it, as LMDB does.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -2,6 +2,11 @@
 //!
 //! Nothing reports a mapping at home, and only lock memory may be leased. So, as in a spread job, the guests that map such a file
 //! come home before it can have a second user. A file without a name gets none by `open`, and moves nothing in advance.
+//!
+//! In these cases, a job's processes come home only once two machines are seen to map the file:
+//!
+//! * The file has been removed, or a parent mapped it before its `vfork` child moved home.
+//! * The processes are on two nodes, or the one that moved home has exited and left children there.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,14 @@
 //! Recognizes the programs that only home's kernel can start.
+//!
+//! # Differences from Linux
+//!
+//! If the guest cannot move home, `execve` fails with `ENOEXEC` for a 32-bit program, `EACCES` for an
+//! unreadable one, and `EOPNOTSUPP` for a snap or a format of `binfmt_misc`.
+//!
+//! Entries of `binfmt_misc` for scripts and native programs are ignored. The others apply to home's files and
+//! links, not to those in a directory of the node. A link's extension can count for all names of its file. A
+//! program of such a format fails with `ENOEXEC` if the node has executed the file and then overwritten it in
+//! place.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;

@@ -2,6 +2,9 @@
 //!
 //! Home's kernel does not know that the file is running, so it allows a write. Neither events nor times tell that from a `touch`,
 //! which is legal. Home therefore keeps a digest of each program that the user may be able to write.
+//!
+//! A new modification time counts as a write for a program that you may not write, or a large one that has
+//! just started.
 
 use std::sync::{Arc, Mutex, OnceLock};
 

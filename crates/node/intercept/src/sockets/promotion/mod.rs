@@ -45,6 +45,11 @@
 //! For a socket pair, `SO_PEERCRED` reports the process that passed it. The call fails with `EOPNOTSUPP` if
 //! the queue holds credentials, out-of-band data, messages from a closed sender, or empty messages that were
 //! peeked at; if an end has a name or a packet filter; or if the node's kernel lacks `unix_diag`.
+//!
+//! Home reopens a regular file that a guest passes to it, so the call fails with `EACCES` if you may no
+//! longer open the file. A promoted object has another inode. A memfd over 256 MiB is refused. Holders are
+//! unknown while descriptors are queued in one of the job's socket pairs on the node; the call waits two
+//! seconds for them to be received.
 
 mod contents;
 mod cpu_snapshot;

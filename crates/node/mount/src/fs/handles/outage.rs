@@ -1,4 +1,8 @@
 //! The operations on descriptors that the node completes during an outage.
+//!
+//! `fstat` of an inherited terminal or output pipe returns what home has last reported. That of a file with
+//! spooled writes waits, because home's kernel sets its times, and the offsets of appends, only when they
+//! arrive.
 
 use std::sync::Arc;
 

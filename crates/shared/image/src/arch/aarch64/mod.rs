@@ -4,6 +4,19 @@
 //!
 //! `process_vm_writev` only marks a page as unflushed. The kernel flushes it when it next becomes executable. Code is
 //! therefore written either before `mprotect` adds `PROT_EXEC`, or through `/proc/PID/mem`, which flushes at once.
+//!
+//! # Moves between CPUs
+//!
+//! A move carries SVE registers and their length, BTI mappings and the keys for pointer authentication.
+//!
+//! | a move is refused if | remedy |
+//! |---|---|
+//! | the target has narrower addresses | none |
+//! | it lacks `atomics`, `sve`, `mops`, `bti` or the vector length | `--portable` |
+//! | it signs pointers differently, or not at all | `--portable`; with `--force`, a program that signs return addresses crashes |
+//! | it needs other cache maintenance | `--force`, if the program generates no code and `DC ZVA` has the same block size |
+//! | it has keys that afield cannot set, as before Linux 5.13 | none |
+//! | a thread uses SME, tagged addresses (MTE) or a guarded control stack | `--portable` keeps libraries from choosing them |
 
 mod checks;
 mod cpu;

@@ -8,6 +8,12 @@
 //!   code](restart_codes). It may instead be about to make the call. That matters for `RESTART_BLOCK`, which is verified.
 //!
 //! Changing a restart code costs [three more stops](reentry).
+//!
+//! # Differences from Linux
+//!
+//! An Arm kernel tells a tracer less about an interrupted call. A stop by afield that coincides with a signal
+//! handler can therefore make a call fail with `EINTR` or return a short count. If the agent dies during a
+//! capture while signals are pending, a thread can keep all signals blocked.
 
 mod handlers;
 mod kernel;
