@@ -49,7 +49,7 @@ static void say(const char *call, long result) {
 #define R(name, call) say(name, (long)(call))
 #define C(call) say(#call, (long)(call))
 #define OK(call) say(#call, (long)(call) < 0 ? -1 : 0)
-// Skips a call on descriptors held at home, where its result differs under afield (docs/compatibility.md).
+// Skips a call on descriptors held at home, where its result differs under afield, as documented.
 #define H(call) do { if (!home) C(call); } while (0)
 #define BAD ((void *)8)
 

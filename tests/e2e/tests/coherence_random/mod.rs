@@ -141,7 +141,7 @@ fn take_turns(arena: &Arena, runs: Runs) {
     native.end();
 }
 
-/// Returns whether a wrong result is the documented `rename` difference in docs/compatibility.md. Natively, a
+/// Returns whether a wrong result is the documented `rename` difference. Natively, a
 /// `rename` involving an unsearchable directory fails with `EACCES`. FUSE looks up the old name first, so a
 /// guest can get `ENOENT` instead.
 fn order_of_errors(line: &str, found: &str, expected: &str) -> bool {
