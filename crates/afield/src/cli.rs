@@ -187,7 +187,7 @@ pub enum Command {
 #[derive(Debug, Args)]
 #[command(
     override_usage = "afield run [OPTIONS] [--] COMMAND [ARGUMENT]...",
-    after_help = "Files, descriptors, process id, terminal and identity stay those of this machine.\n\
+    after_help = "Files, descriptors, identity and (without --contain) pid and terminal stay on this machine.\n\
                   Exit status: the command's; 125 if afield itself fails, 126 if the command cannot be\n\
                   executed, 127 if it is not found. `man afield-run` explains the ways to run."
 )]
