@@ -261,10 +261,10 @@ cases! {
     mapped_handed_home: descriptor_passing_case("$AF", "", "mapped");
     mapped_handed_from_home: descriptor_passing_case("", "$AF", "mapped");
     changed_handed_on: descriptor_passing_case("$AF", "$AF", "changed");
-    beside_directories_handed_home: descriptor_passing_case("$AF", "", "beside");
+    beside_directories_handed_home: descriptor_passing_case("$AF", "", "beside").comes_home();
     directories_handed_on: descriptor_passing_case("$AF", "$AF", "directories");
-    directories_handed_home: descriptor_passing_case("$AF", "", "directories");
-    directories_handed_from_home: descriptor_passing_case("", "$AF", "directories");
+    directories_handed_home: descriptor_passing_case("$AF", "", "directories").comes_home();
+    directories_handed_from_home: descriptor_passing_case("", "$AF", "directories").comes_home();
 }
 
 cases! {

@@ -122,9 +122,13 @@ impl Writer<'_> {
                 ],
             ),
         };
-        let mut objects = Vec::new();
+        let mut objects = Vec::<(_, String, _)>::new();
         for slots in &SLOTS[..=self.random.below(3) as usize] {
-            let object = self.grammar.expand(kinds, "", &mut self.random);
+            let mut object = self.grammar.expand(kinds, "", &mut self.random);
+            // A guest cannot come home while it shares two open files of one directory.
+            if object.starts_with("directory") && objects.iter().any(|(_, other, _)| *other == object) {
+                object = object.replace("O_RDONLY", "O_PATH");
+            }
             if object == "terminal" {
                 self.prefix = "terminal";
             }
