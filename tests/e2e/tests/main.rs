@@ -93,6 +93,7 @@ mod state;
 mod terminal_state;
 mod terminals;
 mod thread_ids;
+mod transfers;
 mod trees;
 mod trust;
 mod unpacking;

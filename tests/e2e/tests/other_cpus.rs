@@ -244,3 +244,15 @@ fn lazy_binding_survives_a_cpu_with_other_registers() {
         ],
     );
 }
+
+#[test]
+fn an_ignored_signal_ends_no_transfer_of_a_process_that_is_watched_at_home() {
+    afield_e2e::require(&["python3"]);
+    let script = format!(
+        "cat > transfers.py <<'END'\n{}\nEND
+        python3 transfers.py 'afield run --on node' 'afield move $p home' \\
+            'until grep \"TracerPid:.[1-9]\" /proc/$p/status; do :; done' 'kill -WINCH $(ls /proc/$p/task)'",
+        script!("transfers/transfers.py")
+    );
+    check(("aes", ""), &script, &["status 0"]);
+}

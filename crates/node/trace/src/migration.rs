@@ -16,17 +16,18 @@ use afield_image::{
 };
 use afield_life::node::{Event, Guest, Stage};
 use afield_link::migration::Refusal;
-use afield_linux::Pid;
-use afield_linux::inject::succeeded;
+use afield_linux::inject::{Injection, succeeded};
 use afield_linux::proc::{Call, FileClass, call_now, links};
+use afield_linux::{Pid, ptrace};
 use afield_mount::session::Shared;
 
 use crate::filters::Watch;
 use crate::inherited::{is_inherited_directory, is_inherited_epoll};
+use crate::injection::Purpose;
 use crate::siginfo::{SignalOrigin, origin_of};
 use crate::tracees::{Keep, Operation, Thread, Tracees, has_ended};
 use crate::usage::EarlierUsage;
-use crate::{Handle, PrecopyState, log_failure, precopy, siginfo, watches};
+use crate::{Handle, PrecopyState, log_failure, partial_writes, precopy, siginfo, watches};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +105,8 @@ impl Migrations {
         let ids = self.stopped_threads(tracees, pid)?;
         for ThreadId { outer, .. } in &ids {
             log_failure(*outer, "restoring a call", watches::restore_call(*outer));
+            self.carry_transfer(tracees, pid, *outer)
+                .map_err(|error| CaptureError::Later(error.to_string()))?;
         }
 
         let captured = self
@@ -135,6 +138,22 @@ impl Migrations {
         self.mount.guests.lock().set_awaits_commit(pid, true);
         tracees.apply(pid, Event::Captured);
         Ok(image)
+    }
+
+    /// Leaves a transfer that the stop has cut short to the thread itself, since the tracer cannot follow it.
+    fn carry_transfer(&self, tracees: &mut Tracees, pid: Pid, tid: Pid) -> io::Result<()> {
+        let Some(rest) = partial_writes::remainder(tid, &ptrace::registers(tid)?)? else {
+            return Ok(());
+        };
+
+        self.mount
+            .guests
+            .inject(pid, || rest.leave_to_thread(tid, tid, Injection::Fast))
+            .map_err(io::Error::other)?;
+        if let Some(thread) = tracees.thread_mut(tid) {
+            thread.cancel(Purpose::Write);
+        }
+        Ok(())
     }
 
     /// Lists a guest's threads, if all of them can be captured now.

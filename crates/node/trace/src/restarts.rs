@@ -2,30 +2,13 @@
 
 use std::io;
 
-use afield_abi::syscalls::{self, Restart, is_interrupted_by_stop};
+use afield_abi::syscalls::{self, Restart, TIMED, is_interrupted_by_stop};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::signals::State;
 use afield_linux::arch::{Call, RESTART_ALWAYS, RESTART_SYS, Registers, nr};
 use afield_linux::{Errno, Pid, ptrace};
 
 use crate::siginfo::origin_of;
-
-/// The system calls that honour a socket's send or receive timeout. If a timeout is set, a ptrace stop makes
-/// a blocked call fail with `EINTR` instead of restarting.
-const TIMED: [u32; 12] = [
-    nr::READ,
-    nr::READV,
-    nr::WRITE,
-    nr::WRITEV,
-    nr::RECVFROM,
-    nr::RECVMSG,
-    nr::RECVMMSG,
-    nr::SENDTO,
-    nr::SENDMSG,
-    nr::SENDMMSG,
-    nr::ACCEPT,
-    nr::ACCEPT4,
-];
 
 /// Returns whether a thread has a pending signal that would interrupt a system call natively.
 pub(crate) fn has_interrupting_signal(tid: Pid) -> bool {
@@ -34,13 +17,14 @@ pub(crate) fn has_interrupting_signal(tid: Pid) -> bool {
 
 /// Returns whether the call that ended with `registers` failed in a way that a mere ptrace stop can cause.
 pub(crate) fn has_failed_by_stop(registers: &Registers) -> bool {
-    let is_affected = |number| is_interrupted_by_stop(number) || TIMED.contains(&number);
-    registers.result() == Errno::EINTR.negated() && registers.system_call().is_some_and(is_affected)
+    registers.result() == Errno::EINTR.negated()
+        && registers.system_call().is_some_and(is_interrupted_by_stop)
 }
 
 /// Returns whether the signal for which a thread has stopped with `registers` may have changed the result of a call.
 pub(crate) fn may_be_disturbed(registers: &Registers) -> bool {
-    let may_be_partial = |number| TIMED.contains(&number);
+    let may_be_partial =
+        |number| TIMED.contains(&number) || matches!(number, nr::GETRANDOM | nr::PREAD64 | nr::PWRITEV2);
     let is_interrupted = [Errno::EINTR.negated(), RESTART_SYS].contains(&registers.result());
     registers
         .system_call()

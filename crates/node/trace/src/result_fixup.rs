@@ -8,7 +8,7 @@ use afield_linux::{Pid, ptrace};
 use afield_mount::fs::home::renames;
 use afield_mount::session::{Correction, Shared};
 
-use crate::filters::{Filters, Watch};
+use crate::filters::Filters;
 use crate::injection::{Injection, Purpose};
 use crate::open_retry::OpenRetry;
 use crate::partial_writes::PartialWrite;
@@ -135,7 +135,7 @@ impl Fixups {
         if restarts::has_failed_by_stop(&registers) {
             return ptrace::set_registers(tid, &registers.before_call());
         }
-        if thread.completion.is_none() && !filters.has(Watch::Writes) {
+        if thread.completion.is_none() {
             thread.completion = PartialWrite::plan(&self.mount, (tid, thread.pid), filters, registers)?;
         }
         Ok(())

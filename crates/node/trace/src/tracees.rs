@@ -138,7 +138,7 @@ impl Thread {
             && self.pending_descriptors.is_none()
     }
 
-    fn injection_purpose(&self) -> Option<Purpose> {
+    pub fn injection_purpose(&self) -> Option<Purpose> {
         match &self.operation {
             Some(Operation::Injected(injection)) => Some(injection.purpose),
             _ => None,

@@ -32,6 +32,7 @@ use crate::cpu::CpuRequests;
 use crate::crash::Crashes;
 use crate::filters::Watch;
 use crate::fork::Forks;
+use crate::injection::Purpose;
 use crate::limits::FileLimits;
 use crate::migration::Migrations;
 use crate::orders::answer_call;
@@ -426,6 +427,18 @@ impl Tracer {
         let call = registers.call().ok_or(io::ErrorKind::InvalidData)?;
         let tracees = &mut self.tracees;
 
+        // The remainder of a transfer is subject to the guest's additional filters.
+        let is_write = Watch::Writes.calls().contains(&call.number);
+        if (is_write || call.number == nr::READ)
+            && tracees.thread(tid).and_then(Thread::injection_purpose) == Some(Purpose::Write)
+        {
+            if is_write {
+                self.file_limits.write_call(&self.mount, tid, pid, call);
+            }
+            tracees.resume(tid, Resume::ToCallEnd);
+            return Ok(());
+        }
+
         let operation = match call.number {
             nr::RT_SIGTIMEDWAIT => {
                 self.mount.guests.lock().set_awaits_signals(tid, true);
@@ -466,7 +479,7 @@ impl Tracer {
                 None
             }
             number if Watch::Reads.calls().contains(&number) => signalfd::read_call(tid, call),
-            number if Watch::Writes.calls().contains(&number) => {
+            _ if is_write => {
                 tracees.add_filter(pid, Watch::Writes);
                 self.file_limits.write_call(&self.mount, tid, pid, call)
             }
@@ -492,6 +505,7 @@ impl Tracer {
         let thread = self.tracees.thread_mut(tid);
         match thread.and_then(|thread| thread.operation.take()) {
             Some(Operation::Injected(injection)) => {
+                self.file_limits.write_ended(&self.mount, tid, pid);
                 self.tracees.injected_call_stop(injection);
                 return Ok(());
             }

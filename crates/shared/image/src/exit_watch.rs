@@ -65,7 +65,9 @@ impl ExitWatch {
                 (0, CALL_STOP) => self
                     .correct_call(tid, code, &announce)
                     .and_then(|()| ptrace::resume(tid, Resume::ToCall, 0)),
-                (0, signal) => ptrace::resume(tid, Resume::ToCall, signal),
+                (0, signal) => {
+                    ptrace::resume(tid, Resume::ToCall, crate::hold::signal_to_deliver(tid, signal))
+                }
                 (ptrace::EVENT_STOP, signal) if signal != libc::SIGTRAP => {
                     ptrace::resume(tid, Resume::Listen, 0)
                 }

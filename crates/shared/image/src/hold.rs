@@ -140,11 +140,16 @@ impl StoppedProcess {
             }
         }
 
+        if injection == Injection::Recoverable && RescueArea::open(pid).is_err() {
+            held.injection = Injection::Fast;
+        }
+        for thread in &held.threads {
+            complete_transfer(held.threads[0].outer, thread.outer, held.injection);
+        }
+
         if result.is_err() {
             held.hide_stop();
             held.release();
-        } else if injection == Injection::Recoverable && RescueArea::open(pid).is_err() {
-            held.injection = Injection::Fast;
         }
         result.map(|()| held)
     }
@@ -371,4 +376,28 @@ fn hide_stop(tid: Pid) {
     if let Err(error) = crate::capture::hide_stop(tid) {
         tracing::debug!("hiding the stop of thread {tid}: {error}");
     }
+}
+
+fn complete_transfer(first: Pid, tid: Pid, injection: Injection) {
+    if let Err(error) = crate::transfers::complete_native(first, tid, injection) {
+        tracing::warn!("a stop may have cut short a transfer of thread {tid}: {error}");
+    }
+}
+
+/// Returns the signal with which to resume a thread that has stopped for `signal`. An ignored one interrupts calls only because
+/// the thread is traced, so that stop is hidden.
+pub(crate) fn signal_to_deliver(tid: Pid, signal: i32) -> i32 {
+    let has = |set: u64| set >> ((signal - 1) & 63) & 1 != 0;
+    let is_ignored = |status: procfs::Status| {
+        has(status.ignored)
+            || !has(status.caught) && matches!(signal, libc::SIGCHLD | libc::SIGURG | libc::SIGWINCH)
+    };
+    let is_in_call = ptrace::registers(tid).is_ok_and(|registers| registers.system_call().is_some());
+    if !is_in_call || !procfs::status(tid).is_ok_and(is_ignored) {
+        return signal;
+    }
+
+    hide_stop(tid);
+    complete_transfer(tid, tid, Injection::Fast);
+    0
 }

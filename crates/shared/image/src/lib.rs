@@ -84,6 +84,7 @@ pub mod sys;
 mod system_v;
 mod throttle;
 mod tracking;
+pub mod transfers;
 mod waits;
 pub mod yama;
 

@@ -304,7 +304,7 @@ impl Monitor {
                 }
                 _ => resume(libc::SIGILL),
             },
-            (0, signal) => resume(signal),
+            (0, signal) => resume(crate::hold::signal_to_deliver(tid, signal)),
             _ => resume(0),
         };
         self.threads.insert(tid, (pid, state));

@@ -55,6 +55,18 @@ pub fn status(tid: Pid) -> Result<Status, Error> {
     })
 }
 
+/// Returns whether a process supervises a spread job, as its seccomp listener shows.
+pub fn is_supervisor(pid: Pid) -> bool {
+    proc::links(pid).is_ok_and(|links| links.iter().any(|(_, link)| link == b"anon_inode:seccomp notify"))
+}
+
+/// Returns whether a thread has no seccomp filters but the caller's and a spread job's. Any other might kill it for an injected call.
+pub fn has_only_known_filters(tid: Pid) -> Result<bool, Error> {
+    let (its, own) = (status(tid)?, status(Pid::current())?.filters);
+    let mut ancestors = std::iter::successors(proc::parent(tid), |&pid| proc::parent(pid));
+    Ok(!its.is_strict && (its.filters <= own || its.filters == own + 1 && ancestors.any(is_supervisor)))
+}
+
 /// All visible processes.
 pub fn processes() -> std::io::Result<impl Iterator<Item = Pid>> {
     Ok(proc::processes()?.into_iter())

@@ -20,6 +20,7 @@ use afield_linux::{Pid, lock, memory};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::error::{Error, Step};
+use crate::transfers::Remainder;
 use crate::waits::{self, SleepSamples};
 use crate::{Clocks, StoppedProcess, procfs};
 
@@ -75,17 +76,14 @@ fn may_trace(pid: Pid) -> bool {
 /// listener identifies the supervisor, which then serves the whole job.
 fn can_help(ancestor: Pid, pid: Pid) -> bool {
     let filters = |pid| Status::of(pid).map_or(0, |status| status.number("Seccomp_filters").unwrap_or(0u32));
-    let is_supervisor = || {
-        proc::links(ancestor)
-            .is_ok_and(|links| links.iter().any(|(_, link)| link == b"anon_inode:seccomp notify"))
-    };
     let namespace = |pid| proc::link(&format!("{pid}/ns/pid")).unwrap_or_default();
 
     let own = Pid::current();
     may_trace(ancestor)
         && namespace(pid) == namespace(own)
         && filters(ancestor) <= filters(own)
-        && (filters(pid) == filters(ancestor) || filters(pid) == filters(ancestor) + 1 && is_supervisor())
+        && (filters(pid) == filters(ancestor)
+            || filters(pid) == filters(ancestor) + 1 && procfs::is_supervisor(ancestor))
 }
 
 /// Has `ancestor` make its descendant `pid` traceable by this process. Neither program notices.
@@ -263,7 +261,17 @@ impl Delegate {
         let blocked: u64 = self.get(libc::PTRACE_GETSIGMASK)?;
         let mut registers = self.resume_registers(blocked, was_asleep)?;
 
-        let called = self.keeping_vectors(|this| this.call_prctl(&registers));
+        let called = self.keeping_vectors(|this| {
+            let allow = Call::new(nr::PRCTL, [libc::PR_SET_PTRACER as u64, Pid::current().into()]);
+            this.inject(&registers, allow)?;
+
+            if let Some(rest) = Remainder::of_native(this.descendant, &registers)? {
+                registers = rest
+                    .place(this.descendant, &registers, |call| this.inject(&registers, call))?
+                    .before_call();
+            }
+            Ok(())
+        });
         self.set_registers(&registers)?;
         self.set(libc::PTRACE_SETSIGMASK, &blocked)?;
 
@@ -306,16 +314,17 @@ impl Delegate {
         Ok([field(8)?, field(16)?, field(24)?])
     }
 
-    fn call_prctl(&mut self, registers: &Registers) -> io::Result<()> {
-        // The descendant's memory is still unreadable, but it has the same vDSO.
+    /// Makes the descendant execute a call, and returns its raw result.
+    fn inject(&mut self, registers: &Registers, call: Call) -> io::Result<i64> {
+        // The descendant's memory may still be unreadable, but it has the same vDSO.
         let own = Pid::current();
         let vdso = |pid| io::Result::Ok(Maps::of(pid)?.vdso().ok_or(io::ErrorKind::NotFound)?.start);
         let instruction = vdso(self.descendant)? + (call_instruction(own)? - vdso(own)?);
 
-        let call = Call::new(nr::PRCTL, [libc::PR_SET_PTRACER as u64, u64::from(own)]);
         self.set(libc::PTRACE_SETSIGMASK, &u64::MAX)?;
         self.set_registers(&registers.calling(instruction, call))?;
-        self.pass_call_stops(libc::PTRACE_SYSCALL, 2)
+        self.pass_call_stops(libc::PTRACE_SYSCALL, 2)?;
+        Ok(self.registers(false)?.result())
     }
 
     /// Resumes the descendant with `request` until it has made `count` syscall stops, and then interrupts it.

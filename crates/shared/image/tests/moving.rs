@@ -240,7 +240,7 @@ fn nobody_notices_a_permission_given_through_an_ancestor() {
     }
 
     assert!(parent.wait().unwrap().success());
-    assert_eq!(lines.next().unwrap().unwrap(), "0 0 0 stops 0");
+    assert_eq!(lines.next().unwrap().unwrap(), "0 0 0 0 stops 0");
 }
 
 #[test]

@@ -504,10 +504,27 @@ pub fn row(number: u32) -> Option<&'static Row> {
     INDEX.get(number as usize).copied().flatten()
 }
 
-/// Returns whether merely stopping a thread makes system call `number` fail with `EINTR`. Such a call fails
+/// The system calls that honour a socket's send or receive timeout. If a timeout is set, a ptrace stop makes
+/// a blocked call fail with `EINTR` instead of restarting.
+pub const TIMED: [u32; 12] = [
+    nr::READ,
+    nr::READV,
+    nr::WRITE,
+    nr::WRITEV,
+    nr::RECVFROM,
+    nr::RECVMSG,
+    nr::RECVMMSG,
+    nr::SENDTO,
+    nr::SENDMSG,
+    nr::SENDMMSG,
+    nr::ACCEPT,
+    nr::ACCEPT4,
+];
+
+/// Returns whether merely stopping a thread can make system call `number` fail with `EINTR`. Such a call fails
 /// even if no signal handler runs.
 pub fn is_interrupted_by_stop(number: u32) -> bool {
-    row(number).is_some_and(|row| row.restart == Restart::Fails)
+    row(number).is_some_and(|row| row.restart == Restart::Fails) || TIMED.contains(&number)
 }
 
 /// Iterates over all table rows in order of call number.

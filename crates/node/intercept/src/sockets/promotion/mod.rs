@@ -40,7 +40,7 @@
 //!
 //! During the replacement, `epoll_wait`, `sigtimedwait` and `semtimedop`, which a stop interrupts, restart
 //! with their full timeout. An edge (`EPOLLET`) may be reported again. A write under `RLIMIT_FSIZE`,
-//! `recvmsg` with `MSG_WAITALL`, `recvmmsg` and `sendmmsg` may return a partial result.
+//! `recvmsg` with `MSG_WAITALL` and ancillary data, `recvmmsg` and `sendmmsg` may return a partial result.
 //!
 //! For a socket pair, `SO_PEERCRED` reports the process that passed it. The call fails with `EOPNOTSUPP` if
 //! the queue holds credentials, out-of-band data, messages from a closed sender, or empty messages that were

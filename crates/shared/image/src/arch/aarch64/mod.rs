@@ -19,6 +19,7 @@
 //! | a thread uses SME, tagged addresses (MTE) or a guarded control stack | `--portable` keeps libraries from choosing them |
 
 mod checks;
+pub(crate) mod continuation;
 mod cpu;
 mod cpu_clocks;
 mod portable;

@@ -1,7 +1,7 @@
 //! Reads and sets the registers of a process through its [ancestor](crate::yama), at an interrupt stop.
 //!
 //! The kernel has already rewound an interrupted call, which then needs no attention. The exceptions are a timed wait, which must
-//! continue as `restart_syscall`, and a call that has failed with `EINTR`.
+//! continue as `restart_syscall`, and a call that has failed with `EINTR` or been cut short.
 
 use std::io;
 use std::mem::offset_of;
@@ -70,7 +70,7 @@ impl Delegate {
         }
 
         // After a handler's return, the kernel would report the argument of `rt_sigreturn`.
-        if raw.result() == Errno::EINTR.negated()
+        if (raw.result() == Errno::EINTR.negated() || raw.result() > 0)
             && self.has_call_at(raw.call_instruction())
             && (was_asleep || Status::of(self.descendant)?.mask("SigCgt") == Some(0))
         {

@@ -1,6 +1,7 @@
 //! Registers and machine code for x86-64.
 
 mod checks;
+pub(crate) mod continuation;
 mod cpu;
 mod cpu_clocks;
 mod lazy_binding;

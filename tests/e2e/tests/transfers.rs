@@ -1,0 +1,67 @@
+//! No stop by afield cuts a write or a large read short.
+
+use afield_e2e::script;
+
+fn check(commands: &str, expected: &str) {
+    let program = script!("transfers/transfers.py");
+    crate::spread_safely::check(
+        &["python3"],
+        &format!("cat > transfers.py <<'END'\n{program}\nEND\n{commands}"),
+        expected,
+    );
+}
+
+#[test]
+fn a_transfer_continues_after_each_move() {
+    check(
+        "python3 transfers.py env 'afield move $p '{node,node2,home,node}",
+        "status 0\n",
+    );
+}
+
+#[test]
+fn a_transfer_continues_after_a_freeze() {
+    let commands = "for launcher in env 'afield run --on node'; do
+            python3 transfers.py \"$launcher\" 'afield freeze $p && afield thaw $p'{,}
+        done";
+    check(commands, "status 0\nstatus 0\n");
+}
+
+#[test]
+fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
+    let commands = r#"afield run --on node python3 -c 'if 1:
+            import os, resource, signal
+            resource.setrlimit(resource.RLIMIT_FSIZE, (999, 999))
+            parent, (reader, writer) = os.getpid(), os.pipe()
+            if os.fork():
+                print(os.write(writer, bytes(2_000_000)))
+                os.close(writer)
+                os.wait()
+            else:
+                os.close(writer)
+                while os.read(reader, 99999): os.kill(parent, signal.SIGWINCH)' | cat"#;
+    check(commands, "2000000\n");
+}
+
+#[test]
+fn a_restored_pipeline_completes_its_write() {
+    let commands = r#"cat > pipeline.py <<'END'
+import os, select, time
+reader, writer = os.pipe()
+if os.fork() == 0: os._exit(os.write(writer, bytes(2_000_000)) != 2_000_000)
+os.close(writer)
+select.select([reader], [], [])
+os.mkdir('ready')
+while not os.path.exists('go'): time.sleep(0.02)
+print(len(open(reader, 'rb').read()), os.wait()[1])
+END
+        for launcher in env 'afield run --portable --on node'; do
+            $launcher python3 pipeline.py < /dev/null > out 2> errors &
+            until [ -e ready ]; do sleep 0.02; done
+            afield checkpoint -o image $! > why 2>&1 || cat why
+            touch go; wait $!; cat out; : > out
+            afield restore --on node2 image 2> why || cat why
+            cat out; rm -r ready go
+        done"#;
+    check(commands, &"2000000 0\n".repeat(4));
+}
