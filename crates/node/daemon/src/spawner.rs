@@ -63,6 +63,7 @@ pub struct PrecopySpawn {
 /// created earlier, to receive the guest's memory in advance.
 #[derive(Debug)]
 pub struct DescriptorTransfer {
+    pub pid: Pid,
     /// The migrating guest's descriptors, which must be reopened on this node.
     pub descriptors: Vec<Descriptor>,
     /// The socket for sending the descriptors to the migrating guest's new process.
@@ -133,14 +134,18 @@ impl Spawner {
                 self.supervisor.tracer.started(spawn.pid, result);
             }
             Task::SendDescriptors(DescriptorTransfer {
+                pid,
                 descriptors,
                 channel,
                 answer,
             }) => {
                 note_objects(handles, &descriptors);
                 let inherited = handles_of(&descriptors);
+                let sent = afield_mount::fs::programs::open_for(&self.supervisor.mount, pid, || {
+                    self.send_descriptors(descriptors, channel)
+                });
                 // The receiver may have timed out.
-                let _ = answer.send(self.send_descriptors(descriptors, channel));
+                let _ = answer.send(sent);
                 handles.end_inheriting(&inherited);
             }
             Task::ReturnLoan => {

@@ -143,19 +143,22 @@ fn prepare_forked<'a>(
     let (tracer, pid) = (&moves.supervisor.tracer, spawn.pid);
     let number = limit - 2;
     let first = number - mapped.len() as u32;
+    let program = first.checked_add(image.executable).map(u32::cast_signed);
     let template = Arc::clone(&sibling.template);
     let (restore, channel) =
         tracer.run(move |tracer| tracer.migrations.begin_forked((pid, image), &template, number))??;
 
     let files = (3..).zip(mapped.iter().cloned());
     let files = files.map(|(number, object)| Descriptor { number, object });
-    send_descriptors(moves, files.collect(), channel.try_clone()?)?;
-    sharing::note_mapped(&moves.supervisor.mount, pid, mapped)?;
-    let restore = tracer.run(move |tracer| {
-        tracer
-            .migrations
-            .map_forked(pid, restore, number + 1, first..number)
-    })??;
+    let restore = afield_mount::fs::programs::adopt(&moves.supervisor.mount, pid, program, || {
+        send_descriptors(moves, pid, files.collect(), channel.try_clone()?)?;
+        sharing::note_mapped(&moves.supervisor.mount, pid, mapped)?;
+        tracer.run(move |tracer| {
+            tracer
+                .migrations
+                .map_forked(pid, restore, number + 1, first..number)
+        })?
+    })?;
 
     let seekable = sibling.seekable.clone();
     if let Some(heap) = &mut heap {
@@ -173,10 +176,16 @@ fn prepare_forked<'a>(
     Ok((restore, precopy))
 }
 
-/// Opens `descriptors` in the sandbox, and sends them to the process at the other end of `channel`.
-fn send_descriptors(moves: &Moves, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), Refusal> {
+/// Opens `descriptors` in the sandbox, and sends them to guest `pid` at the other end of `channel`.
+fn send_descriptors(
+    moves: &Moves,
+    pid: Pid,
+    descriptors: Vec<Descriptor>,
+    channel: OwnedFd,
+) -> Result<(), Refusal> {
     let (answer, sent) = mpsc::channel();
     let transfer = DescriptorTransfer {
+        pid,
         descriptors,
         channel,
         answer,
@@ -270,7 +279,7 @@ impl Precopy<'_> {
             umask: spawn.umask,
             files,
         };
-        send_descriptors(moves, descriptors, self.channel)?;
+        send_descriptors(moves, pid, descriptors, self.channel)?;
         sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
         let renewed = supervisor
             .tracer

@@ -33,6 +33,8 @@ pub(super) struct Programs {
 struct State {
     /// The inodes and handles that each arriving guest has opened.
     arriving: HashMap<Pid, Vec<(u64, u64)>>,
+    /// The guest whose files a helper process is opening.
+    helped: Option<Pid>,
     /// The inodes and uses of the unanswered opens, by request ID.
     opening: HashMap<u64, (u64, Use)>,
     /// By inode and handle.
@@ -71,6 +73,14 @@ pub fn adopt<T>(shared: &Shared, pid: Pid, number: Option<i32>, start: impl FnOn
     result
 }
 
+/// Runs `open`, in which a process that is no guest opens files for guest `pid`. Only one thread may call this.
+pub fn open_for<T>(shared: &Shared, pid: Pid, open: impl FnOnce() -> T) -> T {
+    lock(&shared.files.programs.state).helped = Some(pid);
+    let result = open();
+    lock(&shared.files.programs.state).helped = None;
+    result
+}
+
 impl Programs {
     /// Call before a request is served.
     pub fn note_request(&self, shared: &Shared, request: &Request<'_>) -> Option<()> {
@@ -83,10 +93,13 @@ impl Programs {
                     let job = shared.guests.lock().process(pid)?.deferral.0;
                     if job == Pid::NONE { pid } else { job }
                 } else {
-                    lock(&self.state)
-                        .arriving
-                        .contains_key(&caller)
-                        .then_some(caller)?
+                    let state = lock(&self.state);
+                    let pid = [Some(caller), state.helped]
+                        .into_iter()
+                        .flatten()
+                        .find(|pid| state.arriving.contains_key(pid))?;
+                    drop(state);
+                    (pid == caller || shared.guests.find_inner(caller).is_none()).then_some(pid)?
                 };
 
                 let mut state = lock(&self.state);
