@@ -38,6 +38,7 @@ cases! {
     a_sent_directory_has_one_offset: case("sent").comes_home();
     a_received_directory_has_one_offset: case("received").comes_home();
     a_received_directory_keeps_its_lock_without_a_move: case("locked");
+    each_open_file_of_a_directory_has_its_own_lock: case("separate 9< .");
     paths_from_an_inherited_directory_need_no_move:
         Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
 }

@@ -95,7 +95,10 @@ impl Checkpoint {
                 path,
                 inode,
                 // A restored process shares no directory with its deputy.
-                flags: flags & !INHERITED_DIRECTORY,
+                flags: match flags & libc::O_DIRECTORY as u32 {
+                    0 => flags & !(libc::O_ASYNC as u32),
+                    _ => flags & !INHERITED_DIRECTORY,
+                },
                 offset,
             })
         };

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, RequestHeader};
 use afield_link::invalidation::Change;
-use afield_link::wire::INHERITED_DIRECTORY;
+use afield_link::wire::has_directory_mark;
 use afield_linux::Pid;
 
 use crate::caches::effects::ReplyEffect;
@@ -154,7 +154,7 @@ impl PendingOpen {
             is_mappable: access == libc::O_RDWR,
             // Only home knows the file's current end, and thus where an append goes. The server must see each listing of a shared directory.
             is_uncached: flags as i32 & (libc::O_APPEND | libc::O_DIRECT) != 0
-                || opcode == Opcode::OpenDirectory && flags & INHERITED_DIRECTORY != 0,
+                || opcode == Opcode::OpenDirectory && has_directory_mark(flags),
             key: None,
             requested_at,
         }

@@ -7,7 +7,7 @@ use afield_abi::syscalls::{Restart, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWN
 use afield_guests::descriptors::{has_free_descriptor, is_directory, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
-use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, tty_signals};
+use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, has_directory_mark, tty_signals};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{send_operation_with, terminals};
 use afield_mount::fs::mapped::{self, Backing};
@@ -227,7 +227,7 @@ fn status_flags(calls: &Calls, descriptors: &Descriptors, call: &InterceptedCall
             }
         },
         None => match look_up(call.tid, number).map(|file| file.flags as u32) {
-            Some(flags) if flags & INHERITED_DIRECTORY != 0 && is_directory(call.tid, number) => {
+            Some(flags) if has_directory_mark(flags) && is_directory(call.tid, number) => {
                 flags & !INHERITED_DIRECTORY
             }
             _ => return Ok(EXECUTE),

@@ -16,6 +16,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::seccomp::{self, Answer, Listener};
 use afield_guests::sys::sockets;
 use afield_link::wire::{INHERITED_DIRECTORY, NODE_HANDLE};
@@ -174,6 +175,8 @@ pub struct ExpectedFile<'a> {
     pub device: Option<u64>,
     /// The path of the file to open for the guest. The sandbox's init process resolves this path.
     pub path: &'a [u8],
+    /// The deputy's handle of the file.
+    pub original: u64,
 }
 
 /// Parameters for delivering an `SCM_RIGHTS` descriptor from one guest to another. The sandbox's init keeps
@@ -409,7 +412,7 @@ impl Installer {
             flags: flags & (kept as u32 | INHERITED_DIRECTORY),
             answers: sought.path.len() as u32,
         };
-        self.ask_with(request, sought.path)
+        self.ask_with(request, &[sought.original.as_bytes(), sought.path].concat())
     }
 
     /// Points the guest descriptors in `targets` at a file or socket open at home, and returns how many were
@@ -568,10 +571,11 @@ impl Helper {
                 }
             }
             (OPEN, _) => {
-                let mut path = vec![0; request.answers as usize];
+                let (mut original, mut path) = (0u64, vec![0; request.answers as usize]);
+                self.channel.read_exact(original.as_mut_bytes())?;
                 self.channel.read_exact(&mut path)?;
                 let answer = self
-                    .open(&request, &path)
+                    .open(&request, original, &path)
                     .unwrap_or_else(|error| -Errno::from(&error).as_raw());
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
@@ -649,7 +653,7 @@ impl Helper {
         give(listener, request, file, only_path)
     }
 
-    fn open(&self, request: &InitRequest, path: &[u8]) -> io::Result<i32> {
+    fn open(&self, request: &InitRequest, original: u64, path: &[u8]) -> io::Result<i32> {
         let listener = self
             .listeners
             .get(&request.listener)
@@ -677,7 +681,11 @@ impl Helper {
             return Err(Errno::ESTALE.into());
         }
 
-        give(listener, request, &file, only_path)
+        let number = give(listener, request, &file, only_path)?;
+        if !only_path && let Err(error) = tie_directory(file.as_fd(), original) {
+            tracing::warn!("directory {original} stays open at home until its guest ends: {error}");
+        }
+        Ok(number)
     }
 
     fn install(&self, request: &InitRequest, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {

@@ -257,10 +257,8 @@ impl Inherited {
     /// Returns whether this has the mark [`INHERITED_DIRECTORY`].
     pub fn is_inherited_directory(&self) -> bool {
         match *self {
-            Self::Path { flags, .. } => flags & INHERITED_DIRECTORY != 0,
-            Self::File { flags, .. } => {
-                flags & INHERITED_DIRECTORY != 0 && flags & libc::O_DIRECTORY as u32 != 0
-            }
+            Self::Path { flags, .. } => has_directory_mark(flags),
+            Self::File { flags, .. } => has_directory_mark(flags) && flags & libc::O_DIRECTORY as u32 != 0,
             _ => false,
         }
     }
@@ -270,8 +268,14 @@ impl Inherited {
 pub const INHERITED_EPOLL: u32 = 1 << 30;
 
 /// Marks, among its status flags, a directory whose open file stays with a deputy, because it may be shared or locked. The node's
-/// own open file serves only to resolve paths. `O_ASYNC` has no effect on a directory, and `F_SETFL` cannot change it there.
-pub const INHERITED_DIRECTORY: u32 = libc::O_ASYNC as u32;
+/// own open file serves only to resolve paths. These flags have no effect on a directory, and `F_SETFL` cannot change them there.
+/// A program has no reason to choose both.
+pub const INHERITED_DIRECTORY: u32 = (libc::O_ASYNC | libc::O_DSYNC) as u32;
+
+/// Returns whether a directory's status flags include [`INHERITED_DIRECTORY`].
+pub fn has_directory_mark(flags: u32) -> bool {
+    flags & INHERITED_DIRECTORY == INHERITED_DIRECTORY
+}
 
 /// A descriptor that a job starts with.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]

@@ -167,6 +167,24 @@ def locked():
     say(libc.flock(other, fcntl.LOCK_EX))
 
 
+def separate():
+    """Closing one open file of a directory releases its own lock, and no other."""
+    if is_guest:
+        [locked, _, other] = take()
+        for file in 9, other, locked:
+            os.close(file)
+            turn()
+        return say(sorted(os.listdir(os.open('.', os.O_ASYNC))))
+    files = [os.open('.', os.O_RDONLY) for _ in range(3)]
+    fcntl.flock(files[0], fcntl.LOCK_EX)
+    give(*files)
+    os.close(files[0])
+    for waiting in fcntl.LOCK_NB, fcntl.LOCK_NB, 0:
+        peer.recv(1)
+        say(libc.flock(files[2], fcntl.LOCK_EX | waiting))
+        peer.send(b'.')
+
+
 def share_directory(is_sender):
     def has_entries(directory): return libc.getdents64(directory, ctypes.create_string_buffer(999), 999) > 0
 
@@ -318,6 +336,6 @@ if is_guest:
 else:
     peer, theirs = socket.socketpair()
     prefix = [] if case in ('transit', 'peeked', 'unread', 'forks') else launcher
-    with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs)
+    with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs, close_fds=case != 'separate')
     with peer: globals()[case]()
     sys.exit(guest.wait())

@@ -9,7 +9,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::contained::{FromInit, MemberCall};
 use afield_guests::sys::memory;
 use afield_guests::sys::signals::State;
-use afield_link::wire::INHERITED_DIRECTORY;
+use afield_link::wire::has_directory_mark;
 use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, Pid, pidfd, proc};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
@@ -104,7 +104,7 @@ fn lock_directory(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     if init.mounts.type_at_home(&directory)? != Some(FileType::Directory) {
         return EXECUTE;
     }
-    if rustix::fs::fcntl_getfl(&directory)?.bits() & INHERITED_DIRECTORY != 0 {
+    if has_directory_mark(rustix::fs::fcntl_getfl(&directory)?.bits()) {
         return Err(Errno::ENOLCK);
     }
 

@@ -1,4 +1,4 @@
-//! Identifies files that other processes have open, without opening them.
+//! Identifies the FUSE server's files and open files.
 
 use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
@@ -47,4 +47,19 @@ fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)
     let is_fuse = outcome == 0 && handle.kind == FUSE_KIND && handle.bytes as usize == size_of::<[u32; 3]>();
     let node = u64::from(handle.words[0]) << 32 | u64::from(handle.words[1]);
     is_fuse.then_some((u64::from(mount.unsigned_abs()), node))
+}
+
+/// Tells the FUSE server that `directory` stands for a deputy's `handle`.
+pub fn tie_directory(directory: BorrowedFd<'_>, handle: u64) -> std::io::Result<()> {
+    // SAFETY: the command encodes no size, and its argument is an integer.
+    match unsafe {
+        libc::ioctl(
+            directory.as_raw_fd(),
+            afield_abi::fuse::TIE_DIRECTORY.into(),
+            handle,
+        )
+    } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
 }

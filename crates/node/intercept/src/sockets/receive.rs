@@ -1,13 +1,11 @@
 //! `recvfrom`, `recvmsg` and `recvmmsg`.
 
-use std::ffi::CString;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
-use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::message::{
@@ -612,12 +610,12 @@ fn install(
     };
 
     let place = object.location.as_ref();
-    if let Some(given) = place.and_then(|place| open(&calls.mount, &calls.installer, call, flags, place, how))
+    if let Some(given) =
+        place.and_then(|place| open(&calls.mount, &calls.installer, call, (handle, flags), place, how))
     {
-        let link = CString::new(format!("/proc/{}/fd/{}", call.tid, given.number)).ok()?;
-        match fuse_inode(&link).filter(|_| !given.in_socket) {
-            Some((_, inode)) => calls.mount.files.home.shared_directories.keep(inode, handle),
-            None => calls.close_object(call.pid, handle),
+        // Only an `O_PATH` descriptor has no state to share.
+        if given.in_socket {
+            calls.close_object(call.pid, handle);
         }
         return Some(given);
     }
@@ -645,7 +643,7 @@ fn open(
     mount: &Shared,
     installer: &Installer,
     call: &Call,
-    flags: u32,
+    (original, flags): (u64, u32),
     place: &message::FileLocation,
     how: InstallOptions,
 ) -> Option<InstalledDescriptor> {
@@ -653,6 +651,7 @@ fn open(
         inode: place.inode,
         device: mount.files.mount_points.device(place.device),
         path: &place.path,
+        original,
     };
     let cloexec = if how.cloexec { libc::O_CLOEXEC as u32 } else { 0 };
     let mark = if flags & libc::O_PATH as u32 == 0 {

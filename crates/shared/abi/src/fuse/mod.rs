@@ -463,6 +463,9 @@ impl FileIoctl {
 /// to FUSE servers. Its argument is the `LOCK_*` value passed to `flock`.
 pub const FLOCK_DIRECTORY: u32 = 0xfa66;
 
+/// An afield-specific `ioctl` command that ties an open directory to its original at home. Its argument is the deputy's handle.
+pub const TIE_DIRECTORY: u32 = 0xfa67;
+
 /// Bits of [`IoctlRequest::flags`] and [`IoctlReply::flags`].
 pub mod ioctl_flag {
     /// A 32-bit caller on a 64-bit machine.

@@ -323,7 +323,7 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::Send)
         .interrupted(Restart)
         .nonblocking(2, libc::MSG_DONTWAIT)
-        .note(MESSAGES),
+        .note("like sendto; a process moves home to pass a directory there"),
     call(nr::RECVMSG, Event(Notify))
         .handler(Handler::Receive)
         .interrupted(Restart)

@@ -88,8 +88,10 @@ pub(super) const ROWS: &[Row] = &[
         .note("between files of home; fails with EINVAL on unseekable files, as natively"),
     call(nr::FADVISE64, File),
     call(nr::READAHEAD, File),
-    call(nr::GETDENTS, File),
-    call(nr::GETDENTS64, File),
+    call(nr::GETDENTS, File)
+        .note("moves the process home for a directory that it shares with a process there"),
+    call(nr::GETDENTS64, File)
+        .note("moves the process home for a directory that it shares with a process there"),
     call(nr::GETCWD, Home)
         .handler(Handler::WorkingDirectory)
         .shaped([

@@ -67,7 +67,7 @@ pub struct Home {
     owner_requests: contained::OwnerRequests,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
-    pub shared_directories: shared_directories::SharedDirectories,
+    shared_directories: shared_directories::SharedDirectories,
 }
 
 impl Home {
@@ -194,8 +194,12 @@ impl Home {
         }
 
         let caller = tid.zip(context.caller.map(|caller| caller.pid));
-        self.shared_directories
-            .check(shared, request, caller.map(|(_, pid)| pid))?;
+        if let Some(outcome) =
+            self.shared_directories
+                .intercept(shared, request, caller.map(|(_, pid)| pid))?
+        {
+            return Ok(Some(outcome));
+        }
         let is_contained = shared.guests.are_contained();
         if let Some((_, pid)) = caller.filter(|_| is_contained)
             && let Some(outcome) = contained::answer(shared, request, pid)?
