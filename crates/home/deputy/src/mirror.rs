@@ -5,7 +5,7 @@
 //! since a duplicate would keep the file open after the guest closes it. The guest's other files appear as
 //! `O_PATH` descriptors, which do not affect locks or count as readers or writers.
 //!
-//! The mirror is only informational, and lags by about a second. If a descriptor number is taken, the file
+//! The mirror is only informational, and lags by up to two seconds. If a descriptor number is taken, the file
 //! appears under a different one.
 //!
 //! # Differences from Linux
@@ -78,6 +78,15 @@ impl Mirror {
                 Inherited::Held(handle) => self.show_object(deputy, number, handle),
                 Inherited::Device { name, .. } => self.show_device(deputy, number, name),
                 _ => drop(self.missing.insert(number)),
+            }
+        }
+
+        // If not all fit, the lowest numbers are shown, in whatever order they were reported.
+        if !self.has_capacity(deputy) {
+            for number in &self.missing {
+                if let Some(last) = self.placeholders.last_entry().filter(|last| last.key() > number) {
+                    last.remove();
+                }
             }
         }
         self.request_next(deputy);

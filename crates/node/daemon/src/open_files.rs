@@ -21,8 +21,8 @@ use afield_rpc::CallError;
 #[derive(Debug, Default)]
 pub struct ReportedFiles {
     reported: BTreeMap<u32, Inherited>,
-    /// The inodes of new files in `/dev/shm` that are reported at the next poll. They may be about to be unlinked, and the node cannot keep the
-    /// data of a file that a deputy shows.
+    /// The inodes of newly opened files, which are reported only if they last until the next poll. They may be about to be unlinked. A file
+    /// that a deputy shows keeps its disk space, and the node cannot keep its data.
     postponed: BTreeSet<u64>,
 }
 
@@ -43,16 +43,12 @@ impl ReportedFiles {
             return Ok(());
         };
 
-        let is_shared_memory = |number: u32| {
-            proc::link(&format!("{thread}/fd/{number}")).is_ok_and(|path| path.starts_with(b"/dev/shm/"))
-        };
         let earlier = std::mem::take(&mut self.postponed);
         now.retain(|number, held| match *held {
             Inherited::File { node: inode, .. }
                 if self.reported.get(number) != Some(&*held)
                     && !earlier.contains(&inode)
-                    && shared.files.home.retained.is_blank(inode)
-                    && is_shared_memory(*number) =>
+                    && *number != PROGRAM =>
             {
                 self.postponed.insert(inode);
                 false

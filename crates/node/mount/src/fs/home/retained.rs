@@ -145,11 +145,6 @@ impl RetainedFiles {
         self.get(inode).is_some()
     }
 
-    /// Returns whether `inode` is a new file that has only zeros.
-    pub fn is_blank(&self, inode: u64) -> bool {
-        lock(&self.state).blank.contains_key(&inode)
-    }
-
     /// Makes all new files store their data at home.
     pub(super) fn disable(&self) {
         lock(&self.state).is_disabled = true;
