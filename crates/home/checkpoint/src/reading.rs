@@ -96,7 +96,7 @@ impl Checkpoint {
                 inode,
                 // A restored process shares no directory with its deputy.
                 flags: match flags & libc::O_DIRECTORY as u32 {
-                    0 => flags & !(libc::O_ASYNC as u32),
+                    0 => flags,
                     _ => flags & !INHERITED_DIRECTORY,
                 },
                 offset,
