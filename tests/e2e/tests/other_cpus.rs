@@ -251,7 +251,8 @@ fn an_ignored_signal_ends_no_transfer_of_a_process_that_is_watched_at_home() {
     let script = format!(
         "cat > transfers.py <<'END'\n{}\nEND
         python3 transfers.py 'afield run --on node' 'afield move $p home' \\
-            'until grep \"TracerPid:.[1-9]\" /proc/$p/status; do :; done' 'kill -WINCH $(ls /proc/$p/task)'",
+            'until grep \"TracerPid:.[1-9]\" /proc/$p/status; do :; done' \
+            'for t in $(ls /proc/$p/task); do python3 -c \"import ctypes; ctypes.CDLL(None).tgkill($p, $t, 28)\"; done'",
         script!("transfers/transfers.py")
     );
     check(("aes", ""), &script, &["status 0"]);

@@ -3,12 +3,13 @@
 use afield_e2e::script;
 
 fn check(commands: &str, expected: &str) {
-    let program = script!("transfers/transfers.py");
-    crate::spread_safely::check(
-        &["python3"],
-        &format!("cat > transfers.py <<'END'\n{program}\nEND\n{commands}"),
-        expected,
-    );
+    let programs = [
+        ("transfers", script!("transfers/transfers.py")),
+        ("pipeline", script!("transfers/pipeline.py")),
+        ("later", script!("transfers/later.py")),
+    ];
+    let setup = programs.map(|(name, text)| format!("cat > {name}.py <<'END'\n{text}\nEND\n"));
+    crate::spread_safely::check(&["python3"], &(setup.concat() + commands), expected);
 }
 
 #[test]
@@ -45,16 +46,7 @@ fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
 
 #[test]
 fn a_restored_pipeline_completes_its_write() {
-    let commands = r#"cat > pipeline.py <<'END'
-import os, select, time
-reader, writer = os.pipe()
-if os.fork() == 0: os._exit(os.write(writer, bytes(2_000_000)) != 2_000_000)
-os.close(writer)
-select.select([reader], [], [])
-os.mkdir('ready')
-while not os.path.exists('go'): time.sleep(0.02)
-print(len(open(reader, 'rb').read()), os.wait()[1])
-END
+    let commands = r#"
         for launcher in env 'afield run --portable --on node'; do
             $launcher python3 pipeline.py < /dev/null > out 2> errors &
             until [ -e ready ]; do sleep 0.02; done
@@ -64,4 +56,23 @@ END
             cat out; rm -r ready go
         done"#;
     check(commands, &"2000000 0\n".repeat(4));
+}
+
+#[test]
+fn a_continued_transfer_keeps_its_file_and_its_error() {
+    let commands = "mkfifo asleep thawed
+        for _ in 1 2; do p=$(cat asleep); afield freeze $p; afield thaw $p; : > thawed; done > /dev/null &
+        python3 later.py; wait";
+    check(commands, "2000000 0\nreset\n");
+}
+
+#[test]
+fn a_contained_job_completes_its_writes_after_a_freeze() {
+    let commands = r#"mkfifo output
+        afield run --contain --on node sh -c 'python3 pipeline.py > out & python3 -c "import os; os.write(1, bytes(9_000_001))"; wait' > output &
+        exec < output; head -c 1 > /dev/null
+        until [ -e ready ]; do sleep 0.02; done
+        for _ in 1 2; do afield freeze $!; afield thaw $!; done > /dev/null
+        touch go; wc -c; wait $!; cat out"#;
+    check(commands, "9000000\n2000000 0\n");
 }

@@ -4,9 +4,11 @@ A step is a shell command, in which `$p` is the process.
 """
 import ctypes, os, random, select, signal, socket, struct, subprocess, sys, threading, tty
 
-DATA = random.Random(1).randbytes(1 << 20) * 12
+DATA = random.Random(1).randbytes(1 << 20) * 3
 PARTS = [DATA[:5], b'', DATA[5:300_000], DATA[300_000:]]
 STEP_BYTES = 150_000
+# A recent C library would stay in the vDSO.
+GETRANDOM = {'x86_64': 318, 'aarch64': 278}[os.uname().machine]
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -27,6 +29,7 @@ def wrap(file): return socket.socket(fileno=os.dup(file))
 def tcp():
     server = socket.create_server(('127.0.0.1', 0))
     client = socket.create_connection(server.getsockname())
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, STEP_BYTES)
     return server.accept()[0].detach(), client.detach()
 
 
@@ -61,7 +64,7 @@ def subject(signalled, incoming, timed, *outputs):
         device, buffer = open('/dev/urandom', 'rb', 0), ctypes.create_string_buffer(1 << 20)
         while not has_ended.is_set():
             expect('urandom', device.readinto(buffer), len(buffer))
-            expect('getrandom', libc.getrandom(buffer, len(buffer), 0), len(buffer))
+            expect('getrandom', libc.syscall(GETRANDOM, buffer, len(buffer), 0), len(buffer))
 
     has_ended, (reader, writer) = threading.Event(), os.pipe()
     for name, file in [*zip(WRITES, outputs), ('writev', writer)]: start(write, name, file)
@@ -70,7 +73,6 @@ def subject(signalled, incoming, timed, *outputs):
     start(generate)
 
     signal.signal(signal.SIGUSR1, lambda *_: None)
-    signal.siginterrupt(signal.SIGUSR1, False)
     count = os.write(signalled, DATA)
     os.close(signalled)
     os.write(timed, b'%d' % count)

@@ -10,6 +10,7 @@ mod leftovers;
 pub(crate) mod mounts;
 mod names;
 pub(crate) mod network;
+mod pauses;
 mod processes;
 mod watches;
 

@@ -34,6 +34,8 @@ pub(super) struct Processes {
     pub has_stopped: bool,
     /// Set while init keeps all members stopped. Lists those that were stopped already.
     frozen: Option<HashSet<Pid>>,
+    /// Whether afield itself has asked for that stop, which must then have no effect on calls.
+    is_paused: bool,
 }
 
 impl Processes {
@@ -47,6 +49,7 @@ impl Processes {
             expects_stop: false,
             has_stopped: false,
             frozen: None,
+            is_paused: false,
         }
     }
 
@@ -121,6 +124,7 @@ impl Processes {
     /// Makes the members follow the relay into a stop, or out of it.
     pub fn hold(&mut self, hold: Hold) -> io::Result<()> {
         if hold.by_afield || hold.by_job_control && !self.has_stopped {
+            self.is_paused |= hold.by_afield;
             if self.frozen.is_none() {
                 self.frozen = Some(
                     proc::processes()?
@@ -134,11 +138,17 @@ impl Processes {
 
         // Children come first, so that their parents do not see them stopped.
         if let Some(stopped) = self.frozen.take() {
-            let mut others = proc::processes()?
+            let others: Vec<_> = proc::processes()?
                 .into_iter()
                 .rev()
-                .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid));
-            others.try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?;
+                .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid))
+                .collect();
+            if std::mem::take(&mut self.is_paused) {
+                super::pauses::hide(&others);
+            }
+            others
+                .iter()
+                .try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?;
         }
         if !hold.by_job_control && std::mem::take(&mut self.has_stopped) {
             kill(-self.first.as_raw(), libc::SIGCONT)?;

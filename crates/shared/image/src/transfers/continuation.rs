@@ -4,13 +4,14 @@
 //! earlier one, and returns to the program. It cannot unmap itself, but serves each later call with the same stack pointer, which proves
 //! that the earlier call has ended.
 //!
-//! The code first asks for the descriptor's socket type, which a node does not know. For anything but a socket it then waits in
-//! `ppoll`, so that every signal handler ends the call, as it would natively.
+//! The code first asks for the descriptor's socket type, which a node does not know. It does not wait in `poll`, which would let every
+//! signal handler end the call: another thread might reuse the descriptor's number meanwhile.
 //!
 //! # Differences from Linux
 //!
-//! On a socket, a timeout starts over. Until more data has passed, a handler with `SA_RESTART` does not end the call, and a pending error
-//! is consumed, so the next write fails with `EPIPE`. A backtrace ends at the continuation.
+//! A socket's timeout starts over, and a backtrace ends at the continuation. Until more data has passed, a handler with `SA_RESTART` does not
+//! end the call. Until then, a connection's error (numbers from 100, such as `ECONNRESET`) also replaces the count, because the kernel
+//! reports it only once.
 
 use std::fs::File;
 use std::io;
@@ -43,11 +44,10 @@ struct Header {
     socket_type_bytes: u32,
     saved_address: u64,
     /// Each call is a number and three arguments.
-    wait: [u64; 4],
     on_other: [u64; 4],
     on_socket: [u64; 4],
     stack_pointer: u64,
-    pollfd: [u32; 2],
+
     msghdr: [u64; 7],
 }
 
@@ -135,20 +135,15 @@ impl Remainder {
             Transfer::Read => [vectored(nr::READV); 2],
             Transfer::Random(flags) => [[nr::GETRANDOM.into(), address, length, flags]; 2],
         };
-        let wait = match self.transfer {
-            Transfer::Write => [nr::PPOLL.into(), data + offset_of!(Header, pollfd) as u64, 1, 0],
-            _ => [nr::GETPID.into(), 0, 0, 0],
-        };
 
         Header {
             socket_type: 0,
             socket_type_bytes: 4,
             saved_address: data + SAVED_OFFSET,
-            wait,
             on_other,
             on_socket,
             stack_pointer: registers.stack_pointer(),
-            pollfd: [self.descriptor, libc::POLLOUT as u32],
+
             msghdr: [0, 0, iovecs, count, 0, 0, 0],
         }
     }

@@ -3,12 +3,16 @@
 //! A blocking write that has already transferred data returns early when its thread is stopped. So does a receive with
 //! `MSG_WAITALL`, and a large read of zeros or random bytes. Natively only a signal has that effect, so many programs ignore the count.
 //! `sendfile`, `splice` and the calls for several messages are left alone, because they also return early for other reasons.
+//!
+//! # Differences from Linux
+//!
+//! The kernel wakes a traced thread even for an ignored signal. If another thread takes that signal first, no stop shows that the call was cut short.
 
 pub(crate) mod continuation;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use afield_linux::arch::{Registers, nr, page_bytes};
 use afield_linux::inject::{Injection, ReadMemory};
@@ -155,13 +159,15 @@ impl Remainder {
         }
     }
 
-    /// Like [`Self::of`], for a process at home.
+    /// Like [`Self::of`], for a process without a permanent tracer.
     pub(crate) fn of_native(tid: Pid, registers: &Registers) -> io::Result<Option<Self>> {
         Self::of(tid, registers, memory::read, |number| {
-            let kind = std::fs::metadata(format!("/proc/{tid}/fd/{number}"))?.file_type();
-            let link = link(tid, number)?;
-            let is_terminal =
-                kind.is_char_device() && (link.starts_with(b"/dev/pt") || link.starts_with(b"/dev/tty"));
+            let file = std::fs::metadata(format!("/proc/{tid}/fd/{number}"))?;
+            let kind = file.file_type();
+            // Serial drivers have other numbers, and a contained job's inherited descriptors have no name.
+            let is_terminal = kind.is_char_device()
+                && (matches!(rustix::fs::major(file.rdev()), 4 | 5 | 136..=143)
+                    || link(tid, number)?.starts_with(b"/dev/tty"));
             Ok(kind.is_fifo() || kind.is_socket() || is_terminal)
         })
     }
@@ -171,7 +177,7 @@ fn link(tid: Pid, number: u32) -> io::Result<Vec<u8>> {
     proc::link(&format!("{tid}/fd/{number}"))
 }
 
-/// Makes a stopped thread at home complete the transfer that the stop has cut short, if any. `first` is its process's main thread, if
+/// Makes a stopped thread at home or in a contained job complete the transfer that the stop has cut short, if any. `first` is its process's main thread, if
 /// that is stopped too, or else any stopped one.
 pub(crate) fn complete_native(first: Pid, tid: Pid, injection: Injection) -> Result<(), Error> {
     let registers = ptrace::registers(tid).step(STEP)?;

@@ -7,31 +7,26 @@ use super::Registers;
 
 /// The data follows directly.
 #[rustfmt::skip]
-pub const CODE: [u8; 184] = zerocopy::transmute!([
+pub const CODE: [u8; 164] = zerocopy::transmute!([
     0xd400_0001_u32, // svc #0
+    0x5800_0549, // ldr x9, data+8
     0xb100_101f, // cmn x0, #4
-    0x5400_0220, // b.eq none
-    0x1800_0560, // ldr w0, data
-    0x1000_07c9, // adr x9, data+80
+    0x5400_0180, // b.eq none
+    0x1800_04a0, // ldr w0, data
     0x7100_041f, // cmp w0, #1
-    0x5400_0120, // b.eq transfer
-    0x5400_0188, // b.hi none
-    0xa97c_0128, // ldp x8, x0, [x9, #-64]
-    0xa97d_0921, // ldp x1, x2, [x9, #-48]
-    0xd280_0003, // mov x3, #0
+    0x5400_0128, // b.hi none
+    0x1000_04c2, // adr x2, data+16
+    0x8b00_1442, // add x2, x2, x0, lsl #5
+    0xa940_0048, // ldp x8, x0, [x2]
+    0xa941_0841, // ldp x1, x2, [x2, #16]
     0xd400_0001, // svc #0
-    0xb100_101f, // cmn x0, #4
-    0x5400_00c0, // b.eq none
-    0x1000_0589, // adr x9, data+48
-    0xa940_0128, // transfer: ldp x8, x0, [x9]
-    0xa941_0921, // ldp x1, x2, [x9, #16]
-    0xd400_0001, // svc #0
-    0xb6f8_0040, // tbz x0, #63, sum
+    0xb6f8_0080, // tbz x0, #63, sum
+    0xb101_8c1f, // cmn x0, #99
+    0x5400_008b, // b.lt return
     0xd280_0000, // none: mov x0, #0
-    0x5800_0389, // sum: ldr x9, data+8
-    0xf940_0121, // ldr x1, [x9]
+    0xf940_0121, // sum: ldr x1, [x9]
     0x8b01_0000, // add x0, x0, x1
-    0xf900_9d20, // str x0, [x9, #312]
+    0xf900_9d20, // return: str x0, [x9, #312]
     0xd53b_4420, // mrs x0, fpsr
     0xb902_5920, // str w0, [x9, #600]
     0xd53b_4400, // mrs x0, fpcr

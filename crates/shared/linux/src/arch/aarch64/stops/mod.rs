@@ -14,6 +14,8 @@
 //! An Arm kernel tells a tracer less about an interrupted call. A stop by afield that coincides with a signal
 //! handler can therefore make a call fail with `EINTR` or return a short count. If the agent dies during a
 //! capture while signals are pending, a thread can keep all signals blocked.
+//!
+//! A tracer that attaches during the `rt_sigreturn` to a short write takes the handler's last `x0` for that call's descriptor.
 
 mod handlers;
 mod kernel;
