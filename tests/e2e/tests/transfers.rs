@@ -76,3 +76,19 @@ fn a_contained_job_completes_its_writes_after_a_freeze() {
         touch go; wc -c; wait $!; cat out"#;
     check(commands, "9000000\n2000000 0\n");
 }
+
+/// A debugger holds the deputy, so that home cancels the write only after the thaw.
+#[test]
+fn a_write_continues_after_a_brief_freeze() {
+    let commands = r#"mkfifo output
+        afield run --on node python3 -c 'import os; os.write(1, bytes(9_000_001))' > output &
+        exec < output; head -c 1 > /dev/null
+        for _ in 1 2 3 4 5 6; do python3 -c "if 1:
+            import ctypes, os
+            for thread in os.listdir('/proc/$!/task'):
+                for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
+            assert os.system('afield freeze $! && afield thaw $!') == 0" > /dev/null
+        done
+        wc -c; wait $!"#;
+    check(commands, "9000000\n");
+}

@@ -89,8 +89,10 @@ impl Script for PartialWrite {
                 }
             }
             Some(error) if error == Errno::ENOTSOCK.negated() && self.tries_send => self.tries_send = false,
-            // The thread was stopped again; retry.
-            Some(error) if is_restart_code(error) && !restarts::has_interrupting_signal(detour.tid) => {}
+            // The thread was stopped again. FUSE reports that as `EINTR`, perhaps only after the pause has ended.
+            Some(error)
+                if (is_restart_code(error) || error == Errno::EINTR.negated())
+                    && !restarts::has_interrupting_signal(detour.tid) => {}
             // Save the error for the next call.
             Some(error) => {
                 if let Some(DescriptorKind::Handle(handle)) =

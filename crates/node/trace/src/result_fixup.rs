@@ -87,6 +87,11 @@ impl Fixups {
         self.schedule(tracees, tid, |fixup| fixup.correction = Some(correction));
     }
 
+    /// Cancels the restart of an injected write, whose script repeats it.
+    pub fn cancel_restart(&mut self, tid: Pid) {
+        self.threads.entry(tid).and_modify(|fixup| fixup.restart = false);
+    }
+
     pub fn forget_thread(&mut self, tid: Pid) {
         self.threads.remove(&tid);
     }

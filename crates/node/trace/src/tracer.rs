@@ -505,7 +505,10 @@ impl Tracer {
         let thread = self.tracees.thread_mut(tid);
         match thread.and_then(|thread| thread.operation.take()) {
             Some(Operation::Injected(injection)) => {
-                self.file_limits.write_ended(&self.mount, tid, pid);
+                if injection.purpose == Purpose::Write {
+                    self.file_limits.write_ended(&self.mount, tid, pid);
+                    self.fixups.cancel_restart(tid);
+                }
                 self.tracees.injected_call_stop(injection);
                 return Ok(());
             }
