@@ -121,6 +121,10 @@ impl DryRun {
         image.pending.clear();
         for thread in &mut image.threads {
             thread.pending.clear();
+            // On Arm, restarting a call executes its instruction, but the dry run has no generated code.
+            if thread.wait.is_none() {
+                thread.registers = thread.registers.after_call(0);
+            }
         }
 
         let id = ThreadId {
