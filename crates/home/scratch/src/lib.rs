@@ -78,6 +78,10 @@ pub enum Error {
     Unfinished(Box<Error>),
     #[error("{} changed at home while the changes were being applied", printable(.0))]
     Raced(PathBuf),
+    #[error("{path} must be rewritten in place, and other processes cannot be kept from using it meanwhile, because {why}; if none will, use `--keep --force {path}`", path = printable(.0), why = .1)]
+    Unguarded(PathBuf, &'static str),
+    #[error("another process has opened {} while it was being rewritten, and may have lost a write; check that file", printable(.0))]
+    Overtaken(PathBuf),
     #[error("some files have also changed at home")]
     Conflicts(Vec<(PathBuf, Conflict)>),
     #[error("some files cannot be written")]

@@ -109,6 +109,14 @@ a_writer_waits_for_a_rewrite() {
     equal "$(xargs < file)" 'new late'
 }
 
+a_file_in_use_is_rewritten_only_by_force() {
+    echo old > file; ln file link; job sh -c 'echo new | tee other > file'
+    exec 3< link
+    fails 125 'must be rewritten in place.*it is open.*--force' --keep
+    changes --keep --force file; changes --keep
+    equal "$(cat - other <&3 | xargs)" 'new new'
+}
+
 read_only_directories_survive_a_kill() {
     mkdir -p sealed/gone; echo old | tee sealed/gone/file > sealed/file; chmod -R a-w sealed
     job sh -c 'chmod -R u+w sealed; mv sealed/gone sealed/moved; echo new > sealed/file; chmod -R a-w sealed'

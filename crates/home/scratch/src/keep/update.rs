@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use afield_linux::lease;
-use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::{self, Errno};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,10 @@ use crate::files::{self, Item, Metadata, as_owner};
 use crate::journal::{Snapshot, StoredPath, Time, stored_path, time};
 use crate::writers::Writers;
 use crate::{At, Error, Store};
+
+/// The agent keeps a file open for some seconds after a guest has read it.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(10);
+const LEASE_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Update {
@@ -82,43 +87,43 @@ impl Update {
         Ok(None)
     }
 
+    /// With `writers`, fails if another process has changed the file or could do so meanwhile.
     pub fn apply(&self, store: &Store, writers: Option<&Writers>) -> Result<(), Error> {
-        match self.write(store, writers) {
-            Err(Errno::AGAIN) => Err(Error::Raced(self.original.clone())),
-            result => result.at(&self.original),
+        let path = &self.original;
+        let raced = || Error::Raced(path.clone());
+        let home = self.find(store).at(path)?.ok_or_else(raced)?;
+        if writers.is_some_and(|writers| writers.conflict(&home).is_some()) {
+            return Err(raced());
+        }
+
+        let open = |_| as_owner(&home.fd, || files::reopen(&home.fd, OFlags::WRONLY));
+        let file = self.data.as_ref().map(open).transpose().at(path)?.map(File::from);
+        let time = writers.map_or(Duration::ZERO, |_| LEASE_WAIT_MAX);
+        if let (Some(Err(why)), Some(_)) = (file.as_ref().map(|file| exclude_users(file, time)), writers) {
+            return Err(Error::Unguarded(path.clone(), why));
+        }
+        if !self
+            .old
+            .is_intact(&Snapshot::of(&files::stat(&home.fd).at(path)?))
+        {
+            return Err(raced());
+        }
+
+        self.write(store, &home, file.as_ref()).at(path)?;
+        match writers.and(file).map(|file| lease::release(file.as_fd())) {
+            Some(Err(_)) => Err(Error::Overtaken(path.clone())),
+            _ => Ok(()),
         }
     }
 
-    /// Fails with `EAGAIN` if another process has changed the file or may be about to.
-    fn write(&self, store: &Store, writers: Option<&Writers>) -> io::Result<()> {
-        let home = self.find(store)?.ok_or(Errno::AGAIN)?;
-        if writers.is_some_and(|writers| writers.conflict(&home).is_some()) {
-            return Err(Errno::AGAIN);
-        }
-
-        // The lock excludes another `--keep`. Not all file systems have locks.
-        let open = |_| as_owner(&home.fd, || files::reopen(&home.fd, OFlags::WRONLY));
-        let lock = self.data.as_ref().map(open).transpose()?.map(File::from);
-        // The lease makes a writer that comes after the checks wait for the rewrite.
-        if let Some(Err(error)) = lock.as_ref().map(|file| lease::exclude_users(file.as_fd())) {
-            tracing::debug!("rewriting {} without a lease: {error}", self.original.display());
-        }
-
-        let is_locked =
-            |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::AGAIN);
-        if lock.as_ref().is_some_and(is_locked) && writers.is_some()
-            || !self.old.is_intact(&Snapshot::of(&files::stat(&home.fd)?))
-        {
-            return Err(Errno::AGAIN);
-        }
-
-        if let (Some(StoredPath(data)), Some(file)) = (&self.data, &lock) {
+    fn write(&self, store: &Store, home: &Item, file: Option<&File>) -> io::Result<()> {
+        if let (Some(StoredPath(data)), Some(file)) = (&self.data, file) {
             let upper = store.layer.get(data)?;
             self.mark(store, true)?;
             as_owner(&upper.fd, || upper.copy_into(file))?;
         }
         home.set_metadata(&self.metadata)?;
-        self.set_mtime(&home, self.mtime)
+        self.set_mtime(home, self.mtime)
     }
 
     fn set_mtime(&self, home: &Item, mtime: Time) -> io::Result<()> {
@@ -199,6 +204,20 @@ impl Update {
         match self.find(store)?.map(|home| Snapshot::of(&home.stat)) {
             Some(now) if now.mtime == self.mtime && !now.is_directory() => store.accept(&self.old, now),
             _ => Ok(()),
+        }
+    }
+}
+
+/// Takes a lease within `time`, which makes other processes wait for the rewrite. Otherwise returns the reason.
+fn exclude_users(file: &File, time: Duration) -> Result<(), &'static str> {
+    let deadline = Instant::now() + time;
+    loop {
+        match lease::exclude_users(file.as_fd()).map_err(|error| Errno::from_io_error(&error)) {
+            Ok(()) => return Ok(()),
+            Err(Some(Errno::AGAIN)) if Instant::now() < deadline => std::thread::sleep(LEASE_INTERVAL),
+            Err(Some(Errno::AGAIN)) => return Err("it is open, or on a network file system"),
+            Err(Some(Errno::ACCESS)) => return Err("it belongs to another user"),
+            Err(_) => return Err("Linux grants no lease on it"),
         }
     }
 }

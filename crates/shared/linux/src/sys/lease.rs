@@ -28,8 +28,13 @@ pub fn exclude_users(file: BorrowedFd<'_>) -> io::Result<()> {
     set(file, libc::F_WRLCK)
 }
 
+/// Ends a lease. Fails with `EAGAIN` if the kernel has revoked it, because an `open` has waited too long.
+pub fn release(file: BorrowedFd<'_>) -> io::Result<()> {
+    control(file, libc::F_SETLEASE, libc::F_UNLCK)
+}
+
 fn is_refused(file: BorrowedFd<'_>, kind: libc::c_int) -> Option<bool> {
-    let Err(error) = set(file, kind).and_then(|()| control(file, libc::F_SETLEASE, libc::F_UNLCK)) else {
+    let Err(error) = set(file, kind).and_then(|()| release(file)) else {
         return Some(false);
     };
     let is_remote =

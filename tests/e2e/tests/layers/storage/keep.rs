@@ -24,6 +24,7 @@ scenarios! {
     make_notices_edits: TCP, "make";
     two_layers_are_kept_at_once: TCP, "strace";
     a_writer_waits_for_a_rewrite: TCP, "strace";
+    a_file_in_use_is_rewritten_only_by_force: TCP;
     read_only_directories_survive_a_kill: TCP, "strace";
     plain_renames_suffice: TCP, "strace";
     overlayfs_is_rolled_back: EMBEDDED, "strace";
