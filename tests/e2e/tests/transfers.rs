@@ -69,7 +69,7 @@ fn a_continued_transfer_keeps_its_file_and_its_error() {
 #[test]
 fn a_contained_job_completes_its_writes_after_a_freeze() {
     let commands = r#"mkfifo output
-        afield run --contain --on node sh -c 'python3 pipeline.py > out & python3 -c "import os; os.write(1, bytes(9_000_001))"; wait' > output &
+        afield run --contain --on node sh -c 'python3 pipeline.py > out & python3 -c "import os, signal; signal.signal(signal.SIGCONT, print); os.write(1, bytes(9_000_001))"; wait' > output &
         exec < output; head -c 1 > /dev/null
         until [ -e ready ]; do sleep 0.02; done
         for _ in 1 2; do afield freeze $!; afield thaw $!; done > /dev/null

@@ -66,6 +66,7 @@ def subject(signalled, incoming, timed, *outputs):
             expect('urandom', device.readinto(buffer), len(buffer))
             expect('getrandom', libc.syscall(GETRANDOM, buffer, len(buffer), 0), len(buffer))
 
+    threading.excepthook = lambda failure: expect('a thread', failure.exc_value, None)
     has_ended, (reader, writer) = threading.Event(), os.pipe()
     for name, file in [*zip(WRITES, outputs), ('writev', writer)]: start(write, name, file)
     start(lambda: expect('recv', wrap(incoming).recv(len(DATA), socket.MSG_WAITALL), DATA))

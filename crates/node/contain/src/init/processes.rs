@@ -36,6 +36,8 @@ pub(super) struct Processes {
     frozen: Option<HashSet<Pid>>,
     /// Whether afield itself has asked for that stop, which must then have no effect on calls.
     is_paused: bool,
+    /// Whether home has stopped or continued the job during that stop, so that the members are due a `SIGCONT`.
+    is_signalled: bool,
 }
 
 impl Processes {
@@ -50,6 +52,7 @@ impl Processes {
             has_stopped: false,
             frozen: None,
             is_paused: false,
+            is_signalled: false,
         }
     }
 
@@ -95,6 +98,8 @@ impl Processes {
     }
 
     pub fn signal(&mut self, signal: i32, is_from_terminal: bool) -> io::Result<()> {
+        self.is_signalled |= signal == libc::SIGCONT && self.frozen.is_some();
+
         // The deputy's only child is that of the heir. `hold` continues what init or home has stopped.
         let is_stopped = self.has_stopped || self.frozen.is_some();
         if !(1..=64).contains(&signal) || signal == libc::SIGCHLD || signal == libc::SIGCONT && is_stopped {
@@ -125,6 +130,7 @@ impl Processes {
     pub fn hold(&mut self, hold: Hold) -> io::Result<()> {
         if hold.by_afield || hold.by_job_control && !self.has_stopped {
             self.is_paused |= hold.by_afield;
+            self.is_signalled |= hold.by_job_control;
             if self.frozen.is_none() {
                 self.frozen = Some(
                     proc::processes()?
@@ -143,12 +149,13 @@ impl Processes {
                 .rev()
                 .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid))
                 .collect();
-            if std::mem::take(&mut self.is_paused) {
-                super::pauses::hide(&others);
+            let is_signalled = std::mem::take(&mut self.is_signalled);
+            match std::mem::take(&mut self.is_paused) {
+                true => super::pauses::resume(&others, is_signalled)?,
+                false => others
+                    .iter()
+                    .try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?,
             }
-            others
-                .iter()
-                .try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?;
         }
         if !hold.by_job_control && std::mem::take(&mut self.has_stopped) {
             kill(-self.first.as_raw(), libc::SIGCONT)?;

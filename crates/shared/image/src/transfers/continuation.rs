@@ -47,7 +47,6 @@ struct Header {
     on_other: [u64; 4],
     on_socket: [u64; 4],
     stack_pointer: u64,
-
     msghdr: [u64; 7],
 }
 
@@ -143,7 +142,6 @@ impl Remainder {
             on_other,
             on_socket,
             stack_pointer: registers.stack_pointer(),
-
             msghdr: [0, 0, iovecs, count, 0, 0, 0],
         }
     }
