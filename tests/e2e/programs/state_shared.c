@@ -214,6 +214,34 @@ static void map_privately(int fd, int also_shared) {
 
 PROBE(MAPPED_MEMORY_FILE__private) { map_privately(MUST(memfd_create("probe", 0)), 1); }
 
+PROBE(MAPPED_MEMORY_FILE__only_private) { map_privately(MUST(memfd_create("probe", 0)), 0); }
+
+// A WebAssembly runtime resets an instance's memory in this way.
+static void reset_privately(bool closes) {
+    int fd = MUST(memfd_create("probe", 0));
+    MUST(write(fd, "file", 4));
+    char *private = mmap(NULL, 2 * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
+    if (closes) close(fd);
+    private[0] = 'p';
+    move_here();
+    puts(private);
+    MUST(madvise(private, PAGE, MADV_DONTNEED));
+    puts(private);
+    CALL(access(private + PAGE, F_OK));
+}
+
+PROBE(MAPPED_MEMORY_FILE__reset) { reset_privately(false); }
+PROBE(UNREADABLE_MEMORY_FILE__private) { reset_privately(true); }
+
+PROBE(UNREADABLE_MEMORY_FILE) {
+    int fd = MUST(memfd_create("probe", 0));
+    MUST(write(fd, "file", 4));
+    char *shared = mmap(NULL, 2 * PAGE, PROT_READ, MAP_SHARED, fd, 0);
+    close(fd);
+    move_here();
+    CALL(access(shared + PAGE, F_OK));
+}
+
 PROBE(REMOVED_FILE__private) {
     int fd = MUST(open("private", O_RDWR | O_CREAT, 0600));
     MUST(unlink("private"));

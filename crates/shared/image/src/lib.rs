@@ -108,6 +108,7 @@ pub use numa::MemoryPolicy;
 pub use origin::Origin;
 pub use page_buffer::PageBuffer;
 pub use pages::Pages;
+pub use removed::COPY_PREFIX;
 pub use replace::{Program, replace};
 pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON, Template};
 pub use search::{Stacks, find_words};

@@ -70,7 +70,7 @@ impl MappedFile {
     }
 
     /// Returns whether the file's contents move with the process.
-    pub(crate) fn is_copied(&self) -> bool {
+    pub fn is_copied(&self) -> bool {
         self.memory && self.semaphore().is_none()
     }
 }
@@ -172,7 +172,7 @@ impl Mapping {
     }
 
     /// Returns whether this is a `MAP_SHARED` mapping that covers `other`'s range of the same file.
-    pub(crate) fn shares_range_of(&self, other: &Self) -> bool {
+    pub fn shares_range_of(&self, other: &Self) -> bool {
         let (
             Content::File {
                 file,

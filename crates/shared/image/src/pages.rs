@@ -208,11 +208,21 @@ impl Pages {
         self.files.push(Reader { number, offset: 0 });
     }
 
-    /// Excludes the address ranges `mappings`, given in ascending order, from the pages to read. Used for
-    /// memory that reaches the target machine in another way.
-    pub fn leave_out(&mut self, mappings: &[Span]) {
-        self.wanted
-            .retain(|wanted| !crate::reuse::contains(mappings, wanted.span));
+    /// Omits the pages that `mappings`, given in ascending order, have from their files, which reach the target in another way.
+    pub fn leave_out(&mut self, mappings: &[&Mapping]) {
+        self.wanted.retain_mut(|wanted| {
+            let index = mappings.partition_point(|mapping| mapping.span.end <= wanted.span.start);
+            match mappings
+                .get(index)
+                .filter(|mapping| mapping.span.start <= wanted.span.start)
+            {
+                Some(mapping) => {
+                    wanted.selection = PageSelection::Present;
+                    mapping.is_private()
+                }
+                None => true,
+            }
+        });
     }
 
     /// Reads the next chunk of the process's memory into `piece`, replacing its contents; returns false if

@@ -13,7 +13,7 @@ use afield_abi::state::memory as rows;
 use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
 use afield_linux::memory::Span;
-use afield_linux::proc::{Census, Holders, Maps, MapsEntry, Reference, empty_if_gone};
+use afield_linux::proc::{Census, Holders, MapsEntry, Reference};
 
 use crate::error::{Error, Refusal, Step};
 use crate::image::Image;
@@ -21,7 +21,7 @@ use crate::maps::{Content, DELETED, MappedFile, Mapping, flags};
 use crate::procfs;
 
 /// Name prefix of a memfd that holds a copy of a deleted, still mapped file. The original path follows.
-const COPY_PREFIX: &str = "afield-copy:";
+pub const COPY_PREFIX: &str = "afield-copy:";
 /// The maximum length of a memfd's name.
 const NAME_BYTES_MAX: usize = 249;
 const STEP: &str = "copying a removed file";
@@ -68,7 +68,7 @@ fn find_writer(file: &MappedFile) -> std::io::Result<bool> {
     };
 
     for pid in procfs::processes()? {
-        if empty_if_gone(Maps::of(pid))?.iter().any(stores) {
+        if !Census::mappings(pid, |entry| stores(entry).then_some(()))?.is_empty() {
             return Ok(true);
         }
     }

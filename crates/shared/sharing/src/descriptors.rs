@@ -5,10 +5,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
-use afield_abi::state::shared::LOCKED_MEMORY_FILE;
-use afield_image::{Content, Image, Pages};
+use afield_abi::state::shared::{LOCKED_MEMORY_FILE, UNREADABLE_MEMORY_FILE};
+use afield_image::{Content, Image, Mapping, Pages};
 use afield_link::migration::Refusal;
 use afield_link::sharing::{Attributes, MemoryFile, ObjectId, SharedDescriptors};
 use afield_link::wire::{Descriptor, Inherited};
@@ -103,8 +103,13 @@ impl Survey {
     /// Adjusts the pages to send for process `pid`, so that shared memory migrates only once.
     ///
     /// Shared memory is read through a descriptor if possible. Unlike a mapping, a descriptor covers the
-    /// whole memfd and reveals its holes.
-    pub fn assign_pages(&self, (pid, order): (Pid, &[Pid]), image: &Image, pages: &mut Pages) {
+    /// whole memfd and reveals its holes. Fails if a mapping cannot stand in for a missing descriptor.
+    pub fn assign_pages(
+        &self,
+        (pid, order): (Pid, &[Pid]),
+        image: &Image,
+        pages: &mut Pages,
+    ) -> Result<(), Refusal> {
         for file in self.user(pid).into_iter().flat_map(|user| &user.files) {
             if self.sender(order, file.object.id) == Some((pid, file.number)) {
                 pages.add_memory_file(file.number);
@@ -116,31 +121,39 @@ impl Survey {
             .take_while(|other| **other != pid)
             .filter_map(|other| self.user(*other));
         let earlier: Vec<&View> = earlier.flat_map(|user| &user.views).collect();
-        let is_sent = |mapping: &&afield_image::Mapping| {
-            let Content::File {
-                file,
-                offset,
-                shared: true,
-            } = mapping.content
-            else {
-                return false;
+        let mut sent = Vec::new();
+        for mapping in &image.mappings {
+            let Content::File { file, offset, shared } = mapping.content else {
+                continue;
             };
-            let Some(file) = image.files.get(file as usize).filter(|file| file.memory) else {
-                return false;
+            let Some(file) = image.files.get(file as usize).filter(|file| file.is_copied()) else {
+                continue;
             };
-            let (id, end) = ((file.device, file.inode), offset + mapping.span.length());
-            let covers =
-                |view: &&View| view.object.id == id && view.range.start <= offset && end <= view.range.end;
-            self.sender(order, id).is_some() || earlier.iter().any(covers)
-        };
 
-        let sent: Vec<_> = image
-            .mappings
-            .iter()
-            .filter(is_sent)
-            .map(|mapping| mapping.span)
-            .collect();
+            let (id, end) = ((file.device, file.inode), offset + mapping.span.length());
+            let is_open = self.sender(order, id).is_some();
+            if !is_open
+                && file.path.starts_with(b"/memfd:")
+                && !reveals_file(
+                    self.user(pid).map_or(pid, |user| user.process.tid),
+                    image,
+                    mapping,
+                )?
+            {
+                return Err(UNREADABLE_MEMORY_FILE
+                    .refusal(String::from_utf8_lossy(&file.path))
+                    .into());
+            }
+
+            let covers = |view: &&View| {
+                view.is_shared && view.object.id == id && view.range.start <= offset && end <= view.range.end
+            };
+            if is_open || shared && earlier.iter().any(covers) {
+                sent.push(mapping);
+            }
+        }
         pages.leave_out(&sent);
+        Ok(())
     }
 
     /// Chooses one descriptor from which to copy the shared memfd `id` during a migration. Returns (pid,
@@ -168,4 +181,28 @@ fn attributes(file: &OpenFile) -> io::Result<Attributes> {
         mode: status.mode() & 0o777,
         seals: rustix::fs::fcntl_get_seals(&file)?.bits(),
     })
+}
+
+/// Returns whether a memfd can be recreated from thread `tid`'s `mapping` of it.
+///
+/// A private page hides the file's, which `MADV_DONTNEED` would bring back. No loader does that to a library.
+fn reveals_file(tid: Pid, image: &Image, mapping: &Mapping) -> io::Result<bool> {
+    let file_of = |mapping: &Mapping| match mapping.content {
+        Content::File { file, .. } => Some(file),
+        _ => None,
+    };
+    if mapping.is_private() {
+        let is_code = |other: &Mapping| other.protection & libc::PROT_EXEC as u32 != 0;
+        return Ok(image.mappings.iter().any(|other| {
+            other.shares_range_of(mapping) || file_of(other) == file_of(mapping) && is_code(other)
+        }));
+    }
+
+    let last = mapping.span.end - 1;
+    match File::open(format!("/proc/{tid}/mem"))?.read_exact_at(&mut [0], last) {
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+            Ok(mapping.guards.iter().any(|guard| guard.end > last))
+        }
+        result => result.map(|()| true),
+    }
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
-use afield_image::{Content, Image};
+use afield_image::Image;
 use afield_link::sharing::{Attributes, MemoryFile, ObjectId};
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::{Pid, pidfd};
@@ -79,13 +79,13 @@ pub fn borrow(pid: Pid, number: u32) -> io::Result<OwnedFd> {
 /// Describes the memfd needed to restore a migrating process's shared memory.
 ///
 /// `index` selects one of the mapped files in the checkpoint `image`. Returns `None` unless that file is a
-/// memfd or anonymous memory, mapped with `MAP_SHARED`.
+/// memfd or anonymous memory.
 pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
     let file = image.files.get(index).filter(|file| file.memory)?;
-    let mut contents = image.mappings.iter().map(|mapping| &mapping.content);
-    contents
-        .any(|content| matches!(content, Content::File { file, shared: true, .. } if *file as usize == index))
-        .then(|| Inherited::Memory(Box::new(MemoryFile::new((file.device, file.inode), &file.path))))
+    Some(Inherited::Memory(Box::new(MemoryFile::new(
+        (file.device, file.inode),
+        &file.path,
+    ))))
 }
 
 /// Collects the size, mode and seals of each memfd in `descriptors`, with its descriptor number.

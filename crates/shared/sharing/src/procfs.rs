@@ -61,7 +61,7 @@ impl Object {
     }
 }
 
-/// A `MAP_SHARED` mapping.
+/// A `MAP_SHARED` mapping, or a private one of a memfd, whose unmodified pages follow the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
     pub(crate) object: Object,
@@ -69,6 +69,7 @@ pub(crate) struct View {
     pub(crate) range: Range<u64>,
     /// Whether the mapping is writable, or `mprotect` could make it so.
     is_writable: bool,
+    pub(crate) is_shared: bool,
 }
 
 impl View {
@@ -78,9 +79,14 @@ impl View {
         self.is_writable || self.object.is_memory
     }
 
-    /// Returns `None` for a mapping of thread `tid` that is private or not of a file or memory.
+    /// Returns `None` for a mapping of thread `tid` that shares nothing.
     fn of(tid: Pid, entry: &MapsEntry<'_>) -> Option<Self> {
-        if !entry.is_shared || semaphore::placeholder_handle(entry.name).is_some() {
+        let is_memfd = entry.name.ends_with(DELETED)
+            && entry
+                .name
+                .strip_prefix(b"/memfd:")
+                .is_some_and(|name| !name.starts_with(afield_image::COPY_PREFIX.as_bytes()));
+        if !entry.is_shared && !is_memfd || semaphore::placeholder_handle(entry.name).is_some() {
             return None;
         }
 
@@ -99,6 +105,7 @@ impl View {
         (is_file || object.is_ipc() || object.path.starts_with(b"/dev/hugepages/")).then_some(Self {
             object,
             range: entry.offset..entry.offset.checked_add(entry.range.end - entry.range.start)?,
+            is_shared: entry.is_shared,
             // An inaccessible mapping is waiting for `mprotect`.
             is_writable: entry.is_writable() || entry.protection == 0 || may_write(),
         })
@@ -201,6 +208,33 @@ pub fn may_share(tid: Pid) -> bool {
         || Census::of([(tid, tid)]).find(|open| shown(open).is_ipc(), |_| false) != Holders::None
 }
 
+/// Returns, for each mapping of thread `tid`, its object, its resident KiB if it is shared, and an upper bound of its proportional share.
+pub(crate) fn resident(tid: Pid) -> std::io::Result<Vec<(ObjectId, u64, u64)>> {
+    let text = afield_linux::proc::bytes(&format!("{tid}/smaps"))?;
+    let (mut all, mut is_shared) = (Vec::new(), false);
+
+    for line in text.split(|&byte| byte == b'\n') {
+        let size = |name| {
+            str::from_utf8(line)
+                .ok()?
+                .strip_prefix(name)?
+                .strip_suffix("kB")?
+                .trim()
+                .parse::<u64>()
+                .ok()
+        };
+        if let Some(entry) = MapsEntry::parse(line) {
+            all.push(((entry.device, entry.inode), 0, 0));
+            is_shared = entry.is_shared;
+        } else if let Some((_, whole, share)) = all.last_mut() {
+            *whole += size("Rss:").filter(|_| is_shared).unwrap_or(0);
+            // The kernel rounds down.
+            *share += size("Pss:").map_or(0, |size| size + 1 + (size >> 12));
+        }
+    }
+    Ok(all)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,7 +251,8 @@ mod tests {
             ("rw-s", "/memfd:file", Some((false, true))),
             ("---s", "/tmp/f", Some((false, true))),
             ("r--s", "/usr/lib/gconv.cache", Some((false, false))),
-            ("rw-p", "/memfd:x (deleted)", None),
+            ("rw-p", "/memfd:x (deleted)", Some((true, true))),
+            ("rw-p", "/memfd:afield-copy:/x (deleted)", None),
             ("rw-s", "anon_inode:[io_uring]", None),
             ("rw-s", "/dev/dri/card0", None),
             ("rw-s", "/SYSV00000000 (deleted)", None),

@@ -96,6 +96,20 @@ impl Survey {
             }
         }
 
+        // A memfd that has only private mappings can no longer change.
+        let open = users
+            .iter()
+            .flat_map(|user| &user.files)
+            .map(|file| file.object.id);
+        let shared = users
+            .iter()
+            .flat_map(|user| &user.views)
+            .filter(|view| view.is_shared);
+        let changing: HashSet<ObjectId> = open.chain(shared.map(|view| view.object.id)).collect();
+        for user in &mut users {
+            user.views.retain(|view| changing.contains(&view.object.id));
+        }
+
         let mut survey = Self {
             users,
             ..Self::default()
@@ -160,6 +174,24 @@ impl Survey {
 
         let found = self.users.iter().find(|user| !user.is_member && shares(user));
         found.map(|user| user.process.pid)
+    }
+
+    /// Finds one of `objects` whose pages a process outside the stopped group has mapped, even one that may not be inspected.
+    ///
+    /// The shares of a page add up to the whole page only if all its users are counted.
+    pub fn mapped_elsewhere<'a>(&self, objects: &[&'a Object]) -> std::io::Result<Option<&'a Object>> {
+        let mut totals = HashMap::<ObjectId, (u64, u64)>::new();
+        for user in self.users.iter().filter(|user| user.is_member) {
+            for (id, whole, share) in procfs::resident(user.process.tid)? {
+                let total = totals.entry(id).or_default();
+                *total = (total.0.max(whole), total.1 + share);
+            }
+        }
+        Ok(objects.iter().copied().find(|object| {
+            totals
+                .get(&object.id)
+                .is_some_and(|(whole, shares)| shares < whole)
+        }))
     }
 
     pub(crate) fn user(&self, pid: Pid) -> Option<&User> {

@@ -129,7 +129,7 @@ pub(super) fn describe(
     {
         return Err(changed());
     }
-    survey.assign_pages((pid, order), image, pages);
+    survey.assign_pages((pid, order), image, pages)?;
     survey.describe((pid, order), &files, |file| {
         Ok((
             inode_of(mount, file.tid, file.number).ok_or_else(changed)?,

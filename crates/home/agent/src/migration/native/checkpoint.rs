@@ -131,7 +131,7 @@ impl Native {
             pid,
             &captured.image,
             self.pages.insert(pages.map_err(read_error)?),
-        );
+        )?;
         let guest = captured.describe(0)?;
 
         let Captured {

@@ -268,6 +268,9 @@ impl Source for Natives<'_> {
 
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
         let shared = self.shared_objects(order)?;
+        if order.first() == Some(&pid) {
+            shared.check_hidden_users()?;
+        }
         let mut process = self.stopped.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let mut captured = self.capture(&process, &shared, true)?;
         let pages = match self.tracking.take() {
@@ -275,7 +278,7 @@ impl Source for Natives<'_> {
             None => Pages::new(pid, &captured.image),
         };
         let mut pages = pages.map_err(read_error)?;
-        shared.assign_pages(pid, &captured.image, &mut pages);
+        shared.assign_pages(pid, &captured.image, &mut pages)?;
 
         let handle_first = new_handles(DESCRIPTORS_MAX as u64);
         let guest = captured.describe(handle_first)?;

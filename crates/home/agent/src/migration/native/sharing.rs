@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 
 use afield_abi::rendezvous;
+use afield_checkpoint::tree;
 use afield_export::files::FileService;
 use afield_home_sys::proc;
 use afield_image::{Image, Pages};
@@ -13,6 +14,7 @@ use afield_link::migration::Refusal;
 use afield_link::sharing::{ObjectId, SharedDescriptors};
 use afield_link::wire::presentable;
 use afield_linux::Pid;
+use afield_linux::proc::Census;
 use afield_sharing::{Object, Process, Survey};
 
 use crate::migration::removed::{as_path, directory_above, open_path};
@@ -130,8 +132,51 @@ impl SharedObjects {
             })
     }
 
-    pub(super) fn assign_pages(&self, pid: Pid, image: &Image, pages: &mut Pages) {
-        self.survey.assign_pages((pid, &self.order), image, pages);
+    pub(super) fn assign_pages(&self, pid: Pid, image: &Image, pages: &mut Pages) -> Result<(), Refusal> {
+        self.survey.assign_pages((pid, &self.order), image, pages)
+    }
+
+    /// Fails if a process that the survey could not inspect may use memory that the move would copy.
+    pub(super) fn check_hidden_users(&self) -> Result<(), Refusal> {
+        let mut copied = self.survey.objects();
+        copied.retain(|object| object.is_memory || self.paths.get(&object.id) == Some(&None));
+        if copied.is_empty() {
+            return Ok(());
+        }
+
+        // A fork has mapped no page until it uses one.
+        let is_fork = |child, parent| {
+            proc::parent(child) == Some(parent) && proc::name(child).ok() == proc::name(parent).ok()
+        };
+        let is_related = |pid| {
+            self.order
+                .iter()
+                .any(|&member| is_fork(pid, member) || is_fork(member, pid))
+        };
+        let relatives = self
+            .order
+            .iter()
+            .flat_map(|&member| tree::children(member).into_iter().chain(proc::parent(member)));
+        let outsiders = relatives
+            .filter(|pid| !self.order.contains(pid))
+            .map(|pid| (pid, pid));
+
+        let why = match (
+            Census::of(outsiders).doubt(is_related),
+            self.survey.mapped_elsewhere(&copied)?,
+        ) {
+            (Some(doubt), _) => format!("another process may share its memory: {doubt}"),
+            (_, Some(object)) => format!(
+                "it shares {} with a process that may not be inspected",
+                presentable(&String::from_utf8_lossy(&object.path))
+            ),
+            _ => return Ok(()),
+        };
+        // That process may be exiting.
+        Err(Refusal {
+            may_be_temporary: true,
+            ..Refusal::new(format!("{why}; move it after that process has ended"))
+        })
     }
 }
 
