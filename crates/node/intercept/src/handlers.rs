@@ -218,6 +218,9 @@ fn by_handler(
             sockets::receive(calls, descriptors, sockets, call)?
         }
         Handler::Send => sockets::send(calls, descriptors, sockets, call)?,
+        Handler::SocketOption if sockets::sets_unreadable_option(call) => {
+            sockets::promotion::repeat_at_home(calls, &sockets.promotions, call)
+        }
         Handler::SocketOption => {
             return sockets::set_option(calls, descriptors, &sockets.network, forwarder, call);
         }

@@ -226,7 +226,11 @@ fn pair(flags: [u32; 2], wanted: [bool; 2], socket_type: u64, ends: &Pair) -> Re
             rustix::net::shutdown(file, how)?;
         }
         for (name, value) in &like.options {
-            socket_options::set(file.as_fd(), *name, value).map_err(errno)?;
+            match socket_options::set(file.as_fd(), *name, value).map_err(errno) {
+                // Before Linux 5.15, this only follows from the sizes.
+                Err(Errno::NOPROTOOPT) if *name == socket_options::SO_BUF_LOCK => {}
+                result => result?,
+            }
         }
         set_flags(file, flags)?;
     }

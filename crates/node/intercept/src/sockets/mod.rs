@@ -30,6 +30,8 @@ use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::message::NAME_BYTES_MAX;
 use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::Errno;
+use afield_linux::proc::FileClass;
+use afield_linux::socket_options::SO_INQ;
 use afield_mount::fs::handles;
 use afield_mount::session::Shared;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -286,4 +288,11 @@ fn give_process(
     })?;
     write_bytes(call.tid, place, &number.to_ne_bytes()[..length])?;
     write_bytes(call.tid, length_place, &(length as i32).to_ne_bytes())
+}
+
+/// Returns whether `call` gives a socket pair on the node an option that a move would lose.
+pub(crate) fn sets_unreadable_option(call: &InterceptedCall) -> bool {
+    let [number, level, name, ..] = call.arguments.map(|argument| argument as i32);
+    (call.number, level, name) == (nr::SETSOCKOPT, libc::SOL_SOCKET, SO_INQ)
+        && FileClass::of_descriptor(call.tid, number as u32).is_ok_and(FileClass::is_socket)
 }

@@ -10,10 +10,17 @@ const SO_PASSRIGHTS: i32 = 83;
 const SO_TIMESTAMP_NEW: i32 = 63;
 const SO_TIMESTAMPNS_NEW: i32 = 64;
 const SO_TIMESTAMPING_NEW: i32 = 65;
+const SO_PREFER_BUSY_POLL: i32 = 69;
+pub const SO_BUF_LOCK: i32 = 72;
+const SO_RCVMARK: i32 = 75;
+const SO_RCVPRIORITY: i32 = 82;
 
-/// The readable and writable `SOL_SOCKET` options that programs set on UNIX sockets. Not every kernel supports all of
+/// Linux does not report this option's value, so a socket that has it cannot be recreated.
+pub const SO_INQ: i32 = 84;
+
+/// The readable and writable `SOL_SOCKET` options of UNIX sockets. Not every kernel supports all of
 /// them.
-pub const OPTIONS: [i32; 23] = [
+pub const OPTIONS: [i32; 41] = [
     libc::SO_SNDBUF,
     libc::SO_RCVBUF,
     libc::SO_OOBINLINE,
@@ -38,6 +45,25 @@ pub const OPTIONS: [i32; 23] = [
     libc::SO_BROADCAST,
     libc::SO_DONTROUTE,
     libc::SO_LINGER,
+    libc::SO_DEBUG,
+    libc::SO_NO_CHECK,
+    libc::SO_REUSEPORT,
+    libc::SO_MARK,
+    libc::SO_RXQ_OVFL,
+    libc::SO_WIFI_STATUS,
+    libc::SO_NOFCS,
+    libc::SO_LOCK_FILTER,
+    libc::SO_SELECT_ERR_QUEUE,
+    libc::SO_BUSY_POLL,
+    libc::SO_MAX_PACING_RATE,
+    libc::SO_INCOMING_CPU,
+    libc::SO_TXTIME,
+    libc::SO_BINDTOIFINDEX,
+    SO_PREFER_BUSY_POLL,
+    SO_RCVMARK,
+    SO_RCVPRIORITY,
+    // Setting a buffer's size changes this one.
+    SO_BUF_LOCK,
 ];
 
 /// Maximum size of an option value: a `struct timeval`.
@@ -198,7 +224,9 @@ mod tests {
         set(one.as_fd(), libc::SO_SNDBUF, &60_000i32.to_ne_bytes()).unwrap();
         set(one.as_fd(), libc::SO_PEEK_OFF, &3i32.to_ne_bytes()).unwrap();
         for name in OPTIONS {
-            if let Ok(value) = get(one.as_fd(), name) {
+            if let Ok(value) = get(one.as_fd(), name)
+                && value != get(other.as_fd(), name).unwrap()
+            {
                 set(other.as_fd(), name, &value).unwrap();
                 assert_eq!(get(other.as_fd(), name).unwrap(), value, "{name}");
             }

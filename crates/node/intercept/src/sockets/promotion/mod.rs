@@ -36,17 +36,17 @@
 //!
 //! Promotion is also refused for a disarmed `EPOLLONESHOT`, a program with its own seccomp filter, a shared
 //! descriptor table (`CLONE_FILES`), and a memfd with huge pages. Making a process group the owner of a pipe
-//! or socket pair (`F_SETOWN`) promotes it too.
+//! or socket pair (`F_SETOWN`) promotes it too, and so does `SO_INQ`.
 //!
 //! During the replacement, `epoll_wait`, `sigtimedwait` and `semtimedop`, which a stop interrupts, restart
-//! with their full timeout. An edge (`EPOLLET`) may be reported again. A write under `RLIMIT_FSIZE`,
+//! with their full timeout. An edge (`EPOLLET`) may be reported again.
 //! `recvmsg` with `MSG_WAITALL` and ancillary data, `recvmmsg` and `sendmmsg` may return a partial result.
 //!
 //! For a socket pair, `SO_PEERCRED` reports the process that passed it. The call fails with `EOPNOTSUPP` if
 //! the queue holds credentials, out-of-band data, messages from a closed sender, or empty messages that were
 //! peeked at; if an end has a name or a packet filter; or if the node's kernel lacks `unix_diag`.
 //!
-//! Home reopens a regular file that a guest passes to it, so the call fails with `EACCES` if you may no
+//! Home may reopen a regular file that a guest passes to it, so the call fails with `EACCES` if you may no
 //! longer open the file. A promoted object has another inode. A memfd over 256 MiB is refused. Holders are
 //! unknown while descriptors are queued in one of the job's socket pairs on the node; the call waits two
 //! seconds for them to be received.
@@ -84,7 +84,7 @@ use tracing::debug;
 pub(super) use self::files::{SharedFile, begin_files};
 pub use self::files::{locked_file, outgoing_handle, own_handle};
 use self::memory::Copied;
-pub(crate) use self::owners::set_owner;
+pub(crate) use self::owners::{repeat_at_home, set_owner};
 use self::peers::SockDiag;
 pub(super) use self::refusal::Refusal;
 pub use self::shared::{SharedDescriptors, promote_shared};

@@ -39,6 +39,11 @@ pub(crate) fn set_owner(calls: &Calls, promotions: &Arc<Promotions>, call: &Inte
         return EXECUTE;
     }
 
+    repeat_at_home(calls, promotions, call)
+}
+
+/// Promotes the pipe or socket pair in the first argument of `call`, which then restarts.
+pub(crate) fn repeat_at_home(calls: &Calls, promotions: &Arc<Promotions>, call: &InterceptedCall) -> Verdict {
     let restart = |calls: &Arc<Calls>, mut call: Call, moved: Result<Promoted, Refusal>| {
         if let Err(refusal) = moved {
             return refuse(calls, call, refusal);
@@ -49,7 +54,7 @@ pub(crate) fn set_owner(calls: &Calls, promotions: &Arc<Promotions>, call: &Inte
     };
     let object = LocalObject {
         index: 0,
-        number,
+        number: call.arguments[0] as u32,
         placeholder: 0,
     };
     let call = call.pending((ReplyAction::Answer, Vec::new()), Restart::Always, None);
