@@ -173,16 +173,25 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
     }
     if op == Some(HandleOp::Open) {
         // The deputy does not know FUSE inode numbers. Send it an `O_PATH` descriptor, or the open file
-        // if that holds a lock.
-        let (inode, is_open) = (header.handle.get(), variant == Variant::LockedFile);
-        let file = if is_open {
-            let (open, _) = wire::split::<U64>(data, "locked file")?;
-            session.files.open_files.transfer_locked_file(open.get(), inode)
-        } else {
-            session
-                .admission
-                .open(&deputy, inode, header.argument.get() as u32)?
+        // if that holds a lock or is being written.
+        let (inode, flags, files) = (
+            header.handle.get(),
+            header.argument.get() as u32,
+            &session.files.open_files,
+        );
+        let open = match variant {
+            Variant::LockedFile => {
+                Some(files.transfer_locked_file(wire::split::<U64>(data, "locked file")?.0.get(), inode))
+            }
+            Variant::Replacement if session.confinement.view().is_plain() => files
+                .transfer_writer(inode, flags)
+                .map_err(Errno::from)
+                .transpose(),
+            _ => None,
         };
+        let is_open = open.is_some();
+        let file = open.map_or_else(|| session.admission.open(&deputy, inode, flags), Ok)?;
+
         let handle = new_handles(1);
         let file = file.and_then(|file| {
             let noted = undo::files_of(&deputy).map_or(Ok(()), |files| files.insert(handle, &file));
@@ -196,7 +205,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
                     .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
                 let message = ToDeputy::Open {
                     handle,
-                    flags: header.argument.get() as u32,
+                    flags,
                     offset: header.offset.get(),
                     is_open,
                 };

@@ -150,7 +150,8 @@ impl Layer for Host {
         if let Some(spare) = entry.spare {
             return create_from(spare, entry, flags, mode);
         }
-        let flags = flags | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW;
+        // `O_EXCL` follows no link. A program that takes this file over would see `O_NOFOLLOW` among its flags.
+        let flags = flags | OFlags::CREATE | OFlags::EXCL;
         create_at(&entry.directory, &entry.name, flags, mode)
     }
 

@@ -220,10 +220,12 @@ pub enum Variant {
     /// A `Name` that reads the lines of `fdinfo` that are specific to a pidfd or a similar object. Reply: 1 and those
     /// lines, or 0 for other kinds of file.
     Details = 12,
+    /// An `Open` whose file replaces the one that guests have. Home hands over its file server's, if it can tell which that is.
+    Replacement = 13,
 }
 
 impl Variant {
-    pub(super) const ALL: [(Self, HandleOp); 14] = [
+    pub(super) const ALL: [(Self, HandleOp); 15] = [
         (Self::Details, HandleOp::Name),
         (Self::WriteBack, HandleOp::Write),
         (Self::NotifyOnce, HandleOp::Poll),
@@ -233,6 +235,7 @@ impl Variant {
         (Self::AwaitLock, HandleOp::Lock),
         (Self::ManyMessages, HandleOp::Send),
         (Self::LockedFile, HandleOp::Open),
+        (Self::Replacement, HandleOp::Open),
         (Self::Delivered, HandleOp::Append),
         (Self::Repeated, HandleOp::Append),
         (Self::NextKey, HandleOp::Read),

@@ -11,7 +11,7 @@ use afield_abi::fuse::OpenReply;
 use afield_linux::{Pid, lock};
 use rustix::fs::OFlags;
 
-use super::{Identity, Inode, OPEN_FLAGS, OpenFiles, Result, stat_descriptor};
+use super::{Identity, Inode, OPEN_FLAGS, OpenFile, OpenFiles, Result, stat_descriptor};
 
 #[derive(Debug)]
 pub(super) struct OfferedFile {
@@ -65,6 +65,29 @@ impl OpenFiles {
     /// Duplicates the open file through which a stopped guest, with these `flags`, writes to `inode`. The node does not name
     /// it, so it must be the only one.
     pub fn departing_writer(&self, inode: u64, flags: u32) -> std::io::Result<Option<OwnedFd>> {
+        Ok(self
+            .sole_writer(inode, flags)?
+            .map(|file| rustix::io::fcntl_dupfd_cloexec(file, 0))
+            .transpose()?)
+    }
+
+    /// Like [`Self::departing_writer`], for a deputy that takes over the open file of guests that may stay.
+    pub fn transfer_writer(&self, inode: u64, flags: u32) -> Result<Option<OwnedFd>> {
+        // Two open files of guests must not come to share one offset.
+        let Some(file) = self
+            .sole_writer(inode, flags)?
+            .filter(|file| !file.transferred.swap(true, Ordering::AcqRel))
+        else {
+            return Ok(None);
+        };
+
+        file.inode.0.check_complete()?;
+        rustix::fs::fcntl_setfl(&file, OFlags::from_bits_retain(flags))?;
+        rustix::fs::seek(&file, rustix::fs::SeekFrom::Start(0))?;
+        rustix::io::fcntl_dupfd_cloexec(file, 0).map(Some)
+    }
+
+    fn sole_writer(&self, inode: u64, flags: u32) -> Result<Option<Arc<OpenFile>>> {
         let flags = OFlags::from_bits_retain(flags);
         if !flags.intersects(OFlags::ACCMODE) {
             return Ok(None);
@@ -72,19 +95,19 @@ impl OpenFiles {
 
         let mut writers = self.of_inode(inode);
         writers.retain(|file| file.writes);
-        let [file] = &writers[..] else {
+        let Ok([file]) = <[_; 1]>::try_from(writers) else {
             return Ok(None);
         };
         if file.handle.contents().is_some()
             || file.description().is_some()
             || file.locks.load(Ordering::Acquire)
-            || compared(rustix::fs::fcntl_getfl(file)?) != compared(flags)
+            || compared(rustix::fs::fcntl_getfl(&file)?) != compared(flags)
         {
             return Ok(None);
         }
 
         self.suspect_writers(&file.inode.0);
-        Ok(Some(rustix::io::fcntl_dupfd_cloexec(file, 0)?))
+        Ok(Some(file))
     }
 
     /// Offers `file`, which only the stopped process `pid` has open, for the node's next equivalent `OPEN` on its behalf.

@@ -187,9 +187,9 @@ impl Promotion {
             self.made_file(calls, call, thing, (handle, flags, offset));
         };
         let how = u64::from(flags & REOPEN_FLAGS);
-        let (variant, locked) = locked
-            .as_ref()
-            .map_or((Variant::Plain, &[][..]), |locked| (Variant::LockedFile, locked));
+        let (variant, locked) = locked.as_ref().map_or((Variant::Replacement, &[][..]), |locked| {
+            (Variant::LockedFile, locked)
+        });
         let what = ((HandleOp::Open, variant), node, (offset, how, 0));
         ask(calls, call, what, (locked, 0), Box::new(then));
     }
