@@ -39,6 +39,10 @@ cases! {
     a_received_directory_has_one_offset: case("received").comes_home();
     a_received_directory_keeps_its_lock_without_a_move: case("locked");
     each_open_file_of_a_directory_has_its_own_lock: case("separate 9< .");
+    an_inherited_directory_is_locked_until_its_last_close: case("inherited");
+    an_inherited_directory_has_one_set_of_flags: case("flags 9< .");
+    a_passed_file_is_not_closed_early: case("written");
+    two_open_files_of_a_directory_come_home: case("both 8< . 9< .").comes_home();
     paths_from_an_inherited_directory_need_no_move:
         Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
 }
@@ -120,12 +124,13 @@ fn restored_processes_share_what_they_shared() {
             save empty; compare --on node2
             save watch; compare
         done
-        : > out; afield restore --on node2 image 2>&1 | grep -c 'copy of a shared epoll instance'"#;
+        : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
+        test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out"#;
     let program = script!("holders/restored.py");
     crate::spread_safely::check(
         &["python3"],
         &format!("cat > restored.py <<'END'\n{program}\nEND\n{script}"),
-        "same\nsame\nsame\nsame\n1\n",
+        "same\nsame\nsame\nsame\n1\n3\n",
     );
 }
 
@@ -137,4 +142,49 @@ fn a_contained_job_seeks_on_a_duplicate_of_its_output() {
             cat out; echo
         done"#;
     crate::spread_safely::check(&["python3"], script, &"abcdeXgh\n".repeat(2));
+}
+
+#[test]
+fn a_directorys_lock_follows_its_holder() {
+    check("carried afield run --portable --on node", "0\n0\n");
+}
+
+#[test]
+fn a_contained_job_shares_an_inherited_directory() {
+    check("inherited afield run --contain --on node
+        python3 holders.py flags 9< . > native; python3 holders.py flags afield run --contain --on node 9< . | diff native -", "0\n0\n0\n");
+}
+
+#[test]
+fn a_checkpoint_keeps_a_directory_that_is_open_at_home() {
+    let script = r#"mkdir d; cat > job.py <<'END'
+import ctypes, os, select, sys, time
+libc = ctypes.CDLL(None)
+if 'signals' in sys.argv: (poll := select.epoll()).register(libc.signalfd(-1, bytes(128), 0))
+if child := os.fork():
+    os.symlink(str(child), 'child')
+    os.wait()
+    print(os.lseek(9, 0, os.SEEK_CUR) == 0, os.system('flock -n d true') == 0)
+else:
+    while not os.path.exists('go'): time.sleep(0.02)
+    libc.getdents64(9, ctypes.create_string_buffer(999), 999)
+END
+        start() { rm -f go child; "$@" < /dev/null > out 2> errors & until [ -L child ]; do sleep 0.02; done; }
+        save() { afield checkpoint --exit -o image $! > why 2>&1 || cat why; wait $! 2> /dev/null || touch go; }
+        restore() { for option in '' --on=node2; do : > out; afield restore $option image 2> why || cat why; cat out; done; }
+
+        start python3 job.py 9< d; afield move $(readlink child) node > why; save; restore
+        { flock 9; start afield run --portable --on node python3 job.py; } 9< d; save; restore
+        start python3 job.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
+        touch go; wait $!"#;
+    crate::spread_safely::check(
+        &["python3"],
+        script,
+        "False True\nFalse True\nFalse False\nFalse False\n1\n",
+    );
+}
+
+#[test]
+fn memory_that_a_hidden_process_shares_stays_at_home() {
+    check("hidden afield", "True\nTrue\n3\n");
 }

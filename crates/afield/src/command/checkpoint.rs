@@ -316,6 +316,9 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
             file.display()
         )));
     }
+    if !avoids_home && checkpoint.state.home_needed().is_some() {
+        nodes.clear();
+    }
     if nodes.is_empty() && restore::node_needed(&checkpoint).is_some() {
         nodes.push((Place::Embedded, "embedded".to_owned()));
     }

@@ -94,7 +94,7 @@ impl Checkpoint {
                 node: 0,
                 path,
                 inode,
-                // A restored process shares no directory with its deputy.
+                // Earlier releases have stored the mark.
                 flags: match flags & libc::O_DIRECTORY as u32 {
                     0 => flags,
                     _ => flags & !INHERITED_DIRECTORY,

@@ -1,18 +1,17 @@
 //! Keeps directories, signalfds and `epoll` instances shared among restored processes.
 //!
-//! The first saved holder recreates the object, and the others borrow it. Each also has its own description, from which it gets a
-//! copy, with a warning, where borrowing is impossible.
-//!
-//! That is the case for a directory in `/proc` or with holders on several machines. It is also the case for
-//! an `epoll` instance that watches a signalfd, a file that its eldest holder lacks or, on a node, a file
-//! that is open at home.
+//! The first saved holder recreates the object, and the others borrow it. A checkpoint is refused where that is
+//! impossible: for a directory in `/proc`, and for an `epoll` instance that watches a signalfd or a file that its eldest holder lacks.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
+use std::os::fd::{AsRawFd, OwnedFd};
 
+use afield_home_sys::process::same_open_file;
 use afield_link::migration::Tie;
-use afield_link::wire::{INHERITED_DIRECTORY, Inherited};
-use afield_linux::Pid;
+use afield_link::wire::{Inherited, presentable};
+use afield_linux::{Pid, pidfd};
 
+use crate::error::{Context, Error};
 use crate::state::{Process, State, Target};
 
 /// A saved process and one of its descriptor numbers.
@@ -20,63 +19,74 @@ pub(crate) type Slot = (Pid, u32);
 
 /// The descriptors from which processes that are saved later can borrow.
 #[derive(Default)]
-pub(crate) struct Lenders(HashSet<Slot>);
+pub(crate) struct Lenders {
+    slots: HashSet<Slot>,
+    /// The directories that are open at home, with their inode numbers. Their holders may be on several machines, and ties cover only one.
+    originals: Vec<(Slot, u64, OwnedFd)>,
+    /// What the process that is being added borrows.
+    borrowed: BTreeMap<u32, Slot>,
+}
 
 impl Lenders {
-    /// Returns [`Process::borrowed`] for the process that is saved next, and adds a loss for each tie that a restore will break.
+    /// Records that `slot`, of the process that is being added, refers to the open directory `file` at home.
+    pub fn add_original(&mut self, slot: Slot, file: OwnedFd) -> Result<(), Error> {
+        let what = format!("descriptor {}", slot.1);
+        let inode = rustix::fs::fstat(&file).context(&what)?.st_ino;
+
+        for (lender, _, original) in self.originals.iter().filter(|(_, other, _)| *other == inode) {
+            if same_open_file(original.as_raw_fd(), file.as_raw_fd())
+                .map_err(|why| Error::Refused(format!("{what}: {why}")))?
+            {
+                if lender.0 == slot.0 {
+                    return Err(Error::Refused(format!(
+                        "it has received the directory of {what} twice; try again when it has closed one"
+                    )));
+                }
+                self.borrowed.insert(slot.1, *lender);
+                return Ok(());
+            }
+        }
+        self.originals.push((slot, inode, file));
+        Ok(())
+    }
+
+    /// Returns [`Process::borrowed`] for the process that is being added. Fails if a restore would separate saved holders.
     pub fn resolve(
         &mut self,
-        state: &mut State,
+        state: &State,
         pid: Pid,
         descriptors: &[(u32, Target)],
         ties: &[Tie],
-    ) -> BTreeMap<u32, Slot> {
-        let (mut borrowed, mut copies) = (BTreeMap::new(), BTreeSet::new());
+    ) -> Result<BTreeMap<u32, Slot>, Error> {
         for tie in ties {
             let can_share = match target(descriptors, tie.number) {
                 None | Some(Target::Description(_) | Target::Portable(Inherited::Duplicate { .. })) => {
                     continue;
                 }
+                // Only a process at home has a tie for a path.
+                Some(Target::Portable(Inherited::Path { path, .. })) if !path.starts_with(b"/proc/") => {
+                    let file = pidfd::descriptor_of(pid, tie.number as i32).context("a directory")?;
+                    self.add_original((pid, tie.number), file)?;
+                    continue;
+                }
                 // These may not exist before the process does.
-                Some(Target::Portable(Inherited::Proc)) => false,
-                Some(Target::Portable(Inherited::Path { path, .. })) => !path.starts_with(b"/proc/"),
+                Some(Target::Portable(Inherited::Proc | Inherited::Path { .. })) => false,
                 Some(_) => true,
             };
 
-            if can_share && let Some(lender) = tie.holders.iter().find(|holder| self.0.contains(holder)) {
-                borrowed.insert(tie.number, *lender);
-                continue;
-            }
-            if can_share && tie.is_whole && !tie.holders.is_empty() {
-                self.0.insert((pid, tie.number));
-            }
-            if tie.holders.is_empty()
-                || tie
-                    .holders
-                    .iter()
-                    .any(|(other, _)| state.process(*other).is_some())
-            {
-                copies.insert(tie.number);
+            // Unknown holders may be any processes.
+            let may_hold = |earlier: &Process| {
+                tie.holders.is_empty() || tie.holders.iter().any(|(holder, _)| *holder == earlier.pid)
+            };
+            if can_share && let Some(lender) = tie.holders.iter().find(|holder| self.slots.contains(holder)) {
+                self.borrowed.insert(tie.number, *lender);
+            } else if state.processes.iter().any(may_hold) {
+                return Err(Error::Refused(presentable(&tie.refusal.why)));
+            } else if can_share && tie.is_whole && !tie.holders.is_empty() {
+                self.slots.insert((pid, tie.number));
             }
         }
-
-        // Ties cover one machine, but a process that was saved earlier may hold the original on another.
-        let mark = INHERITED_DIRECTORY | libc::O_DIRECTORY as u32;
-        for (number, target) in descriptors.iter().filter(|_| !state.processes.is_empty()) {
-            if matches!(target, Target::File { flags, .. } if flags & mark == mark)
-                && !borrowed.contains_key(number)
-            {
-                copies.insert(*number);
-            }
-        }
-
-        let describe = |number| {
-            format!(
-                "process {pid}: descriptor {number} will be a copy, although other processes may share it now"
-            )
-        };
-        state.losses.extend(copies.into_iter().map(describe));
-        borrowed
+        Ok(std::mem::take(&mut self.borrowed))
     }
 }
 
@@ -102,13 +112,13 @@ impl State {
         }
     }
 
-    /// Returns a warning if a restore on a node copies what a restore at home would share.
-    pub(crate) fn copies_on_node(&self) -> Option<String> {
+    /// Names an object that only a restore at home can keep shared.
+    pub fn home_needed(&self) -> Option<String> {
         self.processes.iter().find_map(|process| {
             let mut numbers = process.borrowed.keys();
             let number = numbers.find(|number| self.lender_on_node(process, **number).is_none())?;
             Some(format!(
-                "each process gets a copy of a shared epoll instance (descriptor {number} of process {}); a restore at home keeps it shared",
+                "its processes can share an epoll instance (descriptor {number} of process {}) only at home",
                 process.pid
             ))
         })

@@ -108,8 +108,6 @@ pub struct Handles {
     open: HashMap<u64, Handle>,
     /// Unused descriptors that stay open, because closing one would release the record locks on its file.
     pinned: Vec<Arc<OwnedFd>>,
-    /// The [inherited directories](afield_link::wire::INHERITED_DIRECTORY). The agent finds them in `/proc` when a guest comes home.
-    pub(crate) directories: Vec<OwnedFd>,
 }
 
 impl Handles {

@@ -239,7 +239,7 @@ impl PreparedExec {
                     .take(*object, *end, making.as_deref())
                     .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
                     .and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base)),
-                Inherited::Handle { handle, .. } => {
+                Inherited::Handle { handle, .. } | Inherited::Held(handle) => {
                     let object = deputy.open_files.get(*handle);
                     let object = object.ok_or_else(|| failed(Errno::BADF))?;
                     rustix::io::fcntl_dupfd_cloexec(&*object.file, base)

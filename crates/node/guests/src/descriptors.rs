@@ -204,6 +204,12 @@ fn poll_until_blocked(mut poll: impl FnMut() -> Call, mut ticks: impl FnMut() ->
     }
 }
 
+/// Returns the deputy's handle of a [directory whose open file is at home](afield_link::wire::INHERITED_DIRECTORY).
+pub fn directory_handle(tid: Pid, number: u32) -> Option<u64> {
+    let file = is_directory(tid, number).then(|| look_up(tid, number))??;
+    afield_link::wire::has_directory_mark(file.flags as u32).then_some(file.offset as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::fd::{AsFd, AsRawFd};

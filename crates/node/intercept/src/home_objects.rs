@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER, nr};
-use afield_guests::descriptors::{has_free_descriptor, is_directory, look_up};
+use afield_guests::descriptors::{directory_handle, has_free_descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
-use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, has_directory_mark, tty_signals};
+use afield_link::wire::{HandleOp, tty_signals};
 use afield_linux::{Errno, Pid};
 use afield_mount::fs::handles::{send_operation_with, terminals};
 use afield_mount::fs::mapped::{self, Backing};
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::MagicLink;
-use afield_trace::inherited::{is_inherited_directory, is_inherited_epoll};
+use afield_trace::inherited::is_inherited_epoll;
 
 use super::control::{self, SIOCGIFCONF};
 use crate::forward::Forwarder;
@@ -226,12 +226,7 @@ fn status_flags(calls: &Calls, descriptors: &Descriptors, call: &InterceptedCall
                 return calls.operate(call, HandleOp::GetFlags, handle, (0, 0, 0), then);
             }
         },
-        None => match look_up(call.tid, number).map(|file| file.flags as u32) {
-            Some(flags) if has_directory_mark(flags) && is_directory(call.tid, number) => {
-                flags & !INHERITED_DIRECTORY
-            }
-            _ => return Ok(EXECUTE),
-        },
+        None => return Ok(EXECUTE),
     };
     Ok(Verdict::Answer(Answer::Result(
         (flags & !(libc::O_CLOEXEC as u32)).into(),
@@ -250,6 +245,22 @@ pub(crate) fn control_file(
     if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
         return Ok(control::duplicate(descriptors, &calls.tracer, call));
     }
+    if matches!(command as i32, libc::F_GETFL | libc::F_SETFL)
+        && let Some(handle) = directory_handle(call.tid, number as u32)
+    {
+        let op = if command as i32 == libc::F_GETFL {
+            HandleOp::GetFlags
+        } else {
+            HandleOp::SetFlags
+        };
+        return calls.operate(
+            call,
+            op,
+            handle,
+            (number as i64, flags, 0),
+            (ReplyAction::Answer, vec![]),
+        );
+    }
     if command as i32 == libc::F_GETFL {
         return status_flags(calls, descriptors, call);
     }
@@ -267,9 +278,6 @@ pub(crate) fn control_file(
             calls.operate(call, HandleOp::SetFlags, handle, change, then)
         }
         Some((handle, _)) => control::control_owner(calls, call, handle),
-        None if command as i32 == libc::F_SETFL && is_inherited_directory(call.tid, number as u32) => {
-            calls.migrate_home_for(call, ReplyAction::Answer)
-        }
         None => Ok(promotion::set_owner(calls, promotions, call)),
     }
 }

@@ -681,11 +681,10 @@ impl Helper {
             return Err(Errno::ESTALE.into());
         }
 
-        let number = give(listener, request, &file, only_path)?;
-        if !only_path && let Err(error) = tie_directory(file.as_fd(), original) {
-            tracing::warn!("directory {original} stays open at home until its guest ends: {error}");
+        if !only_path {
+            tie_directory(file.as_fd(), original)?;
         }
-        Ok(number)
+        give(listener, request, &file, only_path)
     }
 
     fn install(&self, request: &InitRequest, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {

@@ -144,7 +144,7 @@ impl MemberCalls {
             (nr::SENDTO, _) if is_at_home() => {}
             (nr::SENDTO, _) if !self.may_lead_home(&call, 4) => return Ok(EXECUTE),
             (nr::CONNECT, _) if !self.may_lead_home(&call, 1) => return Ok(EXECUTE),
-            (nr::FLOCK, _) if !is_directory(tid, arguments[0] as u32) => return Ok(EXECUTE),
+            (nr::FLOCK | nr::FCNTL, _) if !is_directory(tid, arguments[0] as u32) => return Ok(EXECUTE),
             (nr::SCHED_SETAFFINITY, _) | (_, Contained::Init) => return self.pass_to_init(&call, member),
             (_, Contained::Inherited) if !is_at_home() => return Ok(EXECUTE),
             (nr::SENDMSG, _) if has_control_data(&call)? => return Err(Errno::EOPNOTSUPP),

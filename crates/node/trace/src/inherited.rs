@@ -5,15 +5,13 @@
 use std::io;
 
 use afield_abi::syscalls::{SHARED_AT_HOME, nr};
-use afield_guests::descriptors::{DescriptorKind, descriptor_kind, is_directory, look_up};
-use afield_link::wire::has_directory_mark;
+use afield_guests::descriptors::{DescriptorKind, descriptor_kind, directory_handle};
 use afield_linux::arch::Registers;
 use afield_linux::{Pid, ptrace};
 use afield_mount::session::Shared;
 
 pub fn is_inherited_directory(tid: Pid, number: u32) -> bool {
-    is_directory(tid, number)
-        && look_up(tid, number).is_some_and(|file| has_directory_mark(file.flags as u32))
+    directory_handle(tid, number).is_some()
 }
 
 pub fn is_inherited_epoll(mount: &Shared, tid: Pid, number: u32) -> bool {

@@ -215,13 +215,17 @@ fn fragment(leaf: Leaf, options: &FilterOptions) -> Filter {
             }
             filter.otherwise(Action::Notify)
         }
-        Leaf::Rules(row, default) => by_rules(row, default, action_for),
+        Leaf::Rules(row, default) => by_rules(Filter::default(), row, default, action_for),
     }
 }
 
 /// Tests the arguments of a call as its row does.
-pub(crate) fn by_rules(row: &Row, default: Action, action_for: fn(Class) -> Action) -> Filter {
-    let mut filter = Filter::default();
+pub(crate) fn by_rules(
+    mut filter: Filter,
+    row: &Row,
+    default: Action,
+    action_for: fn(Class) -> Action,
+) -> Filter {
     for rule in row.rules {
         let argument = Word::argument(rule.argument.into());
         let mut add = |test| filter.rule(&[test], action_for(rule.class));

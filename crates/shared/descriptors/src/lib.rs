@@ -13,8 +13,7 @@
 //! either end or has descriptors to receive, and you can inspect the process's parent and descendants. Executing a mapped memfd fails with
 //! `ETXTBSY` if a member of its group that had no descriptor of it reached the node first.
 //!
-//! After a move, pages beyond the end of a memfd read as zeros instead of raising `SIGBUS`, if the mapping is
-//! private or the memfd has no descriptor. An `EPOLLONESHOT` registration that has fired can still report a
+//! An `EPOLLONESHOT` registration that has fired can still report a
 //! hang-up or an error if its file was neither readable nor writable during the move.
 //!
 //! A process that moves home has extra descriptors for each file on which it holds record locks, because
@@ -29,9 +28,6 @@
 //!
 //! Any queued descriptor could refer to the process's pipes and files, so these then stay at home, and a move
 //! from a node waits if the socket belongs to the same job.
-//!
-//! A guest with a directory from home can move there only while its deputy and the job's first process have
-//! exactly one open file for it.
 
 pub mod capture;
 pub mod open_files;

@@ -235,7 +235,7 @@ pub enum Inherited {
     /// A duplicate of descriptor `number` in another process, `pid`. The two processes migrate together, and
     /// `pid` is restored first.
     Borrowed { pid: Pid, number: u32 },
-    /// In a message or a report from a node: the file that its deputy holds under this handle.
+    /// In a message, a report from a node or a move home: the file that its deputy holds under this handle.
     Held(u64),
     /// In a message between two guests: a file that stays on their node under this id, while a
     /// [placeholder](crate::message::placeholder_name) travels through the socket at home.
@@ -254,12 +254,36 @@ impl Inherited {
         }
     }
 
-    /// Returns whether this has the mark [`INHERITED_DIRECTORY`].
-    pub fn is_inherited_directory(&self) -> bool {
+    /// Returns the handle of the original, if this has the mark [`INHERITED_DIRECTORY`].
+    pub fn directory_handle(&self) -> Option<u64> {
         match *self {
-            Self::Path { flags, .. } => has_directory_mark(flags),
-            Self::File { flags, .. } => has_directory_mark(flags) && flags & libc::O_DIRECTORY as u32 != 0,
-            _ => false,
+            Self::File { flags, .. } if flags & libc::O_DIRECTORY as u32 == 0 => None,
+            Self::Path { flags, offset, .. } | Self::File { flags, offset, .. } => {
+                has_directory_mark(flags).then_some(offset as u64)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the handle under which a deputy holds the open file, if one does.
+    pub fn handle(&self) -> Option<u64> {
+        match *self {
+            Self::Handle { handle, .. } => Some(handle),
+            _ => self.directory_handle(),
+        }
+    }
+
+    /// Turns an index among a new deputy's files into a handle, given the `first` of the range that is reserved for it.
+    pub fn assign_handle(&mut self, first: u64) {
+        let assigned = self
+            .handle()
+            .map(|index| first + index.min(DESCRIPTORS_MAX as u64 - 1));
+        match (self, assigned) {
+            (Self::Handle { handle, .. }, Some(assigned)) => *handle = assigned,
+            (Self::Path { offset, .. } | Self::File { offset, .. }, Some(assigned)) => {
+                *offset = assigned as i64
+            }
+            _ => {}
         }
     }
 }
@@ -268,8 +292,8 @@ impl Inherited {
 pub const INHERITED_EPOLL: u32 = 1 << 30;
 
 /// Marks, among its status flags, a directory whose open file stays with a deputy, because it may be shared or locked. The node's
-/// own open file serves only to resolve paths. These flags have no effect on a directory, and `F_SETFL` cannot change them there.
-/// A program has no reason to choose both.
+/// own open file serves only to resolve paths, and its offset is the deputy's handle. These flags have no effect on a directory, and
+/// `F_SETFL` cannot change them there. A program has no reason to choose both.
 pub const INHERITED_DIRECTORY: u32 = (libc::O_ASYNC | libc::O_DSYNC) as u32;
 
 /// Returns whether a directory's status flags include [`INHERITED_DIRECTORY`].

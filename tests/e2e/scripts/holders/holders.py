@@ -1,5 +1,5 @@
 """`holders.py CASE LAUNCHER...` runs one half of a case at home, and the other under the launcher. A socket connects them."""
-import ctypes, errno, fcntl, glob, os, select, socket, struct, subprocess, sys, termios, time
+import ctypes, errno, fcntl, glob, mmap, os, select, socket, struct, subprocess, sys, termios, time
 
 libc = ctypes.CDLL(None, use_errno=True)
 case, launcher = sys.argv[1], sys.argv[2:]
@@ -67,14 +67,23 @@ def refused():
 
 
 def options():
-    priority, timestamp_ns, timestamping = 12, 35, 37
+    """Sets every option that this kernel accepts on a socket pair, except for the timestamps that would replace another."""
+    def attempt(call, *arguments):
+        try: return call(socket.SOL_SOCKET, *arguments)
+        except OSError: return None
+    mark, interface, unread = 36, 62, 84
+    names = [name for name in range(1, unread) if name not in (socket.SO_PEERCRED, 57, 59, 63, 64, 65, 71, 77)]
     if is_guest:
-        ends = socket.socketpair(type=socket.SOCK_DGRAM)
-        for option in (priority, 3), (timestamp_ns, 1), (timestamping, 16): ends[0].setsockopt(socket.SOL_SOCKET, *option)
-        give(ends[0].fileno())
+        ends, stream = socket.socketpair(type=socket.SOCK_DGRAM), socket.socketpair()
+        # Some need privileges, which a node lacks.
+        for name in set(names) - {socket.SO_DEBUG, 25, 32, 33, mark, 46, interface, 69}: attempt(ends[0].setsockopt, name, 1)
+        attempt(stream[0].setsockopt, unread, 1)
+        stream[1].send(b'text')
+        give(ends[0].fileno(), stream[0].fileno())
+        peer.recv(1)
     else:
-        end = socket.socket(fileno=take()[0])
-        say([end.getsockopt(socket.SOL_SOCKET, name) for name in (priority, timestamp_ns, timestamping)])
+        end, stream = [socket.socket(fileno=file) for file in take()]
+        say({name: attempt(end.getsockopt, name) for name in names}, stream.recvmsg(1, 99))
 
 
 def missed():
@@ -183,6 +192,98 @@ def separate():
         peer.recv(1)
         say(libc.flock(files[2], fcntl.LOCK_EX | waiting))
         peer.send(b'.')
+
+
+def inherit_lock(code, places=()):
+    """Runs `code` with the only descriptor of a locked directory. It closes that between two calls of `step`."""
+    fcntl.flock(directory := os.open('.', os.O_RDONLY), fcntl.LOCK_EX)
+    code = f'import os, socket\ndirectory = {directory}\ndef step(): os.write(1, b"."); os.read(0, 1)\n{code}'
+    job = subprocess.Popen([*launcher, sys.executable, '-c', code], pass_fds=[directory], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+    os.close(directory)
+    with job:
+        assert job.stdout.read(1)
+        for place in places: move(job.pid, place)
+        if 'exit' in code: assert job.wait() == 0
+        assert libc.flock(other := os.open('.', os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB) == -1
+        job.stdin.write(b'.')
+        assert job.stdout.read(1)
+        say(libc.flock(other, fcntl.LOCK_EX))
+        os.close(other)
+
+
+CLOSING = 'step(); os.close(directory); step()'
+
+
+def inherited():
+    if is_guest: return
+    inherit_lock(CLOSING)
+    inherit_lock(f'os.fork() and os._exit(0); {CLOSING}')
+    inherit_lock(f"""ends = socket.socketpair()
+if os.fork(): socket.send_fds(ends[0], [b'.'], [directory]); os._exit(0)
+os.close(directory); [directory] = socket.recv_fds(ends[1], 1, 1)[1]; {CLOSING}""")
+
+
+def carried():
+    if is_guest: return
+    for places in ['node2'], ['node2', 'node', 'home']: inherit_lock(CLOSING, places)
+
+
+def flags():
+    if is_guest:
+        for _ in range(2):
+            turn()
+            say(oct(fcntl.fcntl(os.dup(9), fcntl.F_GETFL)))
+            fcntl.fcntl(9, fcntl.F_SETFL, os.O_APPEND)
+        return
+    for flags in os.O_NONBLOCK, 0:
+        peer.recv(1)
+        say(oct(fcntl.fcntl(9, fcntl.F_GETFL)))
+        fcntl.fcntl(9, fcntl.F_SETFL, flags)
+        peer.send(b'.')
+
+
+def both():
+    """Descriptors 8 and 9 are separate open files of one directory."""
+    if is_guest: return libc.getdents64(9, ctypes.create_string_buffer(999), 999)
+    guest.wait()
+    say([os.lseek(file, 0, os.SEEK_CUR) == 0 for file in (8, 9)])
+
+
+def written():
+    """The file cannot be opened again, and its watcher must see one `IN_CLOSE_WRITE`, at the end."""
+    if is_guest:
+        peer.recv(1)
+        os.write(file := os.open('watched/output', os.O_WRONLY | os.O_CREAT, 0o444), b'one ')
+        give(file)
+        for _ in range(2): turn()
+        return os.write(file, b'three')
+    os.mkdir('watched')
+    libc.inotify_add_watch(events := libc.inotify_init(), b'watched', 8)
+    peer.send(b'.')
+    os.write(file := take()[0], b'two ')
+    peer.recv(1), turn()
+    say(select.select([events], [], [], 0)[0], oct(fcntl.fcntl(file, fcntl.F_GETFL)))
+    os.close(file)
+    peer.send(b'.')
+    say(len(os.read(events, 999)), open('watched/output').read())
+
+
+def hidden():
+    """A process that may not be inspected shares memory: first as a fork that has used no page, then under another name."""
+    set_dumpable, set_name = 4, 15
+    if is_guest:
+        os.ftruncate(file := os.memfd_create('counter'), 4096)
+        memory = mmap.mmap(file, 0)
+        memory[0] = 1
+        give(file)
+        peer.recv(1)
+        return say(memory[0])
+    memory = mmap.mmap(take()[0], 0)
+    libc.prctl(set_dumpable, 0)
+    for _ in range(2):
+        say('may not be inspected' in afield('move', guest.pid, 'node').stderr)
+        libc.prctl(set_name, b'server')
+        memory[0] += 1
 
 
 def share_directory(is_sender):
@@ -335,7 +436,7 @@ if is_guest:
     globals()[case]()
 else:
     peer, theirs = socket.socketpair()
-    prefix = [] if case in ('transit', 'peeked', 'unread', 'forks') else launcher
-    with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs, close_fds=case != 'separate')
+    prefix = [] if case in ('transit', 'peeked', 'unread', 'forks', 'hidden') else launcher
+    with theirs: guest = subprocess.Popen([*prefix, sys.executable, __file__, case, 'guest'], stdin=theirs, close_fds=case not in ('separate', 'flags', 'both'))
     with peer: globals()[case]()
     sys.exit(guest.wait())

@@ -124,11 +124,7 @@ impl Writer<'_> {
         };
         let mut objects = Vec::<(_, String, _)>::new();
         for slots in &SLOTS[..=self.random.below(3) as usize] {
-            let mut object = self.grammar.expand(kinds, "", &mut self.random);
-            // A guest cannot come home while it shares two open files of one directory.
-            if object.starts_with("directory") && objects.iter().any(|(_, other, _)| *other == object) {
-                object = object.replace("O_RDONLY", "O_PATH");
-            }
+            let object = self.grammar.expand(kinds, "", &mut self.random);
             if object == "terminal" {
                 self.prefix = "terminal";
             }

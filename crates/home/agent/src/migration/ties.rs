@@ -36,8 +36,6 @@ impl Lenders {
 
             match (open, lender) {
                 (Some(open), _) if matches!(open.object, Inherited::Duplicate { .. }) => {}
-                // Its original is at home, so only a checkpoint needs the tie.
-                (Some(open), _) if open.object.is_inherited_directory() => {}
                 (Some(open), Some(&(pid, number))) if all_move => {
                     open.object = Inherited::Borrowed { pid, number }
                 }

@@ -111,7 +111,6 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
 fn uses_shared_state(header: &CallHeader) -> bool {
     match header.number.get() {
         nr::LSEEK | nr::FLOCK | nr::SENDMSG | nr::SENDMMSG => true,
-        nr::FCNTL => header.arguments[1].get() as i32 == libc::F_SETFL,
         number => syscalls::SHARED_STATE_CALLS.contains(&number),
     }
 }

@@ -115,11 +115,9 @@ pub fn start_job(
     }
 
     for descriptor in &mut request.spawn.descriptors {
-        if let Inherited::Handle { handle, .. } = &mut descriptor.object {
-            *handle = handle_first + (*handle).min(DESCRIPTORS_MAX as u64 - 1);
-            if descriptor.number == 2 {
-                let _ = entry.job_record.recovery.stderr.set(*handle);
-            }
+        descriptor.object.assign_handle(handle_first);
+        if let (2, &Inherited::Handle { handle, .. }) = (descriptor.number, &descriptor.object) {
+            let _ = entry.job_record.recovery.stderr.set(handle);
         }
     }
 

@@ -254,6 +254,24 @@ impl Recorder {
         Ok(self.open.len() - 1)
     }
 
+    /// Adds a guest's directory whose open `file` is at home.
+    pub(super) fn add_directory(&mut self, file: OwnedFd, holder: (Pid, u32)) -> Result<Target, Error> {
+        let flags = rustix::fs::fcntl_getfl(&file).context("a directory")?.bits();
+        let open = OpenFile::new(file, holder, flags)?;
+        // Only a descriptor at home can take the lock again.
+        if open.info.locks().next().is_some() {
+            return self.add_description(open).map(Target::Description);
+        }
+
+        let (file, offset) = (self.files.add_open(&open.file, flags, open.offset)?, open.offset);
+        self.lenders.add_original(holder, open.file)?;
+        Ok(Target::File {
+            file,
+            flags: flags | libc::O_DIRECTORY as u32,
+            offset,
+        })
+    }
+
     pub(super) fn describe_open_files(&mut self, is_whole_tree: bool) -> Result<(), Error> {
         let (all, mut saved) = (std::mem::take(&mut self.open), SavedObjects::new());
         let mut channels = super::channels::save(&mut self.state, &all)?;
@@ -289,7 +307,7 @@ impl Recorder {
                     Some("will be replaced by the standard input of `afield restore`")
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
-                (Kind::File { .. }, _) if open.file_type != FileType::RegularFile => {
+                (Kind::File { .. }, _) if !open.file_type.is_file() && !open.file_type.is_dir() => {
                     Some("will be reopened without its state or unread data")
                 }
                 _ if open.flags & libc::O_ASYNC as u32 != 0 => Some("will no longer raise SIGIO"),

@@ -64,7 +64,7 @@ impl Recorder {
     /// Adds the stopped process described by `guest` and `image` to the checkpoint.
     ///
     /// `resolve` returns a descriptor for one of the process's open files. If the file is held open at home
-    /// ([`Inherited::Handle`]), `resolve` must duplicate the existing descriptor. If the file is identified
+    /// ([`Inherited::handle`]), `resolve` must duplicate the existing descriptor. If the file is identified
     /// by its inode ([`Inherited::File`]), `resolve` may reopen it.
     pub fn add<E: ToString>(
         &mut self,
@@ -82,9 +82,15 @@ impl Recorder {
         let (mut descriptors, mut private) = (Vec::new(), HashMap::new());
         let (mut unassigned, mut locks) = (record_locks(pid).context("reading record locks")?, Vec::new());
         for Descriptor { number, object } in guest.spawn.descriptors {
+            if object.directory_handle().is_some() {
+                descriptors.push((number, self.add_directory(resolve(&object)?, (pid, number))?));
+                continue;
+            }
+
             let target = match object {
                 Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
                     let mut open = OpenFile::new(resolve(&object)?, (pid, number), flags)?;
+
                     let fits = |(identity, lock): &mut ((u64, u64), Lock)| {
                         *identity == open.identity
                             && if lock.is_exclusive {
@@ -157,7 +163,7 @@ impl Recorder {
 
         let borrowed = self
             .lenders
-            .resolve(&mut self.state, pid, &descriptors, &guest.ties);
+            .resolve(&self.state, pid, &descriptors, &guest.ties)?;
         self.state.processes.push(Process {
             pid,
             arguments: proc::bytes(&format!("{pid}/cmdline")).unwrap_or_default(),

@@ -59,7 +59,7 @@ pub struct Options {
     pub file: PathBuf,
     /// The nodes to try in turn, with their names. If empty, the processes are restored at home.
     pub nodes: Vec<(Place, String)>,
-    /// Restore even if the CPU lacks features that the programs may use.
+    /// Restore even if the CPU lacks features that the programs may use, or an `epoll` instance must be copied.
     pub force: bool,
     pub pids: Pids,
     /// Whether to continue with the files as they are, instead of returning them to the checkpoint.
@@ -156,7 +156,14 @@ fn prepare(
     let mut notices = checkpoint.substitute_programs()?;
     let (checkpoint, state) = (&*checkpoint, &checkpoint.state);
     check(checkpoint, options)?;
-    notices.extend(state.copies_on_node().filter(|_| !options.nodes.is_empty()));
+    if let Some(why) = state
+        .home_needed()
+        .filter(|_| !options.nodes.is_empty() && !options.force)
+    {
+        return Err(Error::Refused(format!(
+            "{why}; restore it there, or use `--force` to give each a copy"
+        )));
+    }
     if options.resumption.is_none() {
         check_original(state, state.process(state.root).ok_or(Error::Inconsistent)?)?;
     }

@@ -97,10 +97,14 @@ impl RetainedFiles {
 
 /// Returns whether another process may be waiting for `file` to be closed.
 fn is_awaited(file: &OwnedFd) -> bool {
-    let is_regular =
-        rustix::fs::fstat(file).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
+    let is_stored = rustix::fs::fstat(file).is_ok_and(|status| {
+        matches!(
+            FileType::from_raw_mode(status.st_mode),
+            FileType::RegularFile | FileType::Directory
+        )
+    });
     let is_unlocked = afield_linux::proc::FdInfo::own(file).is_ok_and(|info| info.locks().next().is_none());
-    !(is_unlocked && (is_regular || rustix::termios::isatty(file)))
+    !(is_unlocked && (is_stored || rustix::termios::isatty(file)))
 }
 
 impl InitialState {
@@ -216,6 +220,10 @@ impl InitialState {
 
     /// Returns the open file for one of a program's inherited descriptors, in order to restart the program.
     fn open(&self, deputy: &Deputy, object: &Inherited) -> io::Result<Arc<OwnedFd>> {
+        if let Some(index) = object.directory_handle() {
+            return Ok(self.held(deputy, index).ok_or(Errno::BADF)?);
+        }
+
         let open = |path: &[u8], flags| {
             rustix::fs::open(path, OFlags::from_bits_retain(flags), Mode::empty()).map(Arc::new)
         };

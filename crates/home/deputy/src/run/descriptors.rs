@@ -66,11 +66,13 @@ impl Inventory {
     /// Makes the directories that `stays` selects stay with the deputy.
     pub fn keep_directories(&mut self, stays: impl Fn(u32) -> bool) {
         for descriptor in &mut self.descriptors {
-            if let Inherited::Path { flags, .. } = &mut descriptor.object
+            if let Inherited::Path { flags, offset, .. } = &mut descriptor.object
                 && *flags & libc::O_PATH as u32 == 0
                 && stays(descriptor.number)
             {
                 *flags |= INHERITED_DIRECTORY;
+                *offset = self.numbers.len() as i64;
+                self.numbers.push(descriptor.number as RawFd);
             }
         }
     }
@@ -197,7 +199,7 @@ impl Inventory {
     /// consecutive ids starting at `handle_first`. Returns the table and the id of standard error.
     ///
     /// Closes all other descriptors, with two exceptions: afield's internal ones in `own`, and those
-    /// that must stay open to preserve locks or shared directories.
+    /// that must stay open to preserve locks.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,
@@ -212,11 +214,7 @@ impl Inventory {
                 _ => None,
             });
         let pinned = self.locked_duplicates();
-        let directories: Vec<_> = (self.descriptors.iter())
-            .filter(|open| open.object.is_inherited_directory())
-            .map(|open| open.number as RawFd)
-            .collect();
-        let mut keep = [&self.numbers[..], &pinned, &directories].concat();
+        let mut keep = [&self.numbers[..], &pinned].concat();
         keep.extend(own.map(|file| file.as_raw_fd()));
         keep.sort_unstable();
         process::close_all_but(&keep);
@@ -228,7 +226,6 @@ impl Inventory {
         for number in pinned {
             handles.pin(process::adopt(number).into());
         }
-        handles.directories = directories.into_iter().map(process::adopt).collect();
         self.descriptors = Vec::new();
         (handles, stderr)
     }

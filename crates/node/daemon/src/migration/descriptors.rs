@@ -16,7 +16,7 @@ use afield_image::{Binding, Image};
 use afield_intercept::installer::Installer;
 use afield_intercept::sockets::promotion::{UnsharedObjects, locked_file, outgoing_handle};
 use afield_link::migration::{Refusal, Tie};
-use afield_link::wire::{Descriptor, Inherited};
+use afield_link::wire::{Descriptor, Inherited, has_directory_mark};
 use afield_linux::Pid;
 use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
@@ -132,7 +132,7 @@ pub fn describe_table(
                     known.push(number);
                     if descriptors::is_directory(leader, number) {
                         flags |= libc::O_DIRECTORY as u32;
-                        if flags & libc::O_PATH as u32 == 0 {
+                        if flags & libc::O_PATH as u32 == 0 && !has_directory_mark(flags) {
                             table.ties.extend(others.tie(number, FileClass::File));
                         }
                     } else if flags & libc::O_PATH as u32 == 0 {
@@ -200,6 +200,20 @@ pub fn describe_table(
     }
     table.add_own(&others, pid, &own, image)?;
     table.descriptors.sort_by_key(|descriptor| descriptor.number);
+
+    // A guest that moves for `execve` keeps the omitted descriptors if that fails.
+    if !mount
+        .guests
+        .lock()
+        .process(pid)
+        .is_some_and(|process| process.moves_for_exec)
+    {
+        mount
+            .files
+            .home
+            .shared_directories
+            .close_unused(mount, pid, &table.descriptors);
+    }
     Ok(table)
 }
 

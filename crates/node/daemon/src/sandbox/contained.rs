@@ -168,10 +168,10 @@ impl FirstProcess {
             has_account: terms.has_account,
             has_cpu_limit: terms.has_cpu_limit,
             has_single_owner: guest.correct_owners,
-            shares_offset: spawn
+            shares_directory: spawn
                 .descriptors
                 .iter()
-                .any(|open| open.object.is_inherited_directory()),
+                .any(|open| open.object.directory_handle().is_some()),
             sockets: containment.sockets.clone(),
             ..ContainedFilter::default()
         };

@@ -20,6 +20,7 @@ use afield_abi::filter::{self, FilterOptions};
 use afield_descriptors::open_files;
 use afield_descriptors::recreate::{self, RecreatedObjects};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::{credentials, namespaces, process, sockets};
 use afield_link::wire::{
     Descriptor, INHERITED_DIRECTORY, INHERITED_EPOLL, Inherited, Spawn, SpawnError, SpawnStep,
@@ -171,7 +172,7 @@ fn prepare(
     let directories = spawn
         .descriptors
         .iter()
-        .filter(|open| open.object.is_inherited_directory());
+        .filter(|open| open.object.directory_handle().is_some());
     let directories: Vec<u32> = directories.map(|open| open.number).collect();
     let is_epoll = |open: &Descriptor| matches!(open.object, Inherited::Handle { flags, .. } if flags & INHERITED_EPOLL != 0);
     let options = FilterOptions {
@@ -476,5 +477,9 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
             return Err(io::ErrorKind::InvalidInput.into());
         }
     };
+
+    if let Some(handle) = descriptor.object.directory_handle() {
+        tie_directory(opened.as_fd(), handle)?;
+    }
     Ok(rustix::io::fcntl_dupfd_cloexec(&opened, base)?)
 }

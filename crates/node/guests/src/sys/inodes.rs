@@ -49,8 +49,10 @@ fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)
     is_fuse.then_some((u64::from(mount.unsigned_abs()), node))
 }
 
-/// Tells the FUSE server that `directory` stands for a deputy's `handle`.
+/// Records, in its offset and with the FUSE server, that `directory` stands for a deputy's `handle`.
 pub fn tie_directory(directory: BorrowedFd<'_>, handle: u64) -> std::io::Result<()> {
+    rustix::fs::seek(directory, rustix::fs::SeekFrom::Start(handle))?;
+
     // SAFETY: the command encodes no size, and its argument is an integer.
     match unsafe {
         libc::ioctl(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
-use afield_guests::descriptors::{is_directory, look_up};
+use afield_guests::descriptors::{directory_handle, is_directory, look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
@@ -310,6 +310,10 @@ fn object_of(
         letter.kept.sockets.network.keep_at_home(handle);
         return Ok(Inherited::Held(handle));
     }
+    if let Some(handle) = directory_handle(tid, number) {
+        return Ok(Inherited::Held(handle));
+    }
+
     let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}"))?;
     let link = link.into_os_string().into_encoded_bytes();
     if FileClass::of(&link) != FileClass::File {
@@ -369,7 +373,7 @@ fn send_on_local_socket(
     let Ok(layouts) = layouts else {
         return Ok(EXECUTE);
     };
-    let mut travelling = Vec::new();
+    let (mut travelling, mut has_directory) = (Vec::new(), false);
     for layout in layouts {
         let (address, length) = layout.control;
         if length == 0 || length > CONTROL_BYTES_MAX {
@@ -388,6 +392,9 @@ fn send_on_local_socket(
                 if let Some((handle, _)) = descriptors.open_file(tid, descriptor) {
                     network::note_reference(descriptors, &sockets.network, tid, descriptor);
                     travelling.push(handle);
+                } else if let Some(handle) = directory_handle(tid, descriptor) {
+                    has_directory = true;
+                    travelling.push(handle);
                 }
             }
         }
@@ -397,7 +404,7 @@ fn send_on_local_socket(
     }
 
     let handles = &calls.mount.files.handles;
-    if travelling.iter().any(|handle| handles.is_seekable(*handle))
+    if (has_directory || travelling.iter().any(|handle| handles.is_seekable(*handle)))
         && let Err(error) = sockets.file_receivers.add(calls, tid, arguments[0] as u32)
     {
         debug!("finding the receivers of {}: {error}", call.pid);

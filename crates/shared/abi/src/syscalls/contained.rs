@@ -88,6 +88,8 @@ pub struct ContainedFilter {
     pub has_single_owner: bool,
     /// Whether the job inherits an offset from home. It may seek on any duplicate, and no filter can be added later.
     pub shares_offset: bool,
+    /// Likewise for a directory, whose status flags are also at home.
+    pub shares_directory: bool,
     /// The descriptors that are open at home, and have no offset.
     pub streams: Vec<u32>,
     /// Those of `streams` that are sockets.
@@ -114,6 +116,12 @@ impl ContainedFilter {
         let [first, second, .., sixth] = [0, 1, 2, 3, 4, 5].map(Word::argument);
         let mut filter = Filter::default();
 
+        if row.number == nr::FCNTL && self.shares_directory {
+            for command in [libc::F_GETFL, libc::F_SETFL] {
+                filter.rule(&[second.is(command as u32)], Action::Notify);
+            }
+        }
+
         match (row.number, row.contained()) {
             (nr::SOCKET | nr::SOCKETPAIR, _) if !self.has_account => {
                 filter.rule(
@@ -134,7 +142,9 @@ impl ContainedFilter {
                 return filter.otherwise(Action::Notify);
             }
 
-            (nr::LSEEK, _) if self.shares_offset => return filter.otherwise(Action::Notify),
+            (nr::LSEEK, _) if self.shares_offset || self.shares_directory => {
+                return filter.otherwise(Action::Notify);
+            }
             (nr::LSEEK, _) => {}
             (nr::IOCTL, _) => {
                 filter.rule(&[!second.is(libc::FIONREAD as u32)], Action::Allow);
@@ -148,14 +158,14 @@ impl ContainedFilter {
             (_, Contained::Inherited) => return notify_for(filter, &self.sockets),
             (_, Contained::Init) => return filter.otherwise(Action::Notify),
             (_, Contained::Same) => {
-                return filter::by_rules(row, filter::action_for(row.class), filter::action_for);
+                return filter::by_rules(filter, row, filter::action_for(row.class), filter::action_for);
             }
             (_, Contained::OwnAccount(_)) if self.has_account => {}
             (_, Contained::OwnAccount(errno) | Contained::Never(errno)) => {
                 return filter.otherwise(Action::Fail(errno));
             }
             (_, Contained::Node) if row.rules.iter().any(|rule| matches!(rule.class, Class::Never(_))) => {
-                return filter::by_rules(row, Action::Allow, |class| match class {
+                return filter::by_rules(filter, row, Action::Allow, |class| match class {
                     Class::Never(errno) => Action::Fail(errno),
                     _ => Action::Allow,
                 });

@@ -61,7 +61,7 @@ impl Guests<'_> {
             .map(|open| &open.object)
             .chain(&guest.mapped)
         {
-            if let Inherited::Handle { handle, .. } = *object {
+            if let Some(handle) = object.handle() {
                 let file = files
                     .entry(handle)
                     .or_insert_with(|| session.guests.shared.fetch(&deputy, handle));
@@ -70,13 +70,16 @@ impl Guests<'_> {
             }
         }
 
-        let resolve = move |object: &Inherited| match object {
-            Inherited::File {
-                node, path, inode, ..
-            } => removed::guests_file(session, *node, path, *inode).map_err(MoveError::Used),
-            Inherited::Handle { handle, .. } => {
-                crate::migration::checkpoint::duplicate(files.get(handle).and_then(Option::as_ref))
+        let resolve = move |object: &Inherited| match (object.handle(), object) {
+            (Some(handle), _) => {
+                crate::migration::checkpoint::duplicate(files.get(&handle).and_then(Option::as_ref))
             }
+            (
+                _,
+                Inherited::File {
+                    node, path, inode, ..
+                },
+            ) => removed::guests_file(session, *node, path, *inode).map_err(MoveError::Used),
             _ => Err(MoveError::ImageMismatch),
         };
         Ok((snapshot, Box::new(resolve)))

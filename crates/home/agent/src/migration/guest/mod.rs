@@ -148,20 +148,21 @@ impl<'a> Guests<'a> {
     /// home, gives the deputy a copy if it has none. For a file opened through FUSE, stores a path in
     /// `object` that the target node can open.
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), UnusableFile> {
-        match (object, &self.aliases) {
-            // The guest may have received it from another guest, and not used it yet.
-            (Inherited::Handle { handle, .. }, _) => self.source.guests.shared.try_lend(deputy, *handle)?,
-            (
-                Inherited::File {
-                    node, path, inode, ..
-                },
-                Some(aliases),
-            ) => {
-                let file = removed::guests_file(self.source, std::mem::take(node), path, *inode)?;
-                *inode = aliases.expected_inode(&file)?;
-                *path = aliases.path_to(file)?;
-            }
-            _ => {}
+        // The guest may have received it from another guest, and not used it yet.
+        if let Some(handle) = object.handle() {
+            self.source.guests.shared.try_lend(deputy, handle)?;
+        }
+
+        if let (
+            Inherited::File {
+                node, path, inode, ..
+            },
+            Some(aliases),
+        ) = (object, &self.aliases)
+        {
+            let file = removed::guests_file(self.source, std::mem::take(node), path, *inode)?;
+            *inode = aliases.expected_inode(&file)?;
+            *path = aliases.path_to(file)?;
         }
         Ok(())
     }

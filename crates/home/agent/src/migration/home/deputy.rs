@@ -126,21 +126,15 @@ impl Migration<'_> {
             .iter_mut()
             .map(|open| (open.number, &mut open.object));
         for (number, object) in open.chain(mapped) {
+            if let Some(handle) = object.directory_handle() {
+                *object = Inherited::Held(handle);
+            }
             if let Inherited::Epoll { watched, .. } = object {
                 restore_spec.watches.push((number, std::mem::take(watched)));
             }
 
             let opened = shared.open(self.source, (self.deputy.pid, number), object);
             let mut opened = opened.map_err(MoveError::system("its shared memory"))?;
-            if let Inherited::File { node, .. } = *object
-                && object.is_inherited_directory()
-            {
-                let original = super::sharing::inherited_directory(self.source, &self.deputy, node)
-                    .map_err(MoveError::system("its open files"))?;
-                opened = Some(original.ok_or_else(|| Refusal::new(format!(
-"its descriptor {number} is a directory that it shares with home, where that is closed or open twice"
-)))?);
-            }
             if opened.is_none() && number < first_mapped {
                 opened = written_file(&self.source.files, object, &restore_spec.locked)
                     .map_err(MoveError::system("its open files"))?;

@@ -10,12 +10,10 @@ use afield_descriptors::recreate;
 use afield_link::migration::MovedGuest;
 use afield_link::sharing::Attributes;
 use afield_link::wire::Inherited;
-use afield_linux::proc::{Census, FileClass, Reference};
-use afield_linux::{Pid, pidfd};
+use afield_linux::Pid;
 use afield_sharing::MemoryFiles;
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 
-use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
 /// The pid of a migrating process and one of its descriptor numbers.
@@ -111,33 +109,4 @@ impl SharedFiles {
         }
         Ok(Some(file))
     }
-}
-
-/// Finds the original of a guest's [inherited directory](afield_link::wire::INHERITED_DIRECTORY), unless it is gone or ambiguous.
-pub(super) fn inherited_directory(
-    source: &Session,
-    guest: &DeputyEntry,
-    inode: u64,
-) -> io::Result<Option<OwnedFd>> {
-    let wanted = rustix::fs::fstat(
-        source
-            .files
-            .tree
-            .path_descriptor(inode)
-            .map_err(io::Error::from)?,
-    )?;
-    let is_it = |open: &&Reference| {
-        open.access().0
-            && rustix::fs::stat(open.path())
-                .is_ok_and(|file| (file.st_dev, file.st_ino) == (wanted.st_dev, wanted.st_ino))
-    };
-
-    let census = Census::of([guest.pid, guest.job].map(|pid| (pid, pid)));
-    let mut found = census.references.iter().filter(is_it);
-    let first = found
-        .next()
-        .filter(|first| found.all(|other| other.may_share((first.tid, first.number), FileClass::File)));
-    first
-        .map(|open| pidfd::descriptor_of(open.pid, open.number as i32))
-        .transpose()
 }

@@ -205,9 +205,7 @@ impl Captured {
 pub(crate) fn with_handles(inventory: &Inventory, handle_first: u64) -> Vec<Descriptor> {
     let mut all = inventory.descriptors().to_vec();
     for descriptor in &mut all {
-        if let Inherited::Handle { handle, .. } = &mut descriptor.object {
-            *handle += handle_first;
-        }
+        descriptor.object.assign_handle(handle_first);
     }
     all
 }

@@ -67,7 +67,7 @@ pub struct Home {
     owner_requests: contained::OwnerRequests,
     pub limit_files: cgroup::LimitFiles,
     pub retained: retained::RetainedFiles,
-    shared_directories: shared_directories::SharedDirectories,
+    pub shared_directories: shared_directories::SharedDirectories,
 }
 
 impl Home {

@@ -1,11 +1,12 @@
 //! Directories whose [open file stays at home](afield_link::wire::INHERITED_DIRECTORY).
+//!
+//! The kernel reports only the last close of a directory, so a deputy keeps its handle until then, or until its guest leaves the node.
 
-use std::collections::HashMap;
-
+use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 
 use afield_abi::fuse::{IoctlReply, IoctlRequest, Opcode, ReadRequest, ReleaseRequest, TIE_DIRECTORY};
-use afield_link::wire::{HandleOp, has_directory_mark};
+use afield_link::wire::{Descriptor, HandleOp, has_directory_mark};
 use afield_linux::{Errno, Pid, lock};
 use tracing::debug;
 use zerocopy::IntoBytes;
@@ -13,23 +14,31 @@ use zerocopy::IntoBytes;
 use crate::fs::{Outcome, Request, data_reply, handles};
 use crate::session::Shared;
 
-/// The deputies' handles of the directories that guests have received through sockets, by FUSE handle.
+/// The deputies' handles of such directories, by FUSE handle. Guests that have arrived separately have one FUSE handle each.
 #[derive(Debug, Default)]
-pub(super) struct SharedDirectories(Mutex<HashMap<u64, u64>>);
+pub struct SharedDirectories(Mutex<HashMap<u64, u64>>);
 
 impl SharedDirectories {
     /// Closes each original with the guests' own open file, and refuses the listings that no tracer has turned into a move.
-    pub fn intercept(
+    pub(super) fn intercept(
         &self,
         shared: &Shared,
         request: &Request<'_>,
         caller: Option<Pid>,
     ) -> Result<Option<Outcome>, Errno> {
+        // Until its first `execve`, a guest runs afield's code.
+        let is_starting = |pid| {
+            shared
+                .guests
+                .lock()
+                .process(pid)
+                .is_some_and(|process| !process.executed)
+        };
+
         match (request.opcode, caller) {
-            // The sandbox's init is no guest.
-            (Opcode::Ioctl, None) => {
+            (Opcode::Ioctl, _) => {
                 let control: IoctlRequest = request.record()?;
-                if control.command == TIE_DIRECTORY {
+                if control.command == TIE_DIRECTORY && caller.is_none_or(is_starting) {
                     lock(&self.0).insert(control.handle, control.argument);
                     return Ok(Some(Outcome::Reply(data_reply(
                         request.header.unique,
@@ -50,21 +59,47 @@ impl SharedDirectories {
         Ok(None)
     }
 
+    /// Makes the deputy of a guest that may leave close the directories that are not among the guest's `descriptors`.
+    pub fn close_unused(&self, shared: &Shared, pid: Pid, descriptors: &[Descriptor]) {
+        let mut unused: HashSet<u64> = lock(&self.0).values().copied().collect();
+        for handle in descriptors
+            .iter()
+            .filter_map(|open| open.object.directory_handle())
+        {
+            unused.remove(&handle);
+        }
+        unused.into_iter().for_each(|handle| close(shared, pid, handle));
+    }
+
     fn release(&self, shared: &Shared, released: u64) {
-        let Some(handle) = lock(&self.0).remove(&released) else {
+        let mut tied = lock(&self.0);
+        let Some(handle) = tied
+            .remove(&released)
+            .filter(|handle| !tied.values().any(|other| other == handle))
+        else {
             return;
         };
+        drop(tied);
 
-        // Forked deputies have the handles too. Those of guests that have moved away must keep them.
+        // Forked deputies have the handle too. Those of guests that run elsewhere, or may do so, must keep it.
         let registry = shared.guests.lock();
         let mut pids = registry.pids();
-        pids.retain(|pid| registry.process(*pid).is_some_and(|process| !process.has_left));
+        pids.retain(|pid| {
+            registry
+                .process(*pid)
+                .is_some_and(|process| process.executed && !process.has_left && !process.awaits_commit)
+        });
         drop(registry);
 
-        for pid in pids {
-            if let Err(errno) = handles::send_operation(shared, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
-                debug!("closing directory {handle} of {pid}: {errno}");
-            }
+        pids.into_iter().for_each(|pid| close(shared, pid, handle));
+        if let Err(error) = shared.home.released(handle) {
+            debug!("releasing directory {handle}: {error}");
         }
+    }
+}
+
+fn close(shared: &Shared, pid: Pid, handle: u64) {
+    if let Err(errno) = handles::send_operation(shared, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
+        debug!("closing directory {handle} of {pid}: {errno}");
     }
 }
