@@ -57,6 +57,8 @@ pub enum Refusal {
     /// the process has run again.
     #[error("a thread is inside a vDSO function")]
     InVdso,
+    #[error("it has chosen an SELinux label for new files; try again when it has created them")]
+    ChosenLabel,
     /// A signal handler may return into vDSO code that would not work on another machine.
     #[error(
         "a signal handler appears to have interrupted a clock read in the vDSO; try again after the program has made progress"
@@ -110,7 +112,12 @@ impl Error {
     pub fn is_temporary(&self) -> bool {
         matches!(
             self,
-            Self::Refused(Refusal::InVdso | Refusal::InterruptedVdso | Refusal::UnknownWait { .. })
+            Self::Refused(
+                Refusal::InVdso
+                    | Refusal::ChosenLabel
+                    | Refusal::InterruptedVdso
+                    | Refusal::UnknownWait { .. }
+            )
         )
     }
 }

@@ -52,8 +52,16 @@ pub fn check_confinement(tid: Pid, filters: u32) -> Result<(), Error> {
         return Err(Refusal::state(rows::SECCOMP, ""));
     }
 
-    let label = |process: &str| match fs::read_to_string(format!("/proc/{process}/attr/current")) {
-        // No security module labels processes.
+    let its = label(tid, "current")?;
+    if its.contains("(enforce)") && its != label("self", "current")? {
+        return Err(Refusal::state(rows::ACCESS_RULES, its.trim()));
+    }
+    Ok(())
+}
+
+fn label(process: impl std::fmt::Display, attribute: &str) -> Result<String, Error> {
+    match fs::read_to_string(format!("/proc/{process}/attr/{attribute}")) {
+        // No security module has that attribute.
         Err(error)
             if matches!(
                 error.raw_os_error(),
@@ -63,12 +71,7 @@ pub fn check_confinement(tid: Pid, filters: u32) -> Result<(), Error> {
             Ok(String::new())
         }
         label => label.step("its security label"),
-    };
-    let its = label(&tid.to_string())?;
-    if its.contains("(enforce)") && its != label("self")? {
-        return Err(Refusal::state(rows::ACCESS_RULES, its.trim()));
     }
-    Ok(())
 }
 
 impl StoppedProcess {
@@ -82,6 +85,10 @@ impl StoppedProcess {
         let (status, privileges) = (procfs::status(leader)?, Privileges::of(leader)?);
         for &ThreadId { outer, inner } in &self.threads {
             check_confinement(outer, status.filters)?;
+            if !label(outer, "fscreate")?.is_empty() {
+                return Err(Refusal::ChosenLabel.into());
+            }
+
             let is_same = Privileges::of(outer)? == privileges
                 && procfs::status(outer)?.no_new_privileges <= status.no_new_privileges;
             if !is_same {

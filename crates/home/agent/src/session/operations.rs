@@ -179,11 +179,18 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
             header.argument.get() as u32,
             &session.files.open_files,
         );
+        // With record locks, the deputy could not renumber a descriptor that it has received.
+        let is_locked = || {
+            session
+                .all_deputies()
+                .iter()
+                .any(|deputy| lock(&deputy.status).locks.contains(inode))
+        };
         let open = match variant {
             Variant::LockedFile => {
                 Some(files.transfer_locked_file(wire::split::<U64>(data, "locked file")?.0.get(), inode))
             }
-            Variant::Replacement if session.confinement.view().is_plain() => files
+            Variant::Replacement if session.confinement.view().is_plain() && !is_locked() => files
                 .transfer_writer(inode, flags)
                 .map_err(Errno::from)
                 .transpose(),

@@ -82,7 +82,8 @@ impl Labels {
         lock(&self.chosen).remove(&pid);
     }
 
-    fn of(&self, pid: Pid) -> Option<Vec<u8>> {
+    /// Returns the label that guest `pid` has chosen, if any.
+    pub fn of(&self, pid: Pid) -> Option<Vec<u8>> {
         self.has_selinux.then(|| lock(&self.chosen).get(&pid).cloned())?
     }
 

@@ -264,6 +264,10 @@ impl Source for Guests<'_> {
         let mut guest = self.departed.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let member @ Migration { source, deputy } = self.member(pid)?;
         source.guests.placeholders.check(pid)?;
+        if source.files.labels.of(pid).is_some() {
+            return Err(Refusal::temporary(afield_image::Refusal::ChosenLabel.to_string()));
+        }
+
         if !guest.sharers.is_empty() {
             flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
         }
