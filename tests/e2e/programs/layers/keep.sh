@@ -117,6 +117,17 @@ a_file_in_use_is_rewritten_only_by_force() {
     equal "$(cat - other <&3 | xargs)" 'new new'
 }
 
+a_file_that_is_replaced_during_the_wait_is_a_conflict() {
+    echo old > file; ln file link; job sh -c 'echo new > file'
+    exec 4< link
+    exec 3< <(exec 4<&-; strace -o /dev/stdout -e fcntl $afield changes --keep 2> ~/messages || :)
+    while read -u 3 event; [[ $event != *F_SETLEASE,\ F_WRLCK*EAGAIN* ]]; do test -n "$event"; done
+
+    sed -i s/old/edited/ file link; exec 4<&-
+    equal "$(grep -c 'exited with 1 ' <&3)" 1
+    equal "$(cat file) $(job cat file)" 'edited new'
+}
+
 read_only_directories_survive_a_kill() {
     mkdir -p sealed/gone; echo old | tee sealed/gone/file > sealed/file; chmod -R a-w sealed
     job sh -c 'chmod -R u+w sealed; mv sealed/gone sealed/moved; echo new > sealed/file; chmod -R a-w sealed'

@@ -98,13 +98,21 @@ impl Update {
 
         let open = |_| as_owner(&home.fd, || files::reopen(&home.fd, OFlags::WRONLY));
         let file = self.data.as_ref().map(open).transpose().at(path)?.map(File::from);
-        let time = writers.map_or(Duration::ZERO, |_| LEASE_WAIT_MAX);
-        if let (Some(Err(why)), Some(_)) = (file.as_ref().map(|file| exclude_users(file, time)), writers) {
+        // The wait for the lease may end because a reader has replaced one of the file's names.
+        let changed = || {
+            files::stat(&home.fd)
+                .map(|stat| (time(stat.stx_ctime), stat.stx_nlink))
+                .at(path)
+        };
+        let before = changed()?;
+        let wait = writers.map_or(Duration::ZERO, |_| LEASE_WAIT_MAX);
+        if let (Some(Err(why)), Some(_)) = (file.as_ref().map(|file| exclude_users(file, wait)), writers) {
             return Err(Error::Unguarded(path.clone(), why));
         }
-        if !self
-            .old
-            .is_intact(&Snapshot::of(&files::stat(&home.fd).at(path)?))
+        if changed()? != before
+            || !self
+                .old
+                .is_intact(&Snapshot::of(&files::stat(&home.fd).at(path)?))
         {
             return Err(raced());
         }
