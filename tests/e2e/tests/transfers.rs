@@ -92,3 +92,22 @@ fn a_write_continues_after_a_brief_freeze() {
         wc -c; wait $!"#;
     check(commands, "9000000\n");
 }
+
+#[test]
+fn a_contained_parent_does_not_see_a_freeze() {
+    let commands = r#"cat > parent.py <<'END'
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGCONT])
+os.kill(os.getpid(), signal.SIGCONT)
+if not os.fork():
+    open('ready', 'w').close()
+    while not os.path.exists('go'): time.sleep(0.02)
+    os._exit(0)
+print(os.waitpid(-1, os.WUNTRACED)[1], signal.sigwaitinfo([signal.SIGCHLD]).si_code == os.CLD_EXITED, signal.SIGCONT in signal.sigpending())
+END
+        afield run --contain --on node python3 parent.py &
+        until [ -e ready ]; do sleep 0.02; done
+        for _ in 1 2 3; do afield freeze $!; afield thaw $!; done > /dev/null
+        touch go; wait $!"#;
+    check(commands, "0 True True\n");
+}

@@ -26,6 +26,7 @@
 //! | case | difference |
 //! |---|---|
 //! | A signal whose handler lacks `SA_RESTART` arrives at the start of an intercepted call, such as `getcwd`. | `EINTR` |
+//! | The job is frozen and thawed. | `wait` with `WCONTINUED` reports each child. A parent can also see the stop of one that is just starting or ending. |
 //! | A process at home renames the working directory. | `getcwd` fails with `ENOENT`. |
 //! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |
 //! | `PR_SET_DUMPABLE` with 0 | `EPERM` |

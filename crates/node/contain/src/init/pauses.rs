@@ -1,7 +1,9 @@
 //! Hides a pause from a job's members.
 //!
-//! They have no tracer, so init pauses them with `SIGSTOP`. That cuts blocked writes short, and makes some calls fail with `EINTR`.
+//! They have no tracer, and the session must be able to attach to them for single calls, so init pauses them with `SIGSTOP`. That
+//! cuts blocked writes short, makes some calls fail with `EINTR`, and is reported to their parents.
 
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -16,71 +18,160 @@ use crate::sys::kill;
 
 /// After a brief pause, home may still be cancelling a thread's write. Other threads never stop, as in `vfork`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Continues stopped `members` and their calls. They get no `SIGCONT`, unless `is_signalled`.
-pub(super) fn resume(members: &[Pid], is_signalled: bool) -> io::Result<()> {
-    let deadline = Instant::now() + STOP_TIME_MAX;
-    let is_stopping = |&tid: &Pid| matches!(state(tid), Some(b'R' | b'S' | b'D'));
+/// How many of a process's pending signals are searched for `SIGCHLD`.
+const SIGNALS_MAX: usize = 1024;
 
-    for &pid in members {
-        while Instant::now() < deadline && proc::threads(pid).is_ok_and(|tids| tids.iter().any(is_stopping)) {
-            std::thread::sleep(POLL_INTERVAL);
+/// A stop that afield itself has asked for.
+pub(super) struct Pause {
+    /// The members whose pending `SIGCONT` the stop has discarded.
+    continued: HashSet<Pid>,
+}
+
+impl Pause {
+    /// Stops each generation of members before the next, so that no `wait` reports a stopped child. Newer members keep running.
+    pub fn begin() -> io::Result<Self> {
+        let deadline = Instant::now() + STOP_TIME_MAX;
+        let mut children = children()?;
+        let has_signal =
+            |pid: &Pid| signals::State::of(*pid).is_ok_and(|state| state.pending & bit(libc::SIGCONT) != 0);
+        let continued = children.values().flatten().copied().filter(has_signal).collect();
+
+        let mut generation = children.remove(&Pid::INIT).unwrap_or_default();
+        while !generation.is_empty() {
+            generation
+                .iter()
+                .try_for_each(|pid| kill(pid.as_raw(), libc::SIGSTOP))?;
+            generation
+                .iter()
+                .for_each(|&pid| await_threads(pid, b"R", deadline));
+            generation = generation
+                .iter()
+                .filter_map(|pid| children.remove(pid))
+                .flatten()
+                .collect();
         }
+        Ok(Self { continued })
+    }
 
-        // Attaching to any other thread could wait for init itself.
-        match StoppedProcess::stop_some(pid, |tid| state(tid) == Some(b'T')) {
-            Ok(held) => {
-                held.hide_stop();
-                let is_continued = !is_signalled
-                    && continue_silently(pid, &held)
-                        .inspect_err(|error| tracing::debug!("continuing process {pid}: {error}"))
-                        .unwrap_or(false);
-                held.release();
-                if is_continued {
-                    continue;
+    /// Continues the stopped `members` and their calls. They get no new signal, unless `is_signalled`.
+    pub fn end(self, members: &[Pid], is_signalled: bool) -> io::Result<()> {
+        let deadline = Instant::now() + STOP_TIME_MAX;
+        let held: Vec<_> = members.iter().map(|&pid| (pid, hold(pid, deadline))).collect();
+
+        // A thread that runs could take the signal for which another is resumed.
+        let mut silent = HashMap::new();
+        for (pid, held) in held.iter().filter(|_| !is_signalled) {
+            if let Some(held) = held
+                && proc::threads(*pid).is_ok_and(|threads| threads.len() == held.threads.len())
+                && let Some(tid) = held.threads.first().map(|thread| thread.outer)
+            {
+                match signals::kill_thread(*pid, tid, libc::SIGCONT)
+                    .and_then(|()| discard(*pid, tid, libc::SIGCONT))
+                {
+                    Ok(()) => _ = silent.insert(*pid, tid),
+                    Err(error) => tracing::debug!("continuing process {pid}: {error}"),
                 }
             }
-            Err(error) => {
-                tracing::warn!("a pause may have cut short a call of contained process {pid}: {error}")
+        }
+
+        // All children have now reported their stop and its end. An exit, or an earlier stop, may have merged with that report.
+        let (children, all) = (children()?, HashSet::<&Pid>::from_iter(members));
+        for (&pid, &tid) in &silent {
+            let is_quiet =
+                |child: &Pid| all.contains(child) && !matches!(state(*child), None | Some(b'Z' | b'X'));
+            if let Some(children) = children.get(&pid)
+                && let Err(error) = discard_report(pid, tid, || children.iter().all(is_quiet))
+            {
+                tracing::debug!("hiding the pause of the children of {pid}: {error}");
             }
         }
-        kill(pid.as_raw(), libc::SIGCONT)?;
+
+        for (pid, held) in held {
+            held.inspect(StoppedProcess::hide_stop)
+                .inspect(StoppedProcess::release);
+            if !silent.contains_key(&pid) || self.continued.contains(&pid) {
+                kill(pid.as_raw(), libc::SIGCONT)?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
 }
 
-/// Ends a group stop with a `SIGCONT` that is never delivered, since its handler would end a call. Returns false if the process still needs one.
-fn continue_silently(pid: Pid, held: &StoppedProcess) -> io::Result<bool> {
-    // A thread that runs could take a stop signal, which discards the awaited one.
-    let is_whole = proc::threads(pid)?.len() == held.threads.len();
-    let Some(tid) = held
-        .threads
-        .first()
-        .map(|thread| thread.outer)
-        .filter(|_| is_whole)
-    else {
-        return Ok(false);
+/// Returns the job's processes by their parents.
+fn children() -> io::Result<HashMap<Pid, Vec<Pid>>> {
+    let mut children = HashMap::<_, Vec<_>>::new();
+    for pid in proc::processes()? {
+        children
+            .entry(proc::parent(pid).unwrap_or(Pid::NONE))
+            .or_default()
+            .push(pid);
+    }
+    Ok(children)
+}
+
+/// Waits until no thread of a process is in one of these `states`.
+fn await_threads(pid: Pid, states: &[u8], deadline: Instant) {
+    let is_busy = |&tid: &Pid| state(tid).is_some_and(|state| states.contains(&state));
+    while Instant::now() < deadline && proc::threads(pid).is_ok_and(|tids| tids.iter().any(is_busy)) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Attaches to the stopped threads of a process, and makes their transfers continue afterwards.
+fn hold(pid: Pid, deadline: Instant) -> Option<StoppedProcess> {
+    await_threads(pid, b"RSD", deadline);
+
+    // Attaching to any other thread could wait for init itself.
+    StoppedProcess::stop_some(pid, |tid| state(tid) == Some(b'T'))
+        .inspect_err(|error| {
+            tracing::warn!("a pause may have cut short a call of contained process {pid}: {error}")
+        })
+        .ok()
+}
+
+/// Discards a pending `SIGCHLD` that reports a stop or its end, if `are_children_quiet`.
+fn discard_report(pid: Pid, tid: Pid, are_children_quiet: impl Fn() -> bool) -> io::Result<()> {
+    let field = |info: &[u8], index: usize| info.as_chunks().0.get(index).copied().map(i32::from_ne_bytes);
+    let is_report = |info: &[u8]| {
+        field(info, 0) == Some(libc::SIGCHLD)
+            && matches!(field(info, 2), Some(libc::CLD_STOPPED | libc::CLD_CONTINUED))
     };
+    if !ptrace::pending(tid, true, SIGNALS_MAX)?
+        .iter()
+        .any(|info| is_report(info))
+        || !are_children_quiet()
+    {
+        return Ok(());
+    }
 
-    let blocked = ptrace::blocked(tid)?;
-    ptrace::set_blocked(tid, !(STOPS | bit(libc::SIGCONT)))?;
-    let taken = signals::kill_thread(pid, tid, libc::SIGCONT).and_then(|()| next_signal(tid));
-    ptrace::set_blocked(tid, blocked)?;
-
-    match taken? {
-        libc::SIGCONT => Ok(true),
-        stop => kill(pid.as_raw(), stop).map(|()| true),
+    discard(pid, tid, libc::SIGCHLD)?;
+    // A child that was exiting may just have finished.
+    match are_children_quiet() {
+        true => Ok(()),
+        false => kill(pid.as_raw(), libc::SIGCHLD),
     }
 }
 
-/// Runs a thread until it is about to get a pending signal, and returns that.
-fn next_signal(tid: Pid) -> io::Result<i32> {
-    loop {
+/// Lets a held thread take the pending `signal`, which is then never delivered.
+fn discard(pid: Pid, tid: Pid, signal: i32) -> io::Result<()> {
+    let take = || loop {
         ptrace::resume(tid, Resume::Run, 0)?;
         let status = wait_for_stop(tid)?;
         if status >> 16 == 0 {
-            return Ok(libc::WSTOPSIG(status));
+            return io::Result::Ok(libc::WSTOPSIG(status));
         }
+    };
+
+    // A stop signal removes a pending `SIGCONT`, so the thread must stop for that too.
+    let blocked = ptrace::blocked(tid)?;
+    ptrace::set_blocked(tid, !(STOPS | bit(signal)))?;
+    let taken = take();
+    ptrace::set_blocked(tid, blocked)?;
+
+    match taken? {
+        taken if taken == signal => Ok(()),
+        stop => kill(pid.as_raw(), stop),
     }
 }

@@ -13,6 +13,7 @@ use afield_guests::sys::signals::{STOPS, bit};
 use afield_linux::{Pid, proc};
 use rustix::process::{WaitOptions, wait};
 
+use super::pauses::Pause;
 use crate::messages::Stop;
 use crate::sys::kill;
 
@@ -34,8 +35,8 @@ pub(super) struct Processes {
     pub has_stopped: bool,
     /// Set while init keeps all members stopped. Lists those that were stopped already.
     frozen: Option<HashSet<Pid>>,
-    /// Whether afield itself has asked for that stop, which must then have no effect on calls.
-    is_paused: bool,
+    /// Set if afield itself has asked for that stop, which must then go unnoticed.
+    pause: Option<Pause>,
     /// Whether home has stopped or continued the job during that stop, so that the members are due a `SIGCONT`.
     is_signalled: bool,
 }
@@ -51,7 +52,7 @@ impl Processes {
             expects_stop: false,
             has_stopped: false,
             frozen: None,
-            is_paused: false,
+            pause: None,
             is_signalled: false,
         }
     }
@@ -129,7 +130,6 @@ impl Processes {
     /// Makes the members follow the relay into a stop, or out of it.
     pub fn hold(&mut self, hold: Hold) -> io::Result<()> {
         if hold.by_afield || hold.by_job_control && !self.has_stopped {
-            self.is_paused |= hold.by_afield;
             self.is_signalled |= hold.by_job_control;
             if self.frozen.is_none() {
                 self.frozen = Some(
@@ -138,6 +138,9 @@ impl Processes {
                         .filter(|pid| state(*pid) == Some(b'T'))
                         .collect(),
                 );
+            }
+            if hold.by_afield && self.pause.is_none() {
+                self.pause = Some(Pause::begin()?);
             }
             return kill(ALL, libc::SIGSTOP);
         }
@@ -150,9 +153,9 @@ impl Processes {
                 .filter(|pid| *pid != Pid::INIT && !stopped.contains(pid))
                 .collect();
             let is_signalled = std::mem::take(&mut self.is_signalled);
-            match std::mem::take(&mut self.is_paused) {
-                true => super::pauses::resume(&others, is_signalled)?,
-                false => others
+            match self.pause.take() {
+                Some(pause) => pause.end(&others, is_signalled)?,
+                None => others
                     .iter()
                     .try_for_each(|pid| kill(pid.as_raw(), libc::SIGCONT))?,
             }
