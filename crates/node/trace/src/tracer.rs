@@ -731,6 +731,7 @@ impl Tracer {
         self.mount.guests.lock().remove_process(pid);
         self.handle.siginfos.forget(pid);
         self.mount.facts.forget(pid);
+        self.mount.files.end_polls_of(pid);
 
         let end = self.tracees.apply(pid, Event::Died);
         // This frees its place in the quota. Home may start another guest as soon as it learns of the exit.

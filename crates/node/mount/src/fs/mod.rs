@@ -289,6 +289,15 @@ impl Files {
         }
     }
 
+    /// Makes the kernel poll again what guest `pid`, which has ended, has polled. Its deputy reports no more events, but its
+    /// registrations last as long as other guests have the file and the `epoll` instance.
+    pub fn end_polls_of(&self, pid: Pid) {
+        self.handles
+            .remove_poller(pid)
+            .into_iter()
+            .for_each(|handle| self.wake(handle));
+    }
+
     /// Unblocks guest `pid` so that it can be killed. Answers `EINTR` to the guest's pending FUSE requests on
     /// descriptors held at home, such as sockets.
     pub fn end_requests_of(&self, pid: Pid) {

@@ -462,9 +462,7 @@ impl Call<'_> {
         let (handles, pid) = (&self.shared.files.handles, self.pid);
         let notify = request.flags & POLL_SCHEDULE_NOTIFY != 0;
         if notify {
-            handles.note_poller(request.handle, pid, |other| {
-                self.shared.guests.process(other).is_some()
-            });
+            handles.note_poller(request.handle, pid);
             handles.watch(request.handle, request.kernel_handle);
         }
 

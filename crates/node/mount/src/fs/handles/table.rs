@@ -22,9 +22,6 @@ use crate::fs::owners::Owner;
 use crate::fs::{HANDLE, lock};
 use crate::session::Shared;
 
-/// The number of one object's polling processes from which those that have exited are forgotten.
-const POLLERS_PRUNED_MIN: usize = 64;
-
 /// The file status flags that apply only to the deputy's open file at home. The guest's descriptor refers to
 /// a FUSE proxy file, which is opened without these flags.
 const HOME_FLAGS: u32 = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW)
@@ -590,21 +587,22 @@ impl Handles {
         pollers.get(&handle).map_or(1, Vec::len)
     }
 
-    pub(super) fn note_poller(&self, handle: u64, pid: Pid, is_alive: impl Fn(Pid) -> bool) {
+    /// Removes a process that has ended from the pollers, and returns the handles that it has polled.
+    pub fn remove_poller(&self, pid: Pid) -> Vec<u64> {
+        let mut pollers = lock(&self.pollers);
+        let mut polled = Vec::new();
+        pollers.retain(|&handle, list| {
+            polled.extend(list.extract_if(.., |other| *other == pid).map(|_| handle));
+            !list.is_empty()
+        });
+        polled
+    }
+
+    pub(super) fn note_poller(&self, handle: u64, pid: Pid) {
         let mut pollers = lock(&self.pollers);
         let list = pollers.entry(handle).or_default();
-        if list.contains(&pid) {
-            return;
-        }
-        list.push(pid);
-
-        if list.len() >= POLLERS_PRUNED_MIN {
-            let mut dead = list.clone();
-            drop(pollers);
-            dead.retain(|other| *other != pid && !is_alive(*other));
-            if let Some(list) = lock(&self.pollers).get_mut(&handle) {
-                list.retain(|other| !dead.contains(other));
-            }
+        if !list.contains(&pid) {
+            list.push(pid);
         }
     }
 
@@ -639,8 +637,11 @@ mod tests {
         let sample = |events, number| ReadinessSample { events, number };
         handles.add(1, true, 0);
         for pid in (1..=200).map(Pid::new) {
-            handles.note_poller(1, pid, |other| other.get() > 50);
+            handles.note_poller(1, pid);
             handles.notify_ready(1, pid, sample(1, 2));
+        }
+        for pid in (1..=50).map(Pid::new) {
+            assert_eq!(handles.remove_poller(pid), [1]);
         }
         assert_eq!(handles.poller_count(1), 150);
 
