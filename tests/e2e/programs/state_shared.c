@@ -217,21 +217,22 @@ PROBE(MAPPED_MEMORY_FILE__private) { map_privately(MUST(memfd_create("probe", 0)
 PROBE(MAPPED_MEMORY_FILE__only_private) { map_privately(MUST(memfd_create("probe", 0)), 0); }
 
 // A WebAssembly runtime resets an instance's memory in this way.
-static void reset_privately(bool closes) {
+static void reset_privately(bool closes, bool writes) {
     int fd = MUST(memfd_create("probe", 0));
     MUST(write(fd, "file", 4));
-    char *private = mmap(NULL, 2 * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
+    char *private = mmap(NULL, (1 + writes) * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
     if (closes) close(fd);
-    private[0] = 'p';
+    if (writes) private[0] = 'p';
     move_here();
     puts(private);
     MUST(madvise(private, PAGE, MADV_DONTNEED));
     puts(private);
-    CALL(access(private + PAGE, F_OK));
+    if (writes) CALL(access(private + PAGE, F_OK));
 }
 
-PROBE(MAPPED_MEMORY_FILE__reset) { reset_privately(false); }
-PROBE(UNREADABLE_MEMORY_FILE__private) { reset_privately(true); }
+PROBE(MAPPED_MEMORY_FILE__reset) { reset_privately(false, true); }
+PROBE(MAPPED_MEMORY_FILE__constant) { reset_privately(true, false); }
+PROBE(UNREADABLE_MEMORY_FILE__private) { reset_privately(true, true); }
 
 PROBE(UNREADABLE_MEMORY_FILE) {
     int fd = MUST(memfd_create("probe", 0));

@@ -77,3 +77,9 @@ pub(crate) fn find((pid, start_time): (Pid, u64)) -> Option<Pid> {
         .into_iter()
         .find(|other| has_pid(*other) && has_start_time(*other) && !has_exited(*other))
 }
+
+/// Returns whether a process has been forked and has executed no program since. That is known even if it may not be inspected.
+pub fn is_fork(pid: Pid) -> Option<bool> {
+    const PF_FORKNOEXEC: u32 = 0x40;
+    Some(stat_number(pid, 9)? & PF_FORKNOEXEC != 0)
+}

@@ -14,6 +14,7 @@ use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
 use afield_linux::memory::Span;
 use afield_linux::proc::{Census, Holders, MapsEntry, Reference};
+use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use crate::error::{Error, Refusal, Step};
 use crate::image::Image;
@@ -77,6 +78,17 @@ fn find_writer(file: &MappedFile) -> std::io::Result<bool> {
     Ok(Census::of_machine(|_| true).find(writes, |_| false) != Holders::None)
 }
 
+/// Returns whether a stopped process may have a descriptor of the memfd `file`, and that lacks `F_SEAL_WRITE`.
+fn has_unsealed(tid: Pid, file: &MappedFile) -> bool {
+    let shown = [&file.path, DELETED].concat();
+    let is_harmless = |open: File| {
+        open.metadata().is_ok_and(|status| status.ino() != file.inode)
+            || fcntl_get_seals(&open).is_ok_and(|seals| seals.contains(SealFlags::WRITE))
+    };
+    let is_it = |open: &Reference| open.link == shown && !File::open(open.path()).is_ok_and(is_harmless);
+    Census::of([(tid, tid)]).find(is_it, |_| true) != Holders::None
+}
+
 /// Finds the address at which a mapped file ends, rounded up to a page boundary. Returns `span.end` if the
 /// file covers the whole mapping `span`.
 pub(crate) fn end_of_file(memory: &File, span: Span) -> std::io::Result<u64> {
@@ -116,8 +128,18 @@ impl Image {
 
     /// Marks the mappings that replace deleted files, so that migration transfers all their pages. An earlier
     /// migration copied each such file into a memfd, because the target machine could not open it.
+    ///
+    /// Does the same for a memfd that the process has mapped only privately, has not modified, and cannot write to.
     pub(crate) fn keep_copies(&mut self, tid: Pid) -> Result<(), Error> {
-        self.copy_files(tid, |_, file| copied_from(file).is_some())
+        let mut is_constant: Vec<bool> = self.files.iter().map(MappedFile::is_copied).collect();
+        for mapping in &self.mappings {
+            if let Content::File { file, shared, .. } = mapping.content {
+                is_constant[file as usize] &= !shared && !mapping.written;
+            }
+        }
+        self.copy_files(tid, |index, file| {
+            copied_from(file).is_some() || is_constant[index] && !has_unsealed(tid, file)
+        })
     }
 
     fn copy_files(&mut self, tid: Pid, select: impl Fn(usize, &MappedFile) -> bool) -> Result<(), Error> {

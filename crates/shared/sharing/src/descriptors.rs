@@ -116,6 +116,20 @@ impl Survey {
             }
         }
 
+        // The image has a copy of a memfd that this process cannot change. Another one can, or the survey would have dropped it.
+        let is_copy = |view: &&View| {
+            !view.is_shared
+                && !image
+                    .files
+                    .iter()
+                    .any(|file| (file.device, file.inode) == view.object.id)
+        };
+        if let Some(view) = self.user(pid).and_then(|user| user.views.iter().find(is_copy)) {
+            return Err(UNREADABLE_MEMORY_FILE
+                .refusal(String::from_utf8_lossy(&view.object.path))
+                .into());
+        }
+
         let earlier = order
             .iter()
             .take_while(|other| **other != pid)

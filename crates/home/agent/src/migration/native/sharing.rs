@@ -145,9 +145,8 @@ impl SharedObjects {
         }
 
         // A fork has mapped no page until it uses one.
-        let is_fork = |child, parent| {
-            proc::parent(child) == Some(parent) && proc::name(child).ok() == proc::name(parent).ok()
-        };
+        let is_fork =
+            |child, parent| proc::parent(child) == Some(parent) && tree::is_fork(child) != Some(false);
         let is_related = |pid| {
             self.order
                 .iter()

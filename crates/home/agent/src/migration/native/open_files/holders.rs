@@ -6,6 +6,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 
+use afield_checkpoint::tree;
 use afield_descriptors::open_files;
 use afield_link::migration::Tie;
 use afield_linux::Pid;
@@ -69,7 +70,12 @@ impl Others {
 
     /// A tie can prevent the move, so suspecting the parent would keep every server under `sudo` at home.
     pub(super) fn tie(&self, entry: &super::Entry) -> Option<Tie> {
-        let is_fork = |pid| proc::name(pid).ok() == proc::name(self.pid).ok();
+        let is_fork = |pid| {
+            let mut line = std::iter::successors(Some(pid), |&pid| parent(pid))
+                .take(DEPTH_MAX)
+                .take_while(|&pid| pid != self.pid);
+            line.all(|pid| tree::is_fork(pid) != Some(false))
+        };
         let suspects = |pid| {
             (!entry.has_flag(libc::O_CLOEXEC) || is_fork(pid)) && self.within(Relation::Descendant)(pid)
         };
