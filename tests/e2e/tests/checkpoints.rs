@@ -131,6 +131,7 @@ scenarios! {
     changes_through_hard_links_are_undone: "hard_links";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
     a_second_writer_prevents_resuming: "second_writer";
+    an_inherited_directory_stays_shared: "inherited_directory";
     a_directory_in_use_stays: "shared_directory";
     a_full_disk_leaves_the_files_as_they_were: "full_disk";
     nothing_is_guessed_without_a_log: "no_log";

@@ -42,6 +42,7 @@ cases! {
     an_inherited_directory_is_locked_until_its_last_close: case("inherited");
     an_inherited_directory_has_one_set_of_flags: case("flags 9< .");
     a_passed_file_is_not_closed_early: case("written");
+    a_childs_registration_lasts: case("registered");
     two_open_files_of_a_directory_come_home: case("both 8< . 9< .").comes_home();
     paths_from_an_inherited_directory_need_no_move:
         Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
@@ -121,7 +122,7 @@ fn restored_processes_share_what_they_shared() {
         }
         compare() { : > out; afield restore "$@" image 2> why || cat why; diff native out && echo same; }
         for launcher in env 'afield run --portable --on node'; do
-            save empty; compare --on node2
+            save empty; compare --force --on node2
             save watch; compare
         done
         : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
@@ -161,6 +162,7 @@ fn a_checkpoint_keeps_a_directory_that_is_open_at_home() {
 import ctypes, os, select, sys, time
 libc = ctypes.CDLL(None)
 if 'signals' in sys.argv: (poll := select.epoll()).register(libc.signalfd(-1, bytes(128), 0))
+if 'poll' in sys.argv: poll = select.epoll()
 if child := os.fork():
     os.symlink(str(child), 'child')
     os.wait()
@@ -176,11 +178,14 @@ END
         start python3 job.py 9< d; afield move $(readlink child) node > why; save; restore
         { flock 9; start afield run --portable --on node python3 job.py; } 9< d; save; restore
         start python3 job.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
+        touch go; wait $!
+        start python3 job.py poll 9< d; afield move $(readlink child) node > why
+        afield checkpoint -o image $! 2> why || grep -c 'epoll instance.*move it home' why
         touch go; wait $!"#;
     crate::spread_safely::check(
         &["python3"],
         script,
-        "False True\nFalse True\nFalse False\nFalse False\n1\n",
+        "False True\nFalse True\nFalse False\nFalse False\n1\n1\n",
     );
 }
 

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use afield_home_sys::process::same_open_file;
 use afield_link::migration::Tie;
 use afield_link::wire::{Inherited, presentable};
-use afield_linux::{Pid, pidfd};
+use afield_linux::Pid;
 
 use crate::error::{Context, Error};
 use crate::state::{Process, State, Target};
@@ -23,7 +23,7 @@ pub(crate) struct Lenders {
     slots: HashSet<Slot>,
     /// The directories that are open at home, with their inode numbers. Their holders may be on several machines, and ties cover only one.
     originals: Vec<(Slot, u64, OwnedFd)>,
-    /// What the process that is being added borrows.
+    /// The borrowed descriptors of the process that is being added.
     borrowed: BTreeMap<u32, Slot>,
 }
 
@@ -61,12 +61,6 @@ impl Lenders {
         for tie in ties {
             let can_share = match target(descriptors, tie.number) {
                 None | Some(Target::Description(_) | Target::Portable(Inherited::Duplicate { .. })) => {
-                    continue;
-                }
-                // Only a process at home has a tie for a path.
-                Some(Target::Portable(Inherited::Path { path, .. })) if !path.starts_with(b"/proc/") => {
-                    let file = pidfd::descriptor_of(pid, tie.number as i32).context("a directory")?;
-                    self.add_original((pid, tie.number), file)?;
                     continue;
                 }
                 // These may not exist before the process does.
@@ -112,11 +106,17 @@ impl State {
         }
     }
 
-    /// Names an object that only a restore at home can keep shared.
+    /// Names an object that only a restore at home can keep shared. On a node, each process has its own proxies of the files
+    /// at home, so an `epoll` instance would take one file for several.
     pub fn home_needed(&self) -> Option<String> {
         self.processes.iter().find_map(|process| {
             let mut numbers = process.borrowed.keys();
-            let number = numbers.find(|number| self.lender_on_node(process, **number).is_none())?;
+            let number = numbers.find(|number| {
+                matches!(
+                    target(&process.descriptors, **number),
+                    Some(Target::Portable(Inherited::Epoll { .. }))
+                )
+            })?;
             Some(format!(
                 "its processes can share an epoll instance (descriptor {number} of process {}) only at home",
                 process.pid

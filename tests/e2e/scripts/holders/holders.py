@@ -269,21 +269,39 @@ def written():
 
 
 def hidden():
-    """A process that may not be inspected shares memory: first as a fork that has used no page, then under another name."""
+    """A process that may not be inspected shares memory: first a renamed fork that has used no page, then another program."""
     set_dumpable, set_name = 4, 15
     if is_guest:
         os.ftruncate(file := os.memfd_create('counter'), 4096)
         memory = mmap.mmap(file, 0)
         memory[0] = 1
+        if not os.fork():
+            libc.prctl(set_dumpable, 0), libc.prctl(set_name, b'worker'), turn()
+            memory[0] += 1
+            os._exit(0)
+        os.wait()
         give(file)
         peer.recv(1)
         return say(memory[0])
+
+    def attempt(): say('may not be inspected' in afield('move', guest.pid, 'node').stderr)
+    peer.recv(1), attempt(), peer.send(b'.')
     memory = mmap.mmap(take()[0], 0)
     libc.prctl(set_dumpable, 0)
-    for _ in range(2):
-        say('may not be inspected' in afield('move', guest.pid, 'node').stderr)
-        libc.prctl(set_name, b'server')
-        memory[0] += 1
+    memory[0] += 1
+    attempt()
+
+
+def registered():
+    """A registration outlasts the child that has made it."""
+    if not is_guest: return peer.recv(1), turn()
+    poll = select.epoll()
+    if not os.fork():
+        poll.register(0, select.EPOLLIN)
+        os._exit(0)
+    os.wait()
+    peer.send(b'.')
+    say(poll.poll(10), peer.recv(1))
 
 
 def share_directory(is_sender):

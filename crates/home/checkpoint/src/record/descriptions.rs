@@ -9,6 +9,7 @@ use afield_descriptors::capture;
 use afield_home_sys::process;
 use afield_home_sys::stream::unix_peer;
 use afield_link::promotion::{Contents, Object, PairEnd, SHUT_READING};
+use afield_link::wire::Inherited;
 use afield_linux::proc::{FdInfo, FileClass};
 use afield_linux::{Pid, socket_options};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -242,6 +243,19 @@ impl Recorder {
     /// added through another descriptor, returns the existing index.
     pub(super) fn add_description(&mut self, open: OpenFile) -> Result<usize, Error> {
         let refusal = |why| open.refusal(why);
+        let mut earlier = self
+            .state
+            .processes
+            .iter()
+            .flat_map(|process| &process.descriptors);
+        if FileClass::of(&open.link) == FileClass::Epoll
+            && earlier.any(|(_, target)| matches!(target, Target::Portable(Inherited::Epoll { .. })))
+        {
+            return Err(
+                open.refusal("it may share this epoll instance with a process at home; move it home first")
+            );
+        }
+
         for (index, other) in self.open.iter().enumerate() {
             if other.identity == open.identity
                 && process::same_open_file(other.file.as_raw_fd(), open.file.as_raw_fd()).map_err(refusal)?
@@ -254,22 +268,18 @@ impl Recorder {
         Ok(self.open.len() - 1)
     }
 
-    /// Adds a guest's directory whose open `file` is at home.
+    /// Adds a directory whose open `file` is at home, and may be shared.
     pub(super) fn add_directory(&mut self, file: OwnedFd, holder: (Pid, u32)) -> Result<Target, Error> {
         let flags = rustix::fs::fcntl_getfl(&file).context("a directory")?.bits();
         let open = OpenFile::new(file, holder, flags)?;
-        // Only a descriptor at home can take the lock again.
-        if open.info.locks().next().is_some() {
+        // Only a descriptor at home can take the lock again, or be the original that has survived.
+        if self.is_resumable || open.info.locks().next().is_some() {
             return self.add_description(open).map(Target::Description);
         }
 
         let (file, offset) = (self.files.add_open(&open.file, flags, open.offset)?, open.offset);
         self.lenders.add_original(holder, open.file)?;
-        Ok(Target::File {
-            file,
-            flags: flags | libc::O_DIRECTORY as u32,
-            offset,
-        })
+        Ok(Target::File { file, flags, offset })
     }
 
     pub(super) fn describe_open_files(&mut self, is_whole_tree: bool) -> Result<(), Error> {
@@ -338,13 +348,12 @@ impl Recorder {
     /// Returns the output stream that the first process has set aside in the pipe `open`, as a shell does during
     /// `{ …; } > file`. Such a copy is close-on-exec, which a pipe that a program inherits is not.
     fn former_stream(&self, open: &OpenFile) -> Option<u32> {
-        const PF_FORKNOEXEC: u32 = 0x40;
         let (root, (pid, number)) = (self.state.process(self.state.root)?, open.holder);
         let is_copy = pid == root.pid
             && open.file_type == FileType::Fifo
             && !reads(open.flags)
             && root.closed_on_exec.contains(&number)
-            && (number >= SHELL_DESCRIPTOR_MIN || crate::tree::stat_number(pid, 9)? & PF_FORKNOEXEC == 0);
+            && (number >= SHELL_DESCRIPTOR_MIN || !crate::tree::is_fork(pid)?);
 
         let leads_outside =
             |target: &Target| matches!(self.state.kind_of(target), Some(Kind::External | Kind::Terminal));

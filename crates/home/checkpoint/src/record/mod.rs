@@ -13,9 +13,9 @@ use afield_home_sys::proc;
 use afield_image::Image;
 use afield_link::migration::MovedGuest;
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::Pid;
 use afield_linux::arch::Platform;
 use afield_linux::proc::FdInfo;
+use afield_linux::{Pid, pidfd};
 
 use self::descriptions::OpenFile;
 pub use self::files::Digests;
@@ -34,6 +34,8 @@ pub struct Recorder {
     state: State,
     files: Files,
     lenders: Lenders,
+    /// Whether the job may resume from the checkpoint, with the open files that its deputy still has.
+    is_resumable: bool,
     /// Duplicates of the checkpointed processes' descriptors, one per open file description. The order
     /// matches `State::descriptions`.
     open: Vec<OpenFile>,
@@ -46,7 +48,7 @@ pub struct Recorder {
 
 impl Recorder {
     /// Begins the checkpoint that was requested for process `pid`.
-    pub fn new(pid: Pid) -> Self {
+    pub fn new(pid: Pid, is_resumable: bool) -> Self {
         Self {
             state: State {
                 root: pid,
@@ -55,6 +57,7 @@ impl Recorder {
             },
             files: Files::default(),
             lenders: Lenders::default(),
+            is_resumable,
             open: Vec::new(),
             input: None,
             input_losses: Vec::new(),
@@ -68,7 +71,7 @@ impl Recorder {
     /// by its inode ([`Inherited::File`]), `resolve` may reopen it.
     pub fn add<E: ToString>(
         &mut self,
-        (guest, image): (MovedGuest, Image),
+        (mut guest, image): (MovedGuest, Image),
         memory: MemoryRecords,
         resolve: impl Fn(&Inherited) -> Result<OwnedFd, E>,
     ) -> Result<(), Error> {
@@ -82,8 +85,19 @@ impl Recorder {
         let (mut descriptors, mut private) = (Vec::new(), HashMap::new());
         let (mut unassigned, mut locks) = (record_locks(pid).context("reading record locks")?, Vec::new());
         for Descriptor { number, object } in guest.spawn.descriptors {
-            if object.directory_handle().is_some() {
-                descriptors.push((number, self.add_directory(resolve(&object)?, (pid, number))?));
+            let original = match &object {
+                _ if object.directory_handle().is_some() => Some(resolve(&object)?),
+                // Only a process at home has a tie for a path.
+                Inherited::Path { path, .. }
+                    if !path.starts_with(b"/proc/") && guest.ties.iter().any(|tie| tie.number == number) =>
+                {
+                    Some(pidfd::descriptor_of(pid, number as i32).context("a directory")?)
+                }
+                _ => None,
+            };
+            if let Some(original) = original {
+                descriptors.push((number, self.add_directory(original, (pid, number))?));
+                guest.ties.retain(|tie| tie.number != number);
                 continue;
             }
 

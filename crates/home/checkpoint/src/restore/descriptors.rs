@@ -237,7 +237,7 @@ impl Opener<'_> {
                 let (path, saved) = (item(&self.files.paths, file)?, item(&self.state.files, file)?);
                 let is_stream = !saved.is_regular() || self.files.writers.logs.contains(&file);
                 let opened = match survivor {
-                    Some(survivor) if !is_stream => {
+                    Some(survivor) if !is_stream || saved.mode & libc::S_IFMT == libc::S_IFDIR => {
                         let offset = self.files.offset(file, offset)?;
                         // The shell that redirected to this file shares the offset.
                         rustix::fs::seek(&survivor, SeekFrom::Start(offset as u64))

@@ -161,7 +161,7 @@ fn prepare(
         .filter(|_| !options.nodes.is_empty() && !options.force)
     {
         return Err(Error::Refused(format!(
-            "{why}; restore it there, or use `--force` to give each a copy"
+            "{why}; restore it there, or use `--force` if only one of them uses it"
         )));
     }
     if options.resumption.is_none() {

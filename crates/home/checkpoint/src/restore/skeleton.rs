@@ -186,7 +186,8 @@ impl<'a> Skeletons<'a> {
 
         let inventory = match self.is_home {
             true => self.open_own(process, table).map(|()| Inventory::default())?,
-            false => Inventory::take().context("its descriptors")?,
+            // A directory's other holders may be outside this pid namespace.
+            false => Inventory::take_keeping(|_| true).context("its descriptors")?,
         };
         for (number, lock) in &process.locks {
             let path = afield_home_sys::proc::link(&format!("self/fd/{number}")).context("a locked file")?;

@@ -46,6 +46,11 @@ impl Inventory {
     /// Lists the calling process's descriptors for a guest to inherit. Close-on-exec descriptors belong to
     /// afield and are skipped.
     pub fn take() -> io::Result<Self> {
+        Self::take_keeping(|number| has_lock(number) || may_be_shared(number))
+    }
+
+    /// Like [`Self::take`], but `stays` selects the directories that stay with the deputy.
+    pub fn take_keeping(stays: impl Fn(u32) -> bool) -> io::Result<Self> {
         let numbers: Vec<RawFd> = proc::numbers_in("self/fd")?;
         let mut inventory = Self::default();
         let mut seen = HandlesByInode::new();
@@ -59,7 +64,7 @@ impl Inventory {
             inventory.add(number, borrowed, &mut seen)?;
         }
 
-        inventory.keep_directories(|number| has_lock(number) || may_be_shared(number));
+        inventory.keep_directories(stays);
         inventory.check()
     }
 

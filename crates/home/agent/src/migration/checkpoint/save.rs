@@ -232,7 +232,10 @@ impl<'a> Series<'a> {
     /// Captures the state of the processes stopped for a checkpoint. Also appends to `output` the memory that
     /// was not copied while they ran.
     fn record(&self, members: &mut Members<'_>, output: &mut Output<'_, '_>) -> Result<Recorder, Refusal> {
-        let (mut recorder, order) = (Recorder::new(self.request.pid), output.report.pids.clone());
+        let (mut recorder, order) = (
+            Recorder::new(self.request.pid, self.scheduled.is_some()),
+            output.report.pids.clone(),
+        );
         let mut handles = Vec::new();
         output.writer.defer();
         let is_native = |pid: &Pid| {
