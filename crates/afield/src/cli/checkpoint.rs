@@ -52,7 +52,7 @@ pub struct Restore {
     /// Give a single process the pid of this command, and use no namespaces
     #[arg(long, conflicts_with = "keep_pids")]
     pub new_pid: bool,
-    /// Restore despite missing CPU features, new device numbers or a copied epoll instance
+    /// Accept an older CPU, new device numbers or epoll copies
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]

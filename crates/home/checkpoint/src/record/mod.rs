@@ -104,7 +104,6 @@ impl Recorder {
             let target = match object {
                 Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
                     let mut open = OpenFile::new(resolve(&object)?, (pid, number), flags)?;
-
                     let fits = |(identity, lock): &mut ((u64, u64), Lock)| {
                         *identity == open.identity
                             && if lock.is_exclusive {
