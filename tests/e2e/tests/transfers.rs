@@ -111,3 +111,14 @@ END
         touch go; wait $!"#;
     check(commands, "0 True True\n");
 }
+
+#[test]
+fn a_write_that_loses_its_reader_raises_sigpipe() {
+    let commands = r#"for launcher in env 'afield run --on node'; do
+            for action in signal.SIG_DFL signal.SIG_IGN 'lambda *_: os.write(2, b"caught ")'; do
+                $launcher python3 -c "import os, signal; signal.signal(signal.SIGPIPE, $action); assert os.write(1, bytes(9_000_000)) < 9_000_000" |
+                    head -c 1 > /dev/null && echo 0 || echo $?
+            done 2>&1
+        done"#;
+    check(commands, &"141\n0\ncaught 0\n".repeat(2));
+}

@@ -130,9 +130,16 @@ fn write_all(worker: &mut Worker<'_>, operation: &Operation, mut done: usize) ->
             Err(Errno::EINTR) if !worker.cancelled() && signals::caught_count() == catches => {}
             Err(errno) if done > 0 => {
                 operation.save_error(errno);
-                // Discard the signal. The next write raises it again.
-                let _ = Outcome::write_error(operation.file(), errno);
-                return Outcome::plain(Ok(done as i64));
+                // Only a pipe raises its signal together with a count. Other files do so at the next write.
+                let notes = Outcome::write_error(operation.file(), errno).notes;
+                return Outcome {
+                    notes: if notes == wire::reply_flags::PIPE_SIGNAL {
+                        notes
+                    } else {
+                        0
+                    },
+                    ..Outcome::plain(Ok(done as i64))
+                };
             }
             Err(Errno::EINTR) if !worker.cancelled() => {
                 return Outcome::error(Errno::from_raw(wire::RESTART));

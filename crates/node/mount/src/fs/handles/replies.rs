@@ -57,6 +57,7 @@ pub fn replied(
         failed(shared, unique, &request, result, notes);
         return Ok(());
     }
+    raise_signals(shared, (request.pid, request.tid), notes);
     succeeded(shared, unique, &request, result, data)
 }
 
@@ -377,8 +378,8 @@ pub(super) fn give_status(
     Ok(())
 }
 
-/// Sends `SIGPIPE` or `SIGXFSZ` to a guest thread if its failed write raised that signal at home. A FUSE
-/// error reply alone would raise no signal.
+/// Sends `SIGPIPE` or `SIGXFSZ` to a guest thread if its write raised that signal at home. A FUSE
+/// reply alone would raise no signal.
 pub fn raise_signals(shared: &Shared, (pid, tid): (Pid, Pid), notes: u32) {
     for (signal, note) in [
         (libc::SIGPIPE, reply_flags::PIPE_SIGNAL),
