@@ -98,11 +98,23 @@ two_layers_are_kept_at_once() {
     equal "$(contents)" 'a:a b:b new/a:a new/b:b'
 }
 
-a_writer_waits_for_a_rewrite() {
+# Stops --keep, as process $pid, when it has emptied a file.
+stop_a_rewrite() {
     echo old > file; ln file link; job sh -c 'echo new > file'
-    exec 3< <(strace -f -o /dev/stdout -P "$PWD/file" -P "$PWD/link" -e ftruncate -e inject=ftruncate:signal=STOP:when=1 $afield changes --keep 2> ~/first)
+    exec 3< <(strace -f -o /dev/stdout -P "$PWD/file" -P "$PWD/link" -e ftruncate -e inject=ftruncate:signal=STOP:when=1 $afield changes --keep 2> ~/first || :)
     while read -u 3 pid event; [[ $event != *stopped* ]]; do test -n "$pid"; done
+}
 
+a_lapsed_lease_is_reported() {
+    stop_a_rewrite
+    # Linux ends the lease after 45 seconds.
+    echo late >> link
+    kill -CONT "$pid"; equal "$(grep -c 'exited with 125' <&3)" 1
+    cp ~/first ~/messages; said 'may have lost a write'
+}
+
+a_writer_waits_for_a_rewrite() {
+    stop_a_rewrite
     echo late >> link &
     until grep -q BREAKING /proc/"$pid"/fdinfo/* || ! kill -0 $! 2> /dev/null; do sleep 0.02; done
     kill -CONT "$pid"; wait $!; equal "$(grep -c 'exited with 0' <&3)" 1

@@ -24,6 +24,7 @@ scenarios! {
     make_notices_edits: TCP, "make";
     two_layers_are_kept_at_once: TCP, "strace";
     a_writer_waits_for_a_rewrite: TCP, "strace";
+    a_lapsed_lease_is_reported: TCP, "strace";
     a_file_in_use_is_rewritten_only_by_force: TCP;
     a_file_that_is_replaced_during_the_wait_is_a_conflict: TCP, "strace";
     read_only_directories_survive_a_kill: TCP, "strace";
