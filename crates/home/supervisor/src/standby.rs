@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 
-use afield_confine::jail::Broker;
+use afield_confine::jail::{Broker, Leftovers};
 use afield_home_sys::process::{self, Forked};
 use afield_linux::{Pid, pidfd, seccomp};
 use afield_proto::runtime::RuntimeDir;
@@ -34,11 +34,12 @@ impl Standby {
     /// would fail in the job's surviving processes.
     ///
     /// If `runtime` is given, the new process also [lends](lending) the listener to later jobs. The caller
-    /// must be single-threaded.
+    /// must be single-threaded. The `leftovers` are saved when the job's last process has exited.
     pub fn start(
         listener: BorrowedFd<'_>,
         runtime: Option<&RuntimeDir>,
         broker: Option<&Broker>,
+        leftovers: Option<&Leftovers>,
     ) -> io::Result<Self> {
         let supervisor = pidfd::open(Pid::current())?;
         let delayed = File::from(rustix::fs::memfd_create(
@@ -60,18 +61,23 @@ impl Standby {
                 process::default_signals();
                 let _ = rustix::process::chdir("/");
                 let _ = std::fs::write("/proc/self/comm", "afield-standby");
-                let mut own = [
+                let mut own = vec![
                     listener.as_raw_fd(),
                     supervisor.as_raw_fd(),
                     delayed.as_raw_fd(),
                     closing.as_raw_fd(),
                 ];
+                own.extend(leftovers.into_iter().flat_map(Leftovers::descriptors));
                 own.sort_unstable();
                 process::close_all_but(&own);
                 drop(closing);
                 // Without the socket, programs below this filter run at home.
                 let offer = runtime.and_then(|runtime| lending::offer(runtime).ok());
                 serve_after_supervisor(listener, supervisor, delayed, offer.as_ref(), broker);
+                if let Some(leftovers) = leftovers {
+                    // This process has no standard error, which would keep the job's pipe open.
+                    leftovers.save(|_| {});
+                }
                 process::exit(0)
             }
         }

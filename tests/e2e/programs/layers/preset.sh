@@ -135,3 +135,26 @@ leftovers() {
     test "$(cat $TMPDIR/existing $TMPDIR/afield-saved-*/{existing,afield-reserved} | xargs)" = 'old new new'
     test ! -e $TMPDIR/afield-reserved; rm -r $TMPDIR/{existing,afield-saved-*}
 }
+
+late_leftovers() {
+    export AFIELD_STAY=sh; mkfifo go
+    afield run --spread --on node sh -c 'echo one > $0/log; echo done > $0/finished
+        { read _ < go; echo two >> $0/log; echo late > $0/new; } > /dev/null 2>&1 &' $TMPDIR
+    rm $TMPDIR/finished; echo > go
+    timeout 60 sh -c 'until test -e $TMPDIR/new; do sleep 0.02; done'
+    test "$(cat $TMPDIR/{log,afield-saved-*/*,new} | xargs)" = 'one one two late' -a ! -e $TMPDIR/finished
+
+    afield run --spread --on node sh -c 'echo kept > $0/killed; echo > go; read _ < go' $TMPDIR &
+    read _ < go; kill -KILL $!
+    timeout 60 sh -c 'until grep -qs kept $TMPDIR/killed; do sleep 0.02; done'
+    rm -rf $TMPDIR/{log,new,killed,afield-saved-*}
+}
+
+lost_leftovers() {
+    export AFIELD_STAY=sh,mkdir,chmod; status=0
+    afield run --spread --on node sh -c 'cd $0; mkdir closed; echo kept > closed/file; chmod 0 closed/file closed' $TMPDIR
+    test "$(stat -c '%a %s' $TMPDIR/closed/file)" = '0 5'
+
+    afield run --spread --on node mkdir -p $TMPDIR/deep$(printf /%s {1..130}) 2> messages || status=$?
+    test $status = 125; grep 'are lost: "deep"' messages; rm -rf $TMPDIR/{closed,deep}
+}

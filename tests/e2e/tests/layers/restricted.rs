@@ -130,6 +130,16 @@ fn a_spread_job_keeps_what_it_leaves_in_temporary_directories() {
 }
 
 #[test]
+fn temporary_files_are_saved_after_the_last_process() {
+    preset(&[], "late_leftovers");
+}
+
+#[test]
+fn a_lost_temporary_file_fails_the_job() {
+    preset(&[], "lost_leftovers");
+}
+
+#[test]
 fn denials_are_grouped_by_directory() {
     preset(&[], "grouped_denials");
 }

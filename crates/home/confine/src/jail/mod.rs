@@ -26,14 +26,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use afield_linux::Pid;
 use afield_linux::process::unshare;
-use afield_view::{Guard, View};
+use afield_view::View;
 use rustix::process::{getegid, geteuid};
 
 use crate::paths::resolve;
 pub use broker::Broker;
-use leftovers::Leftovers;
+pub use leftovers::Leftovers;
 
 /// A sandbox at home for a job whose programs run both there and on untrusted nodes. Such a node can write
 /// code into the job's working tree, and the programs at home might then execute that code.
@@ -130,38 +129,15 @@ impl Jail {
         self.view.restrictions.iter().any(|grant| !grant.signals)
     }
 
-    /// Returns a cleanup function for the job's sandbox. When the job ends, call the function with the job's
-    /// wait status. It removes the sandbox, saves the files in its temporary directories, and returns warnings
-    /// for the user.
-    ///
-    /// When `watch` is called, process `first` must have entered the sandbox but not yet executed the job's
-    /// command.
-    pub fn watch(self, first: Pid) -> impl FnOnce(i32) -> Vec<String> {
-        let temporary = self
-            .view
-            .restrictions
-            .iter()
-            .take(1)
-            .flat_map(|grant| &grant.temporary);
-        let mut paths = Vec::from_iter(temporary);
-        paths.sort();
-        paths.dedup();
-        let leftovers = Vec::from_iter(paths.iter().filter_map(|path| Leftovers::watch(first, path)));
-
-        move |status| {
-            self.remove();
-            let (node, guard) = (self.node(), Guard::new(self.view.clone(), |_, _| {}));
-            let mut notices = Vec::from_iter(leftovers.iter().flat_map(|files| files.save(&guard)));
-
-            // The kernel does not report the reads that it denies.
-            if libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0 {
-                notices.push(format!(
-                    "this job had only the rights of node {node} at home too; if it needs more, set that node's `read`, \
-                     `write`, `network` or `signals`"
-                ));
-            }
-            notices
-        }
+    /// Returns advice for a job that has ended with a wait `status`, because the kernel does not report the reads that it denies.
+    pub fn advice(&self, status: i32) -> Option<String> {
+        let node = self.node();
+        (libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0).then(|| {
+            format!(
+                "this job had only the rights of node {node} at home too; if it needs more, set that node's `read`, \
+                 `write`, `network` or `signals`"
+            )
+        })
     }
 }
 

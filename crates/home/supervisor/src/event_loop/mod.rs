@@ -18,7 +18,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use afield_confine::jail::Broker;
+use afield_confine::jail::{Broker, Jail, Leftovers};
 use afield_home_sys::process;
 use afield_linux::{Pid, ptrace, seccomp};
 use afield_proto::messages::RemoteUsage;
@@ -126,6 +126,7 @@ pub struct Supervisor {
     listeners: Vec<Listener>,
     /// Set if the job is jailed.
     broker: Option<Broker>,
+    leftovers: Option<Leftovers>,
     loans: Vec<Loan>,
     accounting: Accounting,
     /// The largest CPU count that a tool has been given.
@@ -205,6 +206,11 @@ impl Supervisor {
             child,
             listeners: Vec::new(),
             broker: spread.jail.clone().map(Broker::new),
+            leftovers: spread
+                .jail
+                .as_ref()
+                .map(|jail| Leftovers::watch(&jail.view, child))
+                .transpose()?,
             loans: Vec::new(),
             accounting: Accounting::default(),
             cpus_shown: 0,
@@ -269,6 +275,7 @@ impl Supervisor {
             file.as_fd(),
             self.shares_servers().then_some(&self.spread.runtime),
             self.broker.as_ref(),
+            self.leftovers.as_ref(),
         )
         .ok();
         seccomp::Listener(&file).wake_synchronously();
@@ -334,6 +341,7 @@ impl Supervisor {
                 .flat_map(|one| &one.standby)
                 .map(Standby::descriptor),
         );
+        keep.extend(self.leftovers.iter().flat_map(Leftovers::descriptors));
         keep.extend([0, 1, 2]);
         keep.sort_unstable();
         process::close_all_but(&keep);
@@ -342,8 +350,7 @@ impl Supervisor {
     /// Runs the event loop that assigns a job's programs to machines. Returns the wait status of the job's
     /// first process, once that has exited.
     pub fn serve(mut self) -> io::Result<i32> {
-        let jail = self.spread.jail.clone().map(|jail| jail.watch(self.child));
-        let status = loop {
+        let mut status = loop {
             if let Some(status) = self.step()? {
                 break self.correct(status);
             }
@@ -361,17 +368,30 @@ impl Supervisor {
         self.finish_unsampled();
         // A signal or a loss explains a failure by itself.
         self.advise_on_count(libc::WIFEXITED(status) && status != 0 && !self.has_lost_worker);
+        let advice = self.spread.jail.as_ref().and_then(|jail| jail.advice(status));
+
+        // A standby process must stay if any process can write to the leftovers while they are being saved.
+        self.listeners.drain(..).for_each(Listener::release);
+        self.spread.jail.iter().for_each(Jail::remove);
+        if !self
+            .leftovers
+            .iter()
+            .all(|files| files.save(|notice| self.print(notice)))
+            && status == 0
+        {
+            status = libc::W_EXITCODE(process::EXIT_OWN_FAILURE.into(), 0);
+        }
+
         self.report
             .finish(status, &self.spread, self.child, self.agent.as_mut());
-        for notice in jail.into_iter().flat_map(|finish| finish(status)) {
-            self.print(&notice);
+        if let Some(advice) = advice {
+            self.print(&advice);
         }
         // If saving fails, the profiles are simply learned again.
         if let Err(error) = self.placing.save() {
             tracing::debug!("cannot save the profiles: {error}");
         }
         self.signals.shutdown();
-        self.listeners.into_iter().for_each(Listener::release);
         Ok(status)
     }
 
