@@ -193,3 +193,28 @@ END
 fn memory_that_a_hidden_process_shares_stays_at_home() {
     check("hidden afield", "True\nTrue\n3\n");
 }
+
+#[test]
+fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
+    let commands = r#"
+        save() {
+            rm -f ready go image; "$@" < /dev/null > out 2> errors &
+            until [ -e ready -o -s errors ]; do sleep 0.02; done
+            afield checkpoint -o image $! 2>&1 | grep -oE 'multicast|packet filter' || echo $?
+            touch go; wait $!; cat out errors; : > out
+        }
+        for launcher in env 'afield run --portable --on node'; do
+            save $launcher python3 options.py
+            afield restore --on node2 image 2> why || cat why
+            cat out
+        done
+        save python3 options.py filter; test ! -e image"#;
+    crate::spread_safely::check(
+        &["python3"],
+        &format!(
+            "cat > options.py <<'END'\n{}\nEND{commands}",
+            script!("holders/options.py")
+        ),
+        &("multicast\n[] 30000\n[] 30000\n".repeat(2) + "packet filter\n125\n[] 30000\n"),
+    );
+}

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 
 use afield_descriptors::recreate::set_flags;
@@ -14,6 +14,7 @@ use rustix::termios::{self, Winsize};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context, Error, item};
+use crate::socket_options::SocketOptions;
 use crate::state::{TerminalModes, as_path, shown};
 
 const PTY_FLAGS: OpenptFlags = OpenptFlags::RDWR
@@ -50,6 +51,8 @@ pub(crate) struct TcpEnd {
     /// Whether the peer has shut down writing.
     pub is_shut: bool,
     pub is_undelayed: bool,
+    #[serde(default)]
+    pub options: SocketOptions,
 }
 
 impl Channel {
@@ -127,6 +130,11 @@ fn connect(address: IpAddr, ends: &[TcpEnd; 2]) -> io::Result<Vec<OwnedFd>> {
         if end.is_shut {
             peer.shutdown(Shutdown::Write)?;
         }
+    }
+
+    // A smaller buffer or a cork would have held the unread data back.
+    for (end, socket) in ends.iter().zip([&client, &server]) {
+        end.options.apply(socket.as_fd())?;
     }
     Ok(vec![client.into(), server.into()])
 }

@@ -33,6 +33,7 @@ mod read_watch;
 mod reading;
 mod record;
 pub mod restore;
+mod socket_options;
 mod sockets;
 mod state;
 mod sys;

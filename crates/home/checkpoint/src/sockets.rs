@@ -11,8 +11,8 @@ use rustix::net::{self, AddressFamily, SocketAddrAny, SocketAddrUnix, SocketFlag
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context, Error};
+use crate::socket_options::SocketOptions;
 use crate::state::{as_path, shown};
-use crate::sys;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Address {
@@ -59,7 +59,7 @@ impl fmt::Display for Address {
 pub(crate) struct Socket {
     family: u16,
     socket_type: u32,
-    options: Vec<((i32, i32), Vec<u8>)>,
+    options: SocketOptions,
     local: Option<Address>,
     /// The permissions of a UNIX socket's file.
     mode: Option<u32>,
@@ -101,11 +101,10 @@ impl Socket {
             }
             _ => None,
         };
-        let read = |option| Some((option, sys::socket_option(socket.as_fd(), option)?));
         Some(Self {
             family: family.as_raw(),
             socket_type: socket_type.as_raw(),
-            options: sys::SOCKET_OPTIONS.into_iter().filter_map(read).collect(),
+            options: SocketOptions::of(socket.as_fd()).ok()?,
             local,
             mode: file.map(|file| file.mode() & 0o777),
             peer,
@@ -121,12 +120,7 @@ impl Socket {
         );
         let socket =
             net::socket_with(family, socket_type, SocketFlags::CLOEXEC, None).context("creating a socket")?;
-        for (option, value) in &self.options {
-            // Kernels differ in the options that they accept for a kind of socket.
-            if sys::socket_option(socket.as_fd(), *option).is_some_and(|default| default != *value) {
-                sys::set_socket_option(socket.as_fd(), *option, value).context("setting a socket option")?;
-            }
-        }
+        self.options.apply(socket.as_fd()).context("creating a socket")?;
 
         if let Some(address) = &self.local {
             self.bind(&socket, address)

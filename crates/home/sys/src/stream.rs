@@ -237,12 +237,6 @@ pub fn network_namespace(socket: BorrowedFd<'_>) -> Option<u64> {
     Some(cookie)
 }
 
-/// Returns whether a packet filter may be attached to a socket.
-pub fn may_have_filter(socket: BorrowedFd<'_>) -> bool {
-    // With an empty buffer, the kernel returns the number of instructions as the length.
-    option(socket, libc::SOL_SOCKET, libc::SO_GET_FILTER, &mut [0u8; 0]) != Ok(0)
-}
-
 /// Returns whether a TCP connection is established and not shut down by either end.
 pub fn is_established(socket: BorrowedFd<'_>) -> bool {
     const TCP_ESTABLISHED: u8 = 1;

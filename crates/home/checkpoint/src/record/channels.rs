@@ -17,6 +17,7 @@ use rustix::termios;
 use super::descriptions::OpenFile;
 use crate::channels::{Channel, Fifo, TcpEnd};
 use crate::error::{Context, Error};
+use crate::socket_options::SocketOptions;
 use crate::state::{Kind, State, TerminalModes, reads, shown, writes};
 use crate::sys;
 
@@ -168,6 +169,7 @@ fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
         unread,
         is_shut: open.has_event(PollFlags::RDHUP),
         is_undelayed: sockopt::tcp_nodelay(&open.file)?,
+        options: SocketOptions::of(open.file.as_fd())?,
     }))
 }
 

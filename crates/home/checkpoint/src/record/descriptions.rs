@@ -25,6 +25,7 @@ use crate::channels::Channel;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};
 use crate::programs::SHELL_DESCRIPTOR_MIN;
+use crate::socket_options::SocketOptions;
 use crate::sockets::{Address, Socket};
 use crate::state::{Description, Kind, State, Target, TerminalModes, reads, shown, writes};
 
@@ -177,26 +178,17 @@ impl OpenFile {
             return None;
         }
 
-        let socket = self.file.as_fd();
         let is_shut = self.has_event(PollFlags::RDHUP);
-        let new = net::socket_with(
-            net::AddressFamily::UNIX,
-            sockopt::socket_type(socket).ok()?,
-            net::SocketFlags::CLOEXEC,
-            None,
-        )
-        .ok()?;
-        let if_changed = |name| {
-            let value = socket_options::get(socket, name).ok()?;
-            (value != socket_options::get(new.as_fd(), name).ok()?).then_some((name, value))
-        };
+        let SocketOptions(options) = SocketOptions::of(self.file.as_fd()).ok()?;
         Some(PairEnd {
             unread: Vec::new(),
             shut: if is_shut { SHUT_READING } else { 0 },
             broken,
-            options: socket_options::OPTIONS
+            options: options
                 .into_iter()
-                .filter_map(if_changed)
+                .filter_map(|((_, name), value)| {
+                    socket_options::OPTIONS.contains(&name).then_some((name, value))
+                })
                 .collect(),
         })
     }
@@ -297,6 +289,14 @@ impl Recorder {
                     "its unread data cannot be saved while it has no reader; try again when it has been read or closed",
                 ));
             }
+            if open.file_type == FileType::Socket
+                && matches!(kind, Kind::Socket(_) | Kind::Channel { .. } | Kind::End { .. })
+                && socket_options::may_have_filter(open.file.as_fd())
+            {
+                return Err(
+                    open.refusal("its packet filter cannot be saved; try again when it has been closed")
+                );
+            }
 
             let former_stream = match (&kind, stream) {
                 (Kind::External, None) if is_whole_tree => self.former_stream(open),
@@ -317,6 +317,9 @@ impl Recorder {
                     Some("will be replaced by the standard input of `afield restore`")
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
+                (Kind::Socket(_), _) if socket_options::has_option_memory(open.file.as_fd()) => {
+                    Some("will lose any multicast memberships and keys")
+                }
                 (Kind::File { .. }, _) if !open.file_type.is_file() && !open.file_type.is_dir() => {
                     Some("will be reopened without its state or unread data")
                 }

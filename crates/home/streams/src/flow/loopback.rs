@@ -58,7 +58,7 @@ impl Flow {
             && sockopt::tcp_cork(socket) == Ok(false)
             && sockopt::socket_timeout(socket, Timeout::Recv) == Ok(None)
             && rustix::fs::fcntl_getfl(socket).is_ok_and(|flags| !flags.contains(OFlags::ASYNC))
-            && !stream::may_have_filter(socket);
+            && !afield_linux::socket_options::may_have_filter(socket);
 
         let positions = is_allowed.then(|| stream::positions(socket)).flatten();
         loopback.is_direct = positions.is_some();

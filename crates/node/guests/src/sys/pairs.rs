@@ -20,24 +20,6 @@ pub fn send_queue_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
     Ok(usize::try_from(weight).unwrap_or(0))
 }
 
-/// Whether a socket has a packet filter.
-pub fn has_filter(socket: BorrowedFd<'_>) -> bool {
-    const SO_GET_FILTER: i32 = 26;
-    let mut count: libc::socklen_t = 0;
-    // SAFETY: with a zero length the kernel writes only the instruction count.
-    let outcome = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            SO_GET_FILTER,
-            std::ptr::null_mut(),
-            &raw mut count,
-        )
-    };
-    // The call fails for an eBPF filter, which cannot be read back.
-    outcome != 0 || count != 0
-}
-
 /// The result of peeking at a socket's receive queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeekedMessage {
@@ -125,6 +107,5 @@ mod tests {
         let mut buffer = [0; 9];
         let seen = peek(other.as_fd(), &mut buffer).unwrap().unwrap();
         assert_eq!((seen.count, seen.sender), (4, None));
-        assert!(!has_filter(one.as_fd()));
     }
 }

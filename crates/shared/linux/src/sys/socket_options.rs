@@ -1,4 +1,4 @@
-//! Gets and sets, as raw bytes, the options that determine a UNIX or TCP socket's behaviour.
+//! Gets and sets, as raw bytes, the options that determine a UNIX, TCP or UDP socket's behaviour.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -66,6 +66,42 @@ pub const OPTIONS: [i32; 41] = [
     SO_BUF_LOCK,
 ];
 
+/// The readable and writable options of TCP and UDP sockets besides [`OPTIONS`], by level.
+///
+/// The kernel changes some others by itself, such as `TCP_MAXSEG`. They affect only speed, as does `TCP_CONGESTION`.
+#[rustfmt::skip]
+const INTERNET_OPTIONS: [(i32, &[i32]); 5] = {
+    use libc::*;
+    [
+        (IPPROTO_IP, &[
+            IP_TOS, IP_TTL, IP_RECVOPTS, IP_RETOPTS, IP_PKTINFO, IP_MTU_DISCOVER, IP_RECVERR, IP_RECVTTL, IP_RECVTOS,
+            IP_FREEBIND, IP_PASSSEC, IP_TRANSPARENT, IP_RECVORIGDSTADDR, IP_MINTTL, IP_CHECKSUM, IP_BIND_ADDRESS_NO_PORT,
+            IP_RECVFRAGSIZE, IP_MULTICAST_IF, IP_MULTICAST_TTL, IP_MULTICAST_LOOP, IP_MULTICAST_ALL, IP_UNICAST_IF,
+        ]),
+        (IPPROTO_IPV6, &[
+            IPV6_V6ONLY, IPV6_TCLASS, IPV6_UNICAST_HOPS, IPV6_MTU_DISCOVER, IPV6_DONTFRAG, IPV6_RECVERR, IPV6_RECVPKTINFO,
+            IPV6_RECVHOPLIMIT, IPV6_RECVHOPOPTS, IPV6_RECVRTHDR, IPV6_RECVDSTOPTS, IPV6_RECVPATHMTU, IPV6_RECVTCLASS,
+            IPV6_RECVORIGDSTADDR, IPV6_RECVFRAGSIZE, IPV6_FLOWINFO, IPV6_FLOWINFO_SEND, IPV6_AUTOFLOWLABEL, IPV6_MINHOPCOUNT,
+            IPV6_ADDR_PREFERENCES, IPV6_MULTICAST_IF, IPV6_MULTICAST_HOPS, IPV6_MULTICAST_LOOP, IPV6_MULTICAST_ALL,
+            IPV6_UNICAST_IF,
+        ]),
+        (IPPROTO_TCP, &[
+            TCP_NODELAY, TCP_CORK, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT, TCP_SYNCNT, TCP_LINGER2, TCP_DEFER_ACCEPT,
+            TCP_USER_TIMEOUT, TCP_NOTSENT_LOWAT, TCP_SAVE_SYN, TCP_INQ,
+        ]),
+        (IPPROTO_UDP, &[UDP_CORK, UDP_NO_CHECK6_TX, UDP_NO_CHECK6_RX, UDP_SEGMENT, UDP_GRO]),
+        (SOL_SOCKET, &[SO_BINDTODEVICE, SO_ZEROCOPY]),
+    ]
+};
+
+/// Returns the level and name of each option that [`get_at`] and [`set_at`] accept, in the order in which to set them.
+pub fn all() -> impl Iterator<Item = (i32, i32)> {
+    INTERNET_OPTIONS
+        .into_iter()
+        .chain([(libc::SOL_SOCKET, &OPTIONS[..])])
+        .flat_map(|(level, names)| names.iter().map(move |name| (level, *name)))
+}
+
 /// Maximum size of an option value: a `struct timeval`.
 pub const VALUE_BYTES_MAX: usize = 16;
 
@@ -77,16 +113,52 @@ pub const VALUE_BYTES_MAX: usize = 16;
 /// # References
 /// socket(7), unix(7)
 pub fn get(socket: BorrowedFd<'_>, name: i32) -> io::Result<Vec<u8>> {
-    if !OPTIONS.contains(&name) {
+    get_at(socket, unix_option(name)?)
+}
+
+fn unix_option(name: i32) -> Result<(i32, i32), Errno> {
+    OPTIONS
+        .contains(&name)
+        .then_some((libc::SOL_SOCKET, name))
+        .ok_or(Errno::ENOPROTOOPT)
+}
+
+/// Like [`get`], for any of [`all`] options.
+pub fn get_at(socket: BorrowedFd<'_>, option: (i32, i32)) -> io::Result<Vec<u8>> {
+    if !all().any(|known| known == option) {
         return Err(Errno::ENOPROTOOPT.into());
     }
+
     let mut value = vec![0; VALUE_BYTES_MAX];
-    let mut length = VALUE_BYTES_MAX as libc::socklen_t;
+    let length = get_listed(socket, option, &mut value)?;
+    value.truncate(length);
+    Ok(value)
+}
+
+/// Returns whether a packet filter may be attached to a socket.
+pub fn may_have_filter(socket: BorrowedFd<'_>) -> bool {
+    // With an empty buffer, the length is the number of instructions. The call fails for an eBPF filter.
+    !matches!(
+        get_listed(socket, (libc::SOL_SOCKET, libc::SO_GET_FILTER), &mut []),
+        Ok(0)
+    )
+}
+
+/// Returns whether the kernel holds memory for a socket's options, as it does for multicast memberships.
+pub fn has_option_memory(socket: BorrowedFd<'_>) -> bool {
+    // The kernel cuts the array of counters after this one.
+    let mut counters = [0; (libc::SK_MEMINFO_OPTMEM as usize + 1) * size_of::<u32>()];
+    get_listed(socket, (libc::SOL_SOCKET, libc::SO_MEMINFO), &mut counters).is_err()
+        || !counters.ends_with(&0u32.to_ne_bytes())
+}
+
+fn get_listed(socket: BorrowedFd<'_>, (level, name): (i32, i32), value: &mut [u8]) -> io::Result<usize> {
+    let mut length = value.len() as libc::socklen_t;
     // SAFETY: `value` has `length` bytes, and the kernel writes no more for these options.
     let outcome = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
-            libc::SOL_SOCKET,
+            level,
             name,
             value.as_mut_ptr().cast(),
             &raw mut length,
@@ -95,8 +167,7 @@ pub fn get(socket: BorrowedFd<'_>, name: i32) -> io::Result<Vec<u8>> {
     if outcome != 0 {
         return Err(io::Error::last_os_error());
     }
-    value.truncate(length as usize);
-    Ok(value)
+    Ok(length as usize)
 }
 
 /// Sets one of [`OPTIONS`] to a value in the form that [`get`] returns.
@@ -104,18 +175,23 @@ pub fn get(socket: BorrowedFd<'_>, name: i32) -> io::Result<Vec<u8>> {
 /// # Errors
 /// The same as [`get`], or any error from `setsockopt`.
 pub fn set(socket: BorrowedFd<'_>, name: i32, value: &[u8]) -> io::Result<()> {
-    if !OPTIONS.contains(&name) {
+    set_at(socket, unix_option(name)?, value)
+}
+
+/// Like [`set`], for any of [`all`] options.
+pub fn set_at(socket: BorrowedFd<'_>, option: (i32, i32), value: &[u8]) -> io::Result<()> {
+    if !all().any(|known| known == option) {
         return Err(Errno::ENOPROTOOPT.into());
     }
     // The kernel doubles the requested buffer sizes.
-    let half = match (name, value.first_chunk()) {
-        (libc::SO_SNDBUF | libc::SO_RCVBUF, Some(size)) => {
+    let half = match (option, value.first_chunk()) {
+        ((libc::SOL_SOCKET, libc::SO_SNDBUF | libc::SO_RCVBUF), Some(size)) => {
             Some((i32::from_ne_bytes(*size) / 2).to_ne_bytes())
         }
         _ => None,
     };
     let value = half.as_ref().map_or(value, |half| &half[..]);
-    set_listed(socket, (libc::SOL_SOCKET, name), value)
+    set_listed(socket, option, value)
 }
 
 /// Returns whether a TCP socket's option needs no privilege, and has no effect on where its packets go.
@@ -233,6 +309,7 @@ mod tests {
         }
         assert_eq!(number(other.as_fd(), libc::SO_SNDBUF).unwrap(), 60_000);
         assert_eq!(other.read_timeout().unwrap().unwrap().as_millis(), 1500);
+        assert!(!may_have_filter(one.as_fd()));
         // Options that contain pointers are rejected.
         assert!(set(one.as_fd(), libc::SO_ATTACH_FILTER, &[0; 16]).is_err());
         assert!(get(one.as_fd(), libc::SO_ATTACH_FILTER).is_err());

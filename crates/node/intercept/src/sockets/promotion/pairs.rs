@@ -74,7 +74,7 @@ fn capture_end(
     if broken && (other.is_some() || !is_stream) {
         return Err(Refusal::Disconnected);
     }
-    if pairs::has_filter(socket) || has_name(socket) {
+    if socket_options::may_have_filter(socket) || has_name(socket) {
         return Err(Refusal::Bound);
     }
     let scale = ReferencePair::new(facts.kind)?;
