@@ -93,18 +93,13 @@ impl Standby {
             .write_all_at(&ids.flat_map(u64::to_ne_bytes).collect::<Vec<_>>(), 0)
     }
 
-    /// Kills this standby process if the job's seccomp filter has no users left.
-    ///
-    /// A standby process answers the filter's notifications after the job's scheduler has exited. The
-    /// scheduler calls this function once it has stopped serving `listener`.
-    pub fn release(self, listener: BorrowedFd<'_>) {
-        if is_unused(listener) {
-            process::kill_and_reap(self.pid);
-        }
+    pub fn end(self) {
+        process::kill_and_reap(self.pid);
     }
 }
 
-fn is_unused(listener: BorrowedFd<'_>) -> bool {
+/// Returns whether the filter of `listener` has no users left.
+pub fn is_unused(listener: BorrowedFd<'_>) -> bool {
     let mut polls = [PollFd::from_borrowed_fd(listener, PollFlags::IN)];
     let now = Timespec {
         tv_sec: 0,

@@ -147,7 +147,12 @@ late_leftovers() {
     afield run --spread --on node sh -c 'echo kept > $0/killed; echo > go; read _ < go' $TMPDIR &
     read _ < go; kill -KILL $!
     timeout 60 sh -c 'until grep -qs kept $TMPDIR/killed; do sleep 0.02; done'
-    rm -rf $TMPDIR/{log,new,killed,afield-saved-*}
+
+    # The supervisor is killed between copying a file and naming it.
+    strace -o trace -e renameat2 -e inject=renameat2:signal=KILL afield run --spread --on node sh -c 'echo kept > $0/copied' $TMPDIR || :
+    grep 'afield-saved.*/copied.* = ?' trace
+    timeout 60 sh -c 'until grep -qs kept $TMPDIR/copied; do sleep 0.02; done'
+    rm -rf $TMPDIR/{log,new,killed,copied,afield-saved-*}
 }
 
 lost_leftovers() {

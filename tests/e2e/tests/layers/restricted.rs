@@ -131,7 +131,7 @@ fn a_spread_job_keeps_what_it_leaves_in_temporary_directories() {
 
 #[test]
 fn temporary_files_are_saved_after_the_last_process() {
-    preset(&[], "late_leftovers");
+    preset(&["strace"], "late_leftovers");
 }
 
 #[test]

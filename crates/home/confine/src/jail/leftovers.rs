@@ -114,7 +114,8 @@ impl Temporary {
             .path
             .join(format!("afield-saved-{}-{:x}", Pid::current(), time.as_nanos()));
         DirBuilder::new().mode(0o700).create(&store)?;
-        let copied = self.copy_changed(guard, &new, &store);
+        let mut digests = Vec::new();
+        let copied = self.copy_changed(guard, &new, &store, &mut digests);
 
         let mut kept = None;
         for name in names(&File::open(&store)?)? {
@@ -130,11 +131,21 @@ impl Temporary {
             )),
             None => std::fs::remove_dir(&store)?,
         }
+
+        // If this process is killed any earlier, the next one starts again.
+        (&self.digests).write_all(&digests)?;
         copied
     }
 
-    /// Copies those of `names` that have not been saved as they are now. Times would not reveal stores to a mapping.
-    fn copy_changed(&self, guard: &Guard, names: &BTreeSet<CString>, store: &Path) -> io::Result<()> {
+    /// Copies those of `names` that have not been saved as they are now, and adds their digests to `new`. Times would not reveal
+    /// stores to a mapping.
+    fn copy_changed(
+        &self,
+        guard: &Guard,
+        names: &BTreeSet<CString>,
+        store: &Path,
+        new: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let (mut digests, mut earlier) = (&self.digests, Vec::new());
         digests.rewind()?;
         digests.read_to_end(&mut earlier)?;
@@ -147,7 +158,7 @@ impl Temporary {
 
             let digest = *hasher.finalize().as_bytes();
             match to.symlink_metadata() {
-                _ if !earlier.contains(&digest[..]) => digests.write_all(&digest),
+                _ if !earlier.contains(&digest[..]) => new.write_all(&digest),
                 Ok(copy) if copy.is_dir() => std::fs::remove_dir_all(to),
                 Ok(_) => std::fs::remove_file(to),
                 // A socket or FIFO has no copy.

@@ -38,7 +38,7 @@ use crate::redirect::Undo;
 use crate::report::{Reason, Reporter};
 use crate::semaphores::Semaphores;
 use crate::signals::{Signal, Signals};
-use crate::standby::Standby;
+use crate::standby::{self, Standby};
 use crate::surplus::Pools;
 use crate::sys::{self, WaitEvent};
 
@@ -73,12 +73,9 @@ struct Listener {
 }
 
 impl Listener {
-    /// Closes a job's seccomp listener. If any process still uses the filter, the helper process in `standby`
-    /// stays to answer the notifications. Otherwise the helper is killed.
-    fn release(self) {
-        if let Some(keeper) = self.standby {
-            keeper.release(self.file.as_fd());
-        }
+    /// Closes the listener. Returns its standby process, unless that must stay for processes that still use the filter.
+    fn release(self) -> Option<Standby> {
+        self.standby.filter(|_| standby::is_unused(self.file.as_fd()))
     }
 }
 
@@ -127,6 +124,8 @@ pub struct Supervisor {
     /// Set if the job is jailed.
     broker: Option<Broker>,
     leftovers: Option<Leftovers>,
+    /// Standby processes that remain only in case this one is killed before it has saved the leftovers.
+    idle_standbys: Vec<Standby>,
     loans: Vec<Loan>,
     accounting: Accounting,
     /// The largest CPU count that a tool has been given.
@@ -211,6 +210,7 @@ impl Supervisor {
                 .as_ref()
                 .map(|jail| Leftovers::watch(&jail.view, child))
                 .transpose()?,
+            idle_standbys: Vec::new(),
             loans: Vec::new(),
             accounting: Accounting::default(),
             cpus_shown: 0,
@@ -371,7 +371,8 @@ impl Supervisor {
         let advice = self.spread.jail.as_ref().and_then(|jail| jail.advice(status));
 
         // A standby process must stay if any process can write to the leftovers while they are being saved.
-        self.listeners.drain(..).for_each(Listener::release);
+        self.idle_standbys
+            .extend(self.listeners.drain(..).filter_map(Listener::release));
         self.spread.jail.iter().for_each(Jail::remove);
         if !self
             .leftovers
@@ -381,6 +382,7 @@ impl Supervisor {
         {
             status = libc::W_EXITCODE(process::EXIT_OWN_FAILURE.into(), 0);
         }
+        self.idle_standbys.drain(..).for_each(Standby::end);
 
         self.report
             .finish(status, &self.spread, self.child, self.agent.as_mut());
@@ -445,7 +447,8 @@ impl Supervisor {
             if calls.contains(PollFlags::IN) {
                 self.handle_notification(index)?;
             } else if !calls.is_empty() {
-                self.listeners.swap_remove(index).release();
+                self.idle_standbys
+                    .extend(self.listeners.swap_remove(index).release());
             }
         }
         self.run_timers();
