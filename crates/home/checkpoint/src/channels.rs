@@ -3,12 +3,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 
 use afield_descriptors::recreate::set_flags;
 use rustix::fs::{Mode, OFlags};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::pty::{self, OpenptFlags};
 use rustix::termios::{self, Winsize};
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,9 @@ pub(crate) struct TcpEnd {
     /// Whether the peer has shut down writing.
     pub is_shut: bool,
     pub is_undelayed: bool,
+    /// Whether this is an IPv6 socket with an IPv4 connection.
+    #[serde(default)]
+    pub is_mapped: bool,
     #[serde(default)]
     pub options: SocketOptions,
 }
@@ -115,11 +119,35 @@ impl Fifo {
     }
 }
 
+impl TcpEnd {
+    /// Returns a new socket of this end's family, and `address` in that family's form.
+    fn socket(&self, address: IpAddr) -> io::Result<(OwnedFd, IpAddr)> {
+        let (family, address) = match address {
+            IpAddr::V4(address) if self.is_mapped => (AddressFamily::INET6, address.to_ipv6_mapped().into()),
+            IpAddr::V4(_) => (AddressFamily::INET, address),
+            IpAddr::V6(_) => (AddressFamily::INET6, address),
+        };
+        let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        if self.is_mapped {
+            sockopt::set_ipv6_v6only(&socket, false)?;
+        }
+        Ok((socket, address))
+    }
+}
+
 fn connect(address: IpAddr, ends: &[TcpEnd; 2]) -> io::Result<Vec<OwnedFd>> {
-    let listener = TcpListener::bind((address, 0))?;
-    let client = TcpStream::connect(listener.local_addr()?)?;
+    let (listener, local) = ends[1].socket(address)?;
+    net::bind(&listener, &SocketAddr::new(local, 0))?;
+    net::listen(&listener, 1)?;
+    let listener = TcpListener::from(listener);
+
+    let (client, remote) = ends[0].socket(address)?;
+    net::connect(&client, &SocketAddr::new(remote, listener.local_addr()?.port()))?;
+    let client = TcpStream::from(client);
+
     let (server, peer) = listener.accept()?;
-    if peer != client.local_addr()? {
+    let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+    if canonical(peer) != canonical(client.local_addr()?) {
         return Err(io::Error::other("another process connected first; try again"));
     }
 

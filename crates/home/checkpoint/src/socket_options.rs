@@ -19,6 +19,16 @@ pub(crate) struct SocketOptions(pub Vec<((i32, i32), Vec<u8>)>);
 impl SocketOptions {
     /// Returns the options that differ from a new socket's.
     pub fn of(socket: BorrowedFd<'_>) -> io::Result<Self> {
+        Ok(Self::copy_to_new(socket)?.0)
+    }
+
+    /// Returns whether [`Self::of`] omits an option because only a privileged process, such as systemd, can set it.
+    pub fn omits_any(socket: BorrowedFd<'_>) -> bool {
+        !matches!(Self::copy_to_new(socket), Ok((_, false)))
+    }
+
+    /// Sets the options on a new socket, since one can change another. Also returns whether any was denied.
+    fn copy_to_new(socket: BorrowedFd<'_>) -> io::Result<(Self, bool)> {
         let (family, socket_type) = (sockopt::socket_domain(socket)?, sockopt::socket_type(socket)?);
         let new = net::socket_with(family, socket_type, SocketFlags::CLOEXEC, None)?;
         let is_tcp = family != AddressFamily::UNIX && socket_type == SocketType::STREAM;
@@ -31,6 +41,7 @@ impl SocketOptions {
             (SOL_SOCKET, libc::SO_RCVBUF) => !is_connection || is_locked(RECEIVE_LOCK),
             (IPPROTO_IP, libc::IP_MULTICAST_TTL)
             | (IPPROTO_IPV6, libc::IPV6_MULTICAST_IF | libc::IPV6_MULTICAST_HOPS) => !is_tcp,
+            (SOL_SOCKET, libc::SO_BINDTODEVICE) if family == AddressFamily::UNIX => false,
             // A connection is recreated on the loopback interface.
             (SOL_SOCKET, libc::SO_BINDTODEVICE) | (IPPROTO_IPV6, libc::IPV6_V6ONLY) => !is_connection,
             // The interface's name is more likely to be valid after a restart.
@@ -44,7 +55,16 @@ impl SocketOptions {
             let is_needed = option == (IPPROTO_IPV6, libc::IPV6_V6ONLY);
             (is_needed || value != get_at(new.as_fd(), option).ok()?).then_some((option, value))
         };
-        Ok(Self(all().filter(is_kept).filter_map(if_changed).collect()))
+
+        let (mut options, mut is_denied) = (Vec::new(), false);
+        for (option, value) in all().filter(is_kept).filter_map(if_changed) {
+            match set_at(new.as_fd(), option, &value) {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => is_denied = true,
+                // Some values are valid only for a connection.
+                _ => options.push((option, value)),
+            }
+        }
+        Ok((Self(options), is_denied))
     }
 
     pub fn apply(&self, socket: BorrowedFd<'_>) -> io::Result<()> {

@@ -10,14 +10,16 @@ OPTIONS = [
     (IPPROTO_TCP, TCP_USER_TIMEOUT, 90000), (IPPROTO_TCP, TCP_CORK, 1), (IPPROTO_UDP, UDP_SEGMENT, 500),
 ]
 
-listener = create_server(('127.0.0.1', 0))
-client = create_connection(listener.getsockname())
+if has_dualstack_ipv6(): listener = create_server(('::ffff:127.0.0.1', 0), family=AF_INET6, dualstack_ipv6=True)
+else: listener = create_server(('127.0.0.1', 0))
+client = create_connection(('127.0.0.1', listener.getsockname()[1]))
 server = listener.accept()[0]
 client.sendall(bytes(30000))
 ends = listener, client, server, socket(type=SOCK_DGRAM), socket(AF_UNIX), *socketpair()
 
 before = {}
 for end in ends:
+    before[end, SOL_SOCKET, SO_DOMAIN] = end.getsockopt(SOL_SOCKET, SO_DOMAIN, 16)
     for level, name, value in OPTIONS:
         try: end.setsockopt(level, name, value)
         except OSError: continue

@@ -145,14 +145,18 @@ fn tcp(ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
     }
 
     // The restore may happen on a machine with other addresses.
-    let address = match sockopt::socket_domain(&one.file)? {
-        net::AddressFamily::INET => Ipv4Addr::LOCALHOST.into(),
-        _ => Ipv6Addr::LOCALHOST.into(),
+    let address = match local_address(one)?.to_canonical() {
+        IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
     };
     Ok(tcp_end(one)?.zip(tcp_end(other)?).map(|ends| Channel::Tcp {
         address,
         ends: ends.into(),
     }))
+}
+
+fn local_address(open: &OpenFile) -> io::Result<IpAddr> {
+    Ok(SocketAddr::try_from(net::getsockname(&open.file)?)?.ip())
 }
 
 /// Returns `None` if the socket has data that cannot be saved.
@@ -165,10 +169,12 @@ fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
         return Ok(None);
     }
 
+    let address = local_address(open)?;
     Ok(Some(TcpEnd {
         unread,
         is_shut: open.has_event(PollFlags::RDHUP),
         is_undelayed: sockopt::tcp_nodelay(&open.file)?,
+        is_mapped: address != address.to_canonical(),
         options: SocketOptions::of(open.file.as_fd())?,
     }))
 }

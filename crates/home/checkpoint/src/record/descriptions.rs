@@ -289,10 +289,10 @@ impl Recorder {
                     "its unread data cannot be saved while it has no reader; try again when it has been read or closed",
                 ));
             }
-            if open.file_type == FileType::Socket
-                && matches!(kind, Kind::Socket(_) | Kind::Channel { .. } | Kind::End { .. })
-                && socket_options::may_have_filter(open.file.as_fd())
-            {
+
+            let is_saved_socket = open.file_type == FileType::Socket
+                && matches!(kind, Kind::Socket(_) | Kind::Channel { .. } | Kind::End { .. });
+            if is_saved_socket && socket_options::may_have_filter(open.file.as_fd()) {
                 return Err(
                     open.refusal("its packet filter cannot be saved; try again when it has been closed")
                 );
@@ -317,6 +317,9 @@ impl Recorder {
                     Some("will be replaced by the standard input of `afield restore`")
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
+                _ if is_saved_socket && SocketOptions::omits_any(open.file.as_fd()) => {
+                    Some("will lose the options that need privileges")
+                }
                 (Kind::Socket(_), _) if socket_options::has_option_memory(open.file.as_fd()) => {
                     Some("will lose any multicast memberships and keys")
                 }
