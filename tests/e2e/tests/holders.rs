@@ -218,3 +218,20 @@ fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
         &("multicast\n[] 30000\n[] 30000\n".repeat(2) + "packet filter\n125\n[] 30000\n"),
     );
 }
+
+#[test]
+fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
+    let commands = r#"
+        python3 peek.py < /dev/null > out 2> errors &
+        until [ -e ready -o -s errors ]; do sleep 0.02; done
+        afield checkpoint -o image $! > why 2>&1 || cat why
+        touch go; wait $!; cat out errors"#;
+    crate::spread_safely::check(
+        &["python3"],
+        &format!(
+            "cat > peek.py <<'END'\n{}\nEND{commands}",
+            script!("holders/peek.py")
+        ),
+        "b'hello'\n",
+    );
+}

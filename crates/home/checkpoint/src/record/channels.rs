@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use afield_descriptors::capture;
 use afield_home_sys::proc;
 use afield_linux::proc::{Census, Holders, Reference};
+use afield_linux::socket_options;
 use rustix::event::PollFlags;
 use rustix::fs::FileType;
 use rustix::net::{self, RecvFlags, sockopt};
 use rustix::termios;
 
 use super::descriptions::OpenFile;
+use super::queues::NO_OFFSET;
 use crate::channels::{Channel, Fifo, TcpEnd};
 use crate::error::{Context, Error};
 use crate::socket_options::SocketOptions;
@@ -162,6 +164,10 @@ fn local_address(open: &OpenFile) -> io::Result<IpAddr> {
 /// Returns `None` if the socket has data that cannot be saved.
 fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
     let count = rustix::io::ioctl_fionread(&open.file)?;
+    if count > 0 && has_peek_offset(open)? {
+        return Ok(None);
+    }
+
     let mut unread = vec![0; count.min(TCP_BYTES_MAX) as usize];
     if count > 0
         && net::recv(&open.file, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0 as u64 != count
@@ -177,6 +183,15 @@ fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
         is_mapped: address != address.to_canonical(),
         options: SocketOptions::of(open.file.as_fd())?,
     }))
+}
+
+/// Returns whether a peek would change what the program's next peek returns.
+fn has_peek_offset(open: &OpenFile) -> io::Result<bool> {
+    match socket_options::get(open.file.as_fd(), libc::SO_PEEK_OFF) {
+        // TCP has the option since Linux 6.9.
+        Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
+        offset => Ok(offset? != NO_OFFSET),
+    }
 }
 
 fn pty(device: u32, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {

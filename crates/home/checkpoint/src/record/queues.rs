@@ -15,7 +15,7 @@ use super::descriptions::OpenFile;
 use crate::sys;
 
 /// The value of `SO_PEEK_OFF` that disables it.
-const NO_OFFSET: [u8; 4] = (-1i32).to_ne_bytes();
+pub(super) const NO_OFFSET: [u8; 4] = (-1i32).to_ne_bytes();
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum QueueError {
