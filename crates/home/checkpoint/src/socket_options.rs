@@ -69,8 +69,12 @@ impl SocketOptions {
 
     pub fn apply(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         for (option @ (level, name), value) in &self.0 {
-            // Kernels differ in the options that they accept for a kind of socket.
-            if get_at(socket, *option).is_ok_and(|default| default != *value) {
+            let is_needed = match get_at(socket, *option) {
+                Ok(default) => default != *value,
+                // Kernels differ in the options that they accept for a kind of socket.
+                Err(error) => !matches!(error.raw_os_error(), Some(libc::ENOPROTOOPT | libc::EOPNOTSUPP)),
+            };
+            if is_needed {
                 set_at(socket, *option, value)
                     .map_err(|error| io::Error::other(format!("option {name} of level {level}: {error}")))?;
             }

@@ -11,6 +11,7 @@ client.sendall(b'hello')
 select.select([server], [], [])
 try: server.setsockopt(SOL_SOCKET, SO_PEEK_OFF, 0)
 except OSError as error: assert error.errno == errno.EOPNOTSUPP
+else: open('has-offset', 'w').close()
 
 open('ready', 'w').close()
 while not os.path.exists('go'): time.sleep(0.02)

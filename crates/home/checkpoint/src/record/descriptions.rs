@@ -318,7 +318,7 @@ impl Recorder {
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
                 _ if is_saved_socket && SocketOptions::omits_any(open.file.as_fd()) => {
-                    Some("will lose the options that need privileges")
+                    Some("will lose the options that need privileges, and any multicast memberships and keys")
                 }
                 (Kind::Socket(_), _) if socket_options::has_option_memory(open.file.as_fd()) => {
                     Some("will lose any multicast memberships and keys")
