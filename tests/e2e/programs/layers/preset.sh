@@ -162,4 +162,10 @@ lost_leftovers() {
 
     afield run --spread --on node mkdir -p $TMPDIR/deep$(printf /%s {1..130}) 2> messages || status=$?
     test $status = 125; grep 'are lost: "deep"' messages; rm -rf $TMPDIR/{closed,deep}
+
+    # The job does not start without the process that saves late files.
+    strace -o trace -e memfd_create afield run --spread --on node sh -c :
+    call=$(grep ^memfd_create trace | grep -n -m 1 delayed | cut -d : -f 1); status=0
+    strace -o trace -e inject=memfd_create:error=ENOMEM:when=$call afield run --spread --on node mkdir started 2> messages || status=$?
+    test $status = 125 -a ! -e started; grep 'saves temporary files' messages
 }

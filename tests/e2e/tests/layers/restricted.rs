@@ -136,7 +136,7 @@ fn temporary_files_are_saved_after_the_last_process() {
 
 #[test]
 fn a_lost_temporary_file_fails_the_job() {
-    preset(&[], "lost_leftovers");
+    preset(&["strace"], "lost_leftovers");
 }
 
 #[test]

@@ -251,17 +251,18 @@ fn copy(
 fn with_access(entry: &File, status: &Metadata, read: impl FnOnce(File) -> io::Result<()>) -> io::Result<()> {
     let path = format!("/proc/self/fd/{}", entry.as_raw_fd());
     let needed = status.mode() | if status.is_dir() { 0o500 } else { 0o400 };
-    let set_mode = |mode| match needed == status.mode() {
-        true => Ok(()),
-        false => std::fs::set_permissions(&path, Permissions::from_mode(mode)),
+    // A remaining process may have chosen another mode.
+    let change_mode = |from, to| match from != to && entry.metadata()?.mode() == from {
+        true => std::fs::set_permissions(&path, Permissions::from_mode(to)),
+        false => Ok(()),
     };
 
-    set_mode(needed)?;
+    change_mode(status.mode(), needed)?;
     let source = File::options()
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(&path);
-    source.and_then(read).and(set_mode(status.mode()))
+    source.and_then(read).and(change_mode(needed, status.mode()))
 }
 
 fn copy_file(source: File, status: &Metadata, to: &Path, hasher: &mut Hasher) -> io::Result<()> {

@@ -249,7 +249,7 @@ impl Supervisor {
             }
         }
         if let Some(listener) = listener {
-            supervisor.listen_to(listener);
+            supervisor.listen_to(listener)?;
         }
         if supervisor.spread.jail.is_some() {
             supervisor.placing.confine_guests();
@@ -269,20 +269,26 @@ impl Supervisor {
     }
 
     /// Adds a seccomp listener, to intercept each `execve` under its filter.
-    fn listen_to(&mut self, file: OwnedFd) {
-        // Failure affects only processes that outlive the supervisor.
-        let keeper = Standby::start(
+    fn listen_to(&mut self, file: OwnedFd) -> io::Result<()> {
+        let started = Standby::start(
             file.as_fd(),
             self.shares_servers().then_some(&self.spread.runtime),
             self.broker.as_ref(),
             self.leftovers.as_ref(),
-        )
-        .ok();
+        );
+        // Failure affects only processes that outlive the supervisor, but in a jail their files would be lost.
+        let standby = match started {
+            Err(error) if self.leftovers.is_some() => {
+                return Err(io::Error::other(format!(
+                    "cannot start the process that saves temporary files: {error}"
+                )));
+            }
+            started => started.ok(),
+        };
+
         seccomp::Listener(&file).wake_synchronously();
-        self.listeners.push(Listener {
-            file,
-            standby: keeper,
-        });
+        self.listeners.push(Listener { file, standby });
+        Ok(())
     }
 
     /// Returns true if this job intercepts `execve` in build servers left by earlier jobs. The compilers of
