@@ -130,6 +130,8 @@ scenarios! {
     the_changes_of_common_tools_are_undone: "tools";
     changes_through_hard_links_are_undone: "hard_links";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
+    the_lock_of_an_open_file_prevents_undoing: "lock_without_pid open_file";
+    a_lock_outside_the_container_prevents_undoing: "lock_without_pid container";
     a_second_writer_prevents_resuming: "second_writer";
     an_inherited_directory_stays_shared: "inherited_directory";
     a_directory_in_use_stays: "shared_directory";

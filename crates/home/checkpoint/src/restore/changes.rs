@@ -5,6 +5,8 @@
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::sync::Arc;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::object::record_lock;
 use afield_link::wire::Inherited;
-use afield_linux::Pid;
+use afield_linux::{Errno, Pid};
 use afield_rerun::files::{Action, Coverage, Log, LogDirectory, Piece, Plan, Status, Step, UndoError};
 use afield_rerun::users;
 use afield_text::counted;
@@ -26,6 +28,9 @@ use crate::state::{Kind, SavedFile, State, Target, as_path, reads, shown, writes
 use crate::{Checkpoint, tree};
 
 const REMEDY: &str = "`afield restore --keep-files` continues with the files as they are";
+
+/// The `l_pid` of a lock that belongs to an open file. A holder in another pid namespace has 0, and one on another machine is negative.
+const OPEN_FILE_LOCK: i32 = -1;
 
 /// How the saved processes use a file.
 #[derive(Clone, Default)]
@@ -147,8 +152,16 @@ fn takes_messages(saved: &SavedFile, usage: &Usage) -> bool {
     usage.stream == Some(2) || usage.stream == Some(1) && saved.sharer.is_some()
 }
 
-/// Returns another process that has a POSIX lock on `file`, if the file system can tell.
-fn lock_holder(file: &File) -> Option<i32> {
+/// Returns the `l_pid` of another process's record lock on a file, if it has one. That is a pid only if it is positive.
+fn lock_holder(path: &Path) -> io::Result<Option<i32>> {
+    let file = match File::open(path) {
+        // An earlier step gives the file this name.
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(None),
+        // A job may have made its own file unreadable.
+        Err(error) if error.raw_os_error() == Some(libc::EACCES) => return Ok(None),
+        file => file?,
+    };
+
     let mut lock = libc::flock {
         l_type: libc::F_WRLCK as i16,
         l_whence: 0,
@@ -156,8 +169,12 @@ fn lock_holder(file: &File) -> Option<i32> {
         l_len: 0,
         l_pid: 0,
     };
-    let tested = record_lock(&Flag::default(), file.as_fd(), libc::F_GETLK, &mut lock);
-    (tested.is_ok() && lock.l_pid > 0).then_some(lock.l_pid)
+    match record_lock(&Flag::default(), file.as_fd(), libc::F_GETLK, &mut lock) {
+        Ok(_) => Ok((lock.l_type != libc::F_UNLCK as i16).then_some(lock.l_pid)),
+        // The file system has no locks.
+        Err(Errno::ENOLCK | Errno::EOPNOTSUPP | Errno::ENOSYS) => Ok(None),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 impl Survey<'_> {
@@ -534,10 +551,15 @@ impl Survey<'_> {
             }
             if let Action::Rewrite { found, .. } | Action::Remove(Some(found)) = action
                 && found.kind().is_file()
-                && let Ok(file) = File::open(path)
-                && let Some(pid) = lock_holder(&file)
             {
-                self.objections.push(format!("process {pid} has locked {name}"));
+                self.objections.extend(match lock_holder(path) {
+                    Ok(None) => None,
+                    Ok(Some(pid @ 1..)) => Some(format!("process {pid} has locked {name}")),
+                    // A job that resumes still has its open files, and so their locks.
+                    Ok(Some(OPEN_FILE_LOCK)) if self.options.resumption.is_some() => None,
+                    Ok(Some(_)) => Some(format!("another process has locked {name}")),
+                    Err(error) => Some(format!("another process may have locked {name}: {error}")),
+                });
             }
         }
     }
