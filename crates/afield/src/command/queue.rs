@@ -157,6 +157,9 @@ pub fn wait(
             )))
         }
         QueueStatus::NoDevices(reasons) => Err(super::devices::unavailable(&devices, &reasons)),
+        QueueStatus::Untracked(error) => Err(Failure::internal(format!(
+            "the queue cannot start this job: pidfd_open: {error}; see `afield doctor` and the agent's limit on open files (`ulimit -Hn`)"
+        ))),
         QueueStatus::Removed | QueueStatus::Waits(..) => {
             Err(Failure::internal("removed from the queue without running"))
         }

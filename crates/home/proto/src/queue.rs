@@ -48,6 +48,8 @@ pub enum QueueStatus {
     /// None of the job's candidate nodes can provide the requested devices, such as GPUs, any longer. Holds
     /// each node's name and its reason.
     NoDevices(Vec<(String, String)>),
+    /// The agent cannot observe the job's exit. Holds the error of `pidfd_open`.
+    Untracked(String),
 }
 
 /// A job's position in its queue.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
 use afield_link::devices::{NAMES_MAX, Occupancy};
-use afield_linux::{Pid, pidfd};
+use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_proto::queue::QueueStatus;
 use rustix::event::PollFlags;
@@ -73,12 +73,8 @@ impl Assignments {
             inventory.reserve(&units);
             if is_free && !queue.queues.remove(|other| Arc::ptr_eq(other, &job)).is_empty() {
                 waiting.retain(|other| !Arc::ptr_eq(other, &job));
-                let process = pidfd::open(job.pid).ok();
                 let node = node.clone();
-                if let (true, Some(process)) = (
-                    job.finish(QueueStatus::BeginWithDevices { node, devices }),
-                    process,
-                ) {
+                if let Some(process) = job.begin(QueueStatus::BeginWithDevices { node, devices }) {
                     self.0.push(Assignment {
                         pid: job.pid,
                         process,

@@ -1,14 +1,14 @@
 //! A queued job, and the connection to the `afield run` command that waits for its turn.
 
 use std::collections::HashMap;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use afield_home_sys::thread::lock;
-use afield_linux::Pid;
+use afield_linux::{Pid, pidfd};
 use afield_proto::channel;
 use afield_proto::messages::Answer;
 use afield_proto::place::Place;
@@ -119,6 +119,18 @@ impl Job {
         lock(&self.client)
             .take()
             .is_some_and(|client| client.send(status))
+    }
+
+    /// Lets the job start with `status`, and returns a pidfd of its first process. A job whose exit could not be observed fails
+    /// instead, because its CPU or device would go to the next job at once.
+    pub(super) fn begin(&self, status: QueueStatus) -> Option<OwnedFd> {
+        match pidfd::open(self.pid) {
+            Ok(process) => self.finish(status).then_some(process),
+            Err(error) => {
+                self.finish(QueueStatus::Untracked(error.to_string()));
+                None
+            }
+        }
     }
 
     /// Sends the job's queue position to the waiting `afield run` command, unless the position is unchanged

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc;
-use afield_linux::{Pid, pidfd};
+use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_proto::queue::QueueStatus;
 use rustix::event::PollFlags;
@@ -277,9 +277,8 @@ impl<'a> Machine<'a> {
             return true;
         }
 
-        let process = pidfd::open(job.pid).ok();
         let _ = job.machine.set(self.place().cloned());
-        let (true, Some(process)) = (job.finish(QueueStatus::Begin(self.node.clone())), process) else {
+        let Some(process) = job.begin(QueueStatus::Begin(self.node.clone())) else {
             return false;
         };
 

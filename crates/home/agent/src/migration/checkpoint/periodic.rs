@@ -275,9 +275,9 @@ pub(super) fn replace(
     if let Some(schedule) = schedule {
         // Report an unusable path before the job starts.
         Writer::create(Path::new(&schedule.file)).map_err(MoveError::from)?;
-        let pidfd = pidfd::open(pid).ok();
-        let Some(pidfd) = pidfd else {
-            return Ok(is_input_unread);
+        let pidfd = match pidfd::open(pid) {
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(is_input_unread),
+            opened => opened.map_err(MoveError::system("pidfd_open"))?,
         };
         let scheduled = Arc::new(Scheduled {
             resume_file: resume_file(&migrator.connections.options.runtime, pid),
