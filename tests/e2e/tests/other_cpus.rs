@@ -99,6 +99,23 @@ fn a_missing_instruction_brings_a_guest_home() {
 }
 
 #[test]
+fn a_program_for_a_newer_cpu_is_warned_of_misread_instructions() {
+    let script = "start afield run --on node 2> said; ask trap; grep -c . said
+        ask fault; where; stop; grep -c 'may have computed wrong results.*abm' said";
+    if !std::fs::read_to_string("/proc/cpuinfo")
+        .unwrap()
+        .contains(" abm ")
+    {
+        afield_runner::skip("home's CPU lacks lzcnt");
+    }
+    check(
+        ("", "abm"),
+        script,
+        &["trap 1", "0", "fault 1", "at home", "status 0", "1"],
+    );
+}
+
+#[test]
 fn an_equal_cpu_delivers_sigill() {
     check(
         ("", ""),

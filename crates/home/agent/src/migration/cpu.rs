@@ -153,6 +153,16 @@ fn find_instruction(
         supervisor.send(&ToSupervisor::MissingInstruction(guest.job));
     }
 
+    // A program that chooses its code at run time does not fault where it has started. So this one was compiled for a newer CPU.
+    let misread = local_cpu().misread_by(origin);
+    if !misread.is_empty() {
+        let text = format!(
+            "process {pid} may have computed wrong results: it was compiled for a newer CPU, and started on one that \
+             misreads the instructions of {misread}; start it on another machine, or compile it for this CPU"
+        );
+        notices.notice(pid, &text)?;
+    }
+
     let stays = guest.stays();
     let moved = match stays {
         true => Err(MoveError::Stays),

@@ -172,8 +172,8 @@ impl Cpu {
         self.zero_block == target.zero_block && [(1 << 28, 0xf << 16), (1 << 29, 0xf)].into_iter().all(covers)
     }
 
-    /// Returns the features for which a new program could give other results on another CPU. There are none.
-    pub fn misread_by(&self, _: &Self) -> Features {
+    /// Returns the features of this CPU whose instructions another executes with other results. There are none.
+    pub fn misread_by(&self, _: Features) -> Features {
         Features::default()
     }
 

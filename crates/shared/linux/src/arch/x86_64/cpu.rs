@@ -221,6 +221,11 @@ impl Cpu {
         (!missing.is_empty()).then_some(Hazard::Missing(missing))
     }
 
+    /// Returns the features of this CPU whose instructions `other` executes with other results.
+    pub fn misread_by(&self, other: Features) -> Features {
+        (self.features - other) & Features::named(SILENT)
+    }
+
     /// Returns whether this CPU needs more room than `origin` to save its registers.
     pub fn adds_registers_to(&self, origin: &Self) -> bool {
         let added =
