@@ -73,6 +73,7 @@ scenarios! {
     #[ignore = "long run"]
     a_worker_leaves_again_after_opening_a_semaphore: "python3";
     workers_that_share_memory_stay: "python3";
+    workers_stay_while_they_read_proc: "python3";
     #[ignore = "long run"]
     workers_that_start_sharing_memory_return: "python3";
     workers_leave_the_node_of_their_launcher: "perl";

@@ -12,10 +12,15 @@ if os.fork() == 0:
 for n in range(1, int(sys.argv[1]) + 1):
     if os.fork() == 0:
         lock = multiprocessing.Lock() if 'lock' in sys.argv else None
+        maps = open('/proc/self/maps') if 'reading' in sys.argv else None
+        if maps:
+            maps.readline()
         open(f'started.{os.getpid()}', 'w').close()
         heap[n << 12::1 << 20] = bytes([n]) * 16
         while not os.path.exists('enough'):
             zlib.crc32(heap)
+            if maps and os.path.exists('close'):
+                maps.close()
             if os.path.exists('batches'):
                 with tempfile.TemporaryFile(dir='/dev/shm') as batch:
                     batch.truncate(1 << 12)

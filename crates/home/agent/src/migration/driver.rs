@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::fs;
 use std::ops::RangeInclusive;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use super::group::{self, blame};
 use super::node::Start;
 use super::ties::Lenders;
 use super::waiting::{Check, check_reachable};
-use super::{MoveError, RetryPolicy, Watcher};
+use super::{MoveError, RetryPolicy, Watcher, kernel_text};
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::Claim;
 use crate::session::{Session, event_log};
@@ -70,6 +70,10 @@ pub(super) trait Source {
     /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
     /// pids in the order in which the target creates them.
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal>;
+    /// Returns the path of a file that a [`Snapshot`] identifies by its FUSE inode.
+    fn path_of(&self, _inode: u64) -> PathBuf {
+        PathBuf::new()
+    }
     /// Lets the target machine send requests to the deputy of the migrating process `pid`.
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError>;
     /// Passes the pages of a process that have not been copied yet to `sink`. The process must be stopped or
@@ -496,6 +500,9 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
             let name_it = |refusal: Refusal| blame(self.pid, pid, refusal);
             let (deputy, mut snapshot) = self.source.describe(pid, &self.order).map_err(name_it)?;
             self.check(&snapshot).map_err(name_it)?;
+            if self.retry_policy.is_for_balancing() {
+                kernel_text::check(&snapshot, |inode| self.source.path_of(inode))?;
+            }
             lenders
                 .resolve(&mut snapshot.guest, &self.order)
                 .map_err(name_it)?;

@@ -44,6 +44,7 @@ mod group;
 mod guest;
 mod home;
 pub(crate) mod home_calls;
+mod kernel_text;
 mod lost_workers;
 pub(crate) mod mappings;
 pub(crate) mod memory;
@@ -93,6 +94,7 @@ use crate::connect::Connections;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
 use crate::session::table::Sessions;
+use crate::session::wall_clock;
 use crate::stats::returned::Returned;
 pub(super) use error::MoveError;
 use error::UnusableFile;
@@ -278,6 +280,9 @@ impl Migrator {
                 Ok(moved) => {
                     self.frozen.moved(pid);
                     driver.await_starts()?;
+                    if let Some((_, session)) = self.sessions.find_guest(pid) {
+                        wall_clock::warn_arrival(&session, pid);
+                    }
                     return Ok(moved);
                 }
                 Err(refusal) => driver.retry_policy.wait(refusal, driver.watcher)?,

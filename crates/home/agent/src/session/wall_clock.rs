@@ -8,6 +8,7 @@ use std::time::Instant;
 use afield_home_sys::thread::lock;
 use afield_link::control::Load;
 use afield_link::wall_clock::{Skew, now_ms};
+use afield_linux::Pid;
 use afield_rpc::CallError;
 
 use super::Session;
@@ -59,4 +60,14 @@ pub(crate) fn warning(session: &Session, began: Instant) -> Option<String> {
         clock.skew()?,
         Skew::REMEDY
     ))
+}
+
+/// Gives the [`warning`] to the job of a guest that has just been moved or restored to the node.
+pub(crate) fn warn_arrival(session: &Session, pid: Pid) {
+    let Some(guest) = session.deputy(pid) else { return };
+    let supervisor = guest.job_record.supervisor.as_ref();
+    let began = supervisor.map_or_else(Instant::now, |supervisor| supervisor.began);
+    if let Some(text) = warning(session, began) {
+        session.end_on_error(session.notices.notice_once(pid, text));
+    }
 }

@@ -281,6 +281,10 @@ impl Source for Guests<'_> {
         Ok((deputy, snapshot))
     }
 
+    fn path_of(&self, inode: u64) -> std::path::PathBuf {
+        self.source.files.tree.shown_path(inode, None)
+    }
+
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
         self.member(pid)?.hand_over(self.target)
     }
