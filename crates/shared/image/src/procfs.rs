@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
 
 use afield_linux::Pid;
 use afield_linux::proc::{self, Stat};
@@ -102,12 +101,11 @@ pub fn memory(pid: Pid) -> Result<Memory, Error> {
 
 /// Lists a process's POSIX timers, without their intervals and expiry times.
 pub fn timers(pid: Pid) -> Result<Vec<Timer>, Error> {
-    let path = format!("/proc/{pid}/timers");
-    if !Path::new(&path).exists() {
+    let text = match fs::read_to_string(format!("/proc/{pid}/timers")) {
         // The kernel was built without this file.
-        return Ok(Vec::new());
-    }
-    let text = fs::read_to_string(path).step("reading timers")?;
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        text => text.step("reading timers")?,
+    };
     parse_timers(&text).ok_or_else(malformed).step("reading timers")
 }
 

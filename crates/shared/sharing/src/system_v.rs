@@ -130,11 +130,12 @@ fn imports(image: &Image, symbols: &[&str]) -> bool {
             .iter()
             .any(|libc| name.starts_with(libc.as_bytes()))
             && path.is_file()
-            && File::open(path)
+            // A file that cannot be read may have any symbol.
+            && (File::open(path)
                 .and_then(|file| file.take(SEARCHED_BYTES).read_to_end(&mut start))
-                .is_ok()
-            && start
+                .is_err()
+            || start
                 .split(|&byte| byte == 0)
-                .any(|text| symbols.iter().any(|symbol| symbol.as_bytes() == text))
+                .any(|text| symbols.iter().any(|symbol| symbol.as_bytes() == text)))
     })
 }

@@ -284,9 +284,8 @@ fn record_locks(pid: Pid) -> std::io::Result<Vec<((u64, u64), Lock)>> {
             .filter_map(Lock::of)
             .filter(|lock| lock.kind == LockKind::Posix)
         {
-            if let Ok(file) = std::fs::metadata(format!("/proc/{pid}/fd/{number}")) {
-                locks.push(((file.dev(), file.ino()), lock));
-            }
+            let file = proc::empty_if_gone(std::fs::metadata(format!("/proc/{pid}/fd/{number}")).map(Some))?;
+            locks.extend(file.map(|file| ((file.dev(), file.ino()), lock)));
         }
     }
     Ok(locks)

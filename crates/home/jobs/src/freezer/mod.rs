@@ -132,7 +132,9 @@ impl FrozenJobs {
     pub fn thaw_all(&self) {
         let pids: Vec<Pid> = lock(&self.jobs).keys().copied().collect();
         for pid in pids {
-            let _ = self.ask(pid, |reply| Command::Thaw(None, reply));
+            if let Err(error) = self.ask(pid, |reply| Command::Thaw(None, reply)) {
+                tracing::warn!("thawing job {pid}: {error}");
+            }
         }
     }
 

@@ -66,13 +66,15 @@ struct ForeignCiphertext;
 
 impl Layer for ForeignCiphertext {
     fn lower<'a>(&self, next: Next<'_>, file: &'a File, intent: Intent) -> Result<Cow<'a, File>> {
-        let is_refused = intent == Intent::Change
-            && file.downcast::<Inode>().is_none()
-            && next.stat_entry(&Entry::new(file, IV_FILE)).is_ok();
-        if is_refused {
-            Err(Errno::NOKEY)
-        } else {
-            Ok(Cow::Borrowed(file))
+        if intent != Intent::Change || file.downcast::<Inode>().is_some() {
+            return Ok(Cow::Borrowed(file));
+        }
+
+        match next.stat_entry(&Entry::new(file, IV_FILE)) {
+            Ok(_) => Err(Errno::NOKEY),
+            // No file can be created in a directory that may not be searched.
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => Ok(Cow::Borrowed(file)),
+            Err(errno) => Err(errno),
         }
     }
 }

@@ -218,7 +218,10 @@ impl<'a> Series<'a> {
         }
 
         for (pid, member) in &mut members.reserved {
-            process::kill(*pid, libc::SIGKILL).ok();
+            // The command reports a process that does not exit.
+            if let Err(error) = process::kill(*pid, libc::SIGKILL) {
+                tracing::warn!("killing the saved process {pid}: {error}");
+            }
             if let Location::Node(guest, _) = &mut member.location {
                 guest.abandon();
             }
