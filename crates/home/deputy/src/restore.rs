@@ -182,6 +182,17 @@ impl PreparedExec {
         let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
         let mut pinned: Vec<_> = deputy.open_files.lock().regular_files().cloned().collect();
         pinned.extend(deputy.locks.open().into_iter().map(|(_, file)| file));
+        if !restore_spec.locked.is_empty() {
+            // A file that cannot be identified could be a locked one, and closing that would release its locks.
+            for file in pinned.iter().map(Arc::as_ref).chain(files) {
+                rustix::fs::fstat(file).map_err(|errno| {
+                    format!(
+                        "its locked files: {}",
+                        plain_error(afield_linux::Errno::from(errno))
+                    )
+                })?;
+            }
+        }
         pinned.retain(|file| {
             rustix::fs::fstat(file).is_ok_and(|status| restore_spec.locked.contains(&status.st_ino))
         });
@@ -205,17 +216,21 @@ impl PreparedExec {
         let all = open.chain(mapped);
         for (number, object, what) in all.clone() {
             let number = number as RawFd;
-            if let Some(file) = prepared.find_locked(deputy, object, files, number < first as RawFd) {
-                prepared.locked.push((number, file));
-                continue;
-            }
-
             let failed = |errno: Errno| {
                 format!(
                     "{what} ({number}): {}",
                     plain_error(afield_linux::Errno::from(errno))
                 )
             };
+
+            let is_open = number < first as RawFd;
+            if let Some(file) = prepared.find_locked(deputy, object, files, is_open) {
+                if is_open && let Inherited::File { offset, .. } = *object {
+                    rustix::fs::seek(&file, SeekFrom::Start(offset.max(0) as u64)).map_err(failed)?;
+                }
+                prepared.locked.push((number, file));
+                continue;
+            }
             if let Some(path) = prepared.locked_path(object, files) {
                 let path = rustix::io::fcntl_dupfd_cloexec(path, base).map_err(failed)?;
                 prepared.late.push((number, object.clone(), path));
@@ -342,9 +357,7 @@ impl PreparedExec {
                     .map(|object| object.file)
                     .filter(|file| identity(file).is_some())
             }
-            Inherited::File {
-                node, flags, offset, ..
-            } => {
+            Inherited::File { node, flags, .. } => {
                 let way = usize::try_from(*node).ok().and_then(|index| files.get(index));
                 let wanted = way.and_then(identity)?;
                 let access = flags & libc::O_ACCMODE as u32;
@@ -364,11 +377,7 @@ impl PreparedExec {
                 let is_taken = |file: &Arc<OwnedFd>| {
                     is_open && self.locked.iter().any(|(_, other)| Arc::ptr_eq(other, file))
                 };
-                let file = known.filter(|file| !is_taken(file))?;
-                if is_open {
-                    let _ = rustix::fs::seek(&file, SeekFrom::Start((*offset).max(0) as u64));
-                }
-                Some(file)
+                known.filter(|file| !is_taken(file))
             }
             _ => None,
         }
@@ -419,8 +428,9 @@ impl PreparedExec {
                 Inherited::Handle { flags, .. } | Inherited::File { flags, .. } if !is_trial => {
                     // The flags of a file that stayed open here are current, and another process may have changed them.
                     let of_guest = matches!(object, Inherited::File { .. }).then_some(*flags);
-                    // `O_PATH` descriptors have no status flags.
-                    let _ = restore_flags(borrow(*number), of_guest);
+                    if let Err(errno) = restore_flags(borrow(*number), of_guest) {
+                        return errno.raw_os_error();
+                    }
                 }
                 _ => {}
             }
@@ -444,6 +454,11 @@ pub(crate) fn restore_flags(file: BorrowedFd<'_>, of_guest: Option<u32>) -> Resu
     let nodes = OFlags::NONBLOCK | OFlags::APPEND;
     let now = rustix::fs::fcntl_getfl(file)?;
     let flags = (now - nodes) | (of_guest.map_or(now, OFlags::from_bits_retain) & nodes);
+    // `O_PATH` descriptors have no status flags.
+    if now.contains(OFlags::PATH) || flags == now && !now.contains(OFlags::ASYNC) {
+        return Ok(());
+    }
+
     // `si_fd` is the descriptor through which `O_ASYNC` was switched on.
     if flags.contains(OFlags::ASYNC) {
         rustix::fs::fcntl_setfl(file, flags - OFlags::ASYNC)?;
