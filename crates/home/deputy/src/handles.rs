@@ -159,9 +159,9 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
-    pub(crate) fn has_locks(&self) -> bool {
+    pub(crate) fn may_have_locks(&self) -> bool {
         self.regular_files()
-            .any(|file| crate::locks::has_lock(file.as_raw_fd() as u32))
+            .any(|file| crate::locks::may_have_lock(file.as_raw_fd() as u32))
     }
 
     /// Replaces the deputy's descriptor for the open file with id `handle`, and returns the old descriptor.

@@ -130,9 +130,9 @@ impl RecordLocks {
     }
 }
 
-/// Returns whether this process holds any kind of lock through descriptor `number`.
-pub(crate) fn has_lock(number: u32) -> bool {
-    FdInfo::of(process::thread_id(), number).is_ok_and(|info| info.locks().next().is_some())
+/// Returns whether this process may hold any kind of lock through descriptor `number`.
+pub(crate) fn may_have_lock(number: u32) -> bool {
+    FdInfo::of(process::thread_id(), number).map_or(true, |info| info.locks().next().is_some())
 }
 
 fn answer_lock(channel: &Channel, id: u64, outcome: Result<i64, Errno>, record: &libc::flock) {

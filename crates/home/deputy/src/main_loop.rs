@@ -82,7 +82,7 @@ impl MainLoop {
     /// process. Other deputies exit.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
         self.offer_exit_gate(&deputy);
-        if deputy.open_files.lock().has_locks() {
+        if deputy.open_files.lock().may_have_locks() {
             self.offer_lock_keeper(&deputy);
         }
 
@@ -506,13 +506,22 @@ impl Deputy {
     }
 
     /// Terminates the deputy with the guest's wait status.
-    fn die(&self, status: i32) -> ! {
+    fn die(&self, mut status: i32) -> ! {
+        /// The bit that `WCOREDUMP` tests.
+        const CORE_DUMPED: i32 = 0x80;
+
         // The deputy's core dump could overwrite the guest's, so redirect it. The agent deletes it.
         if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) {
             let place = RuntimeDir::at(&**self.dump_directory).dump_of(self.pid);
             let _ = std::fs::create_dir(&place);
-            let _ = std::env::set_current_dir(&place);
-            chroot_for_core_dump(&place);
+            match std::env::set_current_dir(&place) {
+                Ok(()) => chroot_for_core_dump(&place),
+                Err(error) => {
+                    self.channel
+                        .log(format!("the wait status omits the core dump: {place:?}: {error}"));
+                    status &= !CORE_DUMPED;
+                }
+            }
         }
         process::die(status)
     }

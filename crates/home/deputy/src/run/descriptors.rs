@@ -21,7 +21,7 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::Handles;
-use crate::locks::has_lock;
+use crate::locks::may_have_lock;
 
 /// The `statfs` type of anonymous pipes.
 const PIPEFS_MAGIC: i64 = 0x5049_5045;
@@ -46,7 +46,7 @@ impl Inventory {
     /// Lists the calling process's descriptors for a guest to inherit. Close-on-exec descriptors belong to
     /// afield and are skipped.
     pub fn take() -> io::Result<Self> {
-        Self::take_keeping(|number| has_lock(number) || may_be_shared(number))
+        Self::take_keeping(|number| may_have_lock(number) || may_be_shared(number))
     }
 
     /// Like [`Self::take`], but `stays` selects the directories that stay with the deputy.
@@ -237,7 +237,7 @@ impl Inventory {
 
     /// Returns the inherited descriptors that duplicate another descriptor of a regular file. They must stay
     /// open, because closing any descriptor of a file releases the caller's POSIX record locks on it. The
-    /// result is empty if no inherited file has such a lock.
+    /// result is empty if it is known that no inherited file has such a lock.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors
@@ -248,7 +248,7 @@ impl Inventory {
             .partition(|number| self.numbers.contains(number));
         let is_locked = |&number: &RawFd| {
             FdInfo::of(process::thread_id(), number as u32)
-                .is_ok_and(|info| info.locks().any(|lock| lock.kind == "POSIX"))
+                .map_or(true, |info| info.locks().any(|lock| lock.kind == "POSIX"))
         };
         match !duplicates.is_empty() && first.iter().any(is_locked) {
             true => duplicates,

@@ -103,6 +103,18 @@ fn forks_of_other_kinds() {
     assert_eq!(sibling.exit(5 << 8), 5 << 8);
 }
 
+/// A dump in the working directory would overwrite the guest's.
+#[test]
+fn no_core_is_dumped_without_a_directory_for_it() {
+    let agent = FakeAgent::start(&[]);
+    let obstacle = afield_proto::runtime::RuntimeDir::at("/tmp").dump_of(agent.pid);
+    std::fs::File::create(&obstacle).unwrap();
+
+    let status = agent.exit(libc::SIGSEGV | 0x80);
+    std::fs::remove_file(obstacle).unwrap();
+    assert_eq!(status, libc::SIGSEGV);
+}
+
 /// When a deputy undoes a fork by killing the child, the guest must not notice. There is no `SIGCHLD` and no
 /// zombie, and a pending `wait4` stays blocked.
 #[test]
