@@ -307,9 +307,14 @@ impl Readiness {
                     (false, false) => watch.armed - ready,
                 };
                 // The watch is one-shot, so re-arm the events that are still missing.
-                if !watch.armed.is_empty() {
-                    let data = epoll::EventData::new_u64(handle);
-                    let _ = epoll::modify(epoll, &*file, data, flags(watch.armed, false));
+                let (data, missing) = (epoll::EventData::new_u64(handle), flags(watch.armed, false));
+                // There is no entry for this descriptor if `moved` has failed.
+                if !watch.armed.is_empty()
+                    && epoll::modify(epoll, &*file, data, missing).is_err()
+                    && epoll::add(epoll, &*file, data, missing).is_err()
+                {
+                    // Otherwise later replies would promise events that are never reported.
+                    objects.remove(&handle);
                 }
             }
 
