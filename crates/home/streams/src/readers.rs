@@ -90,7 +90,7 @@ fn is_waiting(wchan: &File) -> bool {
         Ok(count) => {
             str::from_utf8(&place[..count]).is_ok_and(|place| WAITS.iter().any(|wait| place.contains(wait)))
         }
-        Err(_) => true,
+        Err(error) => error.raw_os_error() == Some(libc::ESRCH),
     }
 }
 
@@ -114,6 +114,11 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+
+    #[test]
+    fn an_unreadable_process_does_not_count_as_waiting() {
+        assert!(!is_waiting(&File::open("/").unwrap()));
+    }
 
     #[test]
     fn pipe_read_is_distinguished_from_child_wait() {
