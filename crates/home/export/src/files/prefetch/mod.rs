@@ -665,10 +665,10 @@ impl Prefetcher {
         if self.files.changes.settled() == Some(answers.changes) {
             return;
         }
-        let start = payload.len();
         let mut inodes = answers.inodes.iter();
         if !inodes.all(|inode| invalidation::append(payload, Change::Contents { inode: *inode }).is_ok()) {
-            payload.truncate(start);
+            // The earlier invalidations may have filled the payload, and this one includes them.
+            payload.clear();
             let _ = invalidation::append(payload, Change::Everything);
         }
     }
