@@ -1,6 +1,7 @@
 //! Gives a node the files that its jobs may [hold](afield_link::deferred), and finds those that stand in the way
 //! of another node's request.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::ffi::CStr;
 use std::sync::{Arc, Mutex, Weak};
@@ -8,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
 use afield_link::deferred::NAMES_MAX;
 use afield_linux::{Limit, Pid, lock};
+use rustix::io::Errno;
 
 use super::decode::Request;
 use super::inodes::Identity;
@@ -56,7 +58,7 @@ impl Delegations {
         may_defer: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
         let (layers, directory) = (self.tree.layers(), self.tree.descriptor(inode).ok()?);
-        let is_named = is_owned(&self.tree, pid, inode);
+        let is_named = is_owned(&self.tree, pid, inode) == Some(true);
         let is_users = || {
             layers
                 .stat(&directory.file)
@@ -122,11 +124,23 @@ impl Delegations {
     }
 }
 
-/// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`.
-pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> bool {
-    let path = || tree.layers().path(&tree.descriptor(directory).ok()?.file).ok();
+/// Returns whether `directory` is in a tree that the user has named for the job of guest `pid`, or `None` if a failure hides that.
+pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> Option<bool> {
+    let is_known = Cell::new(true);
+    let path = || {
+        let path = tree
+            .descriptor(directory)
+            .and_then(|it| tree.layers().path(&it.file));
+        is_known.set(!matches!(
+            path,
+            Err(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::IO)
+        ));
+        path.ok()
+    };
+
     let owner = tree.inodes.owner.get().and_then(Weak::upgrade);
-    owner.is_some_and(|owner| owner.owns(pid, &path))
+    let is_owned = owner.is_some_and(|owner| owner.owns(pid, &path));
+    is_known.get().then_some(is_owned)
 }
 
 /// Returns the inodes whose names or permissions a request may change, or that it opens.

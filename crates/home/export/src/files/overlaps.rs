@@ -49,7 +49,8 @@ impl Overlaps {
             ForeignChange::Unknown => true,
             ForeignChange::Names(inode) | ForeignChange::Data(inode) if targets.contains(&inode) => true,
             ForeignChange::Names(inode) => {
-                (pid != header.pid || number > checked) && is_owned(&self.tree, header.pid, inode)
+                (pid != header.pid || number > checked)
+                    && is_owned(&self.tree, header.pid, inode) != Some(false)
             }
             ForeignChange::Data(_) => false,
         });
