@@ -671,7 +671,7 @@ fn assume_writers(errno: Errno) -> Writers {
     Writers::Some
 }
 
-/// Returns true if a directory is case-insensitive, or if a lack of resources prevents the test. Also returns the open directory
+/// Returns true if a directory is case-insensitive, or if the test fails. Also returns the open directory
 /// if it is encrypted.
 fn folds_case(directory: BorrowedFd<'_>) -> (bool, Option<OwnedFd>) {
     /// `FS_ENCRYPT_FL`.
@@ -681,7 +681,9 @@ fn folds_case(directory: BorrowedFd<'_>) -> (bool, Option<OwnedFd>) {
     let open = rustix::fs::open(&*proc_path(directory), flags, Mode::empty());
     match open.and_then(|open| Ok((rustix::fs::ioctl_getflags(&open)?.bits(), open))) {
         Ok((flags, open)) => (flags & CASEFOLD != 0, (flags & ENCRYPTED != 0).then_some(open)),
-        Err(errno) => (matches!(errno, Errno::MFILE | Errno::NFILE | Errno::NOMEM), None),
+        // The file system has no such flags.
+        Err(Errno::NOTTY | Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => (false, None),
+        Err(_) => (true, None),
     }
 }
 

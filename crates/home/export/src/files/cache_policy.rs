@@ -226,7 +226,7 @@ impl CachePolicy {
             stat.stx_attributes
                 .contains(rustix::fs::StatxAttributes::ENCRYPTED)
         };
-        if directory.is_none_or(|it| it.mark().is_none()) && self.tree.stat(link).is_ok_and(is_encrypted) {
+        if directory.is_none_or(|it| it.mark().is_none()) && self.tree.stat(link).map_or(true, is_encrypted) {
             self.invalidate(link.id);
         }
     }
@@ -274,16 +274,23 @@ impl CachePolicy {
     /// Returns whether any process or guest may be writing to `file`, an `O_PATH` descriptor. Unlike the tests for
     /// caching, this needs no watch on the file.
     ///
-    /// Where no lease is available, returns whether the file was modified after process `reader` started.
+    /// Where no lease is available, returns whether the file may have been modified after process `reader` started.
     pub fn may_have_writer(&self, file: BorrowedFd<'_>, reader: Pid) -> bool {
-        let is_modified =
-            |status: std::fs::Metadata| Some(status.modified().ok()?.elapsed().ok()? < age_of(reader)?);
+        let is_modified = |status: std::fs::Metadata| {
+            // A file server's clock may be ahead.
+            let distance = status
+                .modified()
+                .ok()?
+                .elapsed()
+                .unwrap_or_else(|ahead| ahead.duration());
+            Some(distance < age_of(reader)?)
+        };
         let status = std::fs::metadata(format!("/proc/thread-self/fd/{}", file.as_raw_fd()));
         let log = |error: &std::io::Error| debug!(%reader, "a mapped file counts as being written: {error}");
         status.inspect_err(log).map_or(true, |status| {
             status.is_file()
                 && coherence::has_writer(self.session.as_ref(), file).or_else(|| is_modified(status))
-                    == Some(true)
+                    != Some(false)
         })
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_linux::Pid;
 
-use super::rights::{CapabilityOverrides, Rights};
+use super::rights::{CapabilityOverrides, Rights, effective_of};
 use super::{CachePolicy, Tree};
 
 /// Follows the credentials of a session's guests.
@@ -42,11 +42,7 @@ impl Callers {
     /// Records the capabilities of a new job's deputy. Returns true if they differ from the default. By
     /// default, root has all of the file server's capabilities and other users have none.
     pub fn job_begins(&self, pid: Pid) -> bool {
-        if self.tree.credentials.own().0 == 0
-            && let Some(rights) = Rights::of(pid)
-        {
-            self.tree.credentials.note(pid, &rights);
-        }
+        self.rights_changed(pid);
         let is_unusual = self.tree.credentials.overrides().of(pid).is_some();
         if is_unusual {
             self.set_mixed_credentials();
@@ -65,8 +61,13 @@ impl Callers {
 
     /// Rereads a guest's capabilities from its deputy after a credential change.
     pub fn rights_changed(&self, pid: Pid) {
+        if self.tree.credentials.own().0 != 0 {
+            return;
+        }
         if let Some(rights) = Rights::of(pid) {
             self.tree.credentials.note(pid, &rights);
+        } else if let Some(effective) = effective_of(pid) {
+            self.capability_overrides().set(pid, effective);
         }
     }
 
@@ -77,7 +78,13 @@ impl Callers {
         if !self.rights_differ.load(Ordering::Acquire) {
             return None;
         }
-        let before = Rights::of(pid)?;
+        let Some(before) = Rights::of(pid) else {
+            effective_of(pid).filter(|_| self.tree.credentials.own().0 == 0)?;
+            tracing::warn!(%pid, "its capabilities are unreadable, so `execve` drops them all");
+            self.capability_overrides().set(pid, 0);
+            return Some([0; 3]);
+        };
+
         let after = before.after_exec(no_root);
         self.tree.credentials.note(pid, &after);
         (after != before).then(|| after.sets())

@@ -6,8 +6,9 @@
 
 use std::cell::{Cell, RefCell};
 
+use afield_abi::fuse::Opcode;
 use afield_linux::Pid;
-use afield_linux::proc::Status;
+use afield_linux::proc::{self, Status};
 use rustix::io::Errno;
 
 use super::rights::{CapabilityOverrides, Rights};
@@ -81,7 +82,7 @@ impl Credentials {
 
     /// Gives this thread the credentials of guest `pid` until the returned guard is dropped. Returns `None`
     /// if the file server already has those credentials or does not run as root.
-    pub fn assume(&self, uid: u32, gid: u32, pid: Pid) -> Result<Option<Assumed<'_>>> {
+    pub fn assume(&self, opcode: Opcode, uid: u32, gid: u32, pid: Pid) -> Result<Option<Assumed<'_>>> {
         let noted = self.overrides.of(pid);
         let is_own = (uid, gid) == (self.uid, self.gid) && noted.is_none();
         if self.uid != 0 || is_own || uid == NOBODY || gid == NOBODY {
@@ -92,10 +93,15 @@ impl Credentials {
         } else {
             0
         };
+        let groups = match groups_of(pid, uid) {
+            // A write checks no permissions, and the guest may already have its result.
+            Err(_) if opcode == Opcode::Write => Vec::new(),
+            groups => groups?,
+        };
         let identity = Identity {
             uid,
             gid,
-            groups: groups_of(pid, uid),
+            groups,
             capabilities: noted.unwrap_or(usual),
         };
         self.become_caller(&identity)?;
@@ -182,21 +188,21 @@ impl Drop for Assumed<'_> {
 
 /// Returns a guest's supplementary groups, read from its deputy. Empty if the deputy has exited or has a
 /// different fsuid.
-fn groups_of(pid: Pid, uid: u32) -> Vec<u32> {
+fn groups_of(pid: Pid, uid: u32) -> Result<Vec<u32>> {
     if pid == Pid::NONE {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let Ok(status) =
-        Status::of(pid).inspect_err(|error| tracing::debug!(%pid, "acting without its groups: {error}"))
-    else {
-        return Vec::new();
-    };
+
+    let status =
+        Status::of(pid).inspect_err(|error| tracing::debug!(%pid, "cannot read its groups: {error}"));
+    let status =
+        proc::empty_if_gone(status).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
     let field = |key| status.numbers::<u32>(key);
     // Real, effective, saved and file-system user id.
     if field("Uid").get(3) == Some(&uid) {
-        field("Groups")
+        Ok(field("Groups"))
     } else {
-        Vec::new()
+        Ok(Vec::new())
     }
 }
 

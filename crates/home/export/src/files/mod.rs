@@ -475,7 +475,9 @@ impl FileService {
 
         self.callers.note_caller(header.uid, header.gid);
         let _assumed = if needs_rights(opcode) {
-            self.tree.credentials.assume(header.uid, header.gid, header.pid)?
+            self.tree
+                .credentials
+                .assume(opcode, header.uid, header.gid, header.pid)?
         } else {
             None
         };

@@ -29,7 +29,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Reads a process's capabilities. Returns `None` if the process no longer exists.
+    /// Reads a process's capabilities. Returns `None` if the process no longer exists, or `/proc` is unreadable.
     pub fn of(pid: Pid) -> Option<Self> {
         Self::parse(&*proc::Status::of(pid).ok()?)
     }
@@ -77,6 +77,12 @@ impl Rights {
     }
 }
 
+/// Returns a process's effective capabilities, or `None` if it no longer exists. Unlike [`Rights::of`], this needs no descriptor.
+pub(super) fn effective_of(pid: Pid) -> Option<u64> {
+    let pid = rustix::process::Pid::from_raw(pid.get() as i32)?;
+    Some(rustix::thread::capabilities(Some(pid)).ok()?.effective.bits())
+}
+
 /// Sets the calling thread's effective, permitted and inheritable capabilities.
 pub fn set_capabilities(sets: [u64; 3]) -> Result<()> {
     sys::set_thread_capabilities(&sys::CapabilitySets::new(sets))
@@ -100,11 +106,14 @@ impl CapabilityOverrides {
         match rights.effective == usual {
             true if !self.any.load(Ordering::Acquire) => {}
             true => drop(self.lock().remove(&pid)),
-            false => {
-                self.lock().insert(pid, rights.effective);
-                self.any.store(true, Ordering::Release);
-            }
+            false => self.set(pid, rights.effective),
         }
+    }
+
+    /// Records a guest's effective capabilities, whatever the default.
+    pub(super) fn set(&self, pid: Pid, effective: u64) {
+        self.lock().insert(pid, effective);
+        self.any.store(true, Ordering::Release);
     }
 
     /// Gives a forked child its parent's non-default capabilities, if any.

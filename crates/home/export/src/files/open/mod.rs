@@ -477,7 +477,7 @@ impl OpenFiles {
         let _assumed = self
             .tree
             .credentials
-            .assume(header.uid, header.gid, header.pid)
+            .assume(Opcode::Open, header.uid, header.gid, header.pid)
             .ok()?;
         let reached = self.tree.descriptor(header.inode).ok()?;
         self.tree.layers().access(&reached.file, Access::EXEC_OK).ok()?;
@@ -653,7 +653,7 @@ impl OpenFiles {
         // Closing an unlinked file frees its blocks, which can be slow and is not observable.
         file.locks.load(Ordering::Acquire)
             || file.inode.0.is_shared()
-            || file.writes && stat_descriptor(&file.handle).is_ok_and(|status| status.stx_nlink > 0)
+            || file.writes && stat_descriptor(&file.handle).map_or(true, |status| status.stx_nlink > 0)
     }
 
     pub(super) fn flush(&self, request: &mut Request<'_>) -> Result<Outcome> {

@@ -5,6 +5,7 @@ mod changes;
 mod coherence;
 mod data;
 mod directories;
+mod exhaustion;
 mod hostile;
 mod inode_table;
 mod locks;
