@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use afield_abi::fuse::{AttributesReply, Opcode, OpenReply, ReleaseRequest, RequestHeader, open_reply_flag};
-use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
@@ -17,6 +16,7 @@ use super::mapped::write_back;
 use super::operations::Operation;
 use super::{OperationKind, PendingOperation};
 use crate::facts::{CacheEffect, FactQuery};
+use crate::fs::home::annotate::try_current_call;
 use crate::fs::{HANDLE, Outcome, data_reply, error_reply};
 use crate::session::Shared;
 
@@ -169,6 +169,7 @@ pub(super) fn open_special(
 ) -> Result<Outcome, Errno> {
     let (unique, inode) = (header.unique, header.inode);
     let file = shared.files.special.inode(inode).ok_or(Errno::ESTALE)?;
+    let call = try_current_call(tid)?;
     let concern = match shared.files.special.is_terminal(inode) {
         true => shared.facts.begin_query(FactQuery::Terminal),
         false => CacheEffect::None,
@@ -198,7 +199,6 @@ pub(super) fn open_special(
         }
     };
 
-    let call = current_call(tid);
     let argument = |index: usize| call.map_or(0, |call| call.arguments[index]);
     match call.map(|call| call.number) {
         Some(nr::OPEN) => send(shared, argument(1)),

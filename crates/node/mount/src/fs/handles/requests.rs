@@ -26,7 +26,7 @@ use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies, stdio};
 use crate::facts::{CacheEffect, FactQuery};
-use crate::fs::home::annotate::{appends, mark_description_lock, write_flags};
+use crate::fs::home::annotate::{appends, mark_description_lock, try_current_call, write_flags};
 use crate::fs::terminal::{Transfer, legacy_transfer};
 use crate::fs::{HANDLE, Outcome, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, serve_again};
 use crate::session::{Shared, is_status_call};
@@ -312,7 +312,7 @@ impl Call<'_> {
         if mapped {
             handles.change(request.handle, |known| known.mapper = pid);
         }
-        let shared_offset = known.stream || !mapped && current_call(tid).is_some_and(reads_at_offset);
+        let shared_offset = known.stream || !mapped && try_current_call(tid)?.is_some_and(reads_at_offset);
         if shared_offset {
             follow_seek(shared, pid, request.handle, known, request.offset as i64)?;
         }
@@ -382,7 +382,11 @@ impl Call<'_> {
         let handles = &shared.files.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
-        let call = (!known.stream).then(|| current_call(tid)).flatten();
+        let call = if known.stream {
+            None
+        } else {
+            try_current_call(tid)?
+        };
         let shared_offset = known.stream
             || call.is_some_and(writes_at_offset)
             || call.is_none() && known.offset == request.offset as i64 && hides_call(tid);
@@ -624,7 +628,7 @@ impl Call<'_> {
     fn lock(&self, request: LockRequest) -> Result<Outcome, Errno> {
         let opcode = self.request.opcode;
         let mut marked = self.request.bytes.to_vec();
-        mark_description_lock(self.tid, &mut marked);
+        mark_description_lock(self.tid, &mut marked)?;
 
         let operation = Operation {
             variant: match opcode {
@@ -640,7 +644,7 @@ impl Call<'_> {
         };
 
         let (tid, unique) = (self.tid, self.request.header.unique);
-        let Some(call) = current_call(tid).filter(|call| call.number == nr::FCNTL) else {
+        let Some(call) = try_current_call(tid)?.filter(|call| call.number == nr::FCNTL) else {
             let data = &marked[size_of::<RequestHeader>()..];
             return self.forward(kind, Operation { data, ..operation });
         };

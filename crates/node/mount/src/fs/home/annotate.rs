@@ -4,14 +4,31 @@ use afield_abi::fuse::{
     ACCESS_CHDIR, AccessRequest, LOCK_OFD, LockRequest, Opcode, OpenRequest, RequestHeader, WriteRequest,
 };
 use afield_guests::descriptors::current_call;
-use afield_linux::Pid;
 use afield_linux::arch::nr;
-use afield_linux::proc::CurrentCall;
+use afield_linux::proc::{self, Call, CurrentCall};
+use afield_linux::{Errno, Pid};
 use zerocopy::FromBytes;
 
 use crate::fs::Request;
 use crate::fs::path_walk::inode_of;
 use crate::session::Shared;
+
+/// Like [`current_call`], but fails if the node lacks the resources to read the call. Use it where a guess could give a wrong result.
+pub(in crate::fs) fn try_current_call(tid: Pid) -> Result<Option<CurrentCall>, Errno> {
+    if let Some(call) = current_call(tid) {
+        return Ok(Some(call));
+    }
+
+    if let Err(error) = proc::empty_if_gone(proc::bytes(&format!("{tid}/syscall"))) {
+        tracing::warn!(%tid, "a request fails, because its system call is unreadable: {error}");
+        return Err(Errno::EIO);
+    }
+    // The shortage may just have ended.
+    match proc::call_now(tid) {
+        Call::Blocked(call) => Ok(call),
+        Call::Running => Ok(None),
+    }
+}
 
 /// Returns whether a request opens a file with `O_RDONLY | O_TRUNC`.
 pub(super) fn truncates_read_only(request: &Request<'_>) -> bool {
@@ -24,14 +41,15 @@ pub(super) fn truncates_read_only(request: &Request<'_>) -> bool {
 
 /// Flags a request for an open file description lock. FUSE does not distinguish these from process-associated
 /// locks, so the caller's system call is inspected.
-pub(in crate::fs) fn mark_description_lock(tid: Pid, request: &mut [u8]) {
+pub(in crate::fs) fn mark_description_lock(tid: Pid, request: &mut [u8]) -> Result<(), Errno> {
     let commands = [libc::F_OFD_GETLK, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
-    let by_description = current_call(tid)
+    let by_description = try_current_call(tid)?
         .is_some_and(|call| call.number == nr::FCNTL && commands.contains(&(call.arguments[1] as i32)));
     let body = request.get_mut(size_of::<RequestHeader>()..);
     if let (true, Some(Ok((lock, _)))) = (by_description, body.map(LockRequest::mut_from_prefix)) {
         lock.flags |= LOCK_OFD;
     }
+    Ok(())
 }
 
 /// Returns the `RWF_*` flags of a call that writes.
@@ -50,29 +68,30 @@ pub(in crate::fs) fn appends(file_flags: u32, call_flags: i32) -> bool {
 
 /// Makes `O_APPEND` in a `WRITE` request say what the call does. FUSE passes on only the open file's flag.
 /// Returns whether the call has flags.
-pub(super) fn mark_append(tid: Pid, request: &mut Request<'_>) -> bool {
-    let flags = current_call(tid).map_or(0, write_flags);
+pub(super) fn mark_append(tid: Pid, request: &mut Request<'_>) -> Result<bool, Errno> {
+    let flags = try_current_call(tid)?.map_or(0, write_flags);
     if let Some(write) = request.edit::<WriteRequest>() {
         match appends(write.flags, flags) {
             true => write.flags |= libc::O_APPEND as u32,
             false => write.flags &= !(libc::O_APPEND as u32),
         }
     }
-    flags != 0
+    Ok(flags != 0)
 }
 
 /// Flags a FUSE `ACCESS` request that comes from `chdir` or `fchdir`, so that the deputy changes its working
 /// directory too. `ACCESS` is used because it is the kernel's last step before changing the directory.
-pub(super) fn mark_directory(shared: &Shared, tid: Pid, request: &mut Request<'_>) {
+pub(super) fn mark_directory(shared: &Shared, tid: Pid, request: &mut Request<'_>) -> Result<(), Errno> {
     let inode = request.header.inode;
     let changes = |call: CurrentCall| matches!(call.number, nr::CHDIR | nr::FCHDIR);
     if let Some(access) = request.edit::<AccessRequest>()
         && access.mask & libc::X_OK as u32 != 0
-        && current_call(tid).is_some_and(changes)
+        && try_current_call(tid)?.is_some_and(changes)
         && !is_already_in(shared, tid, inode)
     {
         access.mask |= ACCESS_CHDIR;
     }
+    Ok(())
 }
 
 /// Returns whether the deputy is known to be in `directory`, as when a test runner names its own for a child.

@@ -227,7 +227,7 @@ impl Home {
                 }
             }
             (Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait, _, Some(tid)) => {
-                mark_description_lock(tid, request.bytes);
+                mark_description_lock(tid, request.bytes)?;
             }
             // The kernel asks in order to remove them. Home's write does that too, and home may be away.
             (Opcode::GetExtended, _, Some(tid)) => {
@@ -239,7 +239,7 @@ impl Home {
             // The processes of a contained job have one deputy, which follows none of them.
             (Opcode::Access, ..)
                 if is_contained && context.caller.is_some_and(|caller| caller.has_started) => {}
-            (Opcode::Access, _, Some(tid)) => mark_directory(shared, tid, request),
+            (Opcode::Access, _, Some(tid)) => mark_directory(shared, tid, request)?,
             (Opcode::Rename | Opcode::Rename2, _, Some(tid)) => drop(renames::settle(shared, tid)),
             (Opcode::Poll, ..) => self.note_poll(request.record()?),
             _ => {}
@@ -260,7 +260,7 @@ impl Driver for Home {
         let (tid, caller) = self.caller(shared, &request).unzip();
         if let (Opcode::Write, Some(tid)) = (request.opcode, tid)
             && lock(&self.overriding).contains(&tid)
-            && !mark_append(tid, &mut request)
+            && !mark_append(tid, &mut request)?
         {
             lock(&self.overriding).remove(&tid);
         }
