@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use afield_abi::syscalls::{nr, rows};
-use afield_e2e::{Arena, Job, Mode, require, script};
+use afield_e2e::{Arena, Job, Mode, Process, require, script};
 use afield_linux::Errno;
 use afield_runner::register;
 
@@ -152,6 +152,43 @@ fn shared_offsets_are_not_guessed() {
     let old_kernel = format!(" {}:{}:1027:{}", nr::FCNTL, Errno::EINVAL.as_raw(), u32::MAX);
     let refused = refused_steps(&(rules("kcmp") + &old_kernel), "", "kcmp");
     assert_eq!(refused, ["leave", "restore", "restore_guest"]);
+}
+
+/// Runs a script at home, with a node and with the programs that deny calls and files.
+fn with_node(script: impl FnOnce(&Arena) -> String) -> String {
+    require(&["cc", "python3", "prlimit"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.install_program("deny");
+    arena.install_program("deny_proc");
+    arena.start_node();
+    // The agent must not inherit the script's filters.
+    crate::limits::output(&arena, "afield run --on node true");
+
+    let output = crate::limits::output(&arena, &script(&arena));
+    arena.expect_clean();
+    output
+}
+
+#[test]
+fn unreadable_locks_are_kept() {
+    let script = script!("denied/inherited_lock.sh");
+    assert_eq!(with_node(|_| script.to_owned()), "held\n");
+}
+
+#[test]
+fn a_locked_file_does_not_come_home_with_a_wrong_offset() {
+    let rule = format!("{}:{}:77:{}", nr::LSEEK, Errno::EIO.as_raw(), u32::MAX);
+    let script = |_: &Arena| format!("rule={rule}\n{}", script!("denied/locked_offset.sh"));
+    assert_eq!(with_node(script), "refused\n77\n");
+}
+
+#[test]
+fn a_node_without_descriptors_overwrites_nothing() {
+    let script = |arena: &Arena| {
+        let init = arena.watch().all().into_iter().find(Process::is_init).unwrap();
+        format!("session={}\n{}", init.parent, script!("denied/full_session.sh"))
+    };
+    assert_eq!(with_node(script), "1\nfirst\nhome\nthird\n");
 }
 
 fn sweep(at_home: &str, on_node: &str) {
