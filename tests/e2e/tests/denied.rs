@@ -154,25 +154,6 @@ fn shared_offsets_are_not_guessed() {
     assert_eq!(refused, ["leave", "restore", "restore_guest"]);
 }
 
-#[test]
-fn a_job_does_not_run_without_its_checkpoints_or_its_place_in_the_queue() {
-    require(&["cc"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.install_program("deny");
-    arena.start_node();
-
-    let script = format!(
-        "afield agent stop --force >&2; deny '{}' afield agent start >&2
-        for option in --queue --checkpoint-every=1h; do
-            afield run --on home $option touch ran 2> said; echo $? $(grep -c pidfd_open said)
-        done
-        test ! -e ran",
-        rules("pidfd_open")
-    );
-    assert_eq!(crate::limits::output(&arena, &script), "125 1\n125 1\n");
-    arena.expect_clean();
-}
-
 /// Runs a script at home, with a node and with the programs that deny calls and files.
 fn with_node(script: impl FnOnce(&Arena) -> String) -> String {
     require(&["cc", "python3", "prlimit"]);

@@ -5,7 +5,7 @@
 //!
 //! Each checkpoint begins a new undo log of the job's changes to files.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -30,6 +30,9 @@ use crate::process::undo;
 
 /// Delay of a job's first checkpoint. It doubles with each failed attempt, up to the job's interval.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum number of warnings about what a job would lose by resuming.
+const LOSS_KINDS_MAX: usize = 32;
 
 /// How often the size of a job's undo log is checked.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -175,7 +178,7 @@ impl Scheduled {
             exit: false,
         };
         let mut series = Series::new(migrator, request, Pid::NONE, Some(self));
-        let (mut delay, mut failures, mut may_warn) = (FIRST_DELAY, 0, !self.schedule.is_resumed);
+        let (mut delay, mut failures, mut reported) = (FIRST_DELAY, 0, HashSet::new());
         while self.await_turn(pidfd, delay.min(interval), failures == 0) {
             let guest = migrator
                 .sessions
@@ -215,12 +218,17 @@ impl Scheduled {
                         );
                     }
                     // Standard input stays the same pipe when the job resumes.
-                    let is_new = may_warn;
                     let losses = saved.losses.iter().enumerate();
-                    for (_, loss) in losses.filter(|(index, _)| is_new && !saved.input_losses.contains(index))
-                    {
-                        may_warn = false;
-                        notify(format!("if the job resumes from a checkpoint: {loss}"));
+                    for (_, loss) in losses.filter(|(index, _)| !saved.input_losses.contains(index)) {
+                        // Each kind of loss is reported once. Descriptors and pids keep changing.
+                        let effect = loss.rsplit(") ").next().unwrap_or(loss);
+                        let kind = effect.replace(|letter: char| letter.is_ascii_digit(), "");
+                        if !self.schedule.is_resumed
+                            && reported.len() < LOSS_KINDS_MAX
+                            && reported.insert(kind)
+                        {
+                            notify(format!("if the job resumes from a checkpoint: {loss}"));
+                        }
                     }
                     // However short the interval, the job runs undisturbed for half of it.
                     (delay, failures) = (interval.saturating_sub(begun.elapsed()).max(interval / 2), 0);
