@@ -129,6 +129,10 @@ scenarios! {
     databases_resume_from_an_early_checkpoint: "databases";
     the_changes_of_common_tools_are_undone: "tools";
     changes_through_hard_links_are_undone: "hard_links";
+    a_file_that_an_orphan_shares_is_not_copied: "orphan";
+    an_orphan_on_a_node_is_saved_or_named: "guest_orphan";
+    data_around_an_urgent_byte_is_not_changed: "urgent";
+    state_that_cannot_be_saved_is_named: "unsaved_state";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
     the_lock_of_an_open_file_prevents_undoing: "lock_without_pid open_file";
     a_lock_outside_the_container_prevents_undoing: "lock_without_pid container";

@@ -21,6 +21,7 @@
 //! * A FIFO, or a pipe that another process has open, has data but no reader.
 //! * A socket pair has messages and a closed peer or a pending error, or an empty message at which an earlier
 //!   checkpoint has peeked.
+//! * A socket pair has an urgent byte.
 //! * A socket pair has several messages, and a process that is not saved may have it open.
 
 mod channels;

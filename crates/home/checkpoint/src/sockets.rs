@@ -112,6 +112,18 @@ impl Socket {
         })
     }
 
+    /// Returns whether the socket's file has been renamed or removed, or was named relative to another directory.
+    pub fn has_lost_name(&self) -> bool {
+        matches!(self.local, Some(Address::Path(_))) && self.mode.is_none()
+    }
+
+    /// Returns whether `socket`, which this describes, may hold the start of a corked datagram.
+    pub fn may_have_unsent(&self, socket: &OwnedFd) -> bool {
+        self.family != AddressFamily::UNIX.as_raw()
+            && self.socket_type == SocketType::DGRAM.as_raw()
+            && !matches!(crate::sys::send_queue_bytes(socket.as_fd()), Ok(0))
+    }
+
     /// Creates the socket and binds it to its former address.
     pub fn create(&self) -> Result<OwnedFd, Error> {
         let (family, socket_type) = (

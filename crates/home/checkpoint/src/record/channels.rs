@@ -7,8 +7,6 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use afield_descriptors::capture;
-use afield_home_sys::proc;
-use afield_linux::proc::{Census, Holders, Reference};
 use afield_linux::socket_options;
 use rustix::event::PollFlags;
 use rustix::fs::FileType;
@@ -16,6 +14,7 @@ use rustix::net::{self, RecvFlags, sockopt};
 use rustix::termios;
 
 use super::descriptions::OpenFile;
+use super::outsiders::Outsiders;
 use super::queues::NO_OFFSET;
 use crate::channels::{Channel, Fifo, TcpEnd};
 use crate::error::{Context, Error};
@@ -39,7 +38,11 @@ enum Key {
 
 /// Adds the channels among the open files `all` to `state`. Returns the kind of each of their ends, by its
 /// index in `all`.
-pub(super) fn save(state: &mut State, all: &[OpenFile]) -> Result<HashMap<usize, Kind>, Error> {
+pub(super) fn save(
+    state: &mut State,
+    all: &[OpenFile],
+    outsiders: &Outsiders,
+) -> Result<HashMap<usize, Kind>, Error> {
     let mut groups: HashMap<Key, Vec<(u8, usize)>> = HashMap::new();
     for (index, open) in all.iter().enumerate() {
         if let Some((key, end)) = identify(open) {
@@ -52,7 +55,7 @@ pub(super) fn save(state: &mut State, all: &[OpenFile]) -> Result<HashMap<usize,
         members.sort_unstable();
         let ends: Vec<&OpenFile> = members.iter().map(|(_, index)| &all[*index]).collect();
         let saved = match key {
-            Key::Fifo(_) => fifo(state, &ends),
+            Key::Fifo(_) => fifo(&ends, outsiders),
             Key::Tcp(_) => tcp(&ends),
             Key::Pty(device) => pty(device, &ends),
         };
@@ -100,12 +103,12 @@ fn is_master(open: &OpenFile) -> bool {
     open.link.ends_with(b"/ptmx")
 }
 
-fn fifo(state: &State, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
+fn fifo(ends: &[&OpenFile], outsiders: &Outsiders) -> io::Result<Option<Channel>> {
     let (first, reader) = (ends[0], ends.iter().find(|end| reads(end.flags)));
     let is_plain_pipe = !first.has_path() && !ends.iter().any(|end| reads(end.flags) && writes(end.flags));
     let is_complete = reader.is_some() && ends.iter().any(|end| writes(end.flags))
         || first.has_event(PollFlags::HUP | PollFlags::ERR);
-    if is_plain_pipe || !is_complete || has_outside_holder(state, |other| other.link == first.link) {
+    if is_plain_pipe || !is_complete || outsiders.may_hold(|other| other.link == first.link) {
         return Ok(None);
     }
 
@@ -121,17 +124,6 @@ fn fifo(state: &State, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
         capacity: rustix::pipe::fcntl_getpipe_size(&first.file)? as u32,
         unread: unread.unwrap_or_default().pieces.concat(),
     })))
-}
-
-/// Returns whether a process outside the checkpoint, other than afield, may have an object open. Its data then outlives
-/// the saved processes, and restoring it would duplicate it.
-pub(super) fn has_outside_holder(state: &State, is_match: impl Fn(&Reference) -> bool) -> bool {
-    let afield = proc::link("self/exe").unwrap_or_default();
-    let is_other = |pid| {
-        state.process(pid).is_none()
-            && !proc::link(&format!("{pid}/exe")).is_ok_and(|program| program == afield)
-    };
-    Census::of_machine(is_other).find(is_match, |_| false) != Holders::None
 }
 
 fn tcp(ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
@@ -164,7 +156,8 @@ fn local_address(open: &OpenFile) -> io::Result<IpAddr> {
 /// Returns `None` if the socket has data that cannot be saved.
 fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
     let count = rustix::io::ioctl_fionread(&open.file)?;
-    if count > 0 && has_peek_offset(open)? {
+    // The count stops at an urgent byte.
+    if open.has_event(PollFlags::PRI) || count > 0 && has_peek_offset(open)? {
         return Ok(None);
     }
 

@@ -18,8 +18,8 @@ use rustix::net::{self, sockopt};
 use rustix::termios::{self, LocalModes};
 
 use super::Recorder;
-use super::channels::has_outside_holder;
 use super::files::proc_path;
+use super::outsiders::{Outsiders, Sharers};
 use crate::ReadWatch;
 use crate::channels::Channel;
 use crate::error::{Context, Error};
@@ -79,12 +79,12 @@ impl OpenFile {
 
     /// Captures the state of this eventfd or timerfd for a checkpoint. Returns `None` for other kinds of
     /// file.
-    fn counter(&self, state: &State, class: FileClass) -> Option<Object> {
+    fn counter(&self, outsiders: &Outsiders, class: FileClass) -> Option<Object> {
         // An old kernel reveals the mode only to a read, which a process that is running could notice.
         let own = (Pid::current_thread(), self.file.as_raw_fd() as u32);
         if class == FileClass::Eventfd
             && self.info.text("eventfd-semaphore").is_none()
-            && has_outside_holder(state, |other| other.may_share(own, class))
+            && outsiders.may_hold(|other| other.may_share(own, class))
         {
             return None;
         }
@@ -111,13 +111,20 @@ impl OpenFile {
         is_saved_empty && rustix::io::ioctl_fionread(&self.file) != Ok(0)
     }
 
+    /// Returns whether this is the master of a pseudo-terminal in canonical mode.
+    fn edits_lines(&self) -> bool {
+        self.link.ends_with(b"/ptmx")
+            && termios::tcgetattr(&self.file)
+                .map_or(true, |modes| modes.local_modes.contains(LocalModes::ICANON))
+    }
+
     fn lacks_reader(&self) -> bool {
         self.file_type == FileType::Fifo && self.has_event(PollFlags::ERR)
     }
 
     /// Captures this pipe and its unread data. Returns `None` unless each end is closed or among `all`, the
     /// open files of the checkpointed processes.
-    fn pipe(&self, state: &State, all: &[Self]) -> Option<Object> {
+    fn pipe(&self, outsiders: &Outsiders, all: &[Self]) -> Option<Object> {
         let end = |has_access: fn(u32) -> bool| {
             all.iter()
                 .find(|other| other.identity == self.identity && has_access(other.flags))
@@ -133,7 +140,7 @@ impl OpenFile {
         let has_packets = writer.is_some_and(|end| end.flags & libc::O_DIRECT as u32 != 0);
         // A write by another process must not succeed while the pipe is reopened.
         let source =
-            reader.or_else(|| writer.filter(|_| !has_outside_holder(state, |other| other.link == self.link)));
+            reader.or_else(|| writer.filter(|_| !outsiders.may_hold(|other| other.link == self.link)));
         let unread = source.map(|end| capture::peek_pipe(end.file.as_fd(), has_packets));
         Some(Object {
             ends: [reader, writer].map(|end| Some(end?.flags)),
@@ -194,13 +201,13 @@ impl OpenFile {
     }
 
     /// Adds the unread data to the result of [`Self::socket_pair`].
-    fn fill_pair(&self, state: &State, peer: Option<&Self>, pair: &mut Object) -> Result<(), Error> {
+    fn fill_pair(&self, outsiders: &Outsiders, peer: Option<&Self>, pair: &mut Object) -> Result<(), Error> {
         if let Contents::SocketPair { ends, .. } = &mut pair.contents {
             let open = [(self, peer)]
                 .into_iter()
                 .chain(peer.map(|peer| (peer, Some(self))));
             for (saved, (end, peer)) in ends.iter_mut().zip(open) {
-                let is_shared = || has_outside_holder(state, |other| other.link == end.link);
+                let is_shared = || outsiders.may_hold(|other| other.link == end.link);
                 saved.unread = super::queues::unread(end, peer, is_shared).map_err(|why| end.refusal(why))?;
             }
         }
@@ -274,15 +281,19 @@ impl Recorder {
         Ok(Target::File { file, flags, offset })
     }
 
-    pub(super) fn describe_open_files(&mut self, is_whole_tree: bool) -> Result<(), Error> {
+    pub(super) fn describe_open_files(
+        &mut self,
+        is_whole_tree: bool,
+        outsiders: &Outsiders,
+    ) -> Result<(), Error> {
         let (all, mut saved) = (std::mem::take(&mut self.open), SavedObjects::new());
-        let mut channels = super::channels::save(&mut self.state, &all)?;
+        let mut channels = super::channels::save(&mut self.state, &all, outsiders)?;
 
         for (index, open) in all.iter().enumerate() {
             let ((pid, number), stream) = (open.holder, self.state.standard_stream(index, 0));
             let kind = match channels.remove(&index) {
                 Some(kind) => kind,
-                None => self.classify(open, &all, &mut saved)?,
+                None => self.classify(open, &all, &mut saved, outsiders)?,
             };
             if open.lacks_reader() && open.loses_data(&self.state, &kind) {
                 return Err(open.refusal(
@@ -297,6 +308,8 @@ impl Recorder {
                     open.refusal("its packet filter cannot be saved; try again when it has been closed")
                 );
             }
+
+            self.check_sharers((index, open), &kind, is_whole_tree, outsiders)?;
 
             let former_stream = match (&kind, stream) {
                 (Kind::External, None) if is_whole_tree => self.former_stream(open),
@@ -317,6 +330,16 @@ impl Recorder {
                     Some("will be replaced by the standard input of `afield restore`")
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
+                // Linux shows no input until a line is complete.
+                (Kind::Channel { .. }, _) if open.edits_lines() => {
+                    Some("will lose any incomplete line of input")
+                }
+                (Kind::Socket(socket), _) if socket.has_lost_name() => {
+                    Some("will be bound to its first name, which no longer leads to it")
+                }
+                (Kind::Socket(socket), _) if socket.may_have_unsent(&open.file) => {
+                    Some("will lose its unsent data")
+                }
                 _ if is_saved_socket && SocketOptions::omits_any(open.file.as_fd()) => {
                     Some("will lose the options that need privileges, and any multicast memberships and keys")
                 }
@@ -351,6 +374,40 @@ impl Recorder {
         Ok(())
     }
 
+    /// Refuses or reports an open file that a restore would separate from a process that is not saved.
+    fn check_sharers(
+        &mut self,
+        (index, open): (usize, &OpenFile),
+        kind: &Kind,
+        is_whole_tree: bool,
+        outsiders: &Outsiders,
+    ) -> Result<(), Error> {
+        // A job that resumes keeps the original. A child that is left out has been reported, and was left out on request.
+        let is_tolerated = self.is_resumable && open.has_path() || !is_whole_tree;
+        let sharer = match outsiders.sharers(open, kind) {
+            Sharers::None => return Ok(()),
+            // `afield restore` has its own rules for these.
+            Sharers::Inherited(_) if self.state.is_callers_stream(index) => return Ok(()),
+            Sharers::Inherited(sharer) => sharer,
+            Sharers::Other(pid) if is_tolerated => format!("process {pid}"),
+            Sharers::Other(pid) => {
+                return Err(open.refusal(format_args!(
+                    "process {pid} shares it, and is not saved; try again when that one has closed it or exited"
+                )));
+            }
+        };
+
+        let (pid, number) = open.holder;
+        self.lose(
+            pid,
+            &format!(
+                "descriptor {number} ({}) will no longer be shared with {sharer}",
+                open.name()
+            ),
+        );
+        Ok(())
+    }
+
     /// Returns the output stream that the first process has set aside in the pipe `open`, as a shell does during
     /// `{ …; } > file`. Such a copy is close-on-exec, which a pipe that a program inherits is not.
     fn former_stream(&self, open: &OpenFile) -> Option<u32> {
@@ -382,6 +439,7 @@ impl Recorder {
         open: &OpenFile,
         all: &[OpenFile],
         saved: &mut SavedObjects,
+        outsiders: &Outsiders,
     ) -> Result<Kind, Error> {
         let (object, is_pipe) = (self.state.objects.len(), open.file_type == FileType::Fifo);
         if let Some(&object) = saved.get(&open.identity) {
@@ -407,7 +465,7 @@ impl Recorder {
                     Kind::External
                 });
             }
-            _ if class.is_anonymous_inode() => open.counter(&self.state, class),
+            _ if class.is_anonymous_inode() => open.counter(outsiders, class),
             _ if open.link.ends_with(b"/ptmx") => None,
             FileType::CharacterDevice if termios::isatty(&open.file) => {
                 self.state.terminal = self
@@ -427,14 +485,14 @@ impl Recorder {
                 });
             }
             FileType::Fifo => open
-                .pipe(&self.state, all)
+                .pipe(outsiders, all)
                 .inspect(|_| saved.extend([(open.identity, object)])),
             FileType::Socket => match Socket::of(&open.file, open.holder.0) {
                 Some(socket) => return Ok(Kind::Socket(socket)),
                 None => match open.socket_pair(all) {
                     Some((mut pair, peer)) => {
                         open.fill_pair(
-                            &self.state,
+                            outsiders,
                             all.iter().find(|other| other.identity == peer),
                             &mut pair,
                         )?;

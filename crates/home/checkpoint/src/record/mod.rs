@@ -3,6 +3,7 @@
 mod channels;
 mod descriptions;
 mod files;
+mod outsiders;
 mod queues;
 
 use std::collections::HashMap;
@@ -214,12 +215,13 @@ impl Recorder {
 
     /// Saves the state that the checkpointed processes share. This covers open files, exited children, and
     /// the contents of pipes and unlinked files. `is_own` must return true for afield's helper processes,
-    /// which are ignored. `client` is the command that asked for the checkpoint.
+    /// which are ignored. `guests` are all those of the saved guests' jobs. `client` is the command that asked for the checkpoint.
     pub fn capture(
         &mut self,
         writer: &mut Writer,
         client: Pid,
         is_own: impl Fn(Pid) -> bool,
+        mut guests: Vec<Pid>,
     ) -> Result<(), Error> {
         let pids: Vec<Pid> = self.state.processes.iter().map(|process| process.pid).collect();
         let mut is_whole_tree = true;
@@ -252,7 +254,8 @@ impl Recorder {
             self.state.root = parent;
         }
 
-        self.describe_open_files(is_whole_tree)?;
+        guests.retain(|&pid| !pids.contains(&pid) && pid != client && !is_own(pid) && !tree::has_exited(pid));
+        self.describe_open_files(is_whole_tree, &outsiders::Outsiders::new(&self.state, guests))?;
         self.files.find_sharers(self.state.root);
         for path in std::mem::take(&mut self.files.detached) {
             let loss = "will be restored as a copy, so further writes will not reach its other hard links";

@@ -35,6 +35,8 @@ pub(super) enum QueueError {
         "saving its unread data could disturb another process that has it open; save that one too, or try again when the data has been read"
     )]
     Shared,
+    #[error("its urgent byte cannot be saved; try again when the program has read it")]
+    Urgent,
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -53,6 +55,7 @@ pub(super) fn unread(
         rustix::io::ioctl_fionread(socket)? as usize,
     );
     let size = match (kind, peer) {
+        (SocketType::STREAM, _) if end.has_event(PollFlags::PRI) => return Err(QueueError::Urgent),
         (SocketType::STREAM, _) => bytes,
         // Empty messages read like the end of file that follows them.
         (SocketType::SEQPACKET, None) if bytes == 0 => 0,

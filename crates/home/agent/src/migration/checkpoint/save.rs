@@ -278,7 +278,17 @@ impl<'a> Series<'a> {
             recorded.map_err(|refusal| members.blame(pid, refusal))?;
         }
 
-        recorder.capture(&mut output.writer, self.client, |pid| members.is_hidden(pid))?;
+        let deputies = self.migrator.sessions.deputies();
+        let saved = deputies.iter().filter(|deputy| order.contains(&deputy.pid));
+        let jobs: Vec<Pid> = saved.map(|deputy| deputy.job).collect();
+        let guests = deputies.iter().filter(|deputy| jobs.contains(&deputy.job));
+        let guests = guests.map(|deputy| deputy.pid).collect();
+        recorder.capture(
+            &mut output.writer,
+            self.client,
+            |pid| members.is_hidden(pid),
+            guests,
+        )?;
         if let Some(scheduled) = self.scheduled {
             scheduled.begin_log(recorder.attach_log(), &handles, group.is_some())?;
         }
