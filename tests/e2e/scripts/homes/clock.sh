@@ -6,7 +6,7 @@ says 'clock of node big' env AFIELD_GO=true afield run --spread --on big sh -c '
 test $(grep -c clock said) = 1
 test -z "$(afield run --on embedded true 2>&1)"
 
-start_job env 2> moved
+start_job env 2> >(cat > moved)
 afield checkpoint $job -o saved
 afield move $job big
 await grep -q 'clock of node big' moved
