@@ -188,7 +188,7 @@ fn a_node_without_descriptors_overwrites_nothing() {
         let init = arena.watch().all().into_iter().find(Process::is_init).unwrap();
         format!("session={}\n{}", init.parent, script!("denied/full_session.sh"))
     };
-    assert_eq!(with_node(script), "1\nfirst\nhome\nthird\n");
+    assert_eq!(with_node(script), "failed\nfirst\nhome\nthird\n");
 }
 
 fn sweep(at_home: &str, on_node: &str) {
