@@ -31,8 +31,21 @@ fn moved(program: &str, count: u32) -> Case {
         .tools(&["python3"])
 }
 
+/// Builds a case that moves a thread's child. The thread forks `forks` more times, and then looks for it in `/proc`.
+fn moved_child(forks: u32) -> Case {
+    let script =
+        format!("{GO}mkfifo forked; $AF python3 program.py {forks} & p=$!; go $(cat forked) 0; wait $p");
+    let program = script!("forks/moved_child.py");
+    Case::home(&script)
+        .setup(&format!("cat > program.py <<'END'\n{program}\nEND\n"))
+        .tools(&["python3"])
+}
+
 cases! {
     computing [remote]: moved(COMPUTING, 1);
+    child_of_a_thread [remote]: moved_child(0);
+    /// After so many forks, the node forgets the children that have been reaped.
+    child_of_a_busy_thread [long_remote]: moved_child(1024);
     /// Migrates a process whose threads communicate through locks, and through pipes, eventfds and sockets in
     /// the node's kernel.
     threads [remote]: moved(THREADS, 2);

@@ -95,6 +95,11 @@ pub struct Process {
     pub awaits_commit: bool,
     /// The tid of the thread that forked this process, or `None` if that was the parent's main thread.
     pub forking_thread: Option<Pid>,
+    /// The tids of the threads that forked its children, by child, except for the main thread. Unlike the child's own
+    /// record, an entry outlasts its exit or move.
+    pub forking_threads: HashMap<Pid, Pid>,
+    /// How many entries have been added to `forking_threads`.
+    pub thread_forks: u64,
     /// True if the process is migrating in order to call `execve` on another machine. Such a migration omits
     /// close-on-exec descriptors, and gives a `vfork` child a copy of its parent's memory.
     pub moves_for_exec: bool,
@@ -500,6 +505,8 @@ impl Registry {
                 has_left: false,
                 awaits_commit: false,
                 forking_thread: None,
+                forking_threads: HashMap::new(),
+                thread_forks: 0,
                 moves_for_exec: false,
                 departing: false,
                 deferral: (Pid::NONE, Default::default()),

@@ -26,6 +26,7 @@ use afield_linux::inject::Detour;
 use afield_linux::ptrace::{self, WaitEvent};
 use afield_linux::{Errno, Pid};
 use afield_mount::facts::Inheritance;
+use afield_mount::fs::proc::record_child;
 use afield_mount::session::Shared;
 
 use crate::clone_arguments::{self, has_flag};
@@ -275,6 +276,9 @@ impl Forks {
         drop(registry);
 
         let is_sibling = has_flag(&arguments, libc::CLONE_PARENT);
+        if !is_sibling {
+            record_child(&self.mount, (tid, parent), pid);
+        }
         session.record_fork(parent, pid, (!is_sibling).then_some(arguments.exit_signal as i32));
         if has_flag(&arguments, libc::CLONE_PIDFD) {
             self.mount.guests.record_pidfd_inode(pid);

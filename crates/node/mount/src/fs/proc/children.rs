@@ -3,12 +3,60 @@
 //! The node's file is empty, because every guest is a child of init. Home knows a process's children, and the node knows which
 //! thread has forked them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 
 use crate::session::Shared;
+
+/// After this many forks by a guest's other threads, its reaped children are forgotten. Only home knows of every reaping.
+const PRUNING_INTERVAL_FORKS: u64 = 1024;
+
+/// Records that thread `tid` of guest `parent` has forked `child`.
+pub fn record_child(shared: &Arc<Shared>, (tid, parent): (Pid, Pid), child: Pid) {
+    let mut registry = shared.guests.lock();
+    let Some(process) = registry.process_mut(parent) else {
+        return;
+    };
+    if process.leader == tid {
+        // The pid may have been reused.
+        process.forking_threads.remove(&child);
+        return;
+    }
+
+    process.forking_threads.insert(child, tid);
+    process.thread_forks += 1;
+    if process.thread_forks.is_multiple_of(PRUNING_INTERVAL_FORKS) {
+        let recorded = process.forking_threads.keys().copied().collect();
+        drop(registry);
+        prune(shared, parent, recorded);
+    }
+}
+
+/// Forgets those of the `recorded` children that guest `parent` no longer has. Does not wait for home.
+fn prune(shared: &Arc<Shared>, parent: Pid, mut recorded: HashSet<Pid>) {
+    let server = Arc::clone(shared);
+    let sent = shared.home.children_then(parent, move |reply| {
+        // No reply means that the session is ending.
+        let Ok(children) = reply else {
+            return;
+        };
+        for child in &children {
+            recorded.remove(child);
+        }
+
+        if let Some(process) = server.guests.lock().process_mut(parent) {
+            process
+                .forking_threads
+                .retain(|child, _| !recorded.contains(child));
+        }
+    });
+    if let Err(error) = sent {
+        debug!("asking home for the children of {parent}: {error}");
+    }
+}
 
 /// The `children` file of thread `tid` of guest `pid`. `tid` is the id outside the sandbox.
 #[derive(Debug, Clone, Copy)]
@@ -56,9 +104,9 @@ impl ChildList {
             return Vec::new();
         };
 
-        // The main thread gets the children of threads that have exited, and those that do not run here.
-        children.retain(|&child| {
-            let thread = registry.process(child).and_then(|child| child.forking_thread);
+        // The main thread gets the children of threads that have exited, and those forked before the parent came here.
+        children.retain(|child| {
+            let thread = parent.forking_threads.get(child).copied();
             thread
                 .filter(|tid| parent.threads.contains(tid))
                 .unwrap_or(parent.leader)

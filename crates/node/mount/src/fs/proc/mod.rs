@@ -33,6 +33,7 @@ use super::{Driver, Outcome, PROC, Request, attributes_reply, data_reply, error_
 use crate::facts::{CacheEffect, FactQuery};
 use crate::session::{Correction, Shared, TracerCommand};
 pub(super) use children::ChildList;
+pub use children::record_child;
 pub use links::{MagicLink, file_link};
 pub use merge::Merged;
 pub use names::{UncertainName, unnamed_target};
