@@ -8,9 +8,9 @@ cases! {
     process_attributes_are_homes: Case::guest("stat -c %d /proc/thread-self/attr/current /proc/$$/attr/current | uniq | wc -l").needs("/proc/self/attr");
 }
 
-#[test]
-fn registered_formats_run_at_home() {
-    require(&["unshare", "perl"]);
+/// Skips the test unless a user namespace can have its own formats.
+pub(crate) fn require_own_formats() {
+    require(&["unshare"]);
     let mount = std::process::Command::new("unshare")
         .args([
             "-rm",
@@ -24,6 +24,12 @@ fn registered_formats_run_at_home() {
     if !mount.unwrap().status.success() {
         afield_runner::skip("binfmt_misc in a user namespace needs Linux 6.7");
     }
+}
+
+#[test]
+fn registered_formats_run_at_home() {
+    require(&["perl"]);
+    require_own_formats();
     check_with_mounts(script!("homes/formats.sh"));
 }
 

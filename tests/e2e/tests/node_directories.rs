@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, require};
 
+use crate::homes::require_own_formats;
+
 /// Runs a function of the script `scenarios`, whose nodes have the same account as home.
 fn scenario(mode: Mode, function: &str) {
     require(&["python3", "script"]);
@@ -106,6 +108,18 @@ fn jobs_stay_on_their_node() {
 #[test]
 fn programs_are_found_in_volumes() {
     scenario(Mode::EMBEDDED, "programs");
+}
+
+#[test]
+fn homes_formats_apply_in_volumes() {
+    require_own_formats();
+    scenario(Mode::EMBEDDED, "with_formats formats_apply");
+}
+
+#[test]
+fn jobs_run_where_homes_formats_cannot_apply() {
+    require_own_formats();
+    scenario(Mode::EMBEDDED_NO_SUBIDS, "with_formats scripts_run");
 }
 
 #[test]

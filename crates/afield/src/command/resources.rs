@@ -49,7 +49,7 @@ pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeReso
     Ok(NodeResources {
         directories,
         network: options.node_network,
-        is_contained: false,
+        ..NodeResources::default()
     })
 }
 
@@ -98,6 +98,9 @@ pub fn is_node_open(
 pub fn add(view: &mut View, name: &str, settings: &Settings, options: &Options) -> Result<(), Failure> {
     view.resources = requested(&options.view.resources, settings.saved_directories(name))?;
     view.resources.is_contained = options.contain.contain;
+    if !view.resources.directories.is_empty() {
+        view.resources.formats = afield_export::files::formats_for_node();
+    }
     check_options(&view.resources, settings, options)?;
 
     view.resources

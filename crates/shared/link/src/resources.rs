@@ -18,6 +18,30 @@ pub struct NodeResources {
     pub network: bool,
     /// Whether processes, loopback and temporary files are the node's.
     pub is_contained: bool,
+    /// Home's formats, oldest first. Empty without `directories`, since home then examines every program itself.
+    pub formats: Vec<BinaryFormat>,
+}
+
+/// An enabled entry of home's `binfmt_misc`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BinaryFormat {
+    pub signature: Signature,
+    pub interpreter: String,
+    /// The flag `P`.
+    pub preserves_name: bool,
+}
+
+/// What identifies the programs of a [`BinaryFormat`].
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Signature {
+    /// What follows the last dot of the name.
+    Extension(String),
+    /// Bytes of the contents. An empty `mask` selects all bits.
+    Magic {
+        offset: u8,
+        magic: Vec<u8>,
+        mask: Vec<u8>,
+    },
 }
 
 /// A directory of the node that a job sees in place of home's.

@@ -113,7 +113,7 @@ pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 pub use names::Names;
-pub use open::{Offer, OpenFiles};
+pub use open::{Offer, OpenFiles, formats_for_node};
 use post_op::PostOp;
 pub use sys::ofd_lock;
 pub use tree::{Occupancy, ShownFile, Tree};

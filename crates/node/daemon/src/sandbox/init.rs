@@ -25,7 +25,8 @@ use super::contained::Terms;
 use super::ending::SessionEnd;
 use super::mounts::{self, SandboxDirectories};
 use super::{
-    Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, guest, write_failure,
+    Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, formats, guest,
+    write_failure,
 };
 
 const NO_NETWORK_NAMESPACE: &str = "creating a network namespace, which a node needs unless it is reached by ssh; \
@@ -169,6 +170,7 @@ fn run_init(
     let storage = contained
         .map_or(Ok(None), Terms::open_storage)
         .step("opening the directory for temporary files")?;
+    let registry = formats::register(&hello.resources.formats)?;
     become_home_user(hello, ids, loan.has_groups())?;
     mounts::prepare(
         devices.iter().map(|device| &device.mounted),
@@ -200,6 +202,7 @@ fn run_init(
             .numbers()
             .chain([channel.as_raw_fd(), clocks.as_raw_fd()])
             .chain(sources.descriptors())
+            .chain(registry.iter().map(AsRawFd::as_raw_fd))
             .collect(),
     );
     let _parents = (!loan.is_empty())

@@ -16,6 +16,7 @@ mod contained;
 mod devices;
 pub mod ending;
 mod filesystems;
+mod formats;
 mod guest;
 pub mod init;
 pub mod mounts;

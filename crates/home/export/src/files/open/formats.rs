@@ -6,14 +6,18 @@
 //! unreadable one, and `EOPNOTSUPP` for a snap or a format of `binfmt_misc`.
 //!
 //! Entries of `binfmt_misc` for scripts and native programs are ignored. The others apply to home's files and
-//! links, not to those in a directory of the node. A link's extension can count for all names of its file. A
-//! program of such a format fails with `ENOEXEC` if the node has executed the file and then overwritten it in
-//! place.
+//! links. A link's extension can count for all names of its file. A program of such a format fails with `ENOEXEC`
+//! if the node has executed the file and then overwritten it in place.
+//!
+//! Home sees neither the files nor the links in a directory of the node, so a job with such directories takes
+//! [the entries](formats_for_node) along.
 
 use std::fs;
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use afield_link::resources::{BinaryFormat, Signature};
 use afield_linux::{Pid, lock};
 use afield_programs::{SNAP_ADVICE, starts_snaps};
 use rustix::io::Errno;
@@ -41,14 +45,9 @@ pub(super) fn check(tree: &Tree, inode: &Inode, file: &dyn Handle, path: Result<
     let is_native =
         is_elf && head[18..20] == afield_linux::arch::ELF_MACHINE.to_le_bytes() || head.starts_with(b"#!");
     let entries = if is_native { Some(Vec::new()) } else { registry() };
-    let mut all = entries.iter().flatten();
-    let is_registered = |name: &[u8]| {
-        entries
-            .iter()
-            .flatten()
-            .any(|entry| matches(entry, &head, name) == Some(true))
-    };
-    let goes_by_name = all.any(|entry| entry.starts_with("enabled\n") && entry.contains("\nextension "));
+    let all = || entries.iter().flatten();
+    let is_registered = |name: &[u8]| all().any(|entry| matches(entry, &head, name));
+    let goes_by_name = all().any(|entry| matches!(entry.signature, Signature::Extension(_)));
     let is_foreign = match entries {
         Some(_) => is_registered(path) || goes_by_name && has_name(tree, inode, is_registered),
         // A container does not show the formats that apply to it.
@@ -132,8 +131,23 @@ pub(super) fn reason(errno: i32) -> Option<fn(&Path) -> &'static str> {
     }
 }
 
-/// Returns `None` if the formats cannot be listed.
-fn registry() -> Option<Vec<String>> {
+/// Returns the formats for a node's kernel, oldest first.
+pub fn formats_for_node() -> Vec<BinaryFormat> {
+    // An emulated home has a format for afield's own architecture, which the node executes directly.
+    let mut own_head = [0; HEAD_BYTES];
+    if let Err(error) = fs::File::open("/proc/self/exe").and_then(|mut own| own.read_exact(&mut own_head)) {
+        tracing::debug!("cannot read afield's own header: {error}");
+    }
+
+    let newest_first = registry().into_iter().flatten();
+    newest_first
+        .filter(|format| !matches(format, &own_head, b""))
+        .rev()
+        .collect()
+}
+
+/// Returns the enabled formats in the order in which the kernel tries them, or `None` if they cannot be listed.
+fn registry() -> Option<Vec<BinaryFormat>> {
     let is_enabled = fs::read(Path::new(REGISTRY).join("status"))
         .ok()?
         .starts_with(b"enabled");
@@ -145,25 +159,46 @@ fn registry() -> Option<Vec<String>> {
     Some(
         entries
             .filter(|_| is_enabled)
-            .map(|entry| String::from_utf8_lossy(&entry).into_owned())
+            .filter_map(|entry| parse(&String::from_utf8_lossy(&entry)))
             .collect(),
     )
 }
 
-/// Applies an entry of the registry. Returns `None` if it is disabled or malformed.
-fn matches(entry: &str, head: &[u8], path: &[u8]) -> Option<bool> {
+/// Parses an entry of the registry. Returns `None` if it is disabled or malformed.
+fn parse(entry: &str) -> Option<BinaryFormat> {
     let entry = entry.strip_prefix("enabled\n")?;
     let field = |name: &str| entry.lines().find_map(|line| line.strip_prefix(name));
-    if let Some(extension) = field("extension ") {
-        return Some(path.ends_with(extension.as_bytes()));
-    }
+    let bytes = |digits: &str| -> Option<Vec<u8>> {
+        let byte = |start: usize| u8::from_str_radix(digits.get(start..start + 2)?, 16).ok();
+        (0..digits.len()).step_by(2).map(byte).collect()
+    };
 
-    let (magic, mask) = (field("magic ")?, field("mask "));
-    let head = head.get(field("offset ")?.parse::<usize>().ok()?..)?;
-    (0..magic.len() / 2).try_fold(true, |is_equal, index| {
-        let byte = |digits: &str| u8::from_str_radix(digits.get(2 * index..2 * index + 2)?, 16).ok();
-        Some(is_equal && (head.get(index)? ^ byte(magic)?) & mask.map_or(Some(0xff), byte)? == 0)
+    let signature = match field("extension .") {
+        Some(extension) => Signature::Extension(extension.to_owned()),
+        None => Signature::Magic {
+            offset: field("offset ")?.parse().ok()?,
+            magic: bytes(field("magic ")?)?,
+            mask: bytes(field("mask ").unwrap_or_default())?,
+        },
+    };
+    Some(BinaryFormat {
+        signature,
+        interpreter: field("interpreter ")?.to_owned(),
+        preserves_name: field("flags:")?.contains('P'),
     })
+}
+
+/// Returns whether the program at `path`, which starts with `head`, has `format`.
+fn matches(format: &BinaryFormat, head: &[u8], path: &[u8]) -> bool {
+    match &format.signature {
+        Signature::Extension(extension) => path
+            .strip_suffix(extension.as_bytes())
+            .is_some_and(|stem| stem.ends_with(b".")),
+        Signature::Magic { offset, magic, mask } => magic.iter().enumerate().all(|(index, wanted)| {
+            head.get(usize::from(*offset) + index)
+                .is_some_and(|byte| (byte ^ wanted) & mask.get(index).unwrap_or(&0xff) == 0)
+        }),
+    }
 }
 
 #[cfg(test)]
@@ -185,12 +220,10 @@ mod tests {
             );
             let head = [&vec![0; offset][..], &u16::to_be_bytes(magic ^ flipped)].concat();
 
-            assert_eq!(matches(&entry, &head, b""), Some(mask & flipped == 0), "{entry}");
-            assert_eq!(matches(&entry.replace("enabled", "disabled"), &head, b""), None);
-            assert_ne!(
-                matches(&entry, &head[..random.usize(..head.len())], b""),
-                Some(true)
-            );
+            let format = parse(&entry).unwrap();
+            assert_eq!(matches(&format, &head, b""), mask & flipped == 0, "{entry}");
+            assert_eq!(parse(&entry.replace("enabled", "disabled")), None);
+            assert!(!matches(&format, &head[..random.usize(..head.len())], b""));
         }
     }
 }

@@ -32,6 +32,7 @@ use super::inodes::{Identity, Inode, Pin, stat_descriptor, sync_attributes};
 use super::lock_memory::{Description, LockMemory};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
+pub use formats::formats_for_node;
 use handles::{Handles, Slot, SuspendedHandle};
 pub use handles::{Open, OpenFile};
 pub use offers::Offer;
