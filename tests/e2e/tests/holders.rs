@@ -236,3 +236,9 @@ fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
         "b'hello'\n",
     );
 }
+
+#[test]
+fn a_checkpoint_names_the_options_that_it_cannot_read() {
+    let script = script!("holders/hidden_options.py");
+    crate::spread_safely::check(&["python3"], &format!("python3 - <<'END'\n{script}\nEND"), "[]\n");
+}

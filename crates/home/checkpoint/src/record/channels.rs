@@ -137,6 +137,13 @@ pub(super) fn has_outside_holder(state: &State, is_match: impl Fn(&Reference) ->
 fn tcp(ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
     let [one, other] = ends else { return Ok(None) };
 
+    // Without its keys and partial records, an end with kernel TLS would send plain text and receive ciphertext.
+    if socket_options::has_upper_layer(one.file.as_fd())?
+        || socket_options::has_upper_layer(other.file.as_fd())?
+    {
+        return Ok(None);
+    }
+
     // Reading a send queue needs privileges, so all data must have been acknowledged.
     let deadline = Instant::now() + ACKNOWLEDGEMENT_TIME_MAX;
     while sys::has_unacknowledged(one.file.as_fd())? || sys::has_unacknowledged(other.file.as_fd())? {

@@ -111,6 +111,47 @@ impl OpenFile {
         is_saved_empty && rustix::io::ioctl_fionread(&self.file) != Ok(0)
     }
 
+    /// Names the options that a socket which is saved as `kind` will lose, or that it may have although Linux does not reveal them.
+    fn lost_options(&self, kind: &Kind) -> impl Iterator<Item = &'static str> + use<> {
+        let socket = self.file.as_fd();
+        let (is_pair, is_single) = (matches!(kind, Kind::End { .. }), matches!(kind, Kind::Socket(_)));
+        let is_ipv6_datagram = sockopt::socket_domain(socket) == Ok(net::AddressFamily::INET6)
+            && sockopt::socket_type(socket) == Ok(net::SocketType::DGRAM);
+
+        [
+            (
+                SocketOptions::omits_any(socket),
+                "will lose the options that need privileges",
+            ),
+            (
+                !is_pair && socket_options::has_option_memory(socket),
+                "will lose any multicast memberships and keys",
+            ),
+            (
+                is_single && sockopt::socket_reuseport(socket) == Ok(true),
+                "will lose any BPF program of its SO_REUSEPORT group",
+            ),
+            (
+                is_ipv6_datagram,
+                "will lose any IPV6_PKTINFO, IPV6_MTU and flow labels",
+            ),
+            (is_pair && self.may_report_queue(), "will lose any SO_INQ"),
+        ]
+        .into_iter()
+        .filter_map(|(is_lost, text)| is_lost.then_some(text))
+    }
+
+    /// Returns whether a UNIX socket produces a control message, as it does with `SO_INQ`. Linux reveals that option only to a
+    /// receive that succeeds. To send a byte for that purpose would risk leaving it in the stream.
+    fn may_report_queue(&self) -> bool {
+        let flags = net::RecvFlags::PEEK | net::RecvFlags::DONTWAIT;
+        // A peek would consume a pending error.
+        sockopt::socket_type(&self.file) == Ok(net::SocketType::STREAM)
+            && !self.has_event(PollFlags::ERR)
+            && net::recvmsg(&self.file, &mut [], &mut Default::default(), flags)
+                .is_ok_and(|message| message.flags.contains(net::ReturnFlags::CTRUNC))
+    }
+
     fn lacks_reader(&self) -> bool {
         self.file_type == FileType::Fifo && self.has_event(PollFlags::ERR)
     }
@@ -317,12 +358,6 @@ impl Recorder {
                     Some("will be replaced by the standard input of `afield restore`")
                 }
                 (Kind::Inotify, _) => Some("will lose its watches"),
-                _ if is_saved_socket && SocketOptions::omits_any(open.file.as_fd()) => {
-                    Some("will lose the options that need privileges, and any multicast memberships and keys")
-                }
-                (Kind::Socket(_), _) if socket_options::has_option_memory(open.file.as_fd()) => {
-                    Some("will lose any multicast memberships and keys")
-                }
                 (Kind::File { .. }, _) if !open.file_type.is_file() && !open.file_type.is_dir() => {
                     Some("will be reopened without its state or unread data")
                 }
@@ -335,7 +370,8 @@ impl Recorder {
             {
                 self.input = ReadWatch::new(&open.file);
             }
-            if let Some(loss) = loss {
+            let options = is_saved_socket.then(|| open.lost_options(&kind));
+            for loss in loss.into_iter().chain(options.into_iter().flatten()) {
                 self.lose(pid, &format!("descriptor {number} ({}) {loss}", open.name()));
             }
 

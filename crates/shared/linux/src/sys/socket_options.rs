@@ -14,6 +14,9 @@ const SO_PREFER_BUSY_POLL: i32 = 69;
 pub const SO_BUF_LOCK: i32 = 72;
 const SO_RCVMARK: i32 = 75;
 const SO_RCVPRIORITY: i32 = 82;
+const IP_RECVERR_RFC4884: i32 = 26;
+const IP_LOCAL_PORT_RANGE: i32 = 51;
+const IPV6_RECVERR_RFC4884: i32 = 31;
 
 /// Linux does not report this option's value, so a socket that has it cannot be recreated.
 pub const SO_INQ: i32 = 84;
@@ -77,19 +80,21 @@ const INTERNET_OPTIONS: [(i32, &[i32]); 5] = {
             IP_TOS, IP_TTL, IP_RECVOPTS, IP_RETOPTS, IP_PKTINFO, IP_MTU_DISCOVER, IP_RECVERR, IP_RECVTTL, IP_RECVTOS,
             IP_FREEBIND, IP_PASSSEC, IP_TRANSPARENT, IP_RECVORIGDSTADDR, IP_MINTTL, IP_CHECKSUM, IP_BIND_ADDRESS_NO_PORT,
             IP_RECVFRAGSIZE, IP_MULTICAST_IF, IP_MULTICAST_TTL, IP_MULTICAST_LOOP, IP_MULTICAST_ALL, IP_UNICAST_IF,
+            IP_OPTIONS, self::IP_RECVERR_RFC4884, self::IP_LOCAL_PORT_RANGE,
         ]),
         (IPPROTO_IPV6, &[
             IPV6_V6ONLY, IPV6_TCLASS, IPV6_UNICAST_HOPS, IPV6_MTU_DISCOVER, IPV6_DONTFRAG, IPV6_RECVERR, IPV6_RECVPKTINFO,
             IPV6_RECVHOPLIMIT, IPV6_RECVHOPOPTS, IPV6_RECVRTHDR, IPV6_RECVDSTOPTS, IPV6_RECVPATHMTU, IPV6_RECVTCLASS,
             IPV6_RECVORIGDSTADDR, IPV6_RECVFRAGSIZE, IPV6_FLOWINFO, IPV6_FLOWINFO_SEND, IPV6_AUTOFLOWLABEL, IPV6_MINHOPCOUNT,
             IPV6_ADDR_PREFERENCES, IPV6_MULTICAST_IF, IPV6_MULTICAST_HOPS, IPV6_MULTICAST_LOOP, IPV6_MULTICAST_ALL,
-            IPV6_UNICAST_IF,
+            IPV6_UNICAST_IF, IPV6_HOPOPTS, IPV6_RTHDRDSTOPTS, IPV6_RTHDR, IPV6_DSTOPTS, IPV6_2292PKTINFO, IPV6_2292HOPOPTS,
+            IPV6_2292DSTOPTS, IPV6_2292RTHDR, IPV6_2292HOPLIMIT, self::IPV6_RECVERR_RFC4884,
         ]),
         (IPPROTO_TCP, &[
             TCP_NODELAY, TCP_CORK, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT, TCP_SYNCNT, TCP_LINGER2, TCP_DEFER_ACCEPT,
             TCP_USER_TIMEOUT, TCP_NOTSENT_LOWAT, TCP_SAVE_SYN, TCP_INQ,
         ]),
-        (IPPROTO_UDP, &[UDP_CORK, UDP_NO_CHECK6_TX, UDP_NO_CHECK6_RX, UDP_SEGMENT, UDP_GRO]),
+        (IPPROTO_UDP, &[UDP_CORK, UDP_NO_CHECK6_TX, UDP_NO_CHECK6_RX, UDP_SEGMENT, UDP_GRO, UDP_ENCAP]),
         (SOL_SOCKET, &[SO_BINDTODEVICE, SO_ZEROCOPY]),
     ]
 };
@@ -102,8 +107,11 @@ pub fn all() -> impl Iterator<Item = (i32, i32)> {
         .flat_map(|(level, names)| names.iter().map(move |name| (level, *name)))
 }
 
-/// Maximum size of an option value: a `struct timeval`.
+/// Maximum size of an option value, other than a header: a `struct timeval`.
 pub const VALUE_BYTES_MAX: usize = 16;
+
+/// Maximum size of an IPv6 extension header.
+const HEADER_BYTES_MAX: usize = 2048;
 
 /// Returns the value of one of [`OPTIONS`].
 ///
@@ -129,10 +137,18 @@ pub fn get_at(socket: BorrowedFd<'_>, option: (i32, i32)) -> io::Result<Vec<u8>>
         return Err(Errno::ENOPROTOOPT.into());
     }
 
-    let mut value = vec![0; VALUE_BYTES_MAX];
+    let mut value = [0; HEADER_BYTES_MAX];
     let length = get_listed(socket, option, &mut value)?;
-    value.truncate(length);
-    Ok(value)
+    Ok(value[..length.min(HEADER_BYTES_MAX)].to_vec())
+}
+
+/// Returns whether the kernel runs a protocol, such as TLS, on top of a TCP connection.
+pub fn has_upper_layer(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(get_listed(
+        socket,
+        (libc::IPPROTO_TCP, libc::TCP_ULP),
+        &mut [0; VALUE_BYTES_MAX],
+    )? > 0)
 }
 
 /// Returns whether a packet filter may be attached to a socket.
