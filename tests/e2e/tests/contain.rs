@@ -78,6 +78,10 @@ modes! {
         require(&["gdb", "strace"]);
         scenario(mode, "debuggers");
     };
+    a_debugger_makes_a_limited_write_fail [local]: |mode| {
+        require(&["strace"]);
+        scenario(mode, "debugged_write");
+    };
     keys_and_job_control_reach_it;
     a_shell_has_its_own_terminal;
     a_hangup_ends_its_input;
@@ -88,6 +92,7 @@ cases! {
     a_failed_start_leaves_its_message: Case::home("echo '#!/missing' > s; chmod +x s; { $AF ./s; seq 99; } > out 2>&1; grep -cF ./s out && rm out");
     signals: Case::home(script!("contain/signals.sh")).tools(&["flock"]);
     pipes_passed_to_another_job: Case::home(script!("contain/passing.sh")).tools(&["python3"]);
+    a_file_size_limit_spares_streams: Case::home(concat!("python3 - $AF <<'END'\n", include_str!("../scripts/contain/size_limit.py"), "END")).tools(&["python3"]);
     process_substitution: Case::home("$AF bash -c 'seq 100000 > >(sleep 0.3; gzip -n > a.gz; echo done)' | cat; zcat a.gz | cksum").tools(&["bash", "gzip"]);
 }
 

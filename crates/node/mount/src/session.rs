@@ -124,6 +124,8 @@ pub enum Correction {
     FileSystem { kind: u32, flags: u32 },
     /// Add the resources that the guest used on earlier machines to the result of `getrusage`.
     Usage(Box<afield_abi::usage::Usage>),
+    /// Replace the `EFBIG` of a write with this count, which exceeds what the node's kernel would accept.
+    Written(u32),
 }
 
 /// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`.

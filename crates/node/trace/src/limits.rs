@@ -9,6 +9,8 @@
 //! The node therefore intercepts the writes of a guest that has this limit. It lifts the soft limit during
 //! each write to an exempt descriptor. A hard limit on the node would prevent that, so the guest's hard limit
 //! is set only at home.
+//!
+//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`mount::fs::handles::size_limit`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use afield_linux::{Pid, ptrace};
+use afield_linux::{Errno, Pid, ptrace};
 use afield_mount::fs::home::renames;
 use afield_mount::session::{Correction, Shared};
 
@@ -52,6 +52,11 @@ impl Fixup {
             Correction::Rename => {
                 if renames::settle(mount, tid) && registers.result() == 0 {
                     ptrace::set_registers(tid, &registers.before_call())?;
+                }
+            }
+            Correction::Written(count) => {
+                if registers.result() == Errno::EFBIG.negated() {
+                    ptrace::set_registers(tid, &registers.with_result(count.into()))?;
                 }
             }
             Correction::Opening => return Ok(OpenRetry::plan(tid, registers)),

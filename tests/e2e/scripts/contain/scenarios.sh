@@ -137,6 +137,16 @@ debuggers() {
     grep -q 'call to syscall exit_group' output
 }
 
+debugged_write() {
+    run strace -o /dev/null prlimit --fsize=512 python3 -c 'if 1:
+        import os
+        os.writev(1, [bytes(256)] * 2)
+        try: os.write(1, bytes(513))
+        except OSError as error: print(error.strerror)' 2> message | cat > output
+    equal "$(tail -c +513 output)" 'File too large'
+    grep -q 'ulimit -f' message
+}
+
 layers() {
     echo old > file
     equal "$(run --scratch sh -c 'echo new > file; cat file' 2> message)" new

@@ -19,6 +19,7 @@ mod operations;
 mod outage;
 mod replies;
 mod requests;
+mod size_limit;
 mod stdio;
 pub mod streams;
 mod symbols;
@@ -26,6 +27,7 @@ mod table;
 pub mod terminals;
 
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 
 use afield_linux::{Errno, Pid};
 
@@ -72,7 +74,7 @@ impl PendingOperation {
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
-            OperationKind::FollowSeek => None,
+            OperationKind::FollowSeek | OperationKind::Piece(_) => None,
             _ => Some(unique),
         }
     }
@@ -80,6 +82,13 @@ impl PendingOperation {
     /// Records that a signal has interrupted the thread waiting for this FUSE request. Returns true if home
     /// must be asked to cancel the request. That is needed only once, and only for operations that can block.
     pub fn interrupt(&mut self) -> bool {
+        if let OperationKind::LimitedWrite(events) = &self.kind
+            && !std::mem::replace(&mut self.interrupted, true)
+            && let Err(error) = events.send(size_limit::Event::Interrupted)
+        {
+            tracing::debug!("interrupting a write: {error}");
+        }
+
         let may_wait = matches!(
             self.kind,
             OperationKind::Open { .. }
@@ -134,6 +143,10 @@ enum OperationKind {
         /// The data, if the write may be spooled once home turns out to be away.
         spoolable: Option<Vec<u8>>,
     },
+    /// A thread makes this write in pieces, which it also cancels. See [`size_limit`].
+    LimitedWrite(Sender<size_limit::Event>),
+    /// One of those pieces. No FUSE request waits for it.
+    Piece(Sender<size_limit::Event>),
     /// The deputy writes back `length` bytes of dirty mapped pages. If the node's kernel is waiting for the
     /// result, `waited` holds the ID and size of its FUSE `WRITE`.
     Store {

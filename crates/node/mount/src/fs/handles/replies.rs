@@ -15,6 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
 use super::open::open_reply;
+use super::size_limit::Event;
 use super::table::poll_events;
 use super::{OperationKind, PendingOperation, mapped, readiness_of};
 use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
@@ -41,6 +42,12 @@ pub fn replied(
         return Ok(());
     }
     if let OperationKind::FollowSeek = request.kind {
+        return Ok(());
+    }
+    if let OperationKind::Piece(events) = &request.kind {
+        if let Err(error) = events.send(Event::Replied(result, notes)) {
+            debug!("the reply to a piece of a write: {error}");
+        }
         return Ok(());
     }
     if let OperationKind::Write { .. } = request.kind {
@@ -86,18 +93,23 @@ fn malformed() -> LinkError {
     WireError::Malformed("handle reply").into()
 }
 
-fn failed(shared: &Shared, unique: u64, request: &PendingOperation, result: i64, notes: u32) {
+/// Converts a deputy's negative result.
+pub(super) fn errno_of(result: i64) -> Errno {
+    if result > -512 {
+        Errno::from_raw(-result as i32)
+    } else {
+        Errno::EIO
+    }
+}
+
+pub(super) fn failed(shared: &Shared, unique: u64, request: &PendingOperation, result: i64, notes: u32) {
     let (files, session, tid) = (&shared.files, &shared.session, request.tid);
     if result == -i64::from(RESTART) {
         let reply = error_reply(unique, Errno::EINTR);
         return session.order(TracerCommand::ReplyInterrupted { tid, reply });
     }
 
-    let errno = if result > -512 {
-        Errno::from_raw(-result as i32)
-    } else {
-        Errno::EIO
-    };
+    let errno = errno_of(result);
     if errno == Errno::ENOTTY && request.kind.asks_for_terminal() {
         files.handles.mark_no_terminal(request.handle);
     }
@@ -230,7 +242,12 @@ pub(super) fn succeeded(
         OperationKind::Lock { test: false } | OperationKind::Access | OperationKind::Plain => {
             error_reply(unique, Errno::SUCCESS)
         }
-        OperationKind::Store { .. } | OperationKind::FollowSeek | OperationKind::NextKey => return Ok(()),
+        // Home was never sent this ID.
+        OperationKind::LimitedWrite(_) => return Err(malformed()),
+        OperationKind::Store { .. }
+        | OperationKind::FollowSeek
+        | OperationKind::NextKey
+        | OperationKind::Piece(_) => return Ok(()),
         OperationKind::Ioctl {
             encoded,
             place,

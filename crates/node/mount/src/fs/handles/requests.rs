@@ -22,6 +22,7 @@ use super::keys::Wait;
 use super::offsets::{follow_seek, hides_call, is_transfer, reads_at_offset, writes_at_offset};
 use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, is_continuation, is_nonblocking_splice};
+use super::size_limit::LimitedWrite;
 use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies, stdio};
@@ -382,6 +383,13 @@ impl Call<'_> {
         let handles = &shared.files.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
+        if known.stream
+            && shared.guests.member(tid).is_some()
+            && let Some(write) = LimitedWrite::of(shared, (self.request.header, request), (tid, pid))?
+        {
+            return write.start(shared).map(|()| Outcome::Later);
+        }
+
         let call = (!known.stream).then(|| current_call(tid)).flatten();
         let shared_offset = known.stream
             || call.is_some_and(writes_at_offset)
@@ -404,19 +412,7 @@ impl Call<'_> {
             // Asynchronous writes use home's current file offset, so it must match.
             false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
         };
-        let is_sent = goes_on && handles.streams.write(shared, who, data).inspect_err(keep)?;
-        let others = shared.files.special.handles_of_file(self.request.header.inode);
-        for other in others
-            .into_iter()
-            .filter(|other| *other != request.handle && !known.terminal)
-        {
-            handles.streams.written_elsewhere(other, data.len());
-            if is_sent {
-                shared.files.wake(other);
-            }
-        }
-
-        if is_sent {
+        if write_behind(shared, who, (self.request.header.inode, known), goes_on, data).inspect_err(keep)? {
             handles.transfers.note_write(shared, tid, data.len() as i64);
             if !known.stream {
                 handles.advance(request.handle, data.len() as i64);
@@ -746,6 +742,31 @@ fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
         _ => false,
     };
     events & !((libc::POLLERR | libc::POLLHUP) as u32) == 0 && current_call(tid).is_some_and(is_check)
+}
+
+/// Sends `data` without waiting for home, if the guest `goes_on` and there is credit. Otherwise returns false, and the caller must
+/// forward the write. Either way, the file's other handles learn of it.
+pub(super) fn write_behind(
+    shared: &Shared,
+    who @ (handle, _): (u64, Pid),
+    (inode, known): (u64, ObjectState),
+    goes_on: bool,
+    data: &[u8],
+) -> Result<bool, Errno> {
+    let streams = &shared.files.handles.streams;
+    let is_sent = goes_on && streams.write(shared, who, data)?;
+
+    let others = shared.files.special.handles_of_file(inode);
+    for other in others
+        .into_iter()
+        .filter(|other| *other != handle && !known.terminal)
+    {
+        streams.written_elsewhere(other, data.len());
+        if is_sent {
+            shared.files.wake(other);
+        }
+    }
+    Ok(is_sent)
 }
 
 /// Completes the FUSE request `unique` if its answer is known. Otherwise sends `operation` to the deputy, whose reply does that.
