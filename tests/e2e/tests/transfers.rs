@@ -93,6 +93,25 @@ fn a_write_continues_after_a_brief_freeze() {
     check(commands, "9000000\n");
 }
 
+/// As above, but for longer than the two seconds for which the job's init waits for other calls. Nothing shows when they have passed.
+#[test]
+fn a_contained_write_continues_after_a_late_stop() {
+    let commands = r#"mkfifo output
+        for limit in unlimited 8; do
+            afield run --contain --on node sh -c "ulimit -f $limit; exec python3 -c 'import os; os.write(1, bytes(9_000_001))'" > output &
+            exec < output; head -c 1 > /dev/null
+            until grep -qs pipe_write /proc/$!/task/*/wchan || [ ! -e /proc/$! ]; do sleep 0.02; done
+            python3 -c "if 1:
+                import ctypes, os, time
+                for thread in os.listdir('/proc/$!/task'):
+                    for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
+                assert os.system('afield freeze $! && afield thaw $!') == 0
+                time.sleep(3)" > /dev/null
+            wc -c; wait $!
+        done"#;
+    check(commands, "9000000\n9000000\n");
+}
+
 #[test]
 fn a_contained_parent_does_not_see_a_freeze() {
     let commands = r#"cat > parent.py <<'END'

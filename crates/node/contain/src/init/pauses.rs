@@ -10,15 +10,28 @@ use std::time::{Duration, Instant};
 use afield_guests::sys::process::state;
 use afield_guests::sys::signals::{self, STOPS, bit};
 use afield_image::StoppedProcess;
+use afield_linux::arch::nr;
 use afield_linux::inject::wait_for_stop;
+use afield_linux::proc::{Call, Status, call_now};
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Pid, proc};
 
 use crate::sys::kill;
 
-/// After a brief pause, home may still be cancelling a thread's write. Other threads never stop, as in `vfork`.
+/// Some threads never stop, as in `vfork`. The limit does not apply to one that could lose data.
 const STOP_TIME_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The blocking calls that can return a part of their data because of a stop.
+const TRANSFERS: [u32; 7] = [
+    nr::WRITE,
+    nr::WRITEV,
+    nr::PWRITEV2,
+    nr::SENDTO,
+    nr::SENDMSG,
+    nr::RECVFROM,
+    nr::RECVMSG,
+];
 
 /// How many of a process's pending signals are searched for `SIGCHLD`.
 const SIGNALS_MAX: usize = 1024;
@@ -119,9 +132,45 @@ fn await_threads(pid: Pid, states: &[u8], deadline: Instant) {
     }
 }
 
+/// Waits until each thread of a process that may be in a transfer has stopped. After a brief pause, home may still be cancelling its
+/// write, or it may not have got a CPU yet. A time limit would lose the rest of the write. Killing the job ends the wait.
+fn await_transfers(pid: Pid) -> io::Result<()> {
+    let may_transfer = |tid| match call_now(tid) {
+        Call::Running => true,
+        Call::Blocked(call) => call.is_some_and(|call| TRANSFERS.contains(&call.number)),
+    };
+
+    let mut deadline = Instant::now() + STOP_TIME_MAX;
+    loop {
+        let mut is_settled = true;
+        for tid in proc::empty_if_gone(proc::threads(pid))? {
+            match state(tid) {
+                Some(b'R' | b'S' | b'D') if may_transfer(tid) => {
+                    // The process's signal may be waiting for another thread, which never stops.
+                    proc::empty_if_gone(signals::kill_thread(pid, tid, libc::SIGSTOP))?;
+                    (is_settled, deadline) = (false, Instant::now() + STOP_TIME_MAX);
+                }
+                // The session corrects the call's result. A debugger outside the job looks the same, but may never detach.
+                Some(b't') if Instant::now() < deadline && may_transfer(tid) => {
+                    is_settled &=
+                        !Status::of(tid).is_ok_and(|status| status.number("TracerPid") == Some(Pid::NONE));
+                }
+                _ => {}
+            }
+        }
+        if is_settled {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// Attaches to the stopped threads of a process, and makes their transfers continue afterwards.
 fn hold(pid: Pid, deadline: Instant) -> Option<StoppedProcess> {
     await_threads(pid, b"RSD", deadline);
+    if let Err(error) = await_transfers(pid) {
+        tracing::warn!("cannot wait for the transfers of contained process {pid}: {error}");
+    }
 
     // Attaching to any other thread could wait for init itself.
     StoppedProcess::stop_some(pid, |tid| state(tid) == Some(b'T'))
