@@ -141,3 +141,18 @@ fn a_write_that_loses_its_reader_raises_sigpipe() {
         done"#;
     check(commands, &"141\n0\ncaught 0\n".repeat(2));
 }
+
+#[test]
+fn a_contained_write_outlasts_the_first_process() {
+    let commands = r#"mkfifo output
+        write='import os, random; os.write(1, random.Random(1).randbytes(9_000_000))'
+        python3 -c "$write" | tail -c +2 > expected
+        for limit in unlimited 8; do
+            afield run --contain --on node sh -c "ulimit -f $limit; python3 -c '$write' & until [ -e go ]; do sleep 0.02; done" > output &
+            exec < output; head -c 1 > /dev/null
+            until grep -qs pipe_write /proc/$!/task/*/wchan; do sleep 0.02; done
+            touch go; wait $!; rm go
+            cmp - expected 2>&1
+        done"#;
+    check(commands, "");
+}

@@ -87,7 +87,7 @@ pub fn restart_operations(shared: &Shared, relay: Pid) -> bool {
     for (unique, operation) in lock(&shared.files.operations).iter_mut() {
         if operation.pid == relay && shared.guests.member(operation.tid).is_some() {
             has_any = true;
-            cancelled.extend(operation.interrupt().then_some(*unique));
+            cancelled.extend(operation.restart().then_some(*unique));
         }
     }
     cancelled

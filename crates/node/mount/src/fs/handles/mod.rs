@@ -19,12 +19,12 @@ mod operations;
 mod outage;
 mod replies;
 mod requests;
-mod size_limit;
 mod stdio;
 pub mod streams;
 mod symbols;
 mod table;
 pub mod terminals;
+mod whole_writes;
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -82,11 +82,10 @@ impl PendingOperation {
     /// Records that a signal has interrupted the thread waiting for this FUSE request. Returns true if home
     /// must be asked to cancel the request. That is needed only once, and only for operations that can block.
     pub fn interrupt(&mut self) -> bool {
-        if let OperationKind::LimitedWrite(events) = &self.kind
+        if let OperationKind::WholeWrite(events) = &self.kind
             && !std::mem::replace(&mut self.interrupted, true)
-            && let Err(error) = events.send(size_limit::Event::Interrupted)
         {
-            tracing::debug!("interrupting a write: {error}");
+            whole_writes::Event::Interrupted.send(events);
         }
 
         let may_wait = matches!(
@@ -99,6 +98,21 @@ impl PendingOperation {
                 | OperationKind::Lock { .. }
         );
         may_wait && !std::mem::replace(&mut self.interrupted, true)
+    }
+
+    /// Like [`Self::interrupt`], for a member's request that another deputy is to execute. A write must not end there.
+    fn restart(&mut self) -> bool {
+        match &mut self.kind {
+            OperationKind::Write { rest: Some(rest), .. } => !std::mem::replace(&mut rest.is_due, true),
+            OperationKind::Piece(events) => {
+                if !std::mem::replace(&mut self.interrupted, true) {
+                    whole_writes::Event::Restarted.send(events);
+                }
+                false
+            }
+            OperationKind::WholeWrite(_) => false,
+            _ => self.interrupt(),
+        }
     }
 }
 
@@ -142,11 +156,13 @@ enum OperationKind {
         is_continuation: bool,
         /// The data, if the write may be spooled once home turns out to be away.
         spoolable: Option<Vec<u8>>,
+        /// Set for a member's write to a stream.
+        rest: Option<Box<whole_writes::Rest>>,
     },
-    /// A thread makes this write in pieces, which it also cancels. See [`size_limit`].
-    LimitedWrite(Sender<size_limit::Event>),
+    /// A thread makes this write in pieces, which it also cancels. See [`whole_writes`].
+    WholeWrite(Sender<whole_writes::Event>),
     /// One of those pieces. No FUSE request waits for it.
-    Piece(Sender<size_limit::Event>),
+    Piece(Sender<whole_writes::Event>),
     /// The deputy writes back `length` bytes of dirty mapped pages. If the node's kernel is waiting for the
     /// result, `waited` holds the ID and size of its FUSE `WRITE`.
     Store {

@@ -15,8 +15,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
 use super::open::open_reply;
-use super::size_limit::Event;
 use super::table::poll_events;
+use super::whole_writes::Event;
 use super::{OperationKind, PendingOperation, mapped, readiness_of};
 use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
 
@@ -25,7 +25,7 @@ use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
 pub fn replied(
     shared: &Arc<Shared>,
     unique: u64,
-    request: PendingOperation,
+    mut request: PendingOperation,
     payload: &[u8],
 ) -> Result<(), LinkError> {
     let (reply, data) = wire::split::<HandleReply>(payload, "handle reply")?;
@@ -45,9 +45,14 @@ pub fn replied(
         return Ok(());
     }
     if let OperationKind::Piece(events) = &request.kind {
-        if let Err(error) = events.send(Event::Replied(result, notes)) {
-            debug!("the reply to a piece of a write: {error}");
-        }
+        Event::Replied(result, notes).send(events);
+        return Ok(());
+    }
+    if let OperationKind::Write { rest, .. } = &mut request.kind
+        && let Some(rest) = rest.take()
+        && !request.interrupted
+        && rest.resume(shared, result, notes)
+    {
         return Ok(());
     }
     if let OperationKind::Write { .. } = request.kind {
@@ -243,7 +248,7 @@ pub(super) fn succeeded(
             error_reply(unique, Errno::SUCCESS)
         }
         // Home was never sent this ID.
-        OperationKind::LimitedWrite(_) => return Err(malformed()),
+        OperationKind::WholeWrite(_) => return Err(malformed()),
         OperationKind::Store { .. }
         | OperationKind::FollowSeek
         | OperationKind::NextKey

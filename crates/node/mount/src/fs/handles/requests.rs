@@ -22,9 +22,9 @@ use super::keys::Wait;
 use super::offsets::{follow_seek, hides_call, is_transfer, reads_at_offset, writes_at_offset};
 use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, is_continuation, is_nonblocking_splice};
-use super::size_limit::LimitedWrite;
 use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
+use super::whole_writes::{LimitedWrite, Rest, Writer};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies, stdio};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::home::annotate::{appends, mark_description_lock, write_flags};
@@ -383,9 +383,14 @@ impl Call<'_> {
         let handles = &shared.files.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
-        if known.stream
-            && shared.guests.member(tid).is_some()
-            && let Some(write) = LimitedWrite::of(shared, (self.request.header, request), (tid, pid))?
+        let writer = (known.stream && shared.guests.member(tid).is_some()).then_some(Writer {
+            header: self.request.header,
+            request,
+            tid,
+            pid,
+        });
+        if let Some(writer) = writer
+            && let Some(write) = LimitedWrite::of(shared, writer)?
         {
             return write.start(shared).map(|()| Outcome::Later);
         }
@@ -450,6 +455,13 @@ impl Call<'_> {
             shared_offset,
             is_continuation: known.stream && is_continuation(tid, &request),
             spoolable: (goes_on && handles.streams.can_spool(request.handle)).then(|| data.to_vec()),
+            rest: writer.filter(|_| !is_splice).map(|writer| {
+                Box::new(Rest {
+                    writer,
+                    data: data.to_vec(),
+                    is_due: false,
+                })
+            }),
         };
         self.forward(kind, operation)
     }
