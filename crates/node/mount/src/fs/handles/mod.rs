@@ -24,8 +24,10 @@ pub mod streams;
 mod symbols;
 mod table;
 pub mod terminals;
+mod whole_writes;
 
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 
 use afield_linux::{Errno, Pid};
 
@@ -72,7 +74,7 @@ impl PendingOperation {
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
-            OperationKind::FollowSeek => None,
+            OperationKind::FollowSeek | OperationKind::Piece(_) => None,
             _ => Some(unique),
         }
     }
@@ -80,6 +82,12 @@ impl PendingOperation {
     /// Records that a signal has interrupted the thread waiting for this FUSE request. Returns true if home
     /// must be asked to cancel the request. That is needed only once, and only for operations that can block.
     pub fn interrupt(&mut self) -> bool {
+        if let OperationKind::WholeWrite(events) = &self.kind
+            && !std::mem::replace(&mut self.interrupted, true)
+        {
+            whole_writes::Event::Interrupted.send(events);
+        }
+
         let may_wait = matches!(
             self.kind,
             OperationKind::Open { .. }
@@ -90,6 +98,21 @@ impl PendingOperation {
                 | OperationKind::Lock { .. }
         );
         may_wait && !std::mem::replace(&mut self.interrupted, true)
+    }
+
+    /// Like [`Self::interrupt`], for a member's request that another deputy is to execute. A write must not end there.
+    fn restart(&mut self) -> bool {
+        match &mut self.kind {
+            OperationKind::Write { rest: Some(rest), .. } => !std::mem::replace(&mut rest.is_due, true),
+            OperationKind::Piece(events) => {
+                if !std::mem::replace(&mut self.interrupted, true) {
+                    whole_writes::Event::Restarted.send(events);
+                }
+                false
+            }
+            OperationKind::WholeWrite(_) => false,
+            _ => self.interrupt(),
+        }
     }
 }
 
@@ -133,7 +156,13 @@ enum OperationKind {
         is_continuation: bool,
         /// The data, if the write may be spooled once home turns out to be away.
         spoolable: Option<Vec<u8>>,
+        /// Set for a member's write to a stream.
+        rest: Option<Box<whole_writes::Rest>>,
     },
+    /// A thread makes this write in pieces, which it also cancels. See [`whole_writes`].
+    WholeWrite(Sender<whole_writes::Event>),
+    /// One of those pieces. No FUSE request waits for it.
+    Piece(Sender<whole_writes::Event>),
     /// The deputy writes back `length` bytes of dirty mapped pages. If the node's kernel is waiting for the
     /// result, `waited` holds the ID and size of its FUSE `WRITE`.
     Store {

@@ -24,6 +24,7 @@ use super::open::{open_known, open_special, release, without_caller};
 use super::operations::{Operation, is_continuation, is_nonblocking_splice};
 use super::streams::{BlockedRead, Read, ReadOptions};
 use super::table::{ObjectState, poll_events};
+use super::whole_writes::{LimitedWrite, Rest, Writer};
 use super::{IS_TERMINAL, OperationKind, PendingOperation, closing, mapped, outage, replies, stdio};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::home::annotate::{appends, mark_description_lock, try_current_call, write_flags};
@@ -382,6 +383,18 @@ impl Call<'_> {
         let handles = &shared.files.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
+        let writer = (known.stream && shared.guests.member(tid).is_some()).then_some(Writer {
+            header: self.request.header,
+            request,
+            tid,
+            pid,
+        });
+        if let Some(writer) = writer
+            && let Some(write) = LimitedWrite::of(shared, writer)?
+        {
+            return write.start(shared).map(|()| Outcome::Later);
+        }
+
         let call = if known.stream {
             None
         } else {
@@ -408,19 +421,7 @@ impl Call<'_> {
             // Asynchronous writes use home's current file offset, so it must match.
             false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
         };
-        let is_sent = goes_on && handles.streams.write(shared, who, data).inspect_err(keep)?;
-        let others = shared.files.special.handles_of_file(self.request.header.inode);
-        for other in others
-            .into_iter()
-            .filter(|other| *other != request.handle && !known.terminal)
-        {
-            handles.streams.written_elsewhere(other, data.len());
-            if is_sent {
-                shared.files.wake(other);
-            }
-        }
-
-        if is_sent {
+        if write_behind(shared, who, (self.request.header.inode, known), goes_on, data).inspect_err(keep)? {
             handles.transfers.note_write(shared, tid, data.len() as i64);
             if !known.stream {
                 handles.advance(request.handle, data.len() as i64);
@@ -458,6 +459,13 @@ impl Call<'_> {
             shared_offset,
             is_continuation: known.stream && is_continuation(tid, &request),
             spoolable: (goes_on && handles.streams.can_spool(request.handle)).then(|| data.to_vec()),
+            rest: writer.filter(|_| !is_splice).map(|writer| {
+                Box::new(Rest {
+                    writer,
+                    data: data.to_vec(),
+                    is_due: false,
+                })
+            }),
         };
         self.forward(kind, operation)
     }
@@ -750,6 +758,31 @@ fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
         _ => false,
     };
     events & !((libc::POLLERR | libc::POLLHUP) as u32) == 0 && current_call(tid).is_some_and(is_check)
+}
+
+/// Sends `data` without waiting for home, if the guest `goes_on` and there is credit. Otherwise returns false, and the caller must
+/// forward the write. Either way, the file's other handles learn of it.
+pub(super) fn write_behind(
+    shared: &Shared,
+    who @ (handle, _): (u64, Pid),
+    (inode, known): (u64, ObjectState),
+    goes_on: bool,
+    data: &[u8],
+) -> Result<bool, Errno> {
+    let streams = &shared.files.handles.streams;
+    let is_sent = goes_on && streams.write(shared, who, data)?;
+
+    let others = shared.files.special.handles_of_file(inode);
+    for other in others
+        .into_iter()
+        .filter(|other| *other != handle && !known.terminal)
+    {
+        streams.written_elsewhere(other, data.len());
+        if is_sent {
+            shared.files.wake(other);
+        }
+    }
+    Ok(is_sent)
 }
 
 /// Completes the FUSE request `unique` if its answer is known. Otherwise sends `operation` to the deputy, whose reply does that.
