@@ -477,15 +477,16 @@ pub(crate) fn set_comm(name: &[u8]) {
 }
 
 /// Chroots into `place` if `core_pattern` is an absolute path, so that the deputy's core dump does not
-/// overwrite the guest's. Works only for root.
-fn chroot_for_core_dump(place: &Path) {
-    let pattern = proc::read("sys/kernel/core_pattern").unwrap_or_default();
+/// overwrite the guest's. That fails for all but root.
+fn chroot_for_core_dump(place: &Path) -> std::io::Result<()> {
+    let pattern = proc::read("sys/kernel/core_pattern")?;
     if let Some(name) = pattern.trim_end().strip_prefix('/')
         && let Some(directory) = Path::new(name).parent()
-        && std::fs::create_dir_all(place.join(directory)).is_ok()
     {
-        let _ = rustix::process::chroot(place);
+        std::fs::create_dir_all(place.join(directory))?;
+        rustix::process::chroot(place)?;
     }
+    Ok(())
 }
 
 impl Deputy {
@@ -514,13 +515,11 @@ impl Deputy {
         if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) {
             let place = RuntimeDir::at(&**self.dump_directory).dump_of(self.pid);
             let _ = std::fs::create_dir(&place);
-            match std::env::set_current_dir(&place) {
-                Ok(()) => chroot_for_core_dump(&place),
-                Err(error) => {
-                    self.channel
-                        .log(format!("the wait status omits the core dump: {place:?}: {error}"));
-                    status &= !CORE_DUMPED;
-                }
+            if let Err(error) = std::env::set_current_dir(&place).and_then(|()| chroot_for_core_dump(&place))
+            {
+                self.channel
+                    .log(format!("the wait status omits the core dump: {place:?}: {error}"));
+                status &= !CORE_DUMPED;
             }
         }
         process::die(status)
