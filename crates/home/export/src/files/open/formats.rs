@@ -151,17 +151,17 @@ fn registry() -> Option<Vec<BinaryFormat>> {
     let is_enabled = fs::read(Path::new(REGISTRY).join("status"))
         .ok()?
         .starts_with(b"enabled");
-    // `register` is not readable.
-    let entries = fs::read_dir(REGISTRY)
-        .ok()?
-        .flatten()
-        .flat_map(|entry| fs::read(entry.path()));
-    Some(
-        entries
-            .filter(|_| is_enabled)
-            .filter_map(|entry| parse(&String::from_utf8_lossy(&entry)))
-            .collect(),
-    )
+
+    let mut formats = Vec::new();
+    for entry in fs::read_dir(REGISTRY).ok()?.filter(|_| is_enabled) {
+        // `register` is not readable.
+        let text = match entry.ok()?.path() {
+            path if path.ends_with("register") => continue,
+            path => afield_linux::proc::empty_if_gone(fs::read(path)).ok()?,
+        };
+        formats.extend(parse(&String::from_utf8_lossy(&text)));
+    }
+    Some(formats)
 }
 
 /// Parses an entry of the registry. Returns `None` if it is disabled or malformed.
