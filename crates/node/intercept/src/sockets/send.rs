@@ -24,6 +24,7 @@ use zerocopy::IntoBytes;
 use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, LocalObject, Promoted, Refusal};
 use super::{CHUNK_BYTES, Sockets, datagrams, network, restart};
+use crate::calls::ERESTARTNOINTR;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::installer::Installer;
 use crate::intercepted::{InterceptedCall, Verdict, later, respond};
@@ -489,7 +490,8 @@ fn send_from(
         .first()
         .is_none_or(|layout| done + sent >= layout.total);
     let keeps = !letter.kept.placeholders.is_empty() || !letter.kept.opened.is_empty();
-    if many || !whole || done > 0 || keeps {
+    let may_get_heir = calls.mount.guests.member(tid).is_some();
+    if many || !whole || done > 0 || keeps || may_get_heir {
         call.then = ReplyAction::Continue(Box::new(move |calls, call, reply| {
             handle_send_reply(calls, call, reply, letter, handle, flags, (done, sent));
         }));
@@ -828,7 +830,7 @@ pub(super) fn continue_transfer(
 /// this either sends the next chunk or completes the system call.
 fn handle_send_reply(
     calls: &Calls,
-    call: Call,
+    mut call: Call,
     mut reply: Reply,
     mut letter: OutgoingMessages,
     handle: u64,
@@ -850,8 +852,15 @@ fn handle_send_reply(
         return calls.complete(call, &reply);
     }
     let total = letter.layouts.first().map_or(0, |layout| layout.total);
-    if reply.result == sent as i64 && done + sent < total && !call.cancelled {
-        let done = done + sent;
+    let count = count_for_heir(calls, &mut call, &reply, done)
+        .or_else(|| (reply.result == sent as i64 && !call.cancelled).then_some(sent));
+    if let Some(done) = count
+        .map(|count| done + count.min(sent))
+        .filter(|done| *done < total)
+    {
+        if let Some(member) = calls.mount.guests.member(call.tid) {
+            call.pid = member.guest;
+        }
         return continue_transfer(calls, call, (done, reply), |call| {
             send_from(calls, call, letter, handle, flags, done)
         });
@@ -862,6 +871,23 @@ fn handle_send_reply(
         reply.notes = 0;
     }
     calls.complete(call, &reply);
+}
+
+/// Withdraws the cancellation of a partly done transfer if its contained job has passed to an heir, whose deputy can do the rest.
+/// Returns how much `reply` adds to the `done` bytes.
+fn count_for_heir(calls: &Calls, call: &mut Call, reply: &Reply, done: usize) -> Option<usize> {
+    let member = calls.mount.guests.member(call.tid)?;
+    let is_interrupted = [Errno::EINTR.negated(), -ERESTARTNOINTR].contains(&reply.result);
+    let count = if is_interrupted {
+        0
+    } else {
+        usize::try_from(reply.result).ok()?
+    };
+
+    // A call without any data starts again by itself.
+    let is_due = call.cancelled && member.guest != call.pid && (done > 0 || count > 0);
+    call.cancelled &= !is_due;
+    is_due.then_some(count)
 }
 
 /// Prepares files open at home to be passed between guests over a node-local socket. Home is asked to keep a
