@@ -31,10 +31,10 @@ pub struct BinaryFormat {
     pub preserves_name: bool,
 }
 
-/// What identifies the programs of a [`BinaryFormat`].
+/// The mark of the programs of a [`BinaryFormat`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Signature {
-    /// What follows the last dot of the name.
+    /// The part of the name after its last dot.
     Extension(String),
     /// Bytes of the contents. An empty `mask` selects all bits.
     Magic {

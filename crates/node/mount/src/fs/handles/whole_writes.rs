@@ -32,7 +32,7 @@ use crate::fs::home::annotate::{appends, write_flags};
 use crate::fs::{TRANSFER_BYTES_MAX, data_reply, error_reply};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
-/// What the thread of a write waits for.
+/// An event for the thread of a write.
 #[derive(Debug)]
 pub(super) enum Event {
     /// The member has a signal.
