@@ -103,7 +103,7 @@ pub fn check_sandbox() -> Result<(), Missing> {
 
 /// Checks what `afield doctor` needs to run its other checks.
 pub fn check_doctor() -> Result<(), Missing> {
-    require(&["getdents64 kill poll uname /proc/self/task"], &[])
+    require(&["getdents64 kill poll prlimit64 uname /proc/self/task"], &[])
 }
 
 /// Adds what is denied to this process to the `message` of a failure that it may explain.
