@@ -255,7 +255,7 @@ impl Recorder {
         }
 
         guests.retain(|&pid| !pids.contains(&pid) && pid != client && !is_own(pid) && !tree::has_exited(pid));
-        self.describe_open_files(is_whole_tree, &outsiders::Outsiders::new(&self.state, guests))?;
+        self.describe_open_files(is_whole_tree, &outsiders::Outsiders::new(&self.state, guests)?)?;
         self.files.find_sharers(self.state.root);
         for path in std::mem::take(&mut self.files.detached) {
             let loss = "will be restored as a copy, so further writes will not reach its other hard links";

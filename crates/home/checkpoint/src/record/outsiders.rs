@@ -12,6 +12,7 @@ use afield_linux::Pid;
 use afield_linux::proc::{Census, FileClass, Holders, Reference};
 
 use super::descriptions::OpenFile;
+use crate::error::{Context, Error};
 use crate::state::{Kind, State, reads, writes};
 use crate::tree;
 
@@ -24,6 +25,8 @@ pub(super) struct Outsiders {
     ancestors: HashSet<Pid>,
     /// The other guests of the saved guests' jobs. A deputy may lack the files that its guest has not used yet.
     guests: Vec<Pid>,
+    /// The executable of the helpers.
+    afield: Vec<u8>,
     census: OnceCell<Census>,
 }
 
@@ -36,14 +39,15 @@ pub(super) enum Sharers {
 }
 
 impl Outsiders {
-    pub fn new(state: &State, guests: Vec<Pid>) -> Self {
+    pub fn new(state: &State, guests: Vec<Pid>) -> Result<Self, Error> {
         let ancestors = std::iter::successors(tree::parent(state.root), |pid| tree::parent(*pid));
-        Self {
+        Ok(Self {
             saved: state.processes.iter().map(|process| process.pid).collect(),
             ancestors: ancestors.take(DEPTH_MAX).collect(),
             guests,
+            afield: proc::link("self/exe").context("reading /proc/self/exe")?,
             census: OnceCell::new(),
-        }
+        })
     }
 
     /// Returns whether one may have an object open. Its data then outlives the saved processes, and restoring it would duplicate it.
@@ -93,8 +97,8 @@ impl Outsiders {
 
     fn find(&self, is_match: impl Fn(&Reference) -> bool) -> Holders<'_> {
         let census = self.census.get_or_init(|| {
-            let afield = proc::link("self/exe").unwrap_or_default();
-            let is_afield = |pid| proc::link(&format!("{pid}/exe")).is_ok_and(|program| program == afield);
+            let is_afield =
+                |pid| proc::link(&format!("{pid}/exe")).is_ok_and(|program| program == self.afield);
             Census::of_machine(|pid| {
                 !self.saved.contains(&pid) && (!is_afield(pid) || self.guests.contains(&pid))
             })
