@@ -2,7 +2,7 @@
 //! started the job, which reads its standard input again once the job or another child exits.
 
 use std::fs::File;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::{Arc, LazyLock};
 
@@ -41,8 +41,7 @@ impl OtherReaders {
     ///
     /// Do not call this on a thread that serves guests. Reading a process's `/proc` files blocks during its
     /// `execve`, and a guest's `execve` may be waiting for the calling thread.
-    pub fn of(pipe: &OwnedFd, is_guest: impl Fn(Pid) -> bool, is_own: impl Fn(Pid) -> bool) -> Option<Self> {
-        let pipe = name_of(pipe.as_fd())?;
+    pub fn of(pipe: FileClass, is_guest: impl Fn(Pid) -> bool, is_own: impl Fn(Pid) -> bool) -> Option<Self> {
         let search = Arc::clone(&*SEARCHES);
         if Arc::strong_count(&search) > 1 + SEARCHES_MAX.get() {
             return None;
@@ -96,7 +95,7 @@ fn is_waiting(wchan: &File) -> bool {
 
 /// Identifies an anonymous pipe. Returns `None` for a FIFO, which any process could
 /// open later.
-pub(crate) fn name_of(pipe: BorrowedFd<'_>) -> Option<FileClass> {
+pub fn name_of(pipe: BorrowedFd<'_>) -> Option<FileClass> {
     FileClass::of_descriptor("thread-self", pipe.as_raw_fd() as u32)
         .ok()
         .filter(|class| class.is_pipe())
@@ -111,6 +110,7 @@ pub fn is_afield(pid: Pid) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::{AsFd, OwnedFd};
     use std::process::{Command, Stdio};
 
     use super::*;
@@ -125,13 +125,13 @@ mod tests {
         let (reader, _writer) = std::io::pipe().unwrap();
         let own = |pid| pid == Pid::current();
         let pipe = OwnedFd::from(reader);
-        let others_of = || OtherReaders::of(&pipe, |_| false, own);
+        let others_of = || OtherReaders::of(name_of(pipe.as_fd()).unwrap(), |_| false, own);
         // Another test's child holds all of this process's descriptors until it calls `execve`.
         while others_of().is_none() {
             std::thread::yield_now();
         }
         assert!(
-            OtherReaders::of(&pipe, own, |_| false).is_none(),
+            OtherReaders::of(name_of(pipe.as_fd()).unwrap(), own, |_| false).is_none(),
             "it has both ends"
         );
         let start = |script| {

@@ -172,6 +172,11 @@ impl Buffering {
     /// from other readers, so the thread looks for readers besides this node's guests. It ignores afield's
     /// helper processes, which never read the pipe.
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
+        // The thread must not hold the pipe, which would then have a reader after the guest's death.
+        let Some(pipe) = readers::name_of(pipe.as_fd()) else {
+            return Ok(());
+        };
+
         let streams = Arc::clone(&self.streams);
         let peers = self.peers.clone();
         let inspect = move || {
@@ -179,7 +184,7 @@ impl Buffering {
             let sessions = peers.all();
             let is_deputy = |pid: Pid| sessions.iter().any(|session| session.deputy(pid).is_some());
             let is_own = |pid: Pid| readers::is_afield(pid) && !is_deputy(pid);
-            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
+            match OtherReaders::of(pipe, |pid| guests.contains(&pid), is_own) {
                 Some(others) => streams.set_other_readers(handle, others),
                 None => debug!(handle, "a pipe is not read ahead, since others may read it"),
             }
