@@ -75,6 +75,7 @@ mod pools;
 mod probes;
 mod programs;
 mod projects;
+mod recovering;
 mod reports;
 mod rerun;
 mod saved_nodes;

@@ -137,7 +137,7 @@ fn of_node(
 
     let volumes = node.list()?;
     if !choice.copy.is_empty() {
-        return volume_copy::copy(choice, &volumes, options);
+        return volume_copy::copy(choice, &volumes, &node.node.0, &settings, options);
     }
     list(&volumes)
 }

@@ -4,14 +4,10 @@
 //! more, or from before a restart. `recover` warns if a file has changed since the fetch, or over three
 //! seconds after the last contact.
 
-use std::ffi::OsStr;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind, IsTerminal, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use afield_link::undelivered::{Leftovers, Target};
+use afield_link::undelivered::Leftovers;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_proto::place::Place;
@@ -19,20 +15,16 @@ use afield_proto::reports::{Process, State};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, print_notice};
 use afield_text::printable;
-use afield_undelivered::copy::complete;
 use afield_undelivered::store::{Saved, Store};
 use serde_json::json;
 
 use super::agent::{clock, since};
 use super::links::bytes;
 use super::preflight::{self, Need};
-use super::{nodes, output};
+use super::{nodes, output, recover_copy};
 use crate::cli::Recover;
 use crate::config::{Options, Settings};
 use crate::failure::{EXIT_INTERNAL, Failure, error_text};
-
-/// Leaves room for a number within `NAME_MAX`.
-const NAME_BYTES_MAX: usize = 240;
 
 fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
@@ -83,7 +75,7 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
         (Some(directory), _) => {
             let failures = chosen
                 .iter()
-                .filter_map(|saved| write_copy(saved, directory).err());
+                .filter_map(|saved| write_copy(saved, directory, &settings).err());
             return Ok(if failures.inspect(|failure| print_notice(failure)).count() > 0 {
                 EXIT_INTERNAL
             } else {
@@ -244,7 +236,7 @@ fn discard(files: &[PathBuf], chosen: &[Saved], others: &[Saved]) -> Result<(), 
     }
 
     for file in files.iter().filter(|file| user(others, file).is_none()) {
-        fs::remove_file(file).map_err(at(file))?;
+        Store::discard(file).map_err(at(file))?;
     }
     output(&format!(
         "discarded {}\n",
@@ -252,63 +244,22 @@ fn discard(files: &[PathBuf], chosen: &[Saved], others: &[Saved]) -> Result<(), 
     ))
 }
 
-fn kind(saved: &Saved) -> &'static str {
-    match (saved.description.target, &saved.description.path[..]) {
-        (Target::Stream(_), []) => "output",
-        (Target::Stream(_), path) if path.starts_with(b"/dev/") => "terminal",
-        (Target::Stream(_), _) => "pipe",
-        _ => "file",
-    }
-}
-
-fn path(saved: &Saved) -> Option<&Path> {
-    let path = &saved.description.path;
-    (kind(saved) == "file" && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
-}
-
 fn label(saved: &Saved) -> String {
-    path(saved).map_or_else(
-        || format!("({})", kind(saved)),
+    saved.path().map_or_else(
+        || format!("({})", saved.kind()),
         |path| printable(&path.to_string_lossy()),
     )
 }
 
-fn write_copy(saved: &Saved, directory: &Path) -> Result<(), Failure> {
-    let folder = directory.join(saved.description.job.pid.to_string());
-    fs::create_dir_all(&folder).map_err(at(&folder))?;
-
-    // The node chooses the name, so it must not be one that tools read unasked.
-    let name = path(saved)
-        .and_then(Path::file_name)
-        .map_or(kind(saved).into(), OsStr::to_string_lossy);
-    let mut name = printable(&name);
-    if name.starts_with('.') {
-        name.insert(0, '_');
-    }
-    while name.len() > NAME_BYTES_MAX {
-        name.pop();
-    }
-
-    let (mut copy, mut count) = (folder.join(&name), 1);
-    let file = loop {
-        match File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&copy)
-        {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => count += 1,
-            result => break result.map_err(at(&copy))?,
-        }
-        copy = folder.join(format!("{count}-{name}"));
-    };
-
-    let caveat = complete(saved, &file)
-        .or_else(|error| fs::remove_file(&copy).and(Err(error)))
-        .map_err(at(&copy))?;
-    let caveat = caveat.map(|caveat| format!(": {caveat}")).unwrap_or_default();
-    output(&format!("{} -> {}{caveat}\n", label(saved), copy.display()))
+fn write_copy(saved: &Saved, directory: &Path, settings: &Settings) -> Result<(), Failure> {
+    let copy = recover_copy::write(saved, directory, settings).map_err(|error| {
+        Failure::internal(format!(
+            "cannot copy {} to {}",
+            label(saved),
+            at(directory)(error)
+        ))
+    })?;
+    output(&format!("{} -> {copy}\n", label(saved)))
 }
 
 fn object(saved: &Saved) -> serde_json::Value {
@@ -318,8 +269,8 @@ fn object(saved: &Saved) -> serde_json::Value {
         "command": job.command,
         "started_ms": job.started_ms,
         "node": saved.node,
-        "kind": kind(saved),
-        "path": path(saved).map(Path::to_string_lossy),
+        "kind": saved.kind(),
+        "path": saved.path().map(Path::to_string_lossy),
         "bytes": saved.bytes(),
     })
 }

@@ -1,10 +1,8 @@
 //! Makes a copy of a file, and adds its undelivered writes to the copy.
 
-use std::ffi::OsStr;
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
@@ -29,7 +27,9 @@ impl fmt::Display for Caveat {
             Self::NoOriginal(error) => write!(
                 formatter,
                 "it has only the saved writes, because the original is unreadable: {}",
-                error.kind()
+                error
+                    .get_ref()
+                    .map_or(error.kind().to_string(), ToString::to_string)
             ),
             Self::Gap(bytes) => write!(
                 formatter,
@@ -47,15 +47,6 @@ impl fmt::Display for Caveat {
     }
 }
 
-fn open_original(path: &[u8]) -> io::Result<File> {
-    let path = Path::new(OsStr::from_bytes(path));
-    // Opening a device or a FIFO has effects.
-    match path.symlink_metadata()?.is_file() && path.is_absolute() {
-        true => File::open(path),
-        false => Err(io::ErrorKind::InvalidFilename.into()),
-    }
-}
-
 /// Returns whether writing `data` at `offset` would destroy nothing. A power failure can leave zeros in place of data.
 fn agrees(copy: &File, size: u64, offset: u64, data: &[u8]) -> io::Result<bool> {
     let mut present = vec![0; size.saturating_sub(offset).min(data.len() as u64) as usize];
@@ -63,11 +54,15 @@ fn agrees(copy: &File, size: u64, offset: u64, data: &[u8]) -> io::Result<bool> 
     Ok(present.iter().zip(data).all(|(old, new)| old == new || *old == 0))
 }
 
-/// Fills the empty file `copy`, which must be open for reading and writing.
-pub fn complete(saved: &Saved, mut copy: &File) -> io::Result<Option<Caveat>> {
+/// Fills the empty file `copy`, which must be open for reading and writing. `open` gets the original's path as the node has given it.
+pub fn complete(
+    saved: &Saved,
+    mut copy: &File,
+    open: impl FnOnce(&Path) -> io::Result<File>,
+) -> io::Result<Option<Caveat>> {
     let (mut caveat, mut has_changed) = (None, false);
     if !matches!(saved.description.target, Target::Stream(_)) {
-        match open_original(&saved.description.path) {
+        match open(saved.path().unwrap_or(Path::new(""))) {
             Ok(original) => {
                 // Files of `/proc` have the size 0, and some have no end.
                 let size = original.metadata()?.len();

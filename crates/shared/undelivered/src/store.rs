@@ -1,13 +1,17 @@
 //! The part of home's store of saved bytes that holds the files fetched from nodes. Only the user removes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use afield_link::undelivered::{Detached, KeptFile, Target};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use crate::format::{Description, Position, Reader, Record};
@@ -22,6 +26,12 @@ const NODE_BYTES_MAX: u64 = 4 << 30;
 /// An unfinished copy that has not grown for this long belongs to an agent that is gone.
 const ABANDONED_AGE: Duration = Duration::from_secs(600);
 
+/// The number of grants that are remembered for each restricted node.
+const GRANTS_MAX: usize = 64;
+
+/// The extension of the empty file that marks a file from a restricted node.
+const RESTRICTED: &str = "restricted";
+
 /// One write in a fetched file.
 #[derive(Debug, Clone)]
 pub struct Piece {
@@ -35,6 +45,8 @@ pub struct Piece {
 #[derive(Debug)]
 pub struct Saved {
     pub node: String,
+    /// Whether the node was restricted at the fetch.
+    pub is_restricted: bool,
     pub description: Description,
     /// By sequence number.
     pub pieces: BTreeMap<u64, Piece>,
@@ -43,6 +55,20 @@ pub struct Saved {
 impl Saved {
     pub fn bytes(&self) -> u64 {
         self.pieces.values().map(|piece| piece.bytes).sum()
+    }
+
+    pub fn kind(&self) -> &'static str {
+        match (self.description.target, &self.description.path[..]) {
+            (Target::Stream(_), []) => "output",
+            (Target::Stream(_), path) if path.starts_with(b"/dev/") => "terminal",
+            (Target::Stream(_), _) => "pipe",
+            _ => "file",
+        }
+    }
+
+    pub fn path(&self) -> Option<&Path> {
+        let path = &self.description.path;
+        (self.kind() == "file" && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
     }
 
     fn is_appended_file(&self) -> bool {
@@ -63,6 +89,7 @@ impl Saved {
             return false;
         }
 
+        self.is_restricted |= other.is_restricted;
         self.pieces.append(&mut other.pieces);
         // The expected offsets of one target do not count the writes to the other.
         for piece in self.pieces.values_mut().skip(1) {
@@ -122,6 +149,7 @@ impl Contents {
             self.problems.push((path.to_owned(), error));
         }
 
+        let is_restricted = path.with_extension(RESTRICTED).try_exists()?;
         let fetched_ms = epoch_ms(path.metadata()?.modified()?);
         for (target, mut description) in descriptions {
             description.cutoff_ms = Some(fetched_ms.min(description.cutoff_ms.unwrap_or(u64::MAX)));
@@ -135,9 +163,11 @@ impl Contents {
                     .entry((node.to_owned(), header.session.clone(), target));
                 let saved = saved.or_insert(Saved {
                     node: node.to_owned(),
+                    is_restricted,
                     description,
                     pieces: BTreeMap::new(),
                 });
+                saved.is_restricted |= is_restricted;
                 saved.pieces.extend(pieces);
             }
         }
@@ -177,6 +207,7 @@ impl Store {
         &self,
         node: &str,
         kept: &KeptFile,
+        is_restricted: bool,
         mut read: impl FnMut(u64) -> io::Result<Vec<u8>>,
     ) -> io::Result<PathBuf> {
         let folder = self.folder(node);
@@ -210,12 +241,59 @@ impl Store {
                 file.write_all(&data)?;
             }
             file.sync_all()?;
+            if is_restricted {
+                File::create(path.with_extension(RESTRICTED))?.sync_all()?;
+            }
             fs::rename(&draft, &path)
         };
         copy().and(remove(&draft))?;
 
         folder.ancestors().take(3).try_for_each(sync_directory)?;
         Ok(path)
+    }
+
+    /// Removes a fetched file.
+    pub fn discard(file: &Path) -> io::Result<()> {
+        remove(file).and_then(|()| remove(&file.with_extension(RESTRICTED)))
+    }
+
+    /// Records a grant of a restricted node durably. The session that fetches a job's writes seldom has that job's grant.
+    pub fn record_grant(&self, node: &str, grant: &impl Serialize) -> io::Result<()> {
+        let (folder, text) = (self.folder(node), serde_json::to_vec(grant)?);
+        let path = folder.join(format!("{:.32}.grant", blake3::hash(&text).to_hex().as_str()));
+        if existing(fs::read(&path))?.as_ref() == Some(&text) {
+            return File::open(&path)?.set_modified(SystemTime::now());
+        }
+
+        make_directory(&folder)?;
+        replace(&path, &text)?;
+        path.ancestors()
+            .take(4)
+            .try_for_each(|path| File::open(path)?.sync_all())?;
+        self.grant_files(node)?
+            .skip(GRANTS_MAX)
+            .try_for_each(|path| remove(&path))
+    }
+
+    /// Returns a node's recorded grants, the latest first.
+    pub fn grants<T: DeserializeOwned>(&self, node: &str) -> io::Result<Vec<T>> {
+        let mut all = Vec::new();
+        for path in self.grant_files(node)? {
+            match serde_json::from_slice(&existing(fs::read(&path))?.unwrap_or_default()) {
+                Ok(grant) => all.push(grant),
+                Err(error) => warn!("{}: {error}", path.display()),
+            }
+        }
+        Ok(all)
+    }
+
+    fn grant_files(&self, node: &str) -> io::Result<impl Iterator<Item = PathBuf>> {
+        let (folder, mut all) = (self.folder(node), BTreeSet::new());
+        for name in names(&folder, ".grant")? {
+            let path = folder.join(name + ".grant");
+            all.insert((existing(path.metadata().and_then(|it| it.modified()))?, path));
+        }
+        Ok(all.into_iter().rev().map(|(_, path)| path))
     }
 
     pub fn contents(&self) -> io::Result<Contents> {

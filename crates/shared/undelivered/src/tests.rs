@@ -49,7 +49,7 @@ fn recover(directory: &Directory, root: &Path) -> Option<(Vec<u8>, Option<Caveat
     let store = Store::new(&root.join("home"));
     for kept in directory.list().unwrap().files {
         store
-            .fetch("ssh://box", &kept, |offset| {
+            .fetch("ssh://box", &kept, false, |offset| {
                 Ok(directory.read(&kept.name, offset)?.0)
             })
             .unwrap();
@@ -58,7 +58,7 @@ fn recover(directory: &Directory, root: &Path) -> Option<(Vec<u8>, Option<Caveat
     assert_eq!(saved.node, "ssh://box");
 
     let copy = tempfile::NamedTempFile::new_in(root).unwrap();
-    let caveat = complete(&saved, copy.as_file()).unwrap();
+    let caveat = complete(&saved, copy.as_file(), |path| File::open(path)).unwrap();
     Some((fs::read(copy).unwrap(), caveat))
 }
 
@@ -271,7 +271,7 @@ fn a_peers_names_stay_in_their_directory() {
     assert!(directory.apply(&[Action::Remove(kept.name.clone())]).is_err());
     assert!(
         Store::new(root.path())
-            .fetch("box", &kept, |_| Ok(Vec::new()))
+            .fetch("box", &kept, false, |_| Ok(Vec::new()))
             .is_err()
     );
 }

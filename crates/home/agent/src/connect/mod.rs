@@ -312,7 +312,8 @@ impl Connections {
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
         session.confinement.attach(&session);
-        leftovers::begin(&session, &self.options.store);
+        let is_restricted = view.is_restricted() && self.would_restrict(&View::default(), place);
+        leftovers::begin(&session, &self.options.store, is_restricted);
         if !view.is_plain() {
             self.tell_main_thread(MainRequest::ViewInUse);
         }

@@ -43,6 +43,8 @@ pub(crate) enum FetchError {
 #[derive(Debug, Default)]
 pub(crate) struct Fetcher {
     store: OnceLock<Store>,
+    /// Whether the node itself is restricted. A view can also have the restrictions of other nodes.
+    is_restricted: AtomicBool,
     /// The node's other sessions that have no contact, as last reported.
     detached: Mutex<Vec<Detached>>,
     /// Whether a thread waits for its turn to fetch.
@@ -52,8 +54,17 @@ pub(crate) struct Fetcher {
 }
 
 /// Call when a session begins. `root` is the store of saved bytes.
-pub(crate) fn begin(session: &Arc<Session>, root: &Path) {
+pub(crate) fn begin(session: &Arc<Session>, root: &Path, is_restricted: bool) {
+    session
+        .fetcher
+        .is_restricted
+        .store(is_restricted, Ordering::SeqCst);
     let store = session.fetcher.store.get_or_init(|| Store::new(root));
+    let grant = Vec::from_iter(session.confinement.view().rule_sets());
+    if is_restricted && let Err(error) = store.record_grant(&session.name, &grant) {
+        warn!("{}", failed_in(store)(error));
+    }
+
     let surveyed = match session.welcome.outage.has_leftovers {
         true => survey(session, true).map(|_| await_fetch(session)),
         false => store.set_orphans(&session.name, &[]).map_err(failed_in(store)),
@@ -166,7 +177,7 @@ fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
                 .map_err(|why| io::Error::other(presentable(&why)))
         };
         let saved = store
-            .fetch(name, kept, read)
+            .fetch(name, kept, fetcher.is_restricted.load(Ordering::SeqCst), read)
             .and_then(|path| report(session, store, path))
             .map_err(failed_in(store));
         *lock(&fetcher.delay) = saved.as_ref().err().map(ToString::to_string);

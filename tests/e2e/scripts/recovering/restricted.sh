@@ -1,0 +1,83 @@
+# Runs the function $1 in the directory `project`, with a restricted node on loopback whose files are in `n`.
+set -eEu -o pipefail
+trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+trap 'status=$?; afield agent stop --force || :; kill $(jobs -p); wait; exit $status' EXIT
+umask 022
+top=$PWD said=$PWD/said
+mkdir n project outside
+echo secret > outside/secret
+cd project
+
+fail() { echo "line ${BASH_LINENO[1]}: $1" >&2; exit 1; }
+expect() { [ "$1" = "$2" ] || fail "got '$1', expected '$2'"; }
+refuses() { ! "${@:2}" > "$said" 2>&1 && grep -q -- "$1" "$said" || fail "no failure with '$1': $(< "$said")"; }
+volume() { afield run --on big --node-volume "$1" sh -ec "cd $1; $2"; }
+copy() { afield node volumes big --copy "$@"; }
+
+env {HOME,XDG_CONFIG_HOME}="$top/n" AFIELD_RUNTIME_DIR="$top/r" \
+    afield node --invite --listen 127.0.0.1:0 --options priority=normal,volumes=yes > ../line &
+until [ -s ../line ]; do sleep 0.05; done
+afield node add big - < ../line
+restrict() { afield node set big --restrict; }
+
+copies() {
+    volume "$top/outside" 'echo node > secret'
+    restrict
+    volume v 'mkdir -p a/.git b/objects b/refs; touch a/.git/config b/HEAD plain'
+    ln -s ../outside link
+    refuses 'may not write' copy link/secret --force
+    refuses 'may not write' copy ../outside --force
+    refuses 'configure a repository' copy v/a v/plain
+    refuses 'configure a repository' copy v/b v/plain
+    expect "$(ls -A; cat ../outside/*)" $'link\nsecret'
+
+    # Home's tar shows where it unpacks, and replaces a directory as the node could.
+    mkdir ../bin above
+    volume above/w 'touch file'
+    printf '%s\n' '#!/bin/sh' "[ \$1 = -xf ] || exec $(type -p tar) \"\$@\"" "pwd > $top/stage; $(type -p tar) \"\$@\"" \
+        "cd $PWD; mv above former; ln -s ../outside above" > ../bin/tar
+    chmod +x ../bin/tar
+    PATH=$top/bin:$PATH refuses 'symbolic link' copy above/w
+    expect "$(ls -A ../outside; grep -c "^$HOME/.local/state/afield/" ../stage)" $'secret\n1'
+}
+
+copies_between_file_systems() {
+    restrict
+    listing='find . ! -type d -printf "%p %y %m %n %s %T@ %l\n" | sort; cksum sparse'
+    there=$(volume v "mkdir d; echo a > d/a; chmod 510 d/a; ln d/a hard; ln -s /none link; mkfifo fifo
+        truncate -s 4M sparse; echo b >> sparse; truncate -s 9M sparse; $listing")
+    XDG_STATE_HOME=$2 copy v
+    expect "$(cd v; eval "$listing")" "$there"
+    (($(stat -c %b v/sparse) < 1000))
+    expect "$(ls -A "$2/afield")" ''
+}
+
+recovers() {
+    restrict
+    echo earlier > log
+    ln -s ../outside link
+    volume v true
+    cp ../a1-1.writes ../n/.local/share/afield/volumes/undelivered/*/
+    check() {
+        expect "$(cat "$1"/7/log; cat "$1"/7/*secret)" $'earlier\nsaved\nsaved\nsaved\nsaved'
+        test ! -e "$1"/7/HEAD
+    }
+    afield recover --on big --to copies > "$said"
+    check copies
+    grep -q 'outside the grant of restricted node big' "$said"
+
+    mkdir planted
+    ln -s ../../outside planted/7
+    refuses 'symbolic link' afield recover --to link
+    refuses 'symbolic link' afield recover --to planted
+    expect "$(ls -A ../outside)" secret
+
+    # The node could read this copy, but no longer the original.
+    mkdir ../other
+    (cd ../other; afield run --on big true; afield recover --to copies; expect "$(< copies/7/log)" saved)
+
+    afield node remove big
+    (cd ..; afield recover --to elsewhere; check elsewhere)
+}
+
+"$1" "$@"
