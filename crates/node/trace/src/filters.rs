@@ -54,7 +54,8 @@ impl Watch {
         memory::write(tid, address, &filter.to_bytes(address))?;
 
         // Synchronizing all threads fails if one of them has a filter of its own.
-        let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_TSYNC);
+        let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+        let mode = libc::SECCOMP_SET_MODE_FILTER;
         let arguments = [mode.into(), flags, address, 0, 0, TRACERS_FILTER.into()];
         Ok(Call::new(nr::SECCOMP, arguments))
     }

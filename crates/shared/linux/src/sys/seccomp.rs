@@ -115,6 +115,9 @@ fn set_filter(filter: &Filter, flags: u64) -> io::Result<i64> {
         filter: filter.instructions().as_ptr().cast_mut(),
     };
     let mode = libc::SECCOMP_SET_MODE_FILTER;
+    // Before Linux 5.16, a filter would otherwise turn on mitigations that can halve a program's speed. They protect the
+    // filtered process, not the machine.
+    let flags = flags | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     // SAFETY: the program points to `len` instructions, which the kernel only reads.
     super::check(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })
 }
