@@ -7,6 +7,7 @@ use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require,
 /// The tests of other families that also run contained, by the start of their names.
 const SHARED: &[&str] = &[
     "coherence::",
+    "lending::root_",
     "losses::a_lost_write",
     "losses::killed_from_home",
     "programs::attributes::tcp",

@@ -43,6 +43,7 @@ mod known;
 mod languages;
 mod launchers;
 mod layers;
+mod lending;
 mod limits;
 mod link_faults;
 mod live_names;

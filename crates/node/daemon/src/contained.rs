@@ -24,8 +24,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::debug;
 
 use crate::admission::Limits;
+use crate::autogroups;
 
-/// How often a lender's limits are applied. The kernel lets a user change one autogroup in this time.
+/// How often a job's processes are counted.
 const LIMIT_INTERVAL: Duration = Duration::from_millis(200);
 const RESTART_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -47,7 +48,6 @@ struct Monitor {
     mounts: Vec<u64>,
     /// Set if the home's guests are limited. The relay's place is that of the first process.
     quota: Option<(Quota, Vec<QuotaPermit>)>,
-    is_idle: bool,
 }
 
 /// Starts a job whose relay is ready.
@@ -57,7 +57,15 @@ pub(crate) fn start(
     channel: Channel<ToInit, FromInit>,
     (limits, quota): (&Limits, &Quota),
 ) -> io::Result<()> {
-    let (_, received) = channel.receive_with()?;
+    let mut memory_mounts = Vec::new();
+    let received = loop {
+        match channel.receive_with()? {
+            (FromInit::MemoryMount(user), received) => {
+                memory_mounts.push((user, received.descriptor.ok_or(Errno::EMFILE)?))
+            }
+            (_, received) => break received,
+        }
+    };
     let (init, listener) = received.sender.zip(received.descriptor).ok_or(Errno::EMFILE)?;
 
     let list = proc::bytes(&format!("{init}/mountinfo"))?;
@@ -70,7 +78,7 @@ pub(crate) fn start(
             mounts.contains(&mount.id.into()),
         )
     });
-    let job = Arc::new(Job::new(init, channel, points.collect())?);
+    let job = Arc::new(Job::new(init, channel, points.collect(), memory_mounts)?);
 
     let number = supervisor
         .descriptors
@@ -87,7 +95,6 @@ pub(crate) fn start(
         inherited,
         mounts,
         quota: limits.guests.map(|_| (quota.clone(), Vec::new())),
-        is_idle: !limits.competes,
     };
 
     let home_ports = spawn
@@ -95,11 +102,15 @@ pub(crate) fn start(
         .as_ref()
         .map(|it| it.home_ports.clone())
         .unwrap_or_default();
+    let new_sessions = (!limits.competes && autogroups::are_in_effect())
+        .then(|| autogroups::start(Arc::clone(&job), Arc::clone(&listener)))
+        .transpose()?;
     MemberCalls {
         supervisor: Arc::clone(supervisor),
         listener,
         job: Arc::clone(&job),
         home_ports,
+        new_sessions,
     }
     .start()?;
     crate::session::start("contained", move || {
@@ -144,7 +155,7 @@ impl Monitor {
     fn run(&mut self) -> io::Result<std::convert::Infallible> {
         let interval = Timespec::try_from(LIMIT_INTERVAL)
             .ok()
-            .filter(|_| self.is_idle || self.quota.is_some());
+            .filter(|_| self.quota.is_some());
         let mut checked = Instant::now();
         loop {
             if rustix::io::retry_on_intr(|| {
@@ -166,7 +177,7 @@ impl Monitor {
     fn handle(&mut self, message: FromInit) -> io::Result<()> {
         let relay = self.relay;
         match message {
-            FromInit::Ready => Err(Errno::EPROTO.into()),
+            FromInit::MemoryMount(_) | FromInit::Ready => Err(Errno::EPROTO.into()),
             FromInit::Held => {
                 self.job.confirm_hold();
                 Ok(())
@@ -217,19 +228,6 @@ impl Monitor {
 
     fn apply_limits(&mut self) -> io::Result<()> {
         let processes = self.job.processes();
-
-        // Each session has its own autogroup, which would compete with the owner's programs.
-        let groups = processes
-            .iter()
-            .filter(|_| self.is_idle)
-            .map(|pid| format!("{pid}/autogroup"));
-        if let Some(group) = groups
-            .into_iter()
-            .find(|group| proc::read(group).is_ok_and(|text| !text.trim_end().ends_with(" 19")))
-            && let Err(error) = proc::write(&group, b"19")
-        {
-            debug!("lowering the weight in {group}: {error}");
-        }
 
         let Some((quota, seats)) = &mut self.quota else {
             return Ok(());

@@ -46,8 +46,8 @@ const WATCH_STEPS: u64 = 5;
 const IDLE_STEPS: u64 = 150;
 
 /// The defaults of `spool=` and, on a lent node, `keep=`.
-const BYTES_DEFAULT: u64 = 1 << 30;
-const DAYS_DEFAULT: u32 = 30;
+pub(crate) const BYTES_DEFAULT: u64 = 1 << 30;
+pub(crate) const DAYS_DEFAULT: u32 = 30;
 
 /// How far writes may exceed `spool=` if they had succeeded before the outage was noticed.
 const IN_FLIGHT_BYTES: u64 = 64 << 20;

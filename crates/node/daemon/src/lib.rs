@@ -24,6 +24,7 @@
 //! - The guest table, then either the table of parents and children or the list of mount points.
 
 pub mod admission;
+mod autogroups;
 pub mod bridge;
 pub mod cache;
 mod contained;

@@ -15,7 +15,7 @@ use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
 
-use crate::admission::{Limits, Quota, bytes_at_most, resident_bytes};
+use crate::admission::{Limits, Quota, resident_bytes, used_at_most};
 use crate::outage::CAUGHT_UP_BYTES;
 
 /// Maximum age of a CPU time sample that is reused to measure load. Load is computed from two samples. If the
@@ -169,13 +169,8 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuS
     let cpu = looks.map(CpuUse::between).unwrap_or_default();
     let (mut memory_total, mut memory_free) = machine::memory();
     if let Some(most) = limits.memory_bytes {
-        let resident = guests
-            .leaders()
-            .into_iter()
-            .flat_map(|(pid, _)| guests.processes_of(pid))
-            .map(bytes_at_most);
         memory_total = memory_total.min(most);
-        memory_free = memory_free.min(most.saturating_sub(resident.sum()));
+        memory_free = memory_free.min(most.saturating_sub(used_at_most(guests)));
     }
     let openness = if quota.is_draining() {
         Availability::Draining

@@ -31,7 +31,7 @@ const WEIGHTS: [(&str, [&str; 2]); 2] = [("cpu.weight", ["1", "100"]), ("cpu.sha
 const LIMITS: &str = "cpu.max cpu.cfs_quota_us cpuset.cpus memory.max memory.high memory.swap.max io.max";
 
 /// Without privileges, the kernel allows one change to any autogroup in this time.
-const AUTOGROUP_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const AUTOGROUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a move may run at normal weight. A failed move or a frozen guest never ends its boost.
 const BOOST_TIME_MAX: Duration = Duration::from_secs(10);

@@ -287,9 +287,10 @@ impl Spawner {
         }
 
         let uses_network = self.limits.has_network && self.supervisor.sockets.network.is_enabled();
-        let Some(option) = self
-            .limits
-            .excess(granted, !self.sandbox.loan.is_empty(), uses_network)
+        let is_contained = self.supervisor.mount.guests.are_contained();
+        let Some(option) =
+            self.limits
+                .excess(granted, !self.sandbox.loan.is_empty(), uses_network, is_contained)
         else {
             return Ok(());
         };

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ROOT_INODE;
@@ -12,13 +13,14 @@ use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
-use afield_linux::{Errno, proc, routes};
+use afield_linux::{Errno, Pid, proc, routes};
 use afield_mount::fs::mapped;
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::UncertainName;
 use afield_trace::Session;
 
 use crate::forward::Forwarder;
+use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
 use crate::{SupervisorState, handlers, paths};
 
@@ -33,6 +35,8 @@ pub struct MemberCalls {
     pub listener: Arc<Listener>,
     pub job: Arc<Job>,
     pub home_ports: Vec<u16>,
+    /// The queue of the thread that answers `setsid`, for a job with idle priority.
+    pub new_sessions: Option<SyncSender<Notification>>,
 }
 
 impl MemberCalls {
@@ -154,7 +158,27 @@ impl MemberCalls {
                 return Err(errno);
             }
             (nr::GETCWD, _) => return self.working_directory(&call),
+            (nr::SETSID, _) => {
+                let is_queued = self
+                    .new_sessions
+                    .as_ref()
+                    .is_some_and(|queue| queue.send(*notification).is_ok());
+                return Ok(if is_queued { Verdict::Later } else { EXECUTE });
+            }
+            (nr::SETUID | nr::SETREUID | nr::SETRESUID | nr::SETFSUID, _) => {
+                return self.change_user(forwarder, &call);
+            }
             _ => {}
+        }
+
+        // The deputy would make these calls as root.
+        let depends_on_user = row.number == nr::GETGROUPS
+            || matches!(
+                row.handler,
+                Handler::Attribute | Handler::AttributeAt | Handler::Device
+            );
+        if depends_on_user && self.has_other_user(tid)? {
+            return Ok(EXECUTE);
         }
 
         if mount.files.mapped.is_active()
@@ -163,6 +187,27 @@ impl MemberCalls {
             mapped::flush(mount, Some(call.pid));
         }
         handlers::handle(&self.supervisor, forwarder, &mut call)
+    }
+
+    fn has_other_user(&self, tid: Pid) -> io::Result<bool> {
+        Ok(self.supervisor.mount.files.home.is_privileged() && self.job.has_other_user(tid)?)
+    }
+
+    /// Handles a call by which root becomes another user.
+    fn change_user(&self, forwarder: &mut Forwarder, call: &InterceptedCall) -> Result<Verdict, Errno> {
+        let mount = &self.supervisor.mount;
+        if mount.files.home.owners().is_some() {
+            let text = "a contained job can change its user only on a node that runs as root: use such a node, or start the job as that user";
+            mount
+                .home
+                .notice(call.pid, text.to_owned())
+                .map_err(|_| Errno::EIO)?;
+            return Ok(EXECUTE);
+        }
+
+        // This leaves the deputy as it is, but makes home invalidate the lookups that only root could make.
+        let unchanged = call.replaced_by(nr::SETRESUID, [u32::MAX.into(); 6]);
+        forwarder.forward(&unchanged, ReplyAction::Execute)
     }
 
     /// Examines the address in argument `index`. Only speed depends on this, since the job's network leads nowhere by itself.
@@ -191,6 +236,7 @@ impl MemberCalls {
             outer_tid: call.tid,
             tid: member.tids[2],
             pid: member.pids[2],
+            has_other_user: self.has_other_user(call.tid)?,
             number: call.number,
             arguments: call.arguments,
         }))?;
@@ -258,6 +304,6 @@ fn maps_fuse_file(call: &InterceptedCall) -> bool {
     flags & libc::MAP_ANONYMOUS == 0 && !is_private_and_locked && is_on_fuse(call.tid, number as u32)
 }
 
-pub(crate) fn is_on_fuse(tid: afield_linux::Pid, number: u32) -> bool {
+pub(crate) fn is_on_fuse(tid: Pid, number: u32) -> bool {
     std::ffi::CString::new(format!("/proc/{tid}/fd/{number}")).is_ok_and(|link| fuse_inode(&link).is_some())
 }

@@ -93,16 +93,23 @@ impl Credentials {
         } else {
             0
         };
-        let groups = match groups_of(pid, uid) {
+        let (deputy_uid, groups) = match ids_of(pid) {
             // A write checks no permissions, and the guest may already have its result.
-            Err(_) if opcode == Opcode::Write => Vec::new(),
-            groups => groups?,
+            Err(_) if opcode == Opcode::Write => Default::default(),
+            ids => ids?,
         };
+
+        // The deputy of a contained job stays root when one of the job's processes becomes another user.
+        let has_left_root = uid != 0 && deputy_uid == Some(0);
         let identity = Identity {
             uid,
             gid,
-            groups,
-            capabilities: noted.unwrap_or(usual),
+            groups: if deputy_uid == Some(uid) {
+                groups
+            } else {
+                Vec::new()
+            },
+            capabilities: noted.filter(|_| !has_left_root).unwrap_or(usual),
         };
         self.become_caller(&identity)?;
         ASSUMED.set(Some(identity));
@@ -186,11 +193,10 @@ impl Drop for Assumed<'_> {
     }
 }
 
-/// Returns a guest's supplementary groups, read from its deputy. Empty if the deputy has exited or has a
-/// different fsuid.
-fn groups_of(pid: Pid, uid: u32) -> Result<Vec<u32>> {
+/// Returns the fsuid and the supplementary groups of a guest's deputy, unless that has exited.
+fn ids_of(pid: Pid) -> Result<(Option<u32>, Vec<u32>)> {
     if pid == Pid::NONE {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
 
     let status =
@@ -199,11 +205,7 @@ fn groups_of(pid: Pid, uid: u32) -> Result<Vec<u32>> {
         proc::empty_if_gone(status).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
     let field = |key| status.numbers::<u32>(key);
     // Real, effective, saved and file-system user id.
-    if field("Uid").get(3) == Some(&uid) {
-        Ok(field("Groups"))
-    } else {
-        Ok(Vec::new())
-    }
+    Ok((field("Uid").get(3).copied(), field("Groups")))
 }
 
 /// Runs `create` with a guest's umask. The kernel must apply that, since only it knows whether a default ACL overrides it.

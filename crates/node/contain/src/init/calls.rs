@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
-use afield_guests::contained::{FromInit, MemberCall};
-use afield_guests::sys::memory;
+use afield_guests::contained::{FromInit, MemberCall, other_user_message};
 use afield_guests::sys::signals::State;
+use afield_guests::sys::{credentials, memory};
 use afield_link::wire::has_directory_mark;
 use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, Pid, pidfd, proc};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, CpuSet, capabilities, sched_getaffinity, sched_setaffinity,
+    set_capabilities,
+};
 
 use super::{Init, connections, watches};
 
@@ -84,6 +87,32 @@ pub(super) fn resolve(call: &MemberCall, path: &[u8], flags: OFlags) -> Result<O
         Mode::empty(),
         how | ResolveFlags::NO_MAGICLINKS,
     )?)
+}
+
+/// Runs `work` with the caller's rights to files, apart from its supplementary groups.
+pub(super) fn as_caller<T>(call: &MemberCall, work: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
+    if !call.has_other_user {
+        return work();
+    }
+
+    let own = capabilities(None)?;
+    credentials::assume_fs_ids(call.tid)?;
+    // The caller's links in `/proc` need this one.
+    let effective = CapabilitySet::SYS_PTRACE;
+    let result = set_capabilities(None, CapabilitySets { effective, ..own }).map(|()| work());
+
+    set_capabilities(None, own)?;
+    credentials::restore_fs_ids();
+    result?
+}
+
+/// Refuses `action` to a caller that has given up root, since the relay would perform it as root.
+pub(super) fn require_jobs_user(init: &Init, call: &MemberCall, action: &str) -> Result<(), Errno> {
+    if call.has_other_user {
+        init.tell_user(other_user_message(action));
+        return Err(Errno::EACCES);
+    }
+    Ok(())
 }
 
 /// Returns a path by which init reaches an open file.

@@ -187,6 +187,7 @@ fn connect_by_path(
     if init.mounts.type_at_home(&file)? != Some(FileType::Socket) || is_bound_on_node(&file)? {
         return EXECUTE;
     }
+    calls::require_jobs_user(init, call, "connect to home's named sockets")?;
 
     let relay = ask_relay(
         init,

@@ -51,13 +51,11 @@ fn keep_temporary(init: &Init) -> io::Result<()> {
     }
 
     let (left, name) = (describe(&names, "TMPDIR"), new_name());
-    let job = init
-        .mounts
-        .owner
-        .as_ref()
-        .ok_or_else(|| io::Error::other("it is in memory"));
-    job.and_then(|job| crate::storage::keep(job, &names, &name))
-        .map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
+    let kept = match &init.mounts.owner {
+        Some(job) => crate::storage::keep(job, &names, &name),
+        None => keep_copy(init, directory, &names, &name),
+    };
+    kept.map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
 
     announce(init, &left, &name);
     Ok(())
@@ -114,34 +112,35 @@ fn keep_shared_memory(init: &Init) -> io::Result<()> {
     }
 
     let (left, name) = (describe(&names, SHARED_MEMORY), new_name());
-    let lost = |why: &io::Error| io::Error::other(format!("{left}, which cannot be kept: {why}"));
-    let kept = init.mounts.kept.as_ref().map_err(lost)?;
-    copy_tree(
-        SHARED_MEMORY.as_ref(),
-        format!("/proc/self/fd/{}/{name}", kept.as_raw_fd()).as_ref(),
-    )
-    .map_err(|error| lost(&error))?;
+    keep_copy(init, SHARED_MEMORY.as_ref(), &names, &name)
+        .map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
 
     announce(init, &left, &name);
     Ok(())
 }
 
-/// Sockets and FIFOs hold no data, and are omitted.
-fn copy_tree(source: &Path, target: &Path) -> io::Result<()> {
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
-        fs::create_dir(target.join(&directory))?;
+/// Copies `entries` of `source` into `kept/{name}`. Sockets and FIFOs hold no data, and are omitted.
+fn keep_copy(init: &Init, source: &Path, entries: &[OsString], name: &str) -> io::Result<()> {
+    let kept = init
+        .mounts
+        .kept
+        .as_ref()
+        .map_err(|why| io::Error::other(why.to_string()))?;
+    let target = PathBuf::from(format!("/proc/self/fd/{}/{name}", kept.as_raw_fd()));
+    fs::create_dir(&target)?;
 
-        for entry in fs::read_dir(source.join(&directory))? {
-            let entry = entry?;
-            let (kind, path) = (entry.file_type()?, directory.join(entry.file_name()));
-            if kind.is_dir() {
-                directories.push(path);
-            } else if kind.is_symlink() {
-                std::os::unix::fs::symlink(fs::read_link(entry.path())?, target.join(path))?;
-            } else if kind.is_file() {
-                fs::copy(entry.path(), target.join(path))?;
-            }
+    let mut paths = Vec::from_iter(entries.iter().map(PathBuf::from));
+    while let Some(path) = paths.pop() {
+        let (from, to) = (source.join(&path), target.join(&path));
+        let status = fs::symlink_metadata(&from)?;
+        if status.is_dir() {
+            fs::create_dir(&to)?;
+            fs::set_permissions(to, status.permissions())?;
+            paths.extend(list(&from)?.iter().map(|name| path.join(name)));
+        } else if status.is_symlink() {
+            std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
+        } else if status.is_file() {
+            fs::copy(from, to)?;
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 //! The main thread never waits for home, so that signals always reach the job.
 
 mod calls;
+mod cgroups;
 mod connections;
 mod datagrams;
 mod first;
@@ -158,6 +159,11 @@ impl MainLoop {
             mounts,
         });
 
+        for (scope, root) in &init.mounts.in_memory {
+            init.session
+                .send_with(&FromInit::MemoryMount(*scope), root)
+                .step("reporting to the session")?;
+        }
         init.session
             .send_with(&FromInit::Ready, &init.listener.0)
             .step("reporting to the session")?;

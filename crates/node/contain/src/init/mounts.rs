@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use afield_guests::contained::MountScope;
 use afield_link::contain::Containment;
 use afield_link::wire::SpawnError;
 use afield_linux::proc::mountinfo::{self, Mount};
@@ -31,13 +32,13 @@ pub const MOUNT_POINTS: [&str; 7] = [
 pub(super) const SHARED_MEMORY: &str = "/dev/shm";
 /// Where jobs see the files that earlier ones have left.
 pub(super) const KEPT: &str = "/.afield/kept";
-const CGROUPS: &str = "/sys/fs/cgroup";
+pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 const DRIVERS: &str = "/proc/driver";
 const HIDDEN: &str = "/.afield";
 const QUEUES: &str = "/dev/mqueue";
 
 const GUARDED: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
-const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
+pub(super) const STRICT: MountFlags = GUARDED.union(MountFlags::NOEXEC);
 
 /// Returns the `TMPDIR` of job `pid`, which is short enough for the paths of sockets. A server of another job must not take a path
 /// in it for one of its own.
@@ -64,6 +65,8 @@ pub(super) struct Mounts {
     pub temporary: Option<String>,
     /// The job's directory in the storage. Keeps `TMPDIR` from being removed.
     pub owner: Option<File>,
+    /// The mounts whose files count towards the memory limit.
+    pub in_memory: Vec<(MountScope, OwnedFd)>,
     /// Keeps home's terminal open for `/dev/tty`.
     _terminal: Option<File>,
 }
@@ -84,13 +87,30 @@ impl Mounts {
         if mountinfo::parse(&list).any(|mount| mount.point == QUEUES.as_bytes()) {
             mount_new(QUEUES, "mqueue", STRICT, "").step("mounting message queues")?;
         }
+        // On one's own account, the sandbox shows them all.
         if !settings.has_account {
-            show_own_cgroup().step("mounting cgroups")?;
+            super::cgroups::show_own(settings.memory_bytes).step("mounting cgroups")?;
         }
         let terminal = mount_terminals(settings).step("mounting terminals")?;
 
+        // Under a memory limit, a job needs a tmpfs of its own to tell its files from those of others.
+        let limited_storage = mountinfo::parse(&list).find(|mount| {
+            settings.memory_bytes.is_some()
+                && mount.point == storage::PATH.as_bytes()
+                && mount.kind == "tmpfs"
+        });
+        let mut counted = Vec::new();
+        let mut count = |scope, path: &str| {
+            let root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+            root.map(|root| counted.push((scope, root)))
+                .step("opening a tmpfs")
+        };
+        if limited_storage.as_ref().is_some_and(|mount| mount.root == b"/") {
+            count(MountScope::Session, storage::PATH)?;
+        }
+
         // Someone may have cleaned the node's temporary directory, or filled its disk.
-        let on_disk = (!containment.has_secrets)
+        let on_disk = (!containment.has_secrets && limited_storage.is_none())
             .then(storage::add_job)
             .and_then(Result::ok);
         let temporary = on_disk
@@ -116,6 +136,12 @@ impl Mounts {
         )
         .step("mounting TMPDIR")?;
 
+        for (path, is_tmpfs) in [(SHARED_MEMORY, has_shared_memory), (path, on_disk.is_none())] {
+            if is_tmpfs && settings.memory_bytes.is_some() {
+                count(MountScope::Job, path)?;
+            }
+        }
+
         let devices = homes_mounts(&list).map(|mount| mount.device).collect();
         Ok((
             Self {
@@ -124,6 +150,7 @@ impl Mounts {
                 has_shared_memory,
                 temporary: containment.private_tmp.is_none().then(|| path.to_owned()),
                 owner: on_disk.map(|(_, owner)| owner),
+                in_memory: counted,
                 _terminal: terminal,
             },
             hidden,
@@ -145,26 +172,26 @@ impl Mounts {
     }
 }
 
-fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str) -> rustix::io::Result<()> {
+pub(super) fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str) -> rustix::io::Result<()> {
     let options = CString::new(options).map_err(|_| Errno::INVAL)?;
     mount::mount(kind, path, kind, flags, Some(options.as_c_str()))
 }
 
 /// Returns false if a mount has failed because home lacks or hides the mount point.
-fn if_present(mounted: rustix::io::Result<()>) -> rustix::io::Result<bool> {
+pub(super) fn if_present(mounted: rustix::io::Result<()>) -> rustix::io::Result<bool> {
     match mounted {
         Err(Errno::NOENT | Errno::ACCESS) => Ok(false),
         mounted => mounted.map(|()| true),
     }
 }
 
-fn copy_of(path: &Path) -> rustix::io::Result<OwnedFd> {
+pub(super) fn copy_of(path: &Path) -> rustix::io::Result<OwnedFd> {
     let flags =
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     mount::open_tree(CWD, path, flags | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)
 }
 
-fn attach(tree: OwnedFd, path: &Path) -> rustix::io::Result<()> {
+pub(super) fn attach(tree: OwnedFd, path: &Path) -> rustix::io::Result<()> {
     mount::move_mount(
         tree,
         c"",
@@ -196,13 +223,6 @@ fn mount_proc(list: &[u8]) -> io::Result<()> {
         }
         Ok(())
     })
-}
-
-/// A lender's other cgroups are none of the job's business. On one's own account, the sandbox shows them all.
-fn show_own_cgroup() -> io::Result<()> {
-    afield_linux::process::unshare(libc::CLONE_NEWCGROUP)?;
-    if_present(mount_new(CGROUPS, "cgroup2", STRICT | MountFlags::RDONLY, ""))?;
-    Ok(())
 }
 
 /// Makes the sandbox's `/dev/ptmx` a link into each job's `/dev/pts`. Any terminal at home outdates the cached entry, so a mount

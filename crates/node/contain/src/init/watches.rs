@@ -14,8 +14,8 @@ use afield_guests::sys::memory;
 use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, lock};
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::OFlags;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::{Access, AtFlags, CWD, OFlags};
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
 
 use super::Init;
@@ -189,7 +189,13 @@ impl Instance {
         } else {
             OFlags::empty()
         };
-        let file = calls::resolve(call, &path, flags)?;
+        let file = calls::as_caller(call, || {
+            let file = calls::resolve(call, &path, flags)?;
+            if call.has_other_user {
+                rustix::fs::accessat(CWD, calls::link_to(&file), Access::READ_OK, AtFlags::EACCESS)?;
+            }
+            Ok(file)
+        })?;
 
         let watch = if init.mounts.type_at_home(&file)?.is_some() {
             self.home.send(&WatchRequest::Add {

@@ -7,19 +7,35 @@ use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::Pid;
 
 use super::Limits;
+use crate::keeper::{BYTES_DEFAULT, DAYS_DEFAULT};
 
 impl Limits {
     /// Returns an option by which a session with these limits exceeds the limits `now`.
-    pub(crate) fn excess(&self, now: &Self, uses_loan: bool, uses_network: bool) -> Option<&'static str> {
+    pub(crate) fn excess(
+        &self,
+        now: &Self,
+        uses_loan: bool,
+        uses_network: bool,
+        is_contained: bool,
+    ) -> Option<&'static str> {
         fn is_lower<T: Ord>(old: Option<T>, new: Option<T>) -> bool {
             new.is_some_and(|new| old.is_none_or(|old| new < old))
         }
 
+        let spool = |limits: &Self| limits.spool_bytes.unwrap_or(BYTES_DEFAULT);
+        let keep = |limits: &Self| limits.keep_days.unwrap_or(DAYS_DEFAULT);
         let options = [
             ("cpus", is_lower(self.cpus, now.cpus)),
             ("memory", is_lower(self.memory_bytes, now.memory_bytes)),
             ("guests", is_lower(self.guests, now.guests)),
             ("cache", is_lower(self.cache_bytes, now.cache_bytes)),
+            ("spool", spool(now) < spool(self)),
+            ("keep", keep(now) < keep(self)),
+            // It puts a contained job's `TMPDIR` on the disk.
+            (
+                "volumes",
+                is_contained && self.directories.has_volumes && !now.directories.has_volumes,
+            ),
             ("priority", self.competes && !now.competes),
             (
                 "direct",

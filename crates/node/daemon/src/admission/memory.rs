@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_guests::Guests;
+use afield_guests::contained::MountScope;
 use afield_guests::sys::signals;
 use afield_link::wire::presentable;
 pub use afield_linux::proc::resident_bytes;
@@ -19,6 +20,7 @@ use afield_sched::memory::reserve_bytes;
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, warn};
 
+use super::memory_files::MemoryFiles;
 use crate::session::start;
 
 /// Maximum interval between checks of guests' memory usage. Guests can exceed their memory limit between
@@ -65,6 +67,9 @@ struct Usage {
     bytes: u64,
     pid: Pid,
     leader: Pid,
+    /// The part of `bytes` that is in files, and the part of that which ended jobs have left.
+    file_bytes: u64,
+    kept_bytes: u64,
 }
 
 /// A pending request for home to migrate a guest off this node in order to free memory.
@@ -213,10 +218,19 @@ impl Watcher<'_> {
         Some((guest, presentable(&outcome.err()?)))
     }
 
-    fn kill(&mut self, Usage { pid, leader, .. }: Usage, used_bytes: u64, why: &str) {
-        let [most, have] = [self.limit_bytes, used_bytes].map(|bytes| bytes >> 20);
+    fn kill(&mut self, guest: Usage, used_bytes: u64, why: &str) {
+        let Usage { pid, leader, .. } = guest;
+        let [most, have, files, kept] =
+            [self.limit_bytes, used_bytes, guest.file_bytes, guest.kept_bytes].map(|bytes| bytes >> 20);
+        let files = match (files, kept) {
+            (0, _) => String::new(),
+            (_, 0) => format!(", including {files} for its files in memory"),
+            _ => format!(
+                ", including {files} for files in memory (`afield agent stop` frees the {kept} in /.afield/kept)"
+            ),
+        };
         let text = format!(
-            "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}; {why}"
+            "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}{files}; {why}"
         );
         warn!("{text}");
         if let Err(error) = self.mount.home.notice(pid, text) {
@@ -246,13 +260,38 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     })
 }
 
-fn measure(guests: &Guests, bytes_of: fn(Pid) -> u64) -> Vec<Usage> {
-    let usage = |(pid, leader)| Usage {
-        bytes: guests.processes_of(pid).into_iter().map(bytes_of).sum(),
-        pid,
-        leader,
-    };
-    guests.leaders().into_iter().map(usage).collect()
+/// Returns an upper bound on the memory that the guests use.
+pub fn used_at_most(guests: &Guests) -> u64 {
+    sum(&measure(guests, bytes_at_most))
+}
+
+fn measure(guests: &Guests, bytes_of: fn(Pid, &MemoryFiles) -> u64) -> Vec<Usage> {
+    // All files come first, since one guest can map another's.
+    let mut files = MemoryFiles::default();
+    let counted = Vec::from_iter(guests.leaders().into_iter().map(|(pid, leader)| {
+        let processes = guests.processes_of(pid);
+        (pid, leader, files.count(guests, pid, &processes), processes)
+    }));
+
+    let mut usage = Vec::from_iter(
+        counted
+            .into_iter()
+            .map(|(pid, leader, file_bytes, processes)| Usage {
+                bytes: file_bytes + processes.into_iter().map(|it| bytes_of(it, &files)).sum::<u64>(),
+                pid,
+                leader,
+                file_bytes,
+                kept_bytes: 0,
+            }),
+    );
+
+    // The files of ended jobs must not change which guest is the largest.
+    if let Some(largest) = usage.iter_mut().max() {
+        largest.kept_bytes = files.count_mounts(guests, largest.pid, MountScope::Session);
+        largest.file_bytes += largest.kept_bytes;
+        largest.bytes += largest.kept_bytes;
+    }
+    usage
 }
 
 fn sum(usage: &[Usage]) -> u64 {
@@ -265,14 +304,23 @@ const BOUND_FIELDS: [&str; 3] = ["RssAnon", "RssShmem", "VmSwap"];
 
 /// Returns the size of a process's anonymous and shared memory, resident or swapped. Shared pages count in
 /// full. This is cheaper than the proportional set size (PSS), which needs a page table walk.
-pub fn bytes_at_most(pid: Pid) -> u64 {
+fn bytes_at_most(pid: Pid, _: &MemoryFiles) -> u64 {
     proc::Status::of(pid).map_or(0, |status| status.total_bytes(&BOUND_FIELDS))
 }
 
-/// Returns a process's proportional share (PSS) of anonymous and shared memory, resident or swapped.
-fn own_bytes(pid: Pid) -> u64 {
-    let sizes = proc::Fields::read(&format!("{pid}/smaps_rollup")).unwrap_or_default();
-    sizes.total_bytes(&["Pss_Anon", "Pss_Shmem", "SwapPss"])
+/// Returns a process's proportional share (PSS) of anonymous and shared memory, resident or swapped, without `files`.
+fn own_bytes(pid: Pid, files: &MemoryFiles) -> u64 {
+    let read = || proc::Fields::read(&format!("{pid}/smaps_rollup")).unwrap_or_default();
+    let sizes = read();
+    let mut shared = sizes.total_bytes(&["Pss_Shmem"]);
+    if shared > 0 {
+        shared = shared.saturating_sub(files.mapped_bytes(pid));
+    }
+    // A file that has been unmapped in the meantime must not count twice.
+    if shared > 0 {
+        shared = shared.min(read().total_bytes(&["Pss_Shmem"]));
+    }
+    shared + sizes.total_bytes(&["Pss_Anon", "SwapPss"])
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! | option | meaning |
 //! |---|---|
 //! | `cpus=N` | guests run on at most N CPUs |
-//! | `memory=SIZE` | limit on the guests' total non-file memory; `K`, `M`, `G` and `T` are powers of 1024 |
+//! | `memory=SIZE` | limit on the guests' total memory, including files in memory; `K`, `M`, `G` and `T` are powers of 1024 |
 //! | `guests=N` | at most N guests (processes) at a time |
 //! | `cache=SIZE` | limit on the home's part of the content cache |
 //! | `spool=SIZE` | limit on the home's undelivered writes on disk |
@@ -30,6 +30,7 @@ mod arrivals;
 mod hours;
 pub mod invitations;
 mod memory;
+mod memory_files;
 mod reload;
 
 use std::path::{Path, PathBuf};
@@ -40,7 +41,7 @@ use afield_link::secure::files::{self, FileError, OthersAccess};
 pub use afield_guests::quota::{Quota, QuotaPermit, QuotaTable, SESSIONS_MAX, limit_message};
 pub(crate) use arrivals::may_inherit;
 pub use hours::{Hours, Moment};
-pub use memory::{bytes_at_most, refusal as refuse_memory, resident_bytes, watch as watch_memory};
+pub use memory::{refusal as refuse_memory, resident_bytes, used_at_most, watch as watch_memory};
 pub(crate) use reload::Admissions;
 
 /// The prefix of every key fingerprint in the `authorized_homes` file.

@@ -205,10 +205,12 @@ fn only_a_narrower_grant_stops_new_jobs() {
         ("direct=/a", "direct=/a/b"),
     ] {
         assert!(
-            limits(wide).excess(&limits(narrow), false, false).is_some(),
+            limits(wide)
+                .excess(&limits(narrow), false, false, false)
+                .is_some(),
             "{wide}, {narrow}"
         );
-        assert_eq!(limits(narrow).excess(&limits(wide), false, false), None);
+        assert_eq!(limits(narrow).excess(&limits(wide), false, false, false), None);
     }
     for (wide, narrow) in [
         ("dirs=/a", "dirs=/a:ro"),
@@ -217,10 +219,10 @@ fn only_a_narrower_grant_stops_new_jobs() {
         ("network=yes", ""),
     ] {
         assert!(
-            limits(wide).excess(&limits(narrow), true, true).is_some(),
+            limits(wide).excess(&limits(narrow), true, true, false).is_some(),
             "{wide}"
         );
-        assert_eq!(limits(wide).excess(&limits(narrow), false, false), None);
+        assert_eq!(limits(wide).excess(&limits(narrow), false, false, false), None);
     }
 }
 

@@ -29,6 +29,7 @@ pub struct Terms {
     /// Whether home can use the node's account anyway.
     pub has_account: bool,
     has_cpu_limit: bool,
+    lowers_autogroups: bool,
     memory_bytes: Option<u64>,
     guests: Option<u32>,
     /// The directory for temporary files. Without one, they are in memory.
@@ -50,6 +51,7 @@ impl Terms {
         Self {
             has_account: options.has_account,
             has_cpu_limit: limits.cpus.is_some(),
+            lowers_autogroups: !limits.competes && crate::autogroups::are_in_effect(),
             memory_bytes: limits.memory_bytes,
             guests: limits.guests,
             storage: (options.has_account || limits.directories.has_volumes)
@@ -167,6 +169,8 @@ impl FirstProcess {
         let mut filter = ContainedFilter {
             has_account: terms.has_account,
             has_cpu_limit: terms.has_cpu_limit,
+            lowers_autogroups: terms.lowers_autogroups,
+            is_root: spawn.ids[..3].contains(&0),
             has_single_owner: guest.correct_owners,
             shares_directory: spawn
                 .descriptors
@@ -206,7 +210,7 @@ impl FirstProcess {
         if let Some(most) = self.threads_max {
             credentials::set_limit(libc::RLIMIT_NPROC, most, most)?;
         }
-        credentials::keep_member_capabilities(self.spawn.ids[..3].contains(&0))?;
+        credentials::keep_member_capabilities(self.filter.is_root)?;
         credentials::set_no_new_privs()?;
 
         // Until `execve`, a core dump would hold the session's memory.

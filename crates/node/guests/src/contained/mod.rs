@@ -53,6 +53,8 @@ pub struct MemberCall {
     /// The calling thread and its process, in the job's.
     pub tid: Pid,
     pub pid: Pid,
+    /// See [`Job::has_other_user`].
+    pub has_other_user: bool,
     pub number: u32,
     pub arguments: [u64; 6],
 }
@@ -60,7 +62,9 @@ pub struct MemberCall {
 /// A message from a job's init to the session.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromInit {
-    /// The first message, which carries the members' seccomp listener.
+    /// Carries the root of a tmpfs whose files count towards the memory limit.
+    MemoryMount(MountScope),
+    /// The last message of the setup, which carries the members' seccomp listener.
     Ready,
     /// A message for the user.
     Notice(String),
@@ -78,6 +82,14 @@ pub enum FromInit {
     },
 }
 
+/// Whose files a mount holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountScope {
+    Job,
+    /// The copies of what ended jobs have left.
+    Session,
+}
+
 /// A contained job that has started.
 #[derive(Debug)]
 pub struct Job {
@@ -87,6 +99,8 @@ pub struct Job {
     pub channel: Channel<ToInit, FromInit>,
     /// The job's mount points in the order of mounting, and whether each shows home's files.
     mounts: Vec<(PathBuf, bool)>,
+    /// See [`FromInit::MemoryMount`].
+    pub memory_mounts: Vec<(MountScope, OwnedFd)>,
     /// The number of [`ToInit::Hold`] messages that init has yet to confirm.
     holds: AtomicUsize,
 }
@@ -96,12 +110,14 @@ impl Job {
         init: Pid,
         channel: Channel<ToInit, FromInit>,
         mounts: Vec<(PathBuf, bool)>,
+        memory_mounts: Vec<(MountScope, OwnedFd)>,
     ) -> io::Result<Self> {
         Ok(Self {
             init,
             init_descriptor: pidfd::open(init)?,
             channel,
             mounts,
+            memory_mounts,
             holds: AtomicUsize::new(0),
         })
     }
@@ -154,6 +170,12 @@ impl Job {
         ) == Ok(1)
     }
 
+    /// Returns whether a member accesses files as another user than the job's, whose rights init, the relay and the deputy have.
+    pub fn has_other_user(&self, tid: Pid) -> io::Result<bool> {
+        let user = |tid| proc::Status::of(tid).map(|status| status.numbers::<u32>("Uid").pop());
+        Ok(user(tid)? != user(self.init)?)
+    }
+
     /// Lists init and all other members.
     pub fn processes(&self) -> Vec<Pid> {
         let (mut all, mut visited) = (vec![self.init], 0);
@@ -169,4 +191,11 @@ impl Job {
         let innermost = self.mounts.iter().rfind(|(point, _)| path.starts_with(point));
         innermost.is_some_and(|(_, is_homes)| !is_homes)
     }
+}
+
+/// Explains why a member that [has another user](Job::has_other_user) is refused `action`.
+pub fn other_user_message(action: &str) -> String {
+    format!(
+        "a process of a contained job that has given up root cannot {action}: start the job as that user, or run without --contain"
+    )
 }

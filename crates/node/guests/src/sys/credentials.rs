@@ -5,9 +5,10 @@ use std::io;
 use afield_linux::Pid;
 use afield_linux::proc::Status;
 
-/// `SECBIT_NOROOT | SECBIT_NO_SETUID_FIXUP` and their lock bits. The node's kernel then gives uid 0 no
+/// `SECBIT_NOROOT | SECBIT_NO_SETUID_FIXUP`. The node's kernel then gives uid 0 no
 /// privileges, and changing IDs does not affect capabilities. Home checks permissions.
-const SECURE_BITS: libc::c_ulong = 0b1111;
+const SECURE_BITS: libc::c_ulong = 0b0101;
+const SECURE_LOCKS: libc::c_ulong = SECURE_BITS << 1;
 
 const CAP_CHOWN: u32 = 0;
 const CAP_DAC_OVERRIDE: u32 = 1;
@@ -61,10 +62,14 @@ pub fn restore_fs_ids() {
     }
 }
 
-/// Sets and locks the caller's securebits, so that its user ID never affects its capabilities.
+/// Sets the caller's securebits, so that its user ID does not affect its capabilities.
 pub fn detach_ids_from_capabilities() -> io::Result<()> {
+    set_secure_bits(SECURE_BITS)
+}
+
+fn set_secure_bits(bits: libc::c_ulong) -> io::Result<()> {
     // SAFETY: integers only.
-    super::check(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, SECURE_BITS) }.into()).map(drop)
+    super::check(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, bits) }.into()).map(drop)
 }
 
 /// Builds `capset` arguments for the calling thread: a two-word header, the low halves of the effective,
@@ -122,29 +127,33 @@ pub fn keep_guest_capabilities(ipc_owner: bool, obeys_modes: bool) -> io::Result
         kept &= !(1 << CAP_CHOWN | 1 << CAP_DAC_OVERRIDE | 1 << CAP_DAC_READ_SEARCH);
     }
 
-    keep_capabilities(kept)
+    set_secure_bits(SECURE_BITS | SECURE_LOCKS)?;
+    keep_capabilities(kept, kept)
 }
 
-/// Like [`keep_guest_capabilities`] for a process of a contained job, which sees its capabilities and chooses no pids.
+/// Like [`keep_guest_capabilities`] for a process of a contained job, which sees its capabilities and chooses no pids. No
+/// deputy follows its IDs, so the node's kernel applies the usual rules: root loses its capabilities with its user ID.
 pub fn keep_member_capabilities(is_root: bool) -> io::Result<()> {
     let of_root = GUEST_CAPABILITIES & !(1 << CAP_CHECKPOINT_RESTORE)
         | 1 << CAP_KILL
         | 1 << CAP_NET_BIND_SERVICE
         | 1 << CAP_IPC_OWNER;
-    keep_capabilities(if is_root { of_root } else { 0 })
+
+    set_secure_bits(0)?;
+    keep_capabilities(if is_root { of_root } else { 0 }, 0)
 }
 
-fn keep_capabilities(kept: u64) -> io::Result<()> {
+fn keep_capabilities(kept: u64, ambient: u64) -> io::Result<()> {
     for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) == 0) {
         // Numbers above the kernel's last capability fail; there is nothing to drop then.
         // SAFETY: integers only.
         unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability as libc::c_ulong, 0, 0, 0) };
     }
     let own = kept | 1 << CAP_SYS_ADMIN;
-    let sets = capability_sets([own, own, kept]);
+    let sets = capability_sets([own, own, ambient]);
     // SAFETY: a header and two data elements, as this ABI version requires.
     super::check(unsafe { libc::syscall(libc::SYS_capset, sets.as_ptr(), sets[2..].as_ptr()) })?;
-    for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) != 0) {
+    for capability in (0..=CAP_LAST).filter(|bit| ambient & (1 << bit) != 0) {
         // SAFETY: integers only.
         let result = unsafe {
             libc::prctl(

@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use afield_abi::fuse::{EntryReply, Opcode, device_number};
+use afield_abi::fuse::{Attributes, EntryReply, Opcode, RequestHeader, device_number};
 pub use afield_files::request::is_special;
 use afield_guests::descriptors::current_call;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
@@ -58,10 +58,11 @@ struct Opened {
     handles: Vec<(u64, Pid)>,
     /// The file is the controlling terminal device (`/dev/tty`).
     terminal: bool,
+    attributes: Attributes,
 }
 
 impl SpecialFiles {
-    fn add(&self, inode: u64, terminal: bool) -> u64 {
+    fn add(&self, inode: u64, terminal: bool, attributes: Attributes) -> u64 {
         let mut inodes = lock(&self.inodes);
         inodes.last += 1;
         let own = SPECIAL | inodes.last;
@@ -69,6 +70,7 @@ impl SpecialFiles {
             inode,
             handles: Vec::new(),
             terminal,
+            attributes,
         };
         inodes.known.insert(own, opened);
         own
@@ -77,6 +79,25 @@ impl SpecialFiles {
     /// Returns home's inode ID for the FIFO or device behind the proxy inode `own`.
     pub fn inode(&self, own: u64) -> Option<u64> {
         lock(&self.inodes).known.get(&own).map(|opened| opened.inode)
+    }
+
+    /// Returns whether the mode of the file behind a proxy lets the caller open it, without capabilities or supplementary groups.
+    pub fn may_open(&self, caller: &RequestHeader, flags: u32) -> bool {
+        let needed = match flags as i32 & libc::O_ACCMODE {
+            libc::O_RDONLY => libc::S_IROTH,
+            libc::O_WRONLY => libc::S_IWOTH,
+            _ => libc::S_IROTH | libc::S_IWOTH,
+        };
+
+        lock(&self.inodes).known.get(&caller.inode).is_some_and(|opened| {
+            let Attributes { mode, uid, gid, .. } = opened.attributes;
+            let granted = match (uid == caller.uid, gid == caller.gid) {
+                (true, _) => mode >> 6,
+                (false, true) => mode >> 3,
+                (false, false) => mode,
+            };
+            granted & needed == needed
+        })
     }
 
     /// Returns the deputy's handle for a FIFO or device at home, or `None` if the deputy has not opened it
@@ -200,7 +221,7 @@ pub fn present(shared: &Arc<Shared>, inner: Pid, directory: Option<u64>, entry: 
     let guest = shared.guests.find_inner(inner);
     if guest.and_then(|(tid, _)| opens_with(tid)).is_some_and(opens) {
         debug!("inode {} is opened at home", entry.inode);
-        entry.inode = shared.files.special.add(entry.inode, terminal);
+        entry.inode = shared.files.special.add(entry.inode, terminal, entry.attributes);
         entry.attributes.mode = libc::S_IFREG | entry.attributes.mode & 0o7777;
         entry.attributes.inode = entry.inode;
         entry.attributes.size = 0;

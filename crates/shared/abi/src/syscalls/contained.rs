@@ -27,6 +27,10 @@ pub enum Contained {
 
 /// The socket families that a lent node offers.
 const FAMILIES: [i32; 4] = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK];
+/// Its protocols for IP. Another one, or another type of socket, could load a module such as SCTP's.
+const PROTOCOLS: [i32; 3] = [0, libc::IPPROTO_TCP, libc::IPPROTO_UDP];
+/// The bits that only the socket types above `SOCK_RAW` have. Raw IP sockets need a capability.
+const RARE_TYPES: u32 = 0b1100;
 
 impl Row {
     /// Returns how the call is handled in a contained job. The filter makes exceptions for some arguments.
@@ -84,6 +88,10 @@ pub struct ContainedFilter {
     /// Whether home can use the node's account anyway.
     pub has_account: bool,
     pub has_cpu_limit: bool,
+    /// Whether the autogroup that `setsid` creates must get idle priority.
+    pub lowers_autogroups: bool,
+    /// Whether the job starts as root, and so can change its user.
+    pub is_root: bool,
     /// Whether the sandbox maps only one user and group.
     pub has_single_owner: bool,
     /// Whether the job inherits an offset from home. It may seek on any duplicate, and no filter can be added later.
@@ -113,7 +121,7 @@ impl ContainedFilter {
     }
 
     fn fragment(&self, row: &'static Row) -> Filter {
-        let [first, second, .., sixth] = [0, 1, 2, 3, 4, 5].map(Word::argument);
+        let [first, second, third, .., sixth] = [0, 1, 2, 3, 4, 5].map(Word::argument);
         let mut filter = Filter::default();
 
         if row.number == nr::FCNTL && self.shares_directory {
@@ -122,12 +130,21 @@ impl ContainedFilter {
             }
         }
 
+        if !self.has_account {
+            refuse_on_lent_node(&mut filter, row.number);
+        }
+
         match (row.number, row.contained()) {
-            (nr::SOCKET | nr::SOCKETPAIR, _) if !self.has_account => {
-                filter.rule(
-                    &FAMILIES.map(|family| !first.is(family as u32)),
-                    Action::Fail(Errno::EAFNOSUPPORT),
-                );
+            (nr::SETSID, _) if self.lowers_autogroups => return filter.otherwise(Action::Notify),
+            (nr::SETUID | nr::SETFSUID | nr::SETREUID | nr::SETRESUID, _) if self.is_root => {
+                let users: &[Word] = match row.number {
+                    nr::SETRESUID => &[first, second, third],
+                    nr::SETREUID => &[first, second],
+                    _ => &[first],
+                };
+                for user in users {
+                    filter.rule(&[!user.is(0), !user.is(u32::MAX)], Action::Notify);
+                }
             }
             (nr::CLONE, _) if self.has_account => {}
             // The session could not inspect the process, which it must do to serve its files.
@@ -173,6 +190,37 @@ impl ContainedFilter {
             (_, Contained::Node) => {}
         }
         filter.otherwise(Action::Allow)
+    }
+}
+
+/// Other guests have their sockets and terminals at home. A job on a lent node gets only what its loopback and terminal need.
+fn refuse_on_lent_node(filter: &mut Filter, number: u32) {
+    let [first, second, third] =
+        [0, 1, 2].map(|index| move |value: i32| Word::argument(index).is(value as u32));
+    let mut refuse = |tests: &[_], errno| filter.rule(tests, Action::Fail(Errno::from_raw(errno)));
+
+    match number {
+        nr::SOCKET | nr::SOCKETPAIR => {
+            refuse(&FAMILIES.map(|family| !first(family)), libc::EAFNOSUPPORT);
+            // The C library lists the interfaces in this way.
+            refuse(
+                &[first(libc::AF_NETLINK), !third(libc::NETLINK_ROUTE)],
+                libc::EPROTONOSUPPORT,
+            );
+
+            let [default, tcp, udp] = PROTOCOLS.map(third);
+            for family in [libc::AF_INET, libc::AF_INET6].map(first) {
+                refuse(
+                    &[family, Word::argument(1).has_any(RARE_TYPES)],
+                    libc::ESOCKTNOSUPPORT,
+                );
+                refuse(&[family, !default, !tcp, !udp], libc::EPROTONOSUPPORT);
+            }
+        }
+        // Both fail as if the kernel lacked the module.
+        nr::SETSOCKOPT => refuse(&[second(libc::IPPROTO_TCP), third(libc::TCP_ULP)], libc::ENOENT),
+        nr::IOCTL => refuse(&[second(libc::TIOCSETD as i32)], libc::EINVAL),
+        _ => {}
     }
 }
 

@@ -5,7 +5,11 @@
 
 use std::collections::HashSet;
 
-use afield_abi::fuse::{FlushRequest, IoctlRequest, LOCK_FLOCK, LockRequest, Opcode, PollRequest};
+use afield_abi::fuse::{
+    FlushRequest, IoctlRequest, LOCK_FLOCK, LockRequest, Opcode, OpenRequest, PollRequest,
+    SetAttributesRequest, set_flag,
+};
+use afield_guests::contained::other_user_message;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid, lock};
@@ -36,6 +40,10 @@ pub(super) fn owner(shared: &Shared, inode: u64) -> Option<Pid> {
 /// Answers a request of a member of guest `pid`, unless it is served like any other guest's.
 pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<Option<Outcome>, Errno> {
     let (handles, header) = (&shared.files.handles, &request.header);
+    if shared.files.home.is_privileged() && header.uid != 0 {
+        check_other_user(shared, request, pid)?;
+    }
+
     match request.opcode {
         Opcode::Open if header.inode & HANDLE != 0 => {
             _ = handles.change(header.inode & !HANDLE, |known| known.opener = pid)
@@ -59,6 +67,34 @@ pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result
         _ => {}
     }
     Ok(None)
+}
+
+/// Checks a request of a member that has given up root. The deputy would execute it as root.
+fn check_other_user(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<(), Errno> {
+    let (files, header) = (&shared.files, &request.header);
+    let (action, errno) = match request.opcode {
+        Opcode::Open if header.inode & HANDLE == 0 => {
+            let is_allowed = files
+                .special
+                .may_open(header, request.record::<OpenRequest>()?.flags);
+            return is_allowed.then_some(()).ok_or(Errno::EACCES);
+        }
+        Opcode::Open if files.handles.is_seekable(header.inode & !HANDLE) => {
+            ("reopen an inherited file", Errno::EACCES)
+        }
+        // Only `ftruncate` passes a handle.
+        Opcode::SetAttributes if request.record::<SetAttributesRequest>()?.valid & set_flag::HANDLE == 0 => (
+            "change the attributes of a file that is open at home",
+            Errno::EPERM,
+        ),
+        _ => return Ok(()),
+    };
+
+    shared
+        .home
+        .notice(pid, other_user_message(action))
+        .map_err(|_| Errno::EIO)?;
+    Err(errno)
 }
 
 /// Makes the deputy of `heir` responsible for the members' files. It was forked with all of `inherited` that were open then.
