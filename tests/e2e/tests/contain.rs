@@ -10,6 +10,7 @@ const SHARED: &[&str] = &[
     "lending::root_",
     "losses::a_lost_write",
     "losses::killed_from_home",
+    "old_kernels::inherited_storm",
     "programs::attributes::tcp",
     "programs::edges_of_processes",
     "programs::files::tcp",

@@ -11,9 +11,15 @@ fn masked(program: &'static str, arguments: &[&'static str]) -> Case {
         .seconds(120)
 }
 
+fn inherited_storm() -> Case {
+    Case::home("$BIN/inherited_storm $AF $BIN/inherited_storm job").with_program("inherited_storm")
+}
+
 cases! {
     storm: masked("storm", &[]);
     storm_with_killable_waits: Case::program("storm").seconds(120);
+    inherited_storm: inherited_storm().env("AFIELD_TEST_NO_KILLABLE_WAIT", "1");
+    inherited_storm_with_killable_waits: inherited_storm();
     signals [long]: masked("signals", &[]);
     stops: masked("stops", &[]);
     children: masked("children", &[]);

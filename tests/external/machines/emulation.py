@@ -91,7 +91,7 @@ class Machine:
         file.chmod(0o755)
 
     @contextmanager
-    def boot(self, job: str, until: str, forward: str = "") -> Iterator[None]:
+    def boot(self, job: str, until: str, forward: str = "", seconds_max: int = BOOT_SECONDS_MAX, is_shown: bool = False) -> Iterator[None]:
         """Runs a shell script as root, and enters the context once it has printed `until`."""
         kernel = fetch_kernel(self.kernel, self.has_gpus or self.is_generic)
         for index, name in enumerate(MODULES + GPU_MODULES * self.has_gpus + self.modules.split()):
@@ -114,10 +114,13 @@ class Machine:
         console = Path(f"{self.name}.console")
         with console.open("w") as output, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as qemu:
             try:
-                deadline = time.monotonic() + BOOT_SECONDS_MAX
+                deadline, text = time.monotonic() + seconds_max, ""
                 while True:
                     is_over = qemu.poll() is not None or time.monotonic() > deadline
-                    if until in (text := console.read_text(errors="replace")):
+                    seen, text = len(text), console.read_text(errors="replace")
+                    if is_shown:
+                        print(text[seen:], end="", flush=True)
+                    if until in text:
                         break
                     if is_over:
                         raise RuntimeError(f"{self.name} did not print {until!r}:\n{text}")

@@ -50,10 +50,9 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, temporary_directory};
+pub use init::mounts::{MOUNT_POINTS, homes_mounts, link_ptmx, make_read_only, temporary_directory};
 pub use init::network::leads_home;
 pub use relay::Relay;
-pub use sys::make_read_only;
 
 /// The status of a job that afield itself has ended.
 const OWN_FAILURE: i32 = 125;

@@ -64,7 +64,7 @@ pub(crate) fn lock_directory(directory: &OwnedFd, operation: i32) -> io::Result<
 }
 
 /// Makes the mount at `path`, and those below it, read-only.
-pub fn make_read_only(path: &CStr) -> io::Result<()> {
+pub(crate) fn make_read_only(path: &CStr) -> io::Result<()> {
     let attributes = libc::mount_attr {
         attr_set: libc::MOUNT_ATTR_RDONLY,
         attr_clr: 0,

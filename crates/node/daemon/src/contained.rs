@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use afield_abi::usage::Usage;
 use afield_guests::contained::{Channel, FromInit, Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
-use afield_guests::sys::seccomp::Listener;
+use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_intercept::SupervisorState;
 use afield_intercept::members::MemberCalls;
 use afield_link::wire::Spawn;
@@ -111,6 +111,7 @@ pub(crate) fn start(
         job: Arc::clone(&job),
         home_ports,
         new_sessions,
+        held: Default::default(),
     }
     .start()?;
     crate::session::start("contained", move || {
@@ -192,6 +193,10 @@ impl Monitor {
                 tracer.stop_guest(relay, signal, is_relayed)
             }),
             FromInit::Finished { status, usage, heir } => self.finish((status, usage), heir),
+            FromInit::Answered { id, result } => self
+                .listener
+                .answer(id, result.map_or(Answer::Continue, Answer::Result))
+                .map(drop),
             FromInit::Interrupted(call) => {
                 self.supervisor.tracer.send(Order::AnswerInterrupted {
                     tid: call.outer_tid,

@@ -95,6 +95,7 @@ mod filters;
 mod forward;
 mod forwarded;
 mod handlers;
+pub mod held_calls;
 mod home_objects;
 mod in_flight;
 mod inquiries;

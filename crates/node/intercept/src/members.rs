@@ -13,7 +13,7 @@ use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
-use afield_linux::{Errno, Pid, proc, routes};
+use afield_linux::{Errno, Pid, proc, ptrace, routes, seccomp};
 use afield_mount::fs::mapped;
 use afield_mount::fs::path_walk::inode_of;
 use afield_mount::fs::proc::UncertainName;
@@ -21,11 +21,12 @@ use afield_trace::Session;
 
 use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
+use crate::held_calls::HeldCalls;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, respond};
 use crate::{SupervisorState, handlers, paths};
 
 /// How often the calls that wait for home are checked, since nothing reports a member's signal or death.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the thread pauses while the job's init is behind.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -37,6 +38,7 @@ pub struct MemberCalls {
     pub home_ports: Vec<u16>,
     /// The queue of the thread that answers `setsid`, for a job with idle priority.
     pub new_sessions: Option<SyncSender<Notification>>,
+    pub held: HeldCalls,
 }
 
 impl MemberCalls {
@@ -62,7 +64,7 @@ impl MemberCalls {
         loop {
             match self.listener.receive(next_check.map(|_| CHECK_INTERVAL))? {
                 Received::Call(notification) => {
-                    self.handle(&mut forwarder, notification);
+                    self.receive(&mut forwarder, notification);
                     next_check.get_or_insert_with(|| Instant::now() + CHECK_INTERVAL);
                 }
                 Received::TimedOut => {}
@@ -90,6 +92,61 @@ impl MemberCalls {
         });
         waiting.iter().for_each(|id| calls.check_signals(*id));
         !waiting.is_empty()
+    }
+
+    fn receive(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
+        let mount = &self.supervisor.mount;
+        mount
+            .files
+            .handles
+            .transfers
+            .settle_thread(mount, notification.tid);
+        if self.held.take_approval(&notification) || self.is_local(&notification) {
+            return respond(&self.listener, &notification, Answer::Continue);
+        }
+
+        // These have no effect but their answer, which needs the notification.
+        let returns_descriptor = matches!(notification.number as u32, nr::INOTIFY_INIT | nr::INOTIFY_INIT1);
+        if seccomp::has_killable_wait() || returns_descriptor {
+            return self.handle(forwarder, notification);
+        }
+
+        let calls = Arc::clone(self);
+        let started = afield_mount::session::start("held call", move || {
+            let serve = || calls.handle(&mut Forwarder::new(&calls.supervisor), notification);
+            let held = calls.held.hold(&calls.listener, &notification, serve, || {
+                _ = calls.check_pending()
+            });
+            ptrace::log_failure(notification.tid, "holding a call", held);
+        });
+        if let Err(error) = started {
+            tracing::warn!("no thread for a call of a contained job: {error}");
+            respond(
+                &self.listener,
+                &notification,
+                Answer::Result(Errno::ENOMEM.negated()),
+            );
+        }
+    }
+
+    /// Returns whether a call's arguments show that only the node's kernel is concerned.
+    fn is_local(&self, call: &Notification) -> bool {
+        let number = call.number as u32;
+        match (number, syscalls::row(number).map(|row| row.contained())) {
+            (nr::SENDTO, _) => !self.is_at_home(call) && !self.may_lead_home(call, 4),
+            (nr::CONNECT, _) => !self.may_lead_home(call, 1),
+            (nr::FLOCK | nr::FCNTL, _) => !is_directory(call.tid, call.arguments[0] as u32),
+            (nr::MMAP, _) => !maps_fuse_file(call),
+            (_, Some(Contained::Inherited)) => !self.is_at_home(call),
+            _ => false,
+        }
+    }
+
+    fn is_at_home(&self, call: &Notification) -> bool {
+        self.supervisor
+            .descriptors
+            .home_handle(call.tid, call.arguments[0] as u32)
+            .is_some()
     }
 
     fn handle(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
@@ -136,23 +193,10 @@ impl MemberCalls {
         };
 
         let mount = &self.supervisor.mount;
-        mount.files.handles.transfers.settle_thread(mount, tid);
-        let is_at_home = || {
-            self.supervisor
-                .descriptors
-                .home_handle(tid, arguments[0] as u32)
-                .is_some()
-        };
-
         match (row.number, row.contained()) {
-            (nr::SENDTO, _) if is_at_home() => {}
-            (nr::SENDTO, _) if !self.may_lead_home(&call, 4) => return Ok(EXECUTE),
-            (nr::CONNECT, _) if !self.may_lead_home(&call, 1) => return Ok(EXECUTE),
-            (nr::FLOCK | nr::FCNTL, _) if !is_directory(tid, arguments[0] as u32) => return Ok(EXECUTE),
+            (nr::SENDTO, _) if self.is_at_home(notification) => {}
             (nr::SCHED_SETAFFINITY, _) | (_, Contained::Init) => return self.pass_to_init(&call, member),
-            (_, Contained::Inherited) if !is_at_home() => return Ok(EXECUTE),
             (nr::SENDMSG, _) if has_control_data(&call)? => return Err(Errno::EOPNOTSUPP),
-            (nr::MMAP, _) if !maps_fuse_file(&call) => return Ok(EXECUTE),
             (nr::PERF_EVENT_OPEN, Contained::OwnAccount(errno)) => {
                 forwarder.report(call.pid, row.number, errno);
                 return Err(errno);
@@ -211,7 +255,7 @@ impl MemberCalls {
     }
 
     /// Examines the address in argument `index`. Only speed depends on this, since the job's network leads nowhere by itself.
-    fn may_lead_home(&self, call: &InterceptedCall, index: usize) -> bool {
+    fn may_lead_home(&self, call: &Notification, index: usize) -> bool {
         let mut address =
             vec![0; (call.arguments[index + 1] as u32 as usize).min(size_of::<libc::sockaddr_in6>())];
         if memory::read(call.tid, call.arguments[index], &mut address).is_err() {
@@ -219,7 +263,7 @@ impl MemberCalls {
         }
 
         match address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes()) {
-            Some(path) => call.number == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
+            Some(path) => call.number as u32 == nr::CONNECT && matches!(path, [1..=u8::MAX, ..]),
             None => routes::socket_address(&address)
                 .is_some_and(|address| afield_contain::leads_home(address, &self.home_ports)),
         }
@@ -236,6 +280,7 @@ impl MemberCalls {
             outer_tid: call.tid,
             tid: member.tids[2],
             pid: member.pids[2],
+            is_held: self.listener.is_diverted(call.notification.id),
             has_other_user: self.has_other_user(call.tid)?,
             number: call.number,
             arguments: call.arguments,
@@ -297,7 +342,7 @@ fn has_control_data(call: &InterceptedCall) -> io::Result<bool> {
     Ok(length != [0; 8])
 }
 
-fn maps_fuse_file(call: &InterceptedCall) -> bool {
+fn maps_fuse_file(call: &Notification) -> bool {
     let [.., flags, number, _] = call.arguments.map(|argument| argument as i32);
     let is_private_and_locked = flags & (libc::MAP_SHARED | libc::MAP_LOCKED) == libc::MAP_LOCKED;
 

@@ -95,6 +95,15 @@ impl MemberStops {
             } if is_member(tid) => {
                 self.stop(tid, |fixup| fixup.correction = Some(correction), sending(reply));
             }
+            // The thread is stopped already.
+            Order::AnswerInterrupted {
+                listener,
+                notification,
+                error,
+                ..
+            } if listener.is_diverted(notification) => {
+                answer_call(&listener, notification, Answer::Result(error));
+            }
             Order::AnswerInterrupted {
                 tid,
                 listener,

@@ -1,14 +1,14 @@
 //! Answers the members' calls that the session passes to init.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
 use afield_guests::contained::{FromInit, MemberCall, other_user_message};
 use afield_guests::sys::signals::State;
-use afield_guests::sys::{credentials, memory};
+use afield_guests::sys::{credentials, memory, process};
 use afield_link::wire::has_directory_mark;
 use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, Pid, pidfd, proc};
@@ -47,8 +47,34 @@ pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
 
 pub(super) fn answer(init: &Init, call: &MemberCall, verdict: Verdict) -> io::Result<()> {
     match verdict.unwrap_or_else(|errno| Some(Answer::Result(errno.negated()))) {
+        Some(answer) if call.is_held => init.session.send(&FromInit::Answered {
+            id: call.id,
+            result: match answer {
+                Answer::Result(result) => Some(result),
+                Answer::Continue => None,
+            },
+        }),
         Some(answer) => init.listener.answer(call.id, answer).map(drop),
         None => Ok(()),
+    }
+}
+
+/// Answers a call with a new descriptor. Before Linux 5.14 that takes two steps, and a signal between them leaks one.
+pub(super) fn return_descriptor(
+    init: &Init,
+    call: &MemberCall,
+    file: OwnedFd,
+    cloexec: bool,
+) -> io::Result<()> {
+    let add = |answers| {
+        init.listener
+            .add_descriptor(call.id, file.as_fd(), cloexec, answers)
+    };
+    match add(true) {
+        Err(error) if Errno::from(&error) == Errno::EINVAL => {
+            answer(init, call, Ok(Some(Answer::Result(add(false)?.into()))))
+        }
+        added => added.map(drop),
     }
 }
 
@@ -138,7 +164,7 @@ fn lock_directory(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     }
 
     // The caller's signals could not interrupt a wait at home.
-    while init.listener.is_waiting(call.id) {
+    while init.listener.is_waiting(call.id) || call.is_held && process::state(call.tid) == Some(b't') {
         match crate::sys::lock_directory(&directory, operation | libc::LOCK_NB).map_err(Errno::from) {
             Err(Errno::EAGAIN) if operation & libc::LOCK_NB == 0 => std::thread::sleep(LOCK_INTERVAL),
             locked => return locked.and(SUCCESS),

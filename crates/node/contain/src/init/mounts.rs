@@ -1,7 +1,7 @@
 //! The file systems of the node that a contained job has in place of home's.
 
 use std::collections::BTreeSet;
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{CStr, CString, OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -177,6 +177,34 @@ pub(super) fn mount_new(path: &str, kind: &str, flags: MountFlags, options: &str
     mount::mount(kind, path, kind, flags, Some(options.as_c_str()))
 }
 
+/// Makes the mount at `path`, and those below it, read-only.
+pub fn make_read_only(path: &CStr) -> io::Result<()> {
+    match sys::make_read_only(path) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
+        result => return result,
+    }
+
+    // Before Linux 5.12, each mount must be changed by itself. Only the sandbox has the first list.
+    let list =
+        fs::read(format!("{HIDDEN}/proc/self/mountinfo")).or_else(|_| fs::read("/proc/self/mountinfo"))?;
+    for mount in mountinfo::parse(&list) {
+        let point = Path::new(OsStr::from_bytes(&mount.point));
+        if point.starts_with(OsStr::from_bytes(path.to_bytes())) {
+            let flags = if mount.options[0].contains("noexec") {
+                STRICT
+            } else {
+                GUARDED
+            };
+            match mount::mount_remount(point, flags | MountFlags::BIND | MountFlags::RDONLY, c"") {
+                // Another mount covers it.
+                Ok(()) | Err(Errno::NOENT | Errno::INVAL) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns false if a mount has failed because home lacks or hides the mount point.
 pub(super) fn if_present(mounted: rustix::io::Result<()>) -> rustix::io::Result<bool> {
     match mounted {
@@ -274,7 +302,7 @@ fn hide_sandbox(kept: Option<OwnedFd>, pid: afield_linux::Pid) -> io::Result<Own
         fs::create_dir(KEPT)?;
         attach(kept, KEPT.as_ref())?;
     }
-    sys::make_read_only(&CString::new(HIDDEN)?)?;
+    make_read_only(&CString::new(HIDDEN)?)?;
     Ok(hidden)
 }
 

@@ -74,14 +74,9 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     init.relay.send_with(&ToRelay::Watch, relay)?;
 
     let inode = rustix::fs::fstat(&given)?.st_ino;
-    let number = init.listener.add_descriptor(
-        call.id,
-        given.as_fd(),
-        flags.contains(CreateFlags::CLOEXEC),
-        false,
-    )?;
-    drop(given);
     lock(&init.watches.0).insert(inode, Arc::new(callers.into()));
+    calls::return_descriptor(init, call, given, flags.contains(CreateFlags::CLOEXEC))
+        .inspect_err(|_| drop(lock(&init.watches.0).remove(&inode)))?;
 
     // A program that silently missed changes would continue with old files.
     let mut instance = Instance {
@@ -91,8 +86,7 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         home,
         events: Events::default(),
     };
-    let answered = calls::answer(init, call, Ok(Some(Answer::Result(number.into()))));
-    if let Err(error) = answered.and_then(|()| instance.serve(init, inode)) {
+    if let Err(error) = instance.serve(init, inode) {
         init.fail(&error);
     }
     Ok(None)

@@ -53,6 +53,8 @@ pub struct MemberCall {
     /// The calling thread and its process, in the job's.
     pub tid: Pid,
     pub pid: Pid,
+    /// Whether the thread waits in a ptrace stop instead of the notification, and so needs [`FromInit::Answered`].
+    pub is_held: bool,
     /// See [`Job::has_other_user`].
     pub has_other_user: bool,
     pub number: u32,
@@ -70,6 +72,8 @@ pub enum FromInit {
     Notice(String),
     /// Init has sent the signals for a [`ToInit::Hold`].
     Held,
+    /// The answer to a held call. Without a result, the kernel executes it.
+    Answered { id: u64, result: Option<i64> },
     /// A signal has interrupted this call.
     Interrupted(MemberCall),
     /// The first process has stopped, possibly for a signal that came from home.

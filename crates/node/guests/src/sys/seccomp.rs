@@ -1,12 +1,14 @@
 //! The guests' seccomp listeners, and access to the descriptors of an intercepted guest.
 
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 pub use afield_linux::seccomp::{Answer, Notification, Received};
-use afield_linux::{Pid, pidfd, seccomp};
+use afield_linux::{Pid, lock, pidfd, seccomp};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::stopped_calls::Calls;
@@ -21,6 +23,8 @@ pub struct Listener {
     gate: RwLock<()>,
     /// Set if the tracer reports the calls instead of the kernel.
     stopped: Option<Calls>,
+    /// The unanswered calls that have been [diverted](Self::divert).
+    diverted: Mutex<HashMap<u64, SyncSender<Answer>>>,
 }
 
 impl Listener {
@@ -34,6 +38,7 @@ impl Listener {
             number,
             gate: RwLock::new(()),
             stopped,
+            diverted: Mutex::default(),
         }
     }
 
@@ -47,9 +52,24 @@ impl Listener {
         self.gate.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Keeps call `id` pending after its thread has left the notification. Its answer goes to the returned channel.
+    pub fn divert(&self, id: u64) -> Receiver<Answer> {
+        let (sender, answers) = sync_channel(1);
+        lock(&self.diverted).insert(id, sender);
+        answers
+    }
+
+    pub fn is_diverted(&self, id: u64) -> bool {
+        lock(&self.diverted).contains_key(&id)
+    }
+
     /// Responds to a notification. Returns false if its thread no longer exists.
     pub fn answer(&self, id: u64, answer: Answer) -> io::Result<bool> {
         let _gate = self.gate.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sender) = lock(&self.diverted).remove(&id) {
+            return Ok(sender.send(answer).is_ok());
+        }
+
         match &self.stopped {
             Some(calls) => Ok(calls.answer(id, answer)),
             None => self.inner.answer(id, answer),
@@ -91,7 +111,7 @@ impl Listener {
     pub fn is_waiting(&self, id: u64) -> bool {
         match &self.stopped {
             Some(calls) => calls.is_waiting(id),
-            None => self.inner.is_waiting(id),
+            None => self.inner.is_waiting(id) || self.is_diverted(id),
         }
     }
 
