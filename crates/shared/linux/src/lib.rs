@@ -22,5 +22,5 @@ pub use limit::Limit;
 pub use pid::Pid;
 pub use sync::{lock, reference_count};
 pub use sys::{
-    clone, features, kcmp, lease, memory, owner, process, ptrace, same_file, scatter, socket_options,
+    clone, features, kcmp, lease, memory, owner, process, ptrace, quota, same_file, scatter, socket_options,
 };

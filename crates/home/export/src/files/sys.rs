@@ -173,19 +173,6 @@ pub fn ofd_lock(file: BorrowedFd<'_>, command: i32, lock: &mut libc::flock) -> R
     check(unsafe { libc::fcntl(file.as_raw_fd(), command, std::ptr::from_mut(lock)) }.into()).map(drop)
 }
 
-/// `struct if_dqblk`: quota limits, usage and grace times.
-#[derive(Debug, Clone, Copy, Default)]
-#[repr(C)]
-struct Quota {
-    block_hard_limit: u64,
-    block_soft_limit: u64,
-    used_bytes: u64,
-    inode_limits: [u64; 2],
-    others: [u64; 3],
-    valid: u32,
-    padding: u32,
-}
-
 /// The kernel's `struct fsxattr`, which holds a file's extended flags and project ID.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
@@ -200,8 +187,6 @@ struct ExtendedFlags {
 /// Returns true if a user, group or project block quota applies to the file, or might apply. With `owner`,
 /// the question is about the files that this user and group would create in the directory `file`.
 pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
-    /// `Q_GETQUOTA`, shifted so that the quota type can be ORed in.
-    const GET: u32 = 0x0080_0007 << 8;
     /// `FS_IOC_FSGETXATTR`, the `ioctl` used to read a file's project ID for the quota check.
     const GET_FLAGS: libc::c_ulong = 0x801c_581f;
     static CAN_QUERY: LazyLock<bool> = LazyLock::new(afield_linux::features::can_query_quotas);
@@ -209,24 +194,9 @@ pub fn has_quota(file: BorrowedFd<'_>, owner: Option<(u32, u32)>) -> bool {
     let Ok(status) = rustix::fs::fstat(file) else {
         return true;
     };
-    let (uid, gid) = owner.unwrap_or((status.st_uid, status.st_gid));
-    for (kind, id) in [(0, uid), (1, gid)] {
-        let mut quota = Quota::default();
-        // SAFETY: the command fills one `struct if_dqblk`, which `quota` is.
-        let got = check(unsafe {
-            libc::syscall(
-                libc::SYS_quotactl_fd,
-                file.as_raw_fd(),
-                GET | kind,
-                id,
-                &raw mut quota,
-            )
-        });
-        match got {
-            Ok(_)
-                if quota.block_hard_limit == 0
-                    && quota.block_soft_limit == 0
-                    && quota.inode_limits == [0; 2] => {}
+    for quota in afield_linux::quota::of(file, owner.unwrap_or((status.st_uid, status.st_gid))) {
+        match quota.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO)) {
+            Ok(quota) if quota.limits_kib == [0; 2] && quota.inode_limits == [0; 2] => {}
             Err(Errno::PERM | Errno::ACCESS | Errno::NOSYS) if !*CAN_QUERY => match may_have_quotas(file) {
                 true => return true,
                 false => break,

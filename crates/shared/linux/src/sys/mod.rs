@@ -8,6 +8,7 @@ pub mod memory;
 pub mod owner;
 pub mod process;
 pub mod ptrace;
+pub mod quota;
 pub mod same_file;
 pub mod scatter;
 pub mod seccomp;
