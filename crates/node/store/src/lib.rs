@@ -12,11 +12,14 @@
 //! only if its hash matches its name, since it may have been corrupted, truncated by a crash or tampered
 //! with. Nothing is ever synced, because lost pieces are fetched again.
 //!
-//! Several session processes share one store. When it is full, the least recently used pieces are evicted.
+//! Several session processes share one store. When it is full, or the disk lacks its [reserve](space), the least recently
+//! used pieces are evicted.
 
 pub mod direct;
 pub mod installed;
 mod quota;
+pub mod space;
+pub mod tree;
 pub mod writers;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -33,6 +36,7 @@ use tracing::{debug, warn};
 
 use direct::DirectAccess;
 use quota::{Quota, Scope};
+use space::Amount;
 
 /// Minimum interval between updates of a cached chunk's last-use time.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,6 +64,26 @@ pub struct Policy {
     pub directory: PathBuf,
     /// Maximum cache size in bytes; 0 disables the cache.
     pub most_bytes: u64,
+}
+
+impl Policy {
+    /// Evicts chunks of all homes until the disk's reserve is free. Returns whether it has evicted any.
+    pub fn restore_reserve(&self) -> io::Result<bool> {
+        if !is_private(&fs::symlink_metadata(&self.directory)?) || !self.directory.join(quota::TOTAL).exists()
+        {
+            return Ok(false);
+        }
+
+        let quota = Quota::open(&self.directory, Scope::AllHomes, self.most_bytes)?;
+        let mut locked = quota.lock()?;
+        let before = locked.bytes;
+        locked.make_room(Amount::ZERO)?;
+        Ok(locked.bytes < before)
+    }
+}
+
+fn is_private(status: &fs::Metadata) -> bool {
+    status.is_dir() && status.uid() == rustix::process::geteuid().as_raw() && status.mode() & 0o077 == 0
 }
 
 /// The node's on-disk cache of file contents from one home machine.
@@ -90,9 +114,7 @@ impl Store {
             };
             let mut builder = DirBuilder::new();
             builder.recursive(true).mode(0o700).create(path).map_err(failed)?;
-            let status = fs::symlink_metadata(path).map_err(failed)?;
-            let own = status.uid() == rustix::process::geteuid().as_raw();
-            if !own || !status.is_dir() || status.mode() & 0o077 != 0 {
+            if !is_private(&fs::symlink_metadata(path).map_err(failed)?) {
                 return Err(StoreError::Shared(path.clone()));
             }
         }
@@ -229,7 +251,12 @@ impl Store {
         }
     }
 
-    /// Stores chunks of file data under their hashes, and returns how many were new.
+    /// Evicts chunks of all homes, so that the disk's reserve stays free when `more` is written.
+    pub fn make_room(&self, more: Amount) -> io::Result<()> {
+        self.quota.lock()?.make_room(more).map(drop)
+    }
+
+    /// Stores chunks of file data under their hashes, as far as the disk has room. Returns how many it has added.
     ///
     /// # Errors
     /// Fails on an I/O error, such as a full disk. No partial chunk is left behind.
@@ -245,12 +272,25 @@ impl Store {
         }
         let mut quota = self.quota.lock()?;
         let mut share = self.share.as_ref().map(Quota::lock).transpose()?;
-        for (path, piece) in &missing {
+        for (count, (path, piece)) in missing.iter().enumerate() {
+            if !quota.make_room(Amount::file(piece.len() as u64))? {
+                return Ok(count);
+            }
             if let Some(share) = &mut share {
                 share.reserve(piece.len() as u64)?;
             }
             quota.reserve(piece.len() as u64)?;
-            self.write(path, piece)?;
+
+            if let Err(error) = self.write(path, piece) {
+                // The free space has not shown this limit, and the user's files need room below it.
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::QuotaExceeded | io::ErrorKind::StorageFull
+                ) {
+                    quota.evict(|total| Amount::file(total / 2))?;
+                }
+                return Err(error);
+            }
         }
         Ok(missing.len())
     }

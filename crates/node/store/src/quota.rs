@@ -18,6 +18,8 @@ use afield_linux::lock;
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
+use crate::space::{Amount, Reserve, Space};
+
 /// The name prefix of temporary files that are still being written.
 pub const UNFINISHED: &str = ".unfinished-";
 
@@ -28,6 +30,9 @@ const EVICTION_DIVISOR: u64 = 10;
 /// The chunks used within this time are evicted last, in random order. Jobs read their files in the same order each
 /// time, so if those do not quite fit, evicting the oldest would leave no hits.
 const RECENT_TIME: Duration = Duration::from_secs(3600);
+
+/// How long an eviction waits for a file system that frees space in the background.
+const RELEASE_TIME: Duration = Duration::from_millis(100);
 
 /// The name of the file that holds a quota's total.
 pub const TOTAL: &str = "total";
@@ -98,7 +103,7 @@ impl Quota {
 #[derive(Debug)]
 pub struct QuotaGuard<'a> {
     quota: &'a Quota,
-    bytes: u64,
+    pub bytes: u64,
     _turn: MutexGuard<'a, ()>,
 }
 
@@ -138,13 +143,47 @@ impl QuotaGuard<'_> {
             return Ok(());
         }
 
+        let target = most.saturating_sub(bytes.max(most / EVICTION_DIVISOR));
+        self.evict(|total| Amount {
+            bytes: total.saturating_sub(target),
+            inodes: 0,
+        })?;
+        match self.bytes.saturating_add(bytes) <= most {
+            true => Ok(()),
+            false => Err(io::ErrorKind::StorageFull.into()),
+        }
+    }
+
+    /// Evicts chunks until the disk has room for `more` besides its reserve. Returns false if even an empty cache leaves none.
+    pub fn make_room(&mut self, more: Amount) -> io::Result<bool> {
+        let quota = self.quota;
+        let measure = || Space::of(&quota.total).map(|space| space.shortage(Reserve::Cache, more));
+
+        // Each round evicts at least one chunk. Others may be writing meanwhile.
+        let mut shortage = measure()?;
+        while shortage != Amount::ZERO && self.bytes > 0 {
+            self.evict(|total| shortage.plus(Amount::file(total / EVICTION_DIVISOR)))?;
+
+            let before = std::mem::replace(&mut shortage, measure()?);
+            if shortage == before {
+                // Without a pause, the whole cache would go.
+                std::thread::sleep(RELEASE_TIME);
+                shortage = measure()?;
+            }
+        }
+        Ok(shortage == Amount::ZERO)
+    }
+
+    /// Recomputes the total, and evicts as much as `excess` returns for it.
+    pub fn evict(&mut self, excess: impl FnOnce(u64) -> Amount) -> io::Result<()> {
         let mut all = self.all()?;
         self.bytes = all.iter().map(|piece| piece.bytes).sum();
-        let target = most.saturating_sub(bytes.max(most / EVICTION_DIVISOR));
+        let mut excess = excess(self.bytes);
+
         let (recently, random) = (SystemTime::now() - RECENT_TIME, RandomState::new());
         all.sort_by_cached_key(|piece| (piece.used.min(recently), random.hash_one(&piece.path)));
         let mut oldest = all.into_iter();
-        while self.bytes > target
+        while excess != Amount::ZERO
             && let Some(piece) = oldest.next()
         {
             match fs::remove_file(&piece.path) {
@@ -152,13 +191,9 @@ impl QuotaGuard<'_> {
                 _ => {}
             }
             self.bytes -= piece.bytes;
+            excess = excess.minus(Amount::file(piece.bytes));
         }
-
-        self.save()?;
-        match self.bytes.saturating_add(bytes) <= most {
-            true => Ok(()),
-            false => Err(io::ErrorKind::StorageFull.into()),
-        }
+        self.save()
     }
 
     fn save(&self) -> io::Result<()> {
@@ -208,6 +243,9 @@ fn files_of(home: &Path) -> io::Result<Vec<StoredPiece>> {
     for folder in folders(home)? {
         for entry in entries(&folder)? {
             let entry = entry?;
+            if !is_piece(entry.file_name().as_encoded_bytes()) {
+                continue;
+            }
             // Another session may have removed the piece in the meantime.
             let status = match entry.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -221,6 +259,11 @@ fn files_of(home: &Path) -> io::Result<Vec<StoredPiece>> {
         }
     }
     Ok(files)
+}
+
+/// The cache's directory is configurable, and may hold other things.
+fn is_piece(name: &[u8]) -> bool {
+    name.len() == 62 && name.iter().all(u8::is_ascii_hexdigit) || name.starts_with(UNFINISHED.as_bytes())
 }
 
 /// Lists a directory, which is empty if its home has cleared the cache.

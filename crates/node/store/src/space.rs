@@ -1,0 +1,148 @@
+//! The free space that afield leaves to users when it stores something for its own convenience.
+//!
+//! The reserve applies to the blocks and inodes of a file system, and likewise to the quotas of the user and the group.
+//! Project quotas show in `statfs`. Those of a file server are unknown until a write fails, as are all before Linux 5.14.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+
+use afield_linux::quota::{self, Quota};
+use rustix::process::{getegid, geteuid};
+
+/// A size on a disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Amount {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+impl Amount {
+    pub const ZERO: Self = Self { bytes: 0, inodes: 0 };
+
+    pub fn file(bytes: u64) -> Self {
+        Self { bytes, inodes: 1 }
+    }
+
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    pub fn exceeds(self, other: Self) -> bool {
+        self.minus(other) != Self::ZERO
+    }
+
+    fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+        Self {
+            bytes: operation(self.bytes, other.bytes),
+            inodes: operation(self.inodes, other.inodes),
+        }
+    }
+}
+
+/// Who leaves the reserve. The cache leaves more, and so yields first on any file systems that share their space.
+#[derive(Debug, Clone, Copy)]
+pub enum Reserve {
+    Cache,
+    Copies,
+}
+
+impl Reserve {
+    fn of(self, size: Amount) -> Amount {
+        // Undelivered writes need more than 64 MiB.
+        let bytes = (size.bytes / 10).clamp(128 << 20, 4 << 30).min(size.bytes / 2);
+        let inodes = (size.inodes / 10).min(100_000);
+        match self {
+            Self::Cache => Amount { bytes, inodes },
+            Self::Copies => Amount {
+                bytes: (bytes / 4 * 3).min(1 << 30),
+                inodes: inodes / 2,
+            },
+        }
+    }
+}
+
+/// The space that the caller may use on a file system. `u64::MAX` stands for no limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Space {
+    pub size: Amount,
+    pub free: Amount,
+}
+
+impl Space {
+    /// Measures the file system of `file`.
+    pub fn of(file: &File) -> io::Result<Self> {
+        let figures = rustix::fs::fstatvfs(file)?;
+        let bytes = [figures.f_blocks, figures.f_bavail].map(|count| count.saturating_mul(figures.f_frsize));
+        let disk = Self::new(bytes, [figures.f_files, figures.f_favail]);
+
+        // The query fails wherever quotas are off.
+        let quotas = quota::of(file.as_fd(), (geteuid().as_raw(), getegid().as_raw()));
+        Ok(quotas.iter().flatten().fold(disk, Self::within))
+    }
+
+    /// Each pair has the size, which is 0 without a limit, and the free part.
+    fn new(bytes: [u64; 2], inodes: [u64; 2]) -> Self {
+        let [bytes, inodes] = [bytes, inodes].map(|pair| if pair[0] == 0 { [u64::MAX; 2] } else { pair });
+        let [size, free] = [0, 1].map(|index| Amount {
+            bytes: bytes[index],
+            inodes: inodes[index],
+        });
+        Self { size, free }
+    }
+
+    fn within(self, quota: &Quota) -> Self {
+        let pair = |limits: [u64; 2], used| {
+            let limit = limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(0);
+            [limit, limit.saturating_sub(used)]
+        };
+        let allowed = Self::new(
+            pair(
+                quota.limits_kib.map(|kib| kib.saturating_mul(1024)),
+                quota.used_bytes,
+            ),
+            pair(quota.inode_limits, quota.used_inodes),
+        );
+
+        Self {
+            size: self.size.combine(allowed.size, u64::min),
+            free: self.free.combine(allowed.free, u64::min),
+        }
+    }
+
+    /// Returns how much must be removed for the reserve to be free after `more` has been written.
+    pub fn shortage(&self, reserve: Reserve, more: Amount) -> Amount {
+        reserve.of(self.size).plus(more).minus(self.free)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_near_quota_counts_like_a_full_disk() {
+        let shortage = |quota| {
+            let space = Space::new([1 << 40, 1 << 39], [0, 0]).within(&quota);
+            let Amount { bytes, inodes } = space.shortage(Reserve::Cache, Amount::ZERO);
+            (bytes >> 20, inodes)
+        };
+        let mut quota = Quota {
+            used_bytes: 1950 << 20,
+            used_inodes: 990,
+            ..Quota::default()
+        };
+        assert_eq!(shortage(quota), (0, 0));
+
+        quota.limits_kib = [9000 << 10, 2000 << 10];
+        assert_eq!(shortage(quota), (150, 0));
+        quota.inode_limits = [1000, 0];
+        assert_eq!(shortage(quota), (150, 90));
+    }
+}
