@@ -108,6 +108,15 @@ pub enum Command {
     Top,
     /// List nodes with their load
     Nodes(Nodes),
+    /// Show what afield stores at home and on nodes, and how to free it
+    Storage {
+        /// The nodes to include
+        #[arg(value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+    },
     /// List or change queued jobs
     Queue(Queue),
     /// Add, change or remove a node; without a command, lend this machine's CPUs
@@ -679,7 +688,7 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 55 } else { 24 };
+            let most = if page.is_empty() { 56 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         }

@@ -92,6 +92,7 @@ mod spread;
 mod spread_safely;
 mod start;
 mod state;
+mod storage;
 mod terminal_state;
 mod terminals;
 mod thread_ids;

@@ -6,7 +6,7 @@ use afield_e2e::{Arena, Job, Mode, require};
 
 /// Shell prelude for this file's test scripts. It simulates the node's user account with separate `HOME`,
 /// configuration and runtime directories.
-const PRELUDE: &str = r#"
+pub(crate) const PRELUDE: &str = r#"
 PATH=$PWD/bin:$1:$PATH
 unset AFIELD_LINK_GRACE_SECONDS
 config=$XDG_CONFIG_HOME/afield/config.toml homes=$PWD/n/afield/authorized_homes

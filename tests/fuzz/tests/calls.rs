@@ -11,7 +11,7 @@ use afield_link::control::{
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MovedGuest};
-use afield_link::resources::{Volume, VolumeRequest};
+use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
@@ -287,7 +287,11 @@ impl Node for StubPeer {
         answer.send(&Ok(Vec::new())).map_err(|_| ())
     }
 
-    fn cache(&self, _: bool, answer: Answer<Result<CacheUsage, String>>) -> Result<(), ()> {
+    fn storage(&self, _: StorageRequest, answer: Answer<Result<Stored, String>>) -> Result<(), ()> {
+        answer.send(&Ok(Stored::default())).map_err(|_| ())
+    }
+
+    fn cache(&self, answer: Answer<Result<CacheUsage, String>>) -> Result<(), ()> {
         answer.send(&Ok(CacheUsage::default())).map_err(|_| ())
     }
 

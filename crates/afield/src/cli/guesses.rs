@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use super::{Command, slips};
 
 /// The first words of invalid command lines, each with the command that was probably meant.
-const GUESSES: [(&[&str], &str); 23] = [
+const GUESSES: [(&[&str], &str); 24] = [
     (&["list", "ls", "jobs", "status"], "afield ps"),
     (&["exec", "submit", "start"], "afield run COMMAND"),
     (&["spread"], "afield run --spread COMMAND"),
@@ -29,6 +29,7 @@ const GUESSES: [(&[&str], &str); 23] = [
         &["clean", "clear", "cache", "node clean", "node cache"],
         "afield node clear",
     ),
+    (&["df", "du", "disk", "node storage"], "afield storage"),
     (&["migrate"], "afield move"),
     (&["pause", "suspend"], "afield freeze"),
     (

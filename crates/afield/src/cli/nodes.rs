@@ -38,7 +38,7 @@ pub enum NodeListCommand {
     },
     /// At home: let a restricted node use more files
     Allow(NodeAllow),
-    /// At home: empty a node's cache of your files
+    /// At home: delete a node's cache of your files, and its copies of temporary files
     Clear {
         #[arg(help = NAMES)]
         name: String,
@@ -49,7 +49,7 @@ pub enum NodeListCommand {
     Remove {
         #[arg(help = NAMES)]
         name: String,
-        /// First remove your cache and the copy of afield there; asks about volumes
+        /// First remove what afield stores there for you; asks about volumes
         #[arg(long)]
         purge: bool,
     },

@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Add and lend machines",
-        &["node", "nodes", "doctor", "trust", "key"],
+        &["node", "nodes", "storage", "doctor", "trust", "key"],
     ),
     (
         "Move, pause and save processes",

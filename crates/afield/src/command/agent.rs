@@ -78,6 +78,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
         grants: grants(options),
+        temporary_directories: afield_daemon::stored::temporary_candidates(&settings.volumes_directory.value),
         nodes,
         store: settings.store(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,

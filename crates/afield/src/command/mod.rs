@@ -9,6 +9,7 @@ mod completion;
 mod contain;
 mod coordination;
 mod devices;
+mod disk_use;
 mod doctor;
 mod explain;
 mod fallback;
@@ -238,6 +239,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Freeze { pid, .. } => freeze::freeze(pid, Freeze::InMemory, &options),
         Command::Thaw { pid } => freeze::freeze(pid, Freeze::Thaw, &options),
         Command::Top => top::top(&options),
+        Command::Storage { nodes, json } => disk_use::show(&nodes, json, &options),
         Command::Nodes(choice) => nodes::nodes(&choice, &options),
         Command::Node(node) => {
             match &node.command {

@@ -3,7 +3,7 @@
 //! `--purge` also removes the key that the first login created, unless it is home's or the account has other
 //! files of afield. It lists what remains, with the reason. In a shared home directory, the copy of afield
 //! goes with the last machine that has used it; one that a batch job has used stays. On a node by invitation,
-//! `--purge` only empties your part of the cache.
+//! `--purge` does only what `node clear` does.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,9 +11,11 @@ use std::{fs, io};
 use afield_daemon::admission::limits_of;
 use afield_daemon::bridge;
 use afield_daemon::cache::HomeCache;
+use afield_daemon::stored::HomeFiles;
 use afield_devices::Volumes;
 use afield_dial::login::Task;
 use afield_link::control::CacheUsage;
+use afield_link::resources::{StorageRequest, Stored};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::client;
 use afield_proto::place::Place;
@@ -32,7 +34,7 @@ type Node = (Place, String);
 /// Returns the cache usage of a connected node, or prints why it is unknown.
 pub fn usage(runtime: &RuntimeDir, node: &Node) -> Option<CacheUsage> {
     let failed = |error: &_| afield_proto::print_notice(format!("cache of node {}: {error}", node.1));
-    let usage = client::cache(runtime, node, false).inspect_err(failed).ok()?;
+    let usage = client::cache(runtime, node).inspect_err(failed).ok()?;
 
     let wanted = limits_of(node.0.options()).unwrap_or_default().cache_bytes;
     if wanted.is_some_and(|wanted| wanted > usage.bytes_max) {
@@ -51,21 +53,45 @@ pub fn clear(name: &str, options: &Options) -> Result<(), Failure> {
     let nodes = nodes::places(&mut settings, &[name.to_owned()])?;
     nodes
         .iter()
-        .try_for_each(|node| clear_one(&settings.runtime(), node, options))
+        .try_for_each(|node| clear_one(&settings, node, options))
 }
 
-fn clear_one(runtime: &RuntimeDir, node: &Node, options: &Options) -> Result<(), Failure> {
-    let name = &node.1;
-    let failed = |why: String| Failure::internal(format!("cannot clear the cache of node {name}: {why}"));
+fn clear_one(settings: &Settings, node: &Node, options: &Options) -> Result<(), Failure> {
+    let freed = ask(&settings.runtime(), node, StorageRequest::Clear, options)?;
+    // A lent node may have the copies in its sessions' memory.
+    if matches!(node.0, Place::Tcp { .. }) {
+        node_list::disconnect(settings, std::slice::from_ref(node))?;
+    }
+
+    let copies = match freed.copies {
+        0 => String::new(),
+        size => format!(", and {} of copies of temporary files", bytes(size)),
+    };
+    output(&format!(
+        "cleared {} from the cache of node {}{copies}\n",
+        bytes(freed.cache),
+        node.1
+    ))
+}
+
+/// Connects to a node, and measures or clears what it stores for this home.
+pub fn ask(
+    runtime: &RuntimeDir,
+    node: &Node,
+    request: StorageRequest,
+    options: &Options,
+) -> Result<Stored, Failure> {
+    let action = match request {
+        StorageRequest::Measure => "measure the storage",
+        StorageRequest::Clear => "clear the cache",
+    };
+    let failed = |why: String| Failure::internal(format!("cannot {action} of node {}: {why}", node.1));
+
     preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
     for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
         state.load.map_err(failed)?;
     }
-
-    let measure = |clears| client::cache(runtime, node, clears).map_err(|error| failed(error.to_string()));
-    let (before, after) = (measure(false)?, measure(true)?);
-    let freed = bytes(before.bytes.saturating_sub(after.bytes));
-    output(&format!("cleared {freed} from the cache of node {name}\n"))
+    client::storage(runtime, node, request).map_err(|error| failed(error.to_string()))
 }
 
 /// The result of a purge, as the node reports it.
@@ -84,6 +110,7 @@ enum Reason {
     InUse,
     OtherMachines,
     OtherFiles,
+    OtherJobs,
     HomesKey,
     UsedKey,
 }
@@ -97,6 +124,9 @@ impl Reason {
                  `.shared` files once they have no jobs"
             }
             Self::OtherFiles => "it has files that are not this node's, such as home's own",
+            Self::OtherJobs => {
+                "it has the temporary files of jobs that may be running, there or on a machine that shares it"
+            }
             Self::HomesKey => "it is also home's key",
             Self::UsedKey => "the account has other files of afield, which may need this key",
         }
@@ -146,7 +176,7 @@ pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(
             }
             // The program and its keys belong to the owner of a node by invitation.
             None => {
-                clear_one(&runtime, node, options)?;
+                clear_one(settings, node, options)?;
                 continue;
             }
         };
@@ -193,7 +223,12 @@ pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
         home,
         most_bytes: None,
     };
-    cache.remove().map_err(Failure::internal)?;
+    let files = HomeFiles {
+        cache: Some(cache),
+        volumes: settings.volumes_directory.value.clone(),
+    };
+    let remaining = files.purge().map_err(Failure::internal)?;
+    kept.extend(remaining.into_iter().map(|path| (path, Reason::OtherJobs)));
 
     let mut is_unused = true;
     for folder in local.as_deref().into_iter().chain(program.parent()) {

@@ -262,6 +262,8 @@ pub struct Settings {
     folder: PathBuf,
     /// The directory for state that must survive a reboot.
     pub state: PathBuf,
+    /// The default directory for files that can be recreated.
+    pub cache_directory: PathBuf,
 }
 
 /// The location at which a job runs.
@@ -537,6 +539,7 @@ impl Settings {
             is_in_allocation,
             layers: file.layers,
             folder: folder(environment),
+            cache_directory: folder_in(environment, "XDG_CACHE_HOME", ".cache", "/var/cache"),
             state: folder_in(environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
         })
     }

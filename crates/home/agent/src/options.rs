@@ -45,6 +45,8 @@ pub struct Options {
     /// A callback that looks up an untrusted node's permissions in the configuration. A node is untrusted if
     /// it has `restrict = true`.
     pub grants: Grants,
+    /// Where a node on this machine may have contained jobs' temporary files. Confined jobs do not see these paths.
+    pub temporary_directories: Vec<PathBuf>,
     /// Directory for the files that lost programs have not finished.
     pub store: PathBuf,
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests

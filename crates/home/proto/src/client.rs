@@ -225,17 +225,15 @@ pub fn devices(
     }
 }
 
-/// Measures this home's part of a node's cache, after emptying it if `clears` is set. Call right after [`nodes`] has
-/// connected to the node.
+/// Measures this home's part of a node's cache. Call right after [`nodes`] has connected to the node.
 pub fn cache(
     runtime: &RuntimeDir,
     node: &(Place, String),
-    clears: bool,
 ) -> Result<afield_link::control::CacheUsage, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
-    match conversation.ask(&Request::Cache(node.clone(), clears))? {
+    match conversation.ask(&Request::Cache(node.clone()))? {
         Answer::Cache(usage) => usage.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
     }
@@ -247,21 +245,38 @@ pub fn volumes(
     node: &(Place, String),
     request: afield_link::resources::VolumeRequest,
 ) -> Result<Vec<afield_link::resources::Volume>, ClientError> {
-    /// The node visits every file.
+    let mut conversation = begin_walk(runtime)?;
+    match conversation.ask(&Request::Volumes(node.clone(), request))? {
+        Answer::Volumes(volumes) => volumes.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
+/// Measures or clears what a node stores for this home. Call right after [`nodes`] has connected to the node.
+pub fn storage(
+    runtime: &RuntimeDir,
+    node: &(Place, String),
+    request: afield_link::resources::StorageRequest,
+) -> Result<afield_link::resources::Stored, ClientError> {
+    let mut conversation = begin_walk(runtime)?;
+    match conversation.ask(&Request::Storage(node.clone(), request))? {
+        Answer::Stored(stored) => stored.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
+/// Connects for a request that makes a node visit every file.
+fn begin_walk(runtime: &RuntimeDir) -> Result<AgentConnection, ClientError> {
     const TIME_MAX: Duration = Duration::from_secs(600);
 
-    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+    let Some(conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
     let limited = conversation
         .socket
         .set_read_timeout(Some(TIME_MAX + ANSWER_TIME_MAX));
     limited.map_err(|source| conversation.io(source))?;
-
-    match conversation.ask(&Request::Volumes(node.clone(), request))? {
-        Answer::Volumes(volumes) => volumes.map_err(ClientError::Refused),
-        _ => Err(conversation.invalid_reply()),
-    }
+    Ok(conversation)
 }
 
 /// Fetches the writes that a node has kept. Call right after [`nodes`] has connected to the node.

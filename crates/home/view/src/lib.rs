@@ -147,6 +147,24 @@ impl View {
         self.limits_paths() || self.no_network || self.scratch.is_some()
     }
 
+    /// If the view [confines](Self::confines) its jobs, returns a digest of the settings that decide what they can read.
+    pub fn digest_of_rights(&self) -> Option<u128> {
+        self.confines().then(|| {
+            let rules = Vec::from_iter(self.rule_sets());
+            let networks = (self.has_network(), self.resources.network);
+            let rights = (
+                rules,
+                networks,
+                &self.scratch,
+                &self.resources.directories,
+                &self.devices,
+            );
+
+            let hash = afield_link::contents::hash(format!("{rights:?}").as_bytes());
+            u128::from_le_bytes(std::array::from_fn(|index| hash[index]))
+        })
+    }
+
     /// Returns true if the job runs or has run on a node whose access to home is limited by the
     /// configuration.
     pub fn is_restricted(&self) -> bool {

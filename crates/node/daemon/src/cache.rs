@@ -16,13 +16,7 @@ pub struct HomeCache {
 
 impl HomeCache {
     fn open(&self) -> Result<Store, StoreError> {
-        let name: String = self
-            .home
-            .bytes()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        Store::open(&self.policy, &name)
+        Store::open(&self.policy, &crate::stored::directory_name(Some(self.home)))
     }
 
     /// Returns whether the cache is disabled, and has not been used before either.
@@ -46,27 +40,25 @@ impl HomeCache {
         store.ok().filter(|_| self.most_bytes != Some(0))
     }
 
-    /// Measures the home's part, after emptying it if `clears` is set.
+    /// Measures the home's part, and then empties it if `clears` is set.
     pub(crate) fn usage(&self, clears: bool) -> Result<CacheUsage, StoreError> {
         if self.is_absent() {
             return Ok(CacheUsage::default());
         }
 
         let store = self.open()?;
+        let bytes = store.bytes()?;
         if clears {
             store.clear()?;
         }
         Ok(CacheUsage {
-            bytes: store.bytes()?,
+            bytes,
             bytes_max: self.policy.most_bytes.min(self.most_bytes.unwrap_or(u64::MAX)),
         })
     }
 
     /// Removes the home's part with its directory.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn remove(&self) -> Result<(), StoreError> {
+    pub(crate) fn remove(&self) -> Result<(), StoreError> {
         match self.policy.directory.exists() {
             true => self.open()?.remove(),
             false => Ok(()),

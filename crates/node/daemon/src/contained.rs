@@ -166,7 +166,8 @@ impl Monitor {
                 )
             })? > 0
             {
-                self.handle(self.job.channel.receive()?)?;
+                let (message, _descriptor) = self.job.channel.receive_with()?;
+                self.handle(message)?;
             }
             if interval.is_some() && checked.elapsed() >= LIMIT_INTERVAL {
                 self.apply_limits()?;
@@ -179,6 +180,16 @@ impl Monitor {
         let relay = self.relay;
         match message {
             FromInit::MemoryMount(_) | FromInit::Ready => Err(Errno::EPROTO.into()),
+            FromInit::MakeRoom { bytes, inodes } => {
+                if let Some(cache) = &self.supervisor.mount.files.contents
+                    && let Err(error) = cache
+                        .store
+                        .make_room(afield_store::space::Amount { bytes, inodes })
+                {
+                    debug!("shrinking the content cache: {error}");
+                }
+                Ok(())
+            }
             FromInit::Held => {
                 self.job.confirm_hold();
                 Ok(())

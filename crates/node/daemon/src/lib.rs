@@ -14,6 +14,7 @@
 //! * `sandbox`: the sandbox (namespaces, mounts and init) in which a session's guests run.
 //! * [`journal`]: records sessions for cleanup after a crash.
 //! * `keeper`: keeps undelivered writes on disk.
+//! * [`stored`] and `housekeeping`: what the node stores for homes, and its eviction.
 //! * `migration`: moves guests to and from other nodes.
 //!
 //! # Lock order
@@ -33,6 +34,7 @@ pub mod drain;
 mod dying;
 mod file_users;
 mod home_clocks;
+mod housekeeping;
 mod hub;
 pub mod journal;
 mod keeper;
@@ -53,5 +55,6 @@ pub mod session;
 mod shutdown;
 mod spawner;
 mod starvation;
+pub mod stored;
 mod sys;
 mod titles;

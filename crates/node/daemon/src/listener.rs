@@ -40,6 +40,7 @@ use rustix::fs::FlockOperation;
 use tracing::{debug, info, warn};
 
 use crate::admission::{Admissions, Limits, QuotaTable, SESSIONS_MAX, invitations};
+use crate::housekeeping::Housekeeper;
 use crate::hub;
 use crate::session::{self, SessionError, SessionOptions};
 use crate::sys::wall;
@@ -133,6 +134,7 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
         stopping: false,
     };
     ready(listener.local_addr()?);
+    let mut housekeeper = Housekeeper::new(Some(options.cache_policy.clone()), options.volumes.clone());
     let mut expiry = Instant::now();
     loop {
         daemon.wait(&listener)?;
@@ -154,6 +156,10 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 if daemon.is_done(&listener) {
                     break;
+                }
+                // This can take long, so it is left to the sessions if there are any.
+                if daemon.arriving.is_empty() && !daemon.sessions.iter().any(|child| child.runs_guests) {
+                    housekeeper.check();
                 }
             }
             Err(error) => {

@@ -11,7 +11,7 @@ use afield_intercept::SupervisorState;
 use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
-use afield_link::resources::{Volume, VolumeRequest};
+use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
@@ -23,7 +23,6 @@ use afield_trace::{Order, Pause, Session as _};
 use serde::Serialize;
 use tracing::debug;
 
-use crate::cache::HomeCache;
 use crate::dying::Dying;
 use crate::file_users;
 use crate::home_clocks::HomeClocks;
@@ -33,6 +32,7 @@ use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
+use crate::stored::HomeFiles;
 
 const CONTAINED: &str = "its job runs with --contain";
 
@@ -53,9 +53,8 @@ pub struct Server {
     pub dying: Option<Dying>,
     pub lease_holders: Arc<LeaseHolders>,
     pub thaws: file_users::Thaws,
+    pub stored: HomeFiles,
     /// Not set for the embedded node.
-    pub cache: Option<HomeCache>,
-    /// Likewise.
     pub keeper: Option<Arc<Keeper>>,
     /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
@@ -141,10 +140,21 @@ impl Node for Server {
         })
     }
 
-    fn cache(&self, clears: bool, answer: Answer<Result<CacheUsage, String>>) -> Result<(), SessionError> {
-        let cache = self.cache.clone();
+    fn storage(
+        &self,
+        request: StorageRequest,
+        answer: Answer<Result<Stored, String>>,
+    ) -> Result<(), SessionError> {
+        let stored = self.stored.clone();
         self.reply_from_thread(answer, move || {
-            let usage = cache.map_or(Ok(CacheUsage::default()), |cache| cache.usage(clears));
+            stored.serve(request).map_err(|error| error.to_string())
+        })
+    }
+
+    fn cache(&self, answer: Answer<Result<CacheUsage, String>>) -> Result<(), SessionError> {
+        let cache = self.stored.cache.clone();
+        self.reply_from_thread(answer, move || {
+            let usage = cache.map_or(Ok(CacheUsage::default()), |cache| cache.usage(false));
             usage.map_err(|error| error.to_string())
         })
     }

@@ -13,6 +13,7 @@
 //! | starvation, dying | with `priority=idle`: report guests that get no CPU time, and let signalled ones end |
 //! | outages | keeps guests running while home is away |
 //! | keeper, receipts | keep writes until home has confirmed them |
+//! | housekeeping | frees space when the disk fills up |
 //! | titles | polls guests' command lines and open files |
 //! | spawner | asks the sandbox's init process to start each job's first guest |
 //! | contained, members (per contained job) | serve its init, and receive its seccomp notifications |
@@ -59,6 +60,7 @@ use crate::admission::{self, Limits, Quota};
 use crate::cache::HomeCache;
 use crate::delivery;
 use crate::dying::Dying;
+use crate::housekeeping::Housekeeper;
 use crate::journal::{self, JournalError};
 use crate::keeper::{self, Keeper};
 use crate::loan::LoanState;
@@ -66,6 +68,7 @@ use crate::migration::Moves;
 use crate::sandbox::{Sandbox, SandboxError};
 use crate::server::Server;
 use crate::spawner::{Spawner, Task};
+use crate::stored::HomeFiles;
 
 /// Timeout for the home's `Hello` frame.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
@@ -317,6 +320,10 @@ fn serve_sandbox(
     let cache = terms.cache();
     let store = cache.as_ref().and_then(HomeCache::for_session);
     let store = store.map(|store| store.with_direct_access(terms.limits.direct.clone()));
+    let stored = HomeFiles {
+        cache,
+        volumes: terms.volumes.clone(),
+    };
     let lender = terms.lender();
     let loan = LoanState::new(lender.clone(), terms.authorized_homes.clone().zip(terms.key));
     let (memory, tasks) = channel::<MemoryTask>();
@@ -406,6 +413,8 @@ fn serve_sandbox(
         }
     })?;
     fs::start(&mount)?;
+    let housekeeper = Housekeeper::new(terms.cache_policy, terms.volumes);
+    start("housekeeping", move || housekeeper.run())?;
     let titles = Arc::clone(&mount);
     start("titles", move || crate::titles::watch(&titles))?;
     let (loads, questions) = channel();
@@ -467,7 +476,7 @@ fn serve_sandbox(
         lease_holders,
         thaws: Default::default(),
         keeper: keeper.clone(),
-        cache,
+        stored,
         lender,
         is_contained: hello.resources.is_contained,
         mounts: Arc::default(),

@@ -72,6 +72,10 @@ impl Volumes {
         Self(directory.join(home.map_or("embedded".to_owned(), digits)))
     }
 
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
     pub fn is_empty(&self) -> Result<bool, VolumeError> {
         Ok(self.folders()?.is_empty())
     }

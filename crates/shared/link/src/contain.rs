@@ -18,6 +18,8 @@ pub struct Containment {
     pub private_tmp: Option<Vec<OsString>>,
     /// Whether temporary files may hold the plaintext of `--encrypt`, and so must stay off the node's disk.
     pub has_secrets: bool,
+    /// For a confined job, a digest of its rights. It finds only the files that jobs with the same digest have left.
+    pub confinement: Option<u128>,
     /// The inherited descriptors that are sockets.
     pub sockets: Vec<u32>,
     /// The inherited descriptors that refer to the controlling terminal.

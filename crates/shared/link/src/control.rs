@@ -16,7 +16,7 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::outage::WaitingCall;
-use crate::resources::{Volume, VolumeRequest};
+use crate::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
 use crate::stream::{LinkError, Writer};
@@ -236,10 +236,14 @@ pub trait Node {
     #[at_most_once(timeout = "600s")]
     #[later]
     fn volumes(&self, request: VolumeRequest) -> Result<Vec<Volume>, String>;
-    /// Measures this home's part of the node's content cache. With `clears`, empties that part first.
+    /// Measures this home's part of the node's content cache.
     #[at_least_once(timeout = "15s")]
     #[later]
-    fn cache(&self, clears: bool) -> Result<CacheUsage, String>;
+    fn cache(&self) -> Result<CacheUsage, String>;
+    /// Returns the sizes of what it has measured or removed.
+    #[at_most_once(timeout = "600s")]
+    #[later]
+    fn storage(&self, request: StorageRequest) -> Result<Stored, String>;
     /// Lets the node keep the session's undelivered writes on its disk. Without this, writers wait during an outage.
     #[maybe]
     fn keep_writes(&self);

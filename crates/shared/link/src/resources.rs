@@ -54,6 +54,28 @@ pub struct NodeDirectory {
     pub is_writable: bool,
 }
 
+/// An operation on all that a node stores for a home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageRequest {
+    Measure,
+    /// Removes the cache and the copies, and measures only those.
+    Clear,
+}
+
+/// The bytes that a node stores for a home, by kind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stored {
+    pub cache: u64,
+    /// The files that contained jobs have left.
+    pub copies: u64,
+    /// The temporary files of those that are running.
+    pub temporary: u64,
+    pub volumes: u64,
+    pub undelivered: u64,
+    /// The copies of afield that logins have installed, with their state.
+    pub program: u64,
+}
+
 /// One of a home's volumes on a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Volume {

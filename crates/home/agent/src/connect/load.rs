@@ -9,7 +9,7 @@ use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
 use afield_link::control::CacheUsage;
 use afield_link::devices::Inventory;
-use afield_link::resources::{Volume, VolumeRequest};
+use afield_link::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use afield_link::undelivered::Leftovers;
 use afield_link::wire::presentable;
 use afield_proto::messages::Recovery;
@@ -246,14 +246,21 @@ impl Connections {
         )?)
     }
 
-    /// Measures this home's part of a node's cache, after emptying it if `clears` is set.
-    pub(crate) fn cache(
+    /// Measures or clears what a node stores for this home.
+    pub(crate) fn storage(
         &self,
         (place, name): &(Place, String),
-        clears: bool,
-    ) -> Result<CacheUsage, QueryError> {
+        request: StorageRequest,
+    ) -> Result<Stored, QueryError> {
+        let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
+        let stored = self.queried(place, name)?.node.storage(request)?;
+        stored.map_err(|why| QueryError::Refused(presentable(&why)))
+    }
+
+    /// Measures this home's part of a node's cache.
+    pub(crate) fn cache(&self, (place, name): &(Place, String)) -> Result<CacheUsage, QueryError> {
         let session = self.queried(place, name)?;
-        let usage = session.node.cache(clears)?;
+        let usage = session.node.cache()?;
         usage.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 }

@@ -152,6 +152,14 @@ impl Connections {
     /// If the job has such limits or any other isolation, this also forbids starting it as an ordinary
     /// process at home, which would bypass the isolation.
     pub(crate) fn apply_view(&self, pid: Pid, request: &mut RunRequest, supervisor: Option<&Supervisor>) {
+        // These paths depend on the agent's environment, which the embedded node inherits.
+        if request.view.confines() {
+            let hidden = afield_confine::paths::protection(&[], &self.options.temporary_directories);
+            if !request.view.rules.contains(&hidden) {
+                request.view.rules.push(hidden);
+            }
+        }
+
         let environment = &request.spawn.environment;
         request.view = match supervisor.and_then(|supervisor| supervisor.views.get(&request.place)) {
             Some(view) if request.view.is_plain() => view.clone(),

@@ -289,10 +289,11 @@ impl Listener {
                 let volumes = self.connections.volumes(&node, request);
                 reply(&socket, Answer::Volumes(as_text(volumes)))
             }
-            Request::Cache(node, clears) => reply(
-                &socket,
-                Answer::Cache(as_text(self.connections.cache(&node, clears))),
-            ),
+            Request::Storage(node, request) => {
+                let stored = self.connections.storage(&node, request);
+                reply(&socket, Answer::Stored(as_text(stored)))
+            }
+            Request::Cache(node) => reply(&socket, Answer::Cache(as_text(self.connections.cache(&node)))),
             Request::Recover(node, request) => reply(
                 &socket,
                 Answer::Leftovers(as_text(self.connections.recover(&node, request))),
@@ -570,6 +571,10 @@ impl Listener {
                     }
                     (Some(text), None) => tell(ToDeputy::Notice(text))?,
                     (None, _) => {}
+                }
+
+                if let Some(containment) = &mut request.spawn.containment {
+                    containment.confinement = session.confinement.view().digest_of_rights();
                 }
 
                 let job = Job::new(pid, supervisor);

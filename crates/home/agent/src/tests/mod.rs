@@ -146,7 +146,8 @@ impl Asked for RecordedCalls {
         devices(Vec<String>, Answer<afield_link::devices::Inventory>);
         renew_loan(Answer<bool>);
         volumes(afield_link::resources::VolumeRequest, Answer<Result<Vec<afield_link::resources::Volume>, String>>);
-        cache(bool, Answer<Result<afield_link::control::CacheUsage, String>>);
+        storage(afield_link::resources::StorageRequest, Answer<Result<afield_link::resources::Stored, String>>);
+        cache(Answer<Result<afield_link::control::CacheUsage, String>>);
         uses(Answer<Vec<GuestUsage>>);
         shared(Pid, Vec<Pid>, Answer<Result<SharedDescriptors, Refusal>>);
         read_mappings(Vec<Pid>, Answer<Vec<ReadMapping>>);

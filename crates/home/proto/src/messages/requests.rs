@@ -121,9 +121,10 @@ pub enum Request {
     },
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
-    /// Measure this home's part of a connected node's cache, after emptying it if the flag is set. Answered by
-    /// [`Answer::Cache`].
-    Cache((Place, String), bool),
+    /// Measure this home's part of a connected node's cache. Answered by [`Answer::Cache`].
+    Cache((Place, String)),
+    /// Measure or clear what a connected node stores for this home. Answered by [`Answer::Stored`].
+    Storage((Place, String), afield_link::resources::StorageRequest),
     /// Ask the connected nodes how often each shortcut has answered. Answered by [`Answer::ShortcutHits`].
     ShortcutHits,
     /// List or remove this home's volumes on a connected node. Answered by [`Answer::Volumes`].
@@ -239,6 +240,8 @@ pub enum Answer {
     HomeJobs(Vec<Pid>),
     /// The size of this home's part of a node's cache, or why it is unknown.
     Cache(Result<afield_link::control::CacheUsage, String>),
+    /// The sizes of what a node has measured or removed.
+    Stored(Result<afield_link::resources::Stored, String>),
     /// The name of the node of each session, and its counts in the order of the shortcuts.
     ShortcutHits(Vec<(String, Vec<u64>)>),
     /// The volumes that were listed or removed.

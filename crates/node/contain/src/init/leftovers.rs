@@ -5,11 +5,22 @@
 use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use afield_guests::contained::FromInit;
+use afield_link::wire::plain_error;
+use afield_store::space::Amount;
 
 use super::Init;
-use super::mounts::{KEPT, SHARED_MEMORY};
+use super::mounts::{KEPT, SHARED_MEMORY, temporary_directory};
+use crate::Settings;
+use crate::storage::job::JobDirectory;
+use crate::storage::{existing, random};
+
+/// How long the session may take to shrink its cache.
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of names in the message.
 const NAMES_MAX: usize = 3;
@@ -24,21 +35,129 @@ const DISPOSABLE: [&str; 6] = [
     "hsperfdata_",
 ];
 
-/// Puts the files into the node's storage, and tells the user. No other member may be left.
-pub(super) fn keep(init: &Init) -> io::Result<()> {
-    // Many correct programs leave temporary files, so their loss does not fail the job.
-    if let Err(error) = keep_temporary(init) {
-        init.tell_user(format!(
-            "{error}; write results to home's files or a volume, not to TMPDIR"
-        ));
-    }
-    keep_shared_memory(init)
+const REMEDY: &str = "write results to home's files or a volume";
+
+/// Where a job's files are, and where they will be kept.
+pub(super) struct Leftovers {
+    /// The job's directory in the storage, or why it cannot keep files.
+    directory: io::Result<JobDirectory>,
+    /// Not set if the user has asked for a `/tmp` that is discarded.
+    temporary: Option<Place>,
+    /// Not set if home has no `/dev/shm`.
+    shared_memory: Option<Place>,
+    is_confined: bool,
 }
 
-fn keep_temporary(init: &Init) -> io::Result<()> {
-    let Some(directory) = init.mounts.temporary.as_deref().map(Path::new) else {
+struct Place {
+    path: PathBuf,
+    /// Its name in messages.
+    label: &'static str,
+    /// The name of its copy, which may be announced in advance.
+    copy: String,
+}
+
+impl Leftovers {
+    pub fn new(settings: &Settings, directory: io::Result<JobDirectory>, has_shared_memory: bool) -> Self {
+        let (containment, number) = (settings.containment, random());
+        let place = |path: &str, label, number: u64| Place {
+            path: path.into(),
+            label,
+            copy: format!("{:08x}", number as u32),
+        };
+
+        let temporary = place(&temporary_directory(containment, settings.pid), "TMPDIR", number);
+        Self {
+            directory,
+            temporary: containment.private_tmp.is_none().then_some(temporary),
+            shared_memory: has_shared_memory.then(|| place(SHARED_MEMORY, SHARED_MEMORY, number >> 32)),
+            is_confined: containment.confinement.is_some(),
+        }
+    }
+
+    fn promise(&self, place: &Place) -> String {
+        let condition = if self.is_confined {
+            " with the same rights"
+        } else {
+            ""
+        };
+        format!(
+            "contained jobs{condition} on this node find a copy in {KEPT}/{}",
+            place.copy
+        )
+    }
+}
+
+/// Names the files that are there when the first process has ended. They stay, because other members may be using them.
+pub(super) fn report(init: &Init) {
+    let leftovers = &init.mounts.leftovers;
+    for place in leftovers.temporary.iter().chain(&leftovers.shared_memory) {
+        // An error recurs when the files are kept.
+        let mut names = results_in(&place.path).unwrap_or_default();
+        // Python's resource tracker outlasts the program in order to remove its semaphores.
+        names.retain(|name| !name.as_encoded_bytes().starts_with(b"sem."));
+        if names.is_empty() {
+            continue;
+        }
+
+        let left = describe(&names, place.label);
+        init.tell_user(match &leftovers.directory {
+            Ok(_) => format!(
+                "{left}; once its remaining processes have ended (see `afield ps`), {}",
+                leftovers.promise(place)
+            ),
+            Err(why) => loss(&left, why).to_string(),
+        });
+    }
+}
+
+/// Puts the files into the node's storage, and tells the user. No other member may be left.
+pub(super) fn keep(init: &Init) -> io::Result<()> {
+    let leftovers = &init.mounts.leftovers;
+
+    // Many correct programs leave temporary files, so their loss does not fail the job.
+    if let Some(place) = &leftovers.temporary
+        && let Err(error) = results_in(&place.path).and_then(|names| keep_entries(init, place, &names))
+    {
+        init.tell_user(error.to_string());
+    }
+
+    leftovers
+        .shared_memory
+        .iter()
+        .try_for_each(|place| keep_entries(init, place, &list(&place.path)?))
+}
+
+fn keep_entries(init: &Init, place: &Place, names: &[OsString]) -> io::Result<()> {
+    if names.is_empty() {
         return Ok(());
-    };
+    }
+
+    let (leftovers, left) = (&init.mounts.leftovers, describe(names, place.label));
+    let job = leftovers.directory.as_ref().map_err(|why| loss(&left, why))?;
+    job.keep(&place.path, names, &place.copy, &|more| shrink_cache(init, more))
+        .map_err(|why| loss(&left, &why))?;
+
+    init.tell_user(format!("{left}; for up to a day, {}", leftovers.promise(place)));
+    Ok(())
+}
+
+fn loss(left: &str, why: &io::Error) -> io::Error {
+    let why = why
+        .raw_os_error()
+        .map_or_else(|| why.to_string(), |_| plain_error(why.into()));
+    io::Error::other(format!("{left}, which cannot be kept: {why}; {REMEDY}"))
+}
+
+/// The cache is outside the sandbox.
+fn shrink_cache(init: &Init, Amount { bytes, inodes }: Amount) -> io::Result<()> {
+    let (done, theirs) = UnixStream::pair()?;
+    init.session
+        .send_with(&FromInit::MakeRoom { bytes, inodes }, theirs)?;
+    crate::is_readable(done, SHRINK_TIME_MAX).map(drop)
+}
+
+/// Lists the entries that may be results.
+fn results_in(directory: &Path) -> io::Result<Vec<OsString>> {
     let mut names = list(directory)?;
     names.retain(|name| {
         !DISPOSABLE
@@ -46,28 +165,23 @@ fn keep_temporary(init: &Init) -> io::Result<()> {
             .any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
             && has_data(directory.join(name)).unwrap_or(true)
     });
-    if names.is_empty() {
-        return Ok(());
-    }
-
-    let (left, name) = (describe(&names, "TMPDIR"), new_name());
-    let kept = match &init.mounts.owner {
-        Some(job) => crate::storage::keep(job, &names, &name),
-        None => keep_copy(init, directory, &names, &name),
-    };
-    kept.map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
-
-    announce(init, &left, &name);
-    Ok(())
+    Ok(names)
 }
 
 /// Returns whether a tree has a file that is not empty.
 fn has_data(top: PathBuf) -> io::Result<bool> {
     let mut paths = vec![top];
     while let Some(path) = paths.pop() {
-        let status = fs::symlink_metadata(&path)?;
+        let Some(status) = existing(fs::symlink_metadata(&path))? else {
+            continue;
+        };
         if status.is_dir() {
-            paths.extend(list(&path)?.iter().map(|name| path.join(name)));
+            paths.extend(
+                existing(list(&path))?
+                    .iter()
+                    .flatten()
+                    .map(|name| path.join(name)),
+            );
         } else if status.is_file() && status.len() > 0 {
             return Ok(true);
         }
@@ -90,58 +204,4 @@ fn describe(names: &[OsString], place: &str) -> String {
         count => format!(" and {count} more"),
     };
     format!("the job has left {}{more} in its own {place}", shown.join(", "))
-}
-
-fn new_name() -> String {
-    format!("{:08x}", crate::storage::random() as u32)
-}
-
-fn announce(init: &Init, left: &str, name: &str) {
-    init.tell_user(format!(
-        "{left}; for up to a day, contained jobs on this node find a copy in {KEPT}/{name}"
-    ));
-}
-
-fn keep_shared_memory(init: &Init) -> io::Result<()> {
-    if !init.mounts.has_shared_memory {
-        return Ok(());
-    }
-    let names = list(SHARED_MEMORY.as_ref())?;
-    if names.is_empty() {
-        return Ok(());
-    }
-
-    let (left, name) = (describe(&names, SHARED_MEMORY), new_name());
-    keep_copy(init, SHARED_MEMORY.as_ref(), &names, &name)
-        .map_err(|why| io::Error::other(format!("{left}, which cannot be kept: {why}")))?;
-
-    announce(init, &left, &name);
-    Ok(())
-}
-
-/// Copies `entries` of `source` into `kept/{name}`. Sockets and FIFOs hold no data, and are omitted.
-fn keep_copy(init: &Init, source: &Path, entries: &[OsString], name: &str) -> io::Result<()> {
-    let kept = init
-        .mounts
-        .kept
-        .as_ref()
-        .map_err(|why| io::Error::other(why.to_string()))?;
-    let target = PathBuf::from(format!("/proc/self/fd/{}/{name}", kept.as_raw_fd()));
-    fs::create_dir(&target)?;
-
-    let mut paths = Vec::from_iter(entries.iter().map(PathBuf::from));
-    while let Some(path) = paths.pop() {
-        let (from, to) = (source.join(&path), target.join(&path));
-        let status = fs::symlink_metadata(&from)?;
-        if status.is_dir() {
-            fs::create_dir(&to)?;
-            fs::set_permissions(to, status.permissions())?;
-            paths.extend(list(&from)?.iter().map(|name| path.join(name)));
-        } else if status.is_symlink() {
-            std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
-        } else if status.is_file() {
-            fs::copy(from, to)?;
-        }
-    }
-    Ok(())
 }

@@ -308,7 +308,9 @@ impl MainLoop {
 
         self.phase = Phase::Ending;
         self.init.spawn(move |init| {
-            if !has_members {
+            if has_members {
+                leftovers::report(init);
+            } else {
                 init.datagrams.flush(init)?;
                 leftovers::keep(init)?;
             }

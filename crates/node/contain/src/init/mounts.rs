@@ -16,6 +16,8 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{self, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
+use super::leftovers::Leftovers;
+use crate::storage::job::{JobDirectory, visible_copies};
 use crate::{Settings, Step, storage, sys};
 
 /// The paths of home on which jobs mount something. The sandbox keeps their directory entries, whose removal would detach the mounts.
@@ -57,14 +59,7 @@ pub fn homes_mounts(list: &[u8]) -> impl Iterator<Item = Mount<'_>> {
 pub(super) struct Mounts {
     /// The device numbers of home's file systems.
     devices: Vec<(u32, u32)>,
-    /// A writable mount of [`KEPT`], or why this job cannot keep files.
-    pub kept: io::Result<OwnedFd>,
-    /// Whether `/dev/shm` exists, and so is the job's own.
-    pub has_shared_memory: bool,
-    /// `TMPDIR`, unless the user has asked for a `/tmp` that is discarded.
-    pub temporary: Option<String>,
-    /// The job's directory in the storage. Keeps `TMPDIR` from being removed.
-    pub owner: Option<File>,
+    pub leftovers: Leftovers,
     /// The mounts whose files count towards the memory limit.
     pub in_memory: Vec<(MountScope, OwnedFd)>,
     /// Keeps home's terminal open for `/dev/tty`.
@@ -110,20 +105,11 @@ impl Mounts {
         }
 
         // Someone may have cleaned the node's temporary directory, or filled its disk.
-        let on_disk = (!containment.has_secrets && limited_storage.is_none())
-            .then(storage::add_job)
-            .and_then(Result::ok);
-        let temporary = on_disk
-            .as_ref()
-            .map(|(path, _)| copy_of(path))
-            .transpose()
-            .step("opening TMPDIR")?;
-        let kept = Path::new(storage::PATH).join(storage::KEPT);
-        let open_kept = || Ok(fs::create_dir_all(&kept).map(|()| copy_of(&kept))??);
-        let (shown, kept): (io::Result<OwnedFd>, _) = match containment.has_secrets {
-            true => (open_kept(), Err(io::Error::other("the job uses --encrypt"))),
-            false => (open_kept(), open_kept()),
-        };
+        let directory = JobDirectory::create(containment);
+        let on_disk = directory.as_ref().ok().filter(|_| limited_storage.is_none());
+        let temporary = on_disk.map(|job| copy_of(&job.temporary()));
+        let temporary = temporary.transpose().step("opening TMPDIR")?;
+        let shown = visible_copies(containment).and_then(|path| Ok(copy_of(&path)?));
 
         let hidden = hide_sandbox(shown.ok(), settings.pid).step("hiding the sandbox")?;
         let path: &str = &temporary_directory(containment, settings.pid);
@@ -146,10 +132,7 @@ impl Mounts {
         Ok((
             Self {
                 devices,
-                kept,
-                has_shared_memory,
-                temporary: containment.private_tmp.is_none().then(|| path.to_owned()),
-                owner: on_disk.map(|(_, owner)| owner),
+                leftovers: Leftovers::new(settings, directory, has_shared_memory),
                 in_memory: counted,
                 _terminal: terminal,
             },

@@ -40,11 +40,9 @@ pub struct Terms {
 impl Terms {
     pub(super) fn new(options: &SessionOptions) -> Self {
         let limits = &options.limits;
-        let home = options.key.map_or("embedded".to_owned(), |key| {
-            key.bytes().iter().map(|byte| format!("{byte:02x}")).collect()
-        });
+        storage::identify_machine();
         let create = || {
-            storage::create(&home)
+            storage::location::create(&options.volumes, &crate::stored::directory_name(options.key))
                 .inspect_err(|error| tracing::warn!("temporary files stay in memory: {error}"))
                 .ok()
         };

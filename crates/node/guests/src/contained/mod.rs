@@ -70,6 +70,8 @@ pub enum FromInit {
     Ready,
     /// A message for the user.
     Notice(String),
+    /// The content cache is to leave room for a copy of this size. The session then closes the descriptor that this carries.
+    MakeRoom { bytes: u64, inodes: u64 },
     /// Init has sent the signals for a [`ToInit::Hold`].
     Held,
     /// The answer to a held call. Without a result, the kernel executes it.
