@@ -24,7 +24,7 @@ fn scenario(mode: Mode, options: &str, function: &str) {
 modes! {
     files_count_as_memory [remote]: |mode| scenario(mode, "memory=64M", "files_in_memory");
     mapped_files_count_once [remote]: |mode| scenario(mode, "memory=64M", "mapped_files");
-    kept_files_count_as_memory [remote]: |mode| scenario(mode, "memory=64M", "kept_files");
+    kept_files_count_as_memory [every_account]: |mode| scenario(mode, "memory=64M", "kept_files");
     cgroup_files_state_the_memory_limit [every_account]: |mode| scenario(mode, "memory=64M", "cgroup_files");
     a_jvm_sees_the_memory_limit [long_remote]: |mode| {
         require(&["java"]);

@@ -28,9 +28,11 @@ mapped_files() {
 }
 
 kept_files() {
-    run sh -c 'head -c 40M /dev/zero > $TMPDIR/file' 2> message
-    equal "$(run stat -c %s "$(grep -o '/.afield/kept/[0-9a-f]*' message)/file")" $((40 << 20))
-    fails 137 'the 40 in /.afield/kept' run sh -c 'head -c 40M /dev/zero > $TMPDIR/file; sleep 1000'
+    run sh -c 'head -c 15M /dev/zero > $TMPDIR/file' 2> message
+    local copy=$(grep -o '/.afield/kept/[0-9a-f]*' message)/file
+    equal "$(run stat -c %s $copy)" $((15 << 20))
+    # The copy yields, and the job survives.
+    run sh -c 'head -c 50M /dev/zero > $TMPDIR/file; while [ -e $0 ]; do sleep 0.02; done; rm $TMPDIR/file' $copy
 }
 
 cgroup_files() {

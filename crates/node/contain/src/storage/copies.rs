@@ -116,6 +116,11 @@ impl Storage {
         self.copies()?.iter().try_for_each(Kept::remove)
     }
 
+    /// Removes the oldest copies, until they add up to `bytes`.
+    pub fn free(&self, bytes: u64) -> io::Result<()> {
+        evict(self.copies()?, Amount { bytes, inodes: 0 })
+    }
+
     /// Removes the copies that have expired or exceed the limits.
     pub(super) fn trim(&self) -> io::Result<()> {
         let (most, mut result) = (bytes_max(&self.space()?), Ok(()));

@@ -5,10 +5,12 @@
 //! pauses all guests in the sandbox and asks home to migrate the largest elsewhere. A guest is killed only if
 //! the limit is exceeded and the guest cannot migrate, or if usage is far above the limit.
 
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
+use afield_contain::storage::Storage;
 use afield_guests::Guests;
 use afield_guests::contained::MountScope;
 use afield_guests::sys::signals;
@@ -133,6 +135,12 @@ impl Watcher<'_> {
         if spare == 0 || sum(&usage) > self.limit_bytes {
             usage = measure(guests, own_bytes);
         }
+        if sum(&usage) > self.limit_bytes
+            && let Some(guest) = usage.iter().find(|guest| guest.kept_bytes > 0)
+        {
+            evict_copies(guests, guest.pid, sum(&usage) - self.limit_bytes);
+            usage = measure(guests, own_bytes);
+        }
         if sum(&usage)
             > self
                 .limit_bytes
@@ -220,14 +228,10 @@ impl Watcher<'_> {
 
     fn kill(&mut self, guest: Usage, used_bytes: u64, why: &str) {
         let Usage { pid, leader, .. } = guest;
-        let [most, have, files, kept] =
-            [self.limit_bytes, used_bytes, guest.file_bytes, guest.kept_bytes].map(|bytes| bytes >> 20);
-        let files = match (files, kept) {
-            (0, _) => String::new(),
-            (_, 0) => format!(", including {files} for its files in memory"),
-            _ => format!(
-                ", including {files} for files in memory (`afield agent stop` frees the {kept} in /.afield/kept)"
-            ),
+        let [most, have, files] = [self.limit_bytes, used_bytes, guest.file_bytes].map(|bytes| bytes >> 20);
+        let files = match files {
+            0 => String::new(),
+            _ => format!(", including {files} for its files in memory"),
         };
         let text = format!(
             "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}{files}; {why}"
@@ -240,6 +244,18 @@ impl Watcher<'_> {
             debug!("ending {pid}: {error}");
         }
         self.ending = Some((pid, Instant::now()));
+    }
+}
+
+/// Frees `bytes` of the files that ended jobs have left in the memory of the session, which job `pid` sees.
+fn evict_copies(guests: &Guests, pid: Pid, bytes: u64) {
+    for (scope, root) in guests.job(pid).iter().flat_map(|job| &job.memory_mounts) {
+        let storage = Storage(format!("/proc/thread-self/fd/{}", root.as_raw_fd()).into());
+        if *scope == MountScope::Session
+            && let Err(error) = storage.free(bytes)
+        {
+            debug!("evicting copies from memory: {error}");
+        }
     }
 }
 
