@@ -1,4 +1,4 @@
-//! What a node stores: contained jobs' temporary files, their copies and the content cache, also on a disk that fills up.
+//! Contained jobs' temporary files, their copies and the content cache, also on a disk that fills up.
 
 use std::time::Duration;
 
@@ -58,6 +58,11 @@ fn nodes_that_share_tmpdir_leave_each_others_jobs() {
 #[test]
 fn the_cache_yields_first_and_then_the_oldest_copies() {
     scenario("yielding", true);
+}
+
+#[test]
+fn the_cache_leaves_inodes_free() {
+    scenario("inodes", true);
 }
 
 #[test]

@@ -78,10 +78,16 @@ fn on_node(name: &str, stored: &Stored) -> Vec<Row> {
 fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
     let all = |directory: &Path| stored::measure_contents(directory, |_| true);
     let delete = |path: &Path, condition: &str| format!("delete {}{condition}", path.display());
-    let (idle, scratch) = (" while no job runs", storage::store(None, settings));
+    let idle = " while no job runs";
+    let changes = stored::measure_contents(&storage::store(None, settings), Path::is_dir)?;
 
     let (removed, checkpoints) = (settings.store(), settings.state.join("checkpoints"));
     let undelivered = afield_undelivered::store::Store::new(&removed);
+    let folders = tree::entries(undelivered.path()).map_err(stored::at(undelivered.path()))?;
+    let writes = folders
+        .iter()
+        .map(|path| stored::measure_writes(path))
+        .sum::<Result<_, _>>()?;
     let replaced = stored::measure_contents(&removed, |path| path != undelivered.path())?;
 
     let asked = absolute(settings.asked.value.clone());
@@ -96,10 +102,7 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
     let (cache, log) = (&settings.cache_directory, settings.runtime().log());
     let (restricted, bench) = (cache.join("restricted"), cache.join("bench"));
     let programs = stored::measure_contents(cache, |path| bridge::copy_of(path).is_some())?;
-    let logged = tree::measure(&log).map_err(|source| StoreError::Directory {
-        path: log.clone(),
-        source,
-    })?;
+    let logged = tree::measure(&log).map_err(stored::at(&log))?;
 
     let (contents, volumes) = (
         node_storage::cache_policy(settings).directory,
@@ -111,8 +114,8 @@ fn at_home(settings: &Settings) -> Result<Vec<Row>, StoreError> {
 
     #[rustfmt::skip]
     let rows = vec![
-        ("undelivered", "undelivered writes", all(undelivered.path())?, "check `afield recover`, then add --discard".to_owned()),
-        ("scratch", "changes of --scratch", all(&scratch)?, "afield changes --keep, or --discard".to_owned()),
+        ("undelivered", "undelivered writes", writes, "check `afield recover`, then add --discard".to_owned()),
+        ("scratch", "changes of --scratch", changes, "afield changes --keep, or --discard".to_owned()),
         ("checkpoints", "periodic checkpoints", all(&checkpoints)?, delete(&checkpoints, idle)),
         ("replaced", "data that restores replaced", replaced, format!("delete all but `undelivered` in {}", removed.display())),
         ("restricted", "caches of restricted jobs", all(&restricted)?, delete(&restricted, idle)),

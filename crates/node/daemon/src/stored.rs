@@ -33,7 +33,8 @@ pub struct HomeFiles {
     pub volumes: PathBuf,
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> StoreError {
+/// Adds a path to an error.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> StoreError {
     |source| StoreError::Directory {
         path: path.to_owned(),
         source,
@@ -74,7 +75,7 @@ impl HomeFiles {
 
         stored.volumes = measure_contents(Volumes::new(&self.volumes, self.home()).path(), |_| true)?;
         if let Some(home) = self.home() {
-            stored.undelivered = measure_contents(Directory::new(&self.volumes, home).path(), |_| true)?;
+            stored.undelivered = measure_writes(Directory::new(&self.volumes, home).path())?;
         }
 
         let program = std::env::current_exe().map_err(at("/proc/self/exe".as_ref()))?;
@@ -93,6 +94,14 @@ impl HomeFiles {
         }
         Ok(self.storages().map(|storage| storage.0).collect())
     }
+}
+
+/// Returns the size of the undelivered writes in a directory, without the records of sessions and grants.
+pub fn measure_writes(directory: &Path) -> Result<u64, StoreError> {
+    measure_contents(directory, |path| {
+        path.extension()
+            .is_some_and(|kind| kind == "writes" || kind == "open")
+    })
 }
 
 /// Returns the size of those entries of a directory that `counts` accepts. The directory need not exist.

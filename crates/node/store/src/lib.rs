@@ -256,7 +256,7 @@ impl Store {
         self.quota.lock()?.make_room(more).map(drop)
     }
 
-    /// Stores chunks of file data under their hashes, as far as the disk has room. Returns how many it has added.
+    /// Stores chunks of file data under their hashes, as far as the disk has free space. Returns how many it has added.
     ///
     /// # Errors
     /// Fails on an I/O error, such as a full disk. No partial chunk is left behind.

@@ -154,7 +154,7 @@ impl QuotaGuard<'_> {
         }
     }
 
-    /// Evicts chunks until the disk has room for `more` besides its reserve. Returns false if even an empty cache leaves none.
+    /// Evicts chunks until the disk has space for `more` besides its reserve. Returns false if even an empty cache leaves none.
     pub fn make_room(&mut self, more: Amount) -> io::Result<bool> {
         let quota = self.quota;
         let measure = || Space::of(&quota.total).map(|space| space.shortage(Reserve::Cache, more));

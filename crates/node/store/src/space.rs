@@ -46,7 +46,7 @@ impl Amount {
     }
 }
 
-/// Who leaves the reserve. The cache leaves more, and so yields first on any file systems that share their space.
+/// The kind of data that leaves a reserve. The cache leaves more, and so yields first on any file systems that share their space.
 #[derive(Debug, Clone, Copy)]
 pub enum Reserve {
     Cache,

@@ -81,6 +81,7 @@ os.symlink(home, "link"); os.chmod("..", 0o500); os.chmod(".", 0)'
     plain --scratch cp data changed
     says '^changes of --scratch +4.* MiB +afield changes ' afield storage big; cat said
     grep -Eq '^copies of temporary files +2.* MiB +afield node clear big$' said
+    fails grep undelivered said
     refuses 'unknown node' afield storage absent > /dev/null
 
     says 'and 2.* MiB of copies' afield node clear big
@@ -159,6 +160,13 @@ yielding() {
     fill 2; await eval '(($(pieces) == 0))'
 }
 
+inodes() {
+    mount -t tmpfs -o nr_inodes=1000 none n; lend
+    new_data 16; plain cksum data; await eval '(($(pieces) >= 256))'
+    touch $(seq -f n/other%g $(($(stat -fc %d n) - 50)))
+    await eval '(($(stat -fc %d n) >= 100))'
+}
+
 # The copies may take 20 of 80 MiB.
 bounds() {
     mount -t tmpfs -o size=80m none n; lend
@@ -180,10 +188,16 @@ bounds() {
 # Prints the number, anonymous memory in KiB and descriptors of a process and its descendants.
 resources() {
     python3 -Sc '
-import os, re, sys
+import glob, os, re, sys
+def describe(link):
+    try: return os.path.basename(link), os.readlink(link)
+    except OSError: return None
 def measure(pid):
     try:
-        own = 1, int(re.findall(r"RssAnon:\s*(\d+)", open(f"/proc/{pid}/status").read())[0]), len(os.listdir(f"/proc/{pid}/fd"))
+        # Threads can have tables of their own.
+        tables = glob.glob(f"/proc/{pid}/task/*/fd/*")
+        memory = int(re.findall(r"RssAnon:\s*(\d+)", open(f"/proc/{pid}/status").read())[0])
+        own = 1, memory, len(set(map(describe, tables)))
     except (FileNotFoundError, ProcessLookupError, IndexError):
         return 0, 0, 0
     return tuple(map(sum, zip(own, *map(measure, os.popen(f"pgrep -P {pid}").read().split()))))
@@ -220,7 +234,8 @@ mixed() {
         now+=($(resources $node) $(($(stat -fc '(%b - %a) * %S' n) / 1024 + $(du -sk r | cut -f 1))))
         echo $(($1 * quarter / 4)) ${now[*]}
 
-        ((quarter > 1)) || most=($((now[0] + 4)) $((now[1] + 32768)) $((now[2] + 64)) 4096 $((now[4] + 4)) $((now[5] + 131072)) $((now[6] + 64)) $(($2 * 512 + 2048)))
+        # The agent holds some 500 more descriptors for a while after sessions have started.
+        ((quarter > 1)) || most=($((now[0] + 4)) $((now[1] + 32768)) $((now[2] + 640)) 4096 $((now[4] + 4)) $((now[5] + 131072)) $((now[6] + 128)) $(($2 * 512 + 2048)))
         for index in ${!now[*]}; do ((now[index] > 0 && now[index] <= most[index])); done
     done
 }

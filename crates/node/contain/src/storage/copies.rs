@@ -23,7 +23,7 @@ pub(super) const KEPT_TIME: Duration = Duration::from_secs(24 * 3600);
 const COPIES_MAX: usize = 1000;
 const BYTES_MAX: u64 = 16 << 30;
 
-/// A home's newest copies up to this size may use the reserve. Their loss would help nobody.
+/// A home's newest copies up to this size may use the reserve. Evicting them would free too little.
 const NEGLIGIBLE: Amount = Amount {
     bytes: 1 << 20,
     inodes: 256,
