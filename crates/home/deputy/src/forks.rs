@@ -10,7 +10,7 @@ use afield_proto::messages::FromDeputy;
 use crate::channel::Channel;
 use crate::children::Children;
 use crate::main_loop::{MainLoop, Next};
-use crate::{Deputy, Handles, move_to_high_fd};
+use crate::{Deputy, Handles, caller_group, move_to_high_fd};
 
 impl Deputy {
     /// Forks this deputy for a new child of the guest. Reports the result to the agent.
@@ -37,6 +37,9 @@ impl Deputy {
             true => process::fork_raw(exit_signal, sibling),
             false => process::fork(),
         };
+        if let Ok(forked) = forked {
+            caller_group::hand_over(forked, agents.as_fd());
+        }
 
         // Forward signals that arrived before or during the fork ahead of the reply. The child deputy did not
         // receive them, and the node compensates for that. It does receive later signals sent to its process
@@ -65,6 +68,7 @@ impl Deputy {
                 let mut keep: Vec<_> = inventory.iter().map(|&(_, number, ..)| number).collect();
                 keep.push(channel.as_raw_fd());
                 keep.extend(afield_home_sys::proc::saved_dir());
+                keep.extend(caller_group::reports());
                 keep.sort_unstable();
                 process::close_all_but(&keep);
                 std::mem::forget((agents, childs));

@@ -41,6 +41,7 @@
 //! Do not send to the agent while the handle table or the watched descriptors are locked. A send first
 //! forwards pending signals and readiness events, which needs those locks.
 
+mod caller_group;
 mod calls;
 mod channel;
 mod children;

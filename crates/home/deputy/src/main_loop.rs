@@ -24,7 +24,7 @@ use crate::operations::open;
 use crate::relayed_terminal::{self, Modes};
 use crate::rerun::{self, effects};
 use crate::restore::{self, Restore};
-use crate::{Deputy, Loss, confinement, exit_gate, forks, semaphores, terminal, waits};
+use crate::{Deputy, Loss, caller_group, confinement, exit_gate, forks, semaphores, terminal, waits};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
@@ -161,19 +161,24 @@ impl MainLoop {
             .readiness
             .as_fd()
             .unwrap_or(deputy.channel.as_fd());
+        let reports = caller_group::reports().map(process::borrow);
         let mut polls = [
             PollFd::from_borrowed_fd(deputy.channel.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(deputy.signals.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(watched, PollFlags::IN),
+            PollFd::from_borrowed_fd(reports.unwrap_or(watched), PollFlags::IN),
         ];
         let linger = deputy.user.stderr_linger_remaining();
         let time = linger.and_then(|time| Timespec::try_from(time).ok());
-        match poll(&mut polls, time.as_ref()) {
+        match poll(&mut polls[..3 + usize::from(reports.is_some())], time.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
 
-        let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
+        let [channel, signal, ready, report] = polls.map(|poll| !poll.revents().is_empty());
+        if report {
+            caller_group::forward_report(&deputy.channel);
+        }
         if signal || ready {
             deputy.channel.lock().forward_events()?;
         }
@@ -252,6 +257,7 @@ impl MainLoop {
             ToDeputy::Exit { status } => {
                 deputy.user.await_notices();
                 relayed_terminal::set(Modes::Original);
+                caller_group::end();
                 deputy.user.fail_if_diverged(status);
                 deputy.die(status)
             }

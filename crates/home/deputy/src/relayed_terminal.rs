@@ -44,13 +44,14 @@ pub(crate) fn describe(
     };
     containment.sockets = select(|file| rustix::net::sockopt::socket_type(file).is_ok());
     containment.terminals = select(is_controlling);
+    containment.leads_group = process::group(Pid::NONE) == Pid::current().to_rustix();
 
     let is_interactive = [0, 1].iter().all(|number| containment.terminals.contains(number));
     containment.relayed_terminal = saved.filter(|_| is_interactive).and_then(settings);
     containment
 }
 
-fn is_controlling(file: BorrowedFd<'_>) -> bool {
+pub(crate) fn is_controlling(file: BorrowedFd<'_>) -> bool {
     termios::tcgetsid(file).is_ok_and(|session| Ok(session) == rustix::process::getsid(None))
 }
 
@@ -89,13 +90,18 @@ fn open_in_foreground() -> Option<OwnedFd> {
     (termios::tcgetpgrp(&terminal).ok() == process::group(Pid::NONE)).then_some(terminal)
 }
 
+pub(crate) fn is_in_foreground() -> bool {
+    open_in_foreground().is_some()
+}
+
 pub(crate) fn is_taken() -> bool {
     lock(&TAKEN)
         .as_ref()
         .is_some_and(|(deputy, _)| *deputy == Pid::current())
 }
 
-/// Sets the terminal's modes, if this deputy has taken it and is in the foreground. Only the main thread may call this.
+/// Sets the terminal's modes, if this deputy has taken it and is in the foreground. Threads other than the main one must hold the
+/// channel's lock.
 pub(crate) fn set(wanted: Modes) {
     let taken = lock(&TAKEN)
         .clone()

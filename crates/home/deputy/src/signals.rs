@@ -149,6 +149,7 @@ impl Signals {
             for info in infos {
                 let mut info = siginfo::from_signalfd(info);
                 self.translate_si_fd(&mut info);
+                crate::caller_group::mark(&mut info);
                 each(&info)?;
             }
             if infos.len() < BATCH {

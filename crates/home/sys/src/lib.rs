@@ -17,5 +17,6 @@ pub mod signals;
 pub mod stream;
 pub mod terminal;
 pub mod thread;
+pub mod witness;
 
 pub use afield_linux::proc;

@@ -50,6 +50,12 @@ pub(crate) fn set_terminal_modes(terminal: &OwnedFd, modes: &[u8; MODES_BYTES]) 
     check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TCSETS2, modes.as_ptr()) }).map(drop)
 }
 
+/// Asks the deputy that has taken home's `terminal` to signal the other processes in its foreground group.
+pub(crate) fn signal_foreground(terminal: &OwnedFd, signal: i32) -> io::Result<()> {
+    // SAFETY: the argument is an integer, although the command declares a pointer.
+    check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSIG, signal as libc::c_ulong) }).map(drop)
+}
+
 /// Applies `flock` to a directory at home.
 pub(crate) fn lock_directory(directory: &OwnedFd, operation: i32) -> io::Result<()> {
     // SAFETY: the command encodes no size, and its argument is an integer.

@@ -217,10 +217,7 @@ impl Node for Server {
         let is_new = || self.supervisor.record_signal(pid, &info);
         let [signal, _, code, ..]: [i32; 32] = zerocopy::transmute!(info);
         match self.supervisor.mount.guests.job(pid) {
-            Some(job) => job.tell(&ToInit::Signal {
-                signal,
-                is_from_terminal: code == libc::SI_KERNEL,
-            }),
+            Some(job) => job.tell(&ToInit::Signal { signal, code }),
             // A relay that has passed its job on is about to end.
             None if self.supervisor.mount.guests.are_contained() => {}
             None => self.supervisor.tracer.deliver(pid, &info, is_new),

@@ -7,6 +7,15 @@ use serde::{Deserialize, Serialize};
 /// Size of the kernel's `struct termios2`.
 pub const MODES_BYTES: usize = 44;
 
+/// The `si_code` with which a deputy marks a signal that was sent to its caller's whole process group. Linux does not use this value.
+pub const SI_GROUP: i32 = 0x81;
+
+/// The job's value of `NOTIFY_SOCKET`, if home has one.
+pub const NOTIFY_SOCKET: &str = "@afield-notify";
+
+/// The file in which a job finds its [description](Containment::description).
+pub const DESCRIPTION_PATH: &str = "/.afield/job";
+
 /// The settings of one contained job, in which the jobs of a session may differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Containment {
@@ -26,6 +35,12 @@ pub struct Containment {
     pub terminals: Vec<u32>,
     /// Set if the job gets a terminal of the node in their place.
     pub relayed_terminal: Option<TerminalSettings>,
+    /// Whether the deputy is the leader of its process group, as the first process then is too.
+    pub leads_group: bool,
+    /// Home's value of `NOTIFY_SOCKET`.
+    pub notify_socket: Option<Vec<u8>>,
+    /// The job's node and options, for an `afield run` inside it. The node does not interpret this.
+    pub description: Vec<u8>,
 }
 
 /// The state of home's terminal when the job starts.

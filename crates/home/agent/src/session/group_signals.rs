@@ -32,6 +32,10 @@ pub(crate) fn forward(
         bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
     };
     let (signal, code) = (word(0), word(8));
+    // An heir is not in the group itself, and only the node knows which of its processes are.
+    if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
+        return Ok(session.node.signal(deputy.pid, info)?);
+    }
     if reachability::handle_signal_if_unreachable(session, deputy, signal)? {
         return Ok(());
     }

@@ -12,9 +12,17 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Operation, Outcome};
 use crate::workers::Worker;
+use crate::{caller_group, relayed_terminal};
 
 pub(super) fn control(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
     let command = operation.argument as u32;
+    if command == libc::TIOCSIG as u32
+        && relayed_terminal::is_taken()
+        && relayed_terminal::is_controlling(operation.file())
+    {
+        return Outcome::plain(caller_group::pass_key(&operation.channel, operation.offset).map(|()| 0));
+    }
+
     let mut memory = operation.data().to_vec();
     match object::operand(command) {
         None => operation

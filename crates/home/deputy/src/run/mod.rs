@@ -548,6 +548,7 @@ impl Attempt<'_> {
         };
         let loss = RootDeputySetup {
             may_buffer: true,
+            is_contained: self.job.containment.is_some(),
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),
@@ -602,6 +603,7 @@ struct RootDeputySetup {
     /// Whether inherited descriptors may use read-ahead and write-behind. Processes that take turns on a pipe under
     /// a semaphore need each read and write to take effect while they hold it.
     may_buffer: bool,
+    is_contained: bool,
     channel: OwnedFd,
     incoming: Incoming,
     inventory: Inventory,
@@ -635,6 +637,14 @@ impl RootDeputySetup {
             terminal: self.terminal.map(Arc::new),
             dump_directory: Arc::new(self.dump_directory),
         })?;
+
+        if self.is_contained
+            && let Err(error) = crate::caller_group::watch()
+        {
+            deputy.user.print_to_user(&format!(
+                "signals for the caller's process group reach only the job's first process: cannot fork: {error}; check `ulimit -u`"
+            ));
+        }
 
         deputy.retained.enable(self.handle_first);
         if self.may_buffer {

@@ -10,6 +10,7 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, clone, process};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::fcntl_dupfd_cloexec;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use rustix::pty::{self, OpenptFlags};
 use rustix::termios::{self, Winsize};
 
@@ -18,6 +19,7 @@ use crate::{OWN_FAILURE, Program, Settings, Step, sys};
 /// A first process that waits just before its `execve`.
 pub(super) struct First {
     pub pid: Pid,
+    pub group: Pid,
     channel: Channel<(), Result<(), SpawnError>>,
 }
 
@@ -40,9 +42,11 @@ impl First {
 
         // Two jobs would otherwise choose the same names for files such as `out.$$`.
         afield_guests::pid_max::start_high("/proc", crate::storage::random());
+        let leader = (!settings.containment.leads_group).then(create_group).transpose();
+        let leader = leader.step("creating the job's process group")?;
         let pid = clone::fork_with(0, libc::SIGCHLD, None).step("clone3")?;
         if pid == Pid::NONE {
-            let is_released = match set_up(settings, &hidden, terminal, program) {
+            let is_released = match set_up(settings, &hidden, terminal, leader, program) {
                 Ok(listener) => init
                     .send_with(&Ok(()), listener)
                     .and_then(|()| init.receive())
@@ -59,8 +63,14 @@ impl First {
         drop((init, theirs));
         let (outcome, received) = channel.receive_with().step("preparing the first process")?;
         outcome?;
+
+        // A shell that has left the group gives the terminal back to it when it exits, so there it must last.
+        if let Some(leader) = leader.filter(|_| terminal.is_none()) {
+            await_exit(leader, WaitIdOptions::empty()).step("waitid")?;
+        }
+        let group = leader.unwrap_or(pid);
         Ok((
-            Self { pid, channel },
+            Self { pid, group, channel },
             received
                 .descriptor
                 .ok_or(Errno::EMFILE)
@@ -74,18 +84,36 @@ impl First {
     }
 }
 
+/// Returns the leader of a new process group. It is a zombie without an exit signal, which a plain `wait` ignores.
+///
+/// A program that a script starts leads no group. It can therefore leave the script's, as `setsid` and interactive shells do.
+fn create_group() -> io::Result<Pid> {
+    let leader = clone::fork_with(0, 0, None)?;
+    if leader == Pid::NONE {
+        process::exit(rustix::process::setpgid(None, None).is_err().into());
+    }
+    await_exit(leader, WaitIdOptions::NOWAIT).map(|()| leader)
+}
+
+fn await_exit(child: Pid, options: WaitIdOptions) -> io::Result<()> {
+    let options = options | WaitIdOptions::EXITED | WaitIdOptions::from_bits_retain(libc::__WALL as u32);
+    waitid(WaitId::Pid(child.to_rustix().ok_or(Errno::ESRCH)?), options)?;
+    Ok(())
+}
+
 fn set_up(
     settings: &Settings,
     hidden: &OwnedFd,
     terminal: Option<OwnedFd>,
+    leader: Option<Pid>,
     program: &dyn Program,
 ) -> Result<OwnedFd, SpawnError> {
     // With init in another group of the same session, this one is not orphaned, and so can stop.
-    rustix::process::setpgid(None, None).step("setpgid")?;
+    rustix::process::setpgid(None, leader.and_then(Pid::to_rustix)).step("setpgid")?;
     let listener = program.prepare(hidden)?;
 
     if let Some(terminal) = terminal {
-        termios::tcsetpgrp(&terminal, rustix::process::getpid()).step("tcsetpgrp")?;
+        termios::tcsetpgrp(&terminal, rustix::process::getpgrp()).step("tcsetpgrp")?;
         for &number in &settings.containment.terminals {
             place(&terminal, number as i32).step("dup2")?;
         }

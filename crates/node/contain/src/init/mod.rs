@@ -177,7 +177,7 @@ impl MainLoop {
 
         Ok(Self {
             init,
-            processes: Processes::new(first.pid, slave),
+            processes: Processes::new(first.pid, first.group, slave),
             first: Some(first),
             published_ports: settings.containment.published_ports.clone(),
             phase: Phase::Running,
@@ -235,10 +235,7 @@ impl MainLoop {
                 signal: signal @ (libc::SIGINT | libc::SIGTERM | libc::SIGQUIT),
                 ..
             } if self.phase == Phase::Ending && self.processes.are_gone() => self.finish(signal, None),
-            ToInit::Signal {
-                signal,
-                is_from_terminal,
-            } => self.processes.signal(signal, is_from_terminal),
+            ToInit::Signal { signal, code } => self.processes.signal(signal, code),
             ToInit::Hold(hold) => {
                 // A stopped job does not hear of a new size.
                 if hold == Default::default() {
@@ -264,6 +261,7 @@ impl MainLoop {
     }
 
     fn handle_relay(&mut self, message: FromRelay) -> io::Result<()> {
+        self.processes.are_leftovers |= matches!(message, FromRelay::Ended(_));
         match message {
             FromRelay::Notice(text) => self.init.tell_user(text),
             FromRelay::Flushed(stop) if self.processes.has_stopped => self.init.report_stop(stop),

@@ -1,7 +1,8 @@
 //! Reaps, signals and stops a job's members.
 //!
-//! The deputy cannot tell whether a signal was sent to it or to its process group. Signals of a terminal and of job control go to the
-//! job's foreground group. Others go to the first process, and to its group if it dies of them.
+//! The first process starts in *the job's group*, which stands for the caller's process group at home, and gets the signals for that.
+//! A terminal's signals go to the foreground group. Those for the deputy's pid go to the first process, and to its group too if they
+//! stop, continue or kill it.
 
 use std::collections::HashSet;
 use std::io;
@@ -10,6 +11,7 @@ use std::os::fd::OwnedFd;
 use afield_guests::contained::Hold;
 use afield_guests::sys::process::state;
 use afield_guests::sys::signals::{STOPS, bit};
+use afield_link::contain::SI_GROUP;
 use afield_linux::{Pid, proc};
 use rustix::process::{WaitOptions, wait};
 
@@ -22,13 +24,18 @@ const ALL: i32 = -1;
 
 pub(super) struct Processes {
     first: Pid,
+    group: Pid,
     /// The wait status of the first process, once it has ended.
     pub status: Option<i32>,
     /// The slave of a relayed terminal.
     terminal: Option<OwnedFd>,
     are_gone: bool,
+    /// Whether the deputy's pid now stands for all members that have outlasted the first.
+    pub are_leftovers: bool,
     /// The signals that only the first process has got from home.
     withheld: u64,
+    /// The signals that the whole group has got. make repeats `SIGTERM` for its child, whose children must not get it twice.
+    delivered: u64,
     /// Whether home has sent a stop signal since it last continued the job.
     expects_stop: bool,
     /// Whether the first process has stopped, and home has been notified.
@@ -42,13 +49,16 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub fn new(first: Pid, terminal: Option<OwnedFd>) -> Self {
+    pub fn new(first: Pid, group: Pid, terminal: Option<OwnedFd>) -> Self {
         Self {
             first,
+            group,
             status: None,
             terminal,
             are_gone: false,
+            are_leftovers: false,
             withheld: 0,
+            delivered: 0,
             expects_stop: false,
             has_stopped: false,
             frozen: None,
@@ -91,14 +101,14 @@ impl Processes {
             }
             if let Some(signal) = status
                 .terminating_signal()
-                .filter(|signal| self.withheld & bit(*signal) != 0)
+                .filter(|signal| self.withheld & !self.delivered & bit(*signal) != 0)
             {
-                kill(-self.first.as_raw(), signal)?;
+                self.signal_groups(signal)?;
             }
         }
     }
 
-    pub fn signal(&mut self, signal: i32, is_from_terminal: bool) -> io::Result<()> {
+    pub fn signal(&mut self, signal: i32, code: i32) -> io::Result<()> {
         self.is_signalled |= signal == libc::SIGCONT && self.frozen.is_some();
 
         // The deputy's only child is that of the heir. `hold` continues what init or home has stopped.
@@ -106,25 +116,43 @@ impl Processes {
         if !(1..=64).contains(&signal) || signal == libc::SIGCHLD || signal == libc::SIGCONT && is_stopped {
             return Ok(());
         }
-        if self.status.is_some() {
-            return kill(ALL, signal);
-        }
 
         let controls_job = bit(signal) & (STOPS | bit(libc::SIGCONT)) != 0;
         if controls_job {
             self.expects_stop = signal != libc::SIGCONT;
         }
-        if !controls_job && !is_from_terminal {
-            self.withheld |= bit(signal);
-            return kill(self.first.as_raw(), signal);
-        }
 
+        match code {
+            SI_GROUP | libc::SI_KERNEL => {
+                self.delivered |= bit(signal);
+                let foreground = self.foreground(signal).filter(|_| code == libc::SI_KERNEL);
+                kill(-foreground.unwrap_or(self.group).as_raw(), signal)
+            }
+            _ if self.are_leftovers => kill(ALL, signal),
+            _ if controls_job => self.signal_groups(signal),
+            _ if self.status.is_some() => Ok(()),
+            _ => {
+                self.withheld |= bit(signal);
+                kill(self.first.as_raw(), signal)
+            }
+        }
+    }
+
+    /// Returns the group that gets `signal` from the job's terminal. A shell that leads the job passes a hangup on by itself.
+    fn foreground(&self, signal: i32) -> Option<Pid> {
         let terminal = self
             .terminal
             .as_ref()
-            .filter(|_| is_from_terminal && signal != libc::SIGHUP);
-        let foreground = terminal.and_then(|terminal| rustix::termios::tcgetpgrp(terminal).ok());
-        kill(-foreground.map_or(self.first, Pid::from).as_raw(), signal)
+            .filter(|_| signal != libc::SIGHUP || self.first != self.group)?;
+        rustix::termios::tcgetpgrp(terminal).ok().map(Pid::from)
+    }
+
+    /// Signals the job's group, and the one that the first process may have made for itself.
+    fn signal_groups(&self, signal: i32) -> io::Result<()> {
+        if self.first != self.group {
+            kill(-self.first.as_raw(), signal)?;
+        }
+        kill(-self.group.as_raw(), signal)
     }
 
     /// Makes the members follow the relay into a stop, or out of it.
@@ -161,7 +189,7 @@ impl Processes {
             }
         }
         if !hold.by_job_control && std::mem::take(&mut self.has_stopped) {
-            kill(-self.first.as_raw(), libc::SIGCONT)?;
+            self.signal_groups(libc::SIGCONT)?;
         }
         Ok(())
     }

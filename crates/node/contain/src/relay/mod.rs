@@ -3,6 +3,7 @@
 //! It blocks all signals. The session passes the deputy's to init.
 
 mod connections;
+mod keys;
 mod pump;
 mod tasks;
 mod terminal;
@@ -44,7 +45,14 @@ impl Relay {
 
         let terminal = received.descriptor.zip(settings.terminal.as_ref());
         let terminal = terminal
-            .map(|(master, path)| Terminal::open(master, settings.input.as_ref().unwrap_or(path), path))
+            .map(|(master, path)| {
+                Terminal::open(
+                    master,
+                    settings.input.as_ref().unwrap_or(path),
+                    path,
+                    settings.containment.leads_group,
+                )
+            })
             .transpose();
         Ok(Self {
             init: Arc::new(init),
@@ -90,6 +98,7 @@ impl Relay {
         if let Some(terminal) = &self.terminal {
             terminal.copy_output()?;
         }
+        let _keys = self.terminal.as_ref().map(|terminal| terminal.await_keys());
         if !has_members {
             tasks.flush();
             return self.finish(None);

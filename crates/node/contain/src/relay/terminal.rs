@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use afield_guests::sys::process::place;
@@ -12,12 +12,16 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, read, write};
 use rustix::termios::{tcgetwinsize, tcsetwinsize};
 
+use super::keys::Keys;
 use super::tasks::{Task, Tasks};
 
 /// More than a terminal can hold.
 const OUTPUT_BYTES_MAX: usize = 128 << 10;
 /// How often a job in the background tries to read. Nothing reports that it is back in the foreground.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// How long home's terminal is left alone after the caller has got a signal. If that dies, its shell must find the usual modes, and get
+/// the next key. Python's `subprocess.run` takes a quarter of a second.
+const CALLER_EXIT_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Terminal {
@@ -27,13 +31,16 @@ pub(super) struct Terminal {
     home: OwnedFd,
     /// Held until its contents are written, which keeps the output in order.
     output: Mutex<Vec<u8>>,
+    /// `None` if the job has its process group at home to itself. Held until the caller has a key's signal.
+    keys: Mutex<Option<Keys>>,
 }
 
 impl Terminal {
-    pub fn open(master: OwnedFd, input: &str, output: &str) -> io::Result<Arc<Self>> {
+    pub fn open(master: OwnedFd, input: &str, output: &str, leads_group: bool) -> io::Result<Arc<Self>> {
         rustix::io::ioctl_fionbio(&master, true)?;
         let open = |path| rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
         Ok(Arc::new(Self {
+            keys: Mutex::new((!leads_group).then(|| Keys::new(&master)).transpose()?),
             master,
             input: open(input)?,
             home: open(output)?,
@@ -66,12 +73,46 @@ impl Terminal {
                 rustix::termios::tcgetsid(&self.input)?;
                 write_all(&self.master, b"\x04")?;
             }
-            Ok(count) => write_all(&self.master, &keys[..count])?,
+            Ok(count) => self.type_keys(&keys[..count])?,
             Err(Errno::AGAIN) => drop(crate::wait(vec![PollFd::new(&self.input, PollFlags::IN)], None)?),
             Err(Errno::IO | Errno::INTR) => std::thread::sleep(BACKGROUND_INTERVAL),
             Err(errno) => return Err(errno.into()),
         }
         Ok(())
+    }
+
+    fn type_keys(&self, keys: &[u8]) -> io::Result<()> {
+        let mut state = self.await_keys();
+        let signals = state
+            .as_mut()
+            .map_or(Ok(Vec::new()), |state| state.signals(&self.master, keys))?;
+        if signals.is_empty() {
+            drop(state);
+            return write_all(&self.master, keys);
+        }
+
+        // A full terminal must not keep the job from ending.
+        let written = match write(&self.master, keys) {
+            Err(Errno::AGAIN) => 0,
+            count => count?,
+        };
+        for signal in signals {
+            match crate::sys::signal_foreground(&self.input, signal) {
+                // The job is in the background by now.
+                Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
+                sent => sent?,
+            }
+        }
+
+        drop(state);
+        write_all(&self.master, &keys[written..])?;
+        std::thread::sleep(CALLER_EXIT_TIME);
+        Ok(())
+    }
+
+    /// Waits until the caller has the signals of all keys so far. A shell ignores one that arrives after its child has died of it.
+    pub fn await_keys(&self) -> MutexGuard<'_, Option<Keys>> {
+        lock(&self.keys)
     }
 
     /// Sends all that the job has written so far.

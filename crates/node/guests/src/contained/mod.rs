@@ -28,8 +28,8 @@ pub(crate) use members::Members;
 pub enum ToInit {
     /// Home knows that the job has started, so the deputy accepts requests.
     Start,
-    /// A signal for the deputy. A terminal's signals are meant for a whole process group.
-    Signal { signal: i32, is_from_terminal: bool },
+    /// A signal for the deputy. Its `si_code` says whether it is meant for a whole process group.
+    Signal { signal: i32, code: i32 },
     /// The relay has been stopped or resumed.
     Hold(Hold),
     /// Init is to answer this call.

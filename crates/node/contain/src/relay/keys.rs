@@ -1,0 +1,58 @@
+//! Finds the keys whose signals are also meant for the job's caller, such as a script.
+//!
+//! Home's terminal is raw, so only the job's knows what a key means. A key that arrives after the job has ended is lost, as with ssh.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::process::Pid;
+use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr, tcgetpgrp};
+
+/// The value of a special character that is turned off.
+const DISABLED: u8 = 0;
+
+#[derive(Debug)]
+pub(super) struct Keys {
+    /// The job's process group, which stands for the caller's.
+    group: Pid,
+    /// Whether the last key was Ctrl-V.
+    is_quoting: bool,
+}
+
+impl Keys {
+    /// The job must not have started yet.
+    pub fn new(master: &OwnedFd) -> io::Result<Self> {
+        Ok(Self {
+            group: tcgetpgrp(master)?,
+            is_quoting: false,
+        })
+    }
+
+    /// Returns the signals that the job's group will get when `keys` are written to `master`.
+    pub fn signals(&mut self, master: &OwnedFd, keys: &[u8]) -> io::Result<Vec<i32>> {
+        let modes = tcgetattr(master)?;
+        let is = |key, index, needed| {
+            key != DISABLED && key == modes.special_codes[index] && modes.local_modes.contains(needed)
+        };
+
+        let mut signals = Vec::new();
+        for &key in keys {
+            match std::mem::take(&mut self.is_quoting) {
+                true => {}
+                false if is(key, SpecialCodeIndex::VINTR, LocalModes::ISIG) => signals.push(libc::SIGINT),
+                false if is(key, SpecialCodeIndex::VQUIT, LocalModes::ISIG) => signals.push(libc::SIGQUIT),
+                false => {
+                    self.is_quoting = is(
+                        key,
+                        SpecialCodeIndex::VLNEXT,
+                        LocalModes::ICANON | LocalModes::IEXTEN,
+                    )
+                }
+            }
+        }
+
+        signals.dedup();
+        signals.retain(|_| tcgetpgrp(master) == Ok(self.group));
+        Ok(signals)
+    }
+}
