@@ -37,6 +37,7 @@
 mod init;
 mod messages;
 mod relay;
+mod services;
 pub mod storage;
 mod sys;
 

@@ -6,6 +6,8 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid};
 use serde::{Deserialize, Serialize};
 
+use crate::services::Service;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToRelay {
     /// The first message. It carries the master of the job's terminal, if any.
@@ -16,7 +18,9 @@ pub(crate) enum ToRelay {
     Resize,
     /// Connect a socket of this type at home. The relay sends the [`Outcome`] on the attached channel, and then receives there the
     /// socket with which it is to exchange the data.
-    Connect(u32, Address),
+    Connect(u32, Address, Option<Service>),
+    /// Send the messages of the attached socket to this `NOTIFY_SOCKET` at home.
+    Notifications(Vec<u8>),
     /// Exchange the messages of the attached socket with this UDP port.
     Datagrams(SocketAddr),
     /// Listen on this port of home's loopback. The relay sends the [`Outcome`] on the attached channel, and another for each

@@ -276,16 +276,3 @@ fn seek_to_end(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64, original
     };
     Inquiry::new(calls, call).ask((HandleOp::Seek, handle), (0, libc::SEEK_END as u64), then);
 }
-
-/// Returns whether a descriptor refers to a synthetic file that reports changes through `poll`, such as
-/// `/proc/mounts`.
-pub(super) fn is_pollable_synthetic(tid: Pid, number: u32) -> bool {
-    let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
-    let tells = ["mounts", "mountinfo", "mountstats", "swaps", "mdstat"];
-    name.starts_with("/sys")
-        || name.starts_with("/proc/sys")
-        || name.starts_with("/proc")
-            && name
-                .file_name()
-                .is_some_and(|name| tells.iter().any(|candidate| name == *candidate))
-}

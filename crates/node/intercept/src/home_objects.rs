@@ -9,6 +9,7 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{HandleOp, tty_signals};
 use afield_linux::{Errno, Pid};
+use afield_mount::fs::epoll::is_pollable_synthetic;
 use afield_mount::fs::handles::{send_operation_with, terminals};
 use afield_mount::fs::mapped::{self, Backing};
 use afield_mount::fs::path_walk::inode_of;
@@ -72,7 +73,7 @@ pub(crate) fn watch_readiness(
     if arguments[1] as i32 == libc::EPOLL_CTL_ADD
         && !is_path(tid, number)
         && descriptors.is_plain_file(tid, number)
-        && !control::is_pollable_synthetic(tid, number)
+        && !is_pollable_synthetic(tid, number)
     {
         return Verdict::Answer(Answer::Result(Errno::EPERM.negated()));
     }

@@ -126,6 +126,8 @@ pub enum Correction {
     Usage(Box<afield_abi::usage::Usage>),
     /// Replace the `EFBIG` of a write with this count, which exceeds what the node's kernel would accept.
     Written(u32),
+    /// Undo the `epoll_ctl` that has added a regular file, and fail it with `EPERM`.
+    Unpollable { epoll: u64, file: u64 },
 }
 
 /// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`.

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
+use afield_linux::arch::{Call, nr};
+use afield_linux::inject::Injector;
 use afield_linux::{Errno, Pid, ptrace};
 use afield_mount::fs::home::renames;
 use afield_mount::session::{Correction, Shared};
@@ -57,6 +59,15 @@ impl Fixup {
             Correction::Written(count) => {
                 if registers.result() == Errno::EFBIG.negated() {
                     ptrace::set_registers(tid, &registers.with_result(count.into()))?;
+                }
+            }
+            Correction::Unpollable { epoll, file } => {
+                if registers.system_call() == Some(nr::EPOLL_CTL) && registers.result() == 0 {
+                    let call = Call::new(nr::EPOLL_CTL, [epoll, libc::EPOLL_CTL_DEL as u64, file]);
+                    Injector::scope(tid, |caller, injector| {
+                        injector.call_checked(caller, "epoll_ctl", call)
+                    })?;
+                    ptrace::set_registers(tid, &registers.with_result(Errno::EPERM.negated()))?;
                 }
             }
             Correction::Opening => return Ok(OpenRetry::plan(tid, registers)),

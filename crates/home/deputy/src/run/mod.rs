@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use afield_dial::login::ssh::connect_on_terminal;
 use afield_home_sys::{interrupt, process, signals};
-use afield_link::contain::Containment;
+use afield_link::contain::{Containment, NOTIFY_SOCKET};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
 use afield_linux::seccomp::{LISTENER_REMEDY, LISTENER_TAKEN};
@@ -210,6 +210,7 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
         crate::relayed_terminal::describe(it, snapshot.inventory.descriptors(), snapshot.terminal.as_ref())
     };
     snapshot.containment = job.containment.clone().map(describe).map(Box::new);
+    snapshot.redirect_notifications();
 
     let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
     let name = command.first().cloned().unwrap_or_default();
@@ -309,6 +310,23 @@ impl Snapshot {
             let value = entry.to_bytes().strip_prefix(name)?;
             value.strip_prefix(b"=")
         })
+    }
+
+    /// Gives a contained job the `NOTIFY_SOCKET` that its node provides.
+    fn redirect_notifications(&mut self) {
+        let address = self.variable(b"NOTIFY_SOCKET").map(<[u8]>::to_vec);
+        let (Some(containment), Some([b'/' | b'@', ..])) = (&mut self.containment, address.as_deref()) else {
+            return;
+        };
+        containment.notify_socket = address;
+
+        // The first process has another pid. Without this variable, the watchdog applies to any.
+        let watchdog = format!("WATCHDOG_PID={}", Pid::current());
+        self.environment.retain(|entry| {
+            entry.to_bytes() != watchdog.as_bytes() && !entry.to_bytes().starts_with(b"NOTIFY_SOCKET=")
+        });
+        self.environment
+            .extend(CString::new(format!("NOTIFY_SOCKET={NOTIFY_SOCKET}")));
     }
 
     fn spawn(&self, program: Vec<u8>, arguments: Vec<Vec<u8>>) -> Spawn {

@@ -178,10 +178,16 @@ fn lock_now(
     let file = open_files.open_file(record.handle, inode)?;
     let mut lock = to_home(&record.lock)?;
     if record.flags & LOCK_OFD == 0 && open_files.owner_locks.is_enabled() {
-        let owner = open_files.owner_locks.owner(&file, record.owner)?;
+        let owner = open_files
+            .owner_locks
+            .owner(&file, record.owner, record.lock.pid)?;
         if opcode == Opcode::GetLock {
+            let found =
+                open_files
+                    .owner_locks
+                    .name_holder(file.inode.0.id, record.owner, owner.test(lock)?)?;
             reply.record(&LockReply {
-                lock: from_home(&owner.test(lock)?),
+                lock: from_home(&found),
             });
             return Ok(Outcome::Reply);
         }
@@ -217,6 +223,11 @@ fn lock_now(
     lock.l_pid = 0;
     if opcode == Opcode::GetLock {
         sys::ofd_lock(file.handle.lockable()?, libc::F_OFD_GETLK, &mut lock)?;
+        if open_files.owner_locks.is_enabled() {
+            lock = open_files
+                .owner_locks
+                .name_holder(file.inode.0.id, record.owner, lock)?;
+        }
         reply.record(&LockReply {
             lock: from_home(&lock),
         });

@@ -8,11 +8,11 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use afield_linux::lock;
 use afield_linux::proc::FdInfo;
+use afield_linux::{Pid, lock};
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
@@ -41,6 +41,8 @@ pub(super) struct Owner {
     /// Replaced if a reader begins to take write locks.
     description: Mutex<Arc<OwnedFd>>,
     union: Option<Arc<Mutex<Union>>>,
+    /// The process in the sandbox, or 0 before its first lock. The node's kernel translates this for each job.
+    pid: AtomicI32,
 }
 
 /// The locks of all owners on one file of lock memory.
@@ -61,8 +63,8 @@ impl OwnerLocks {
         self.is_enabled.load(Ordering::SeqCst)
     }
 
-    /// Returns the owner `id`, ready for any lock that `file` permits.
-    pub(super) fn owner(&self, file: &OpenFile, id: u64) -> Result<Arc<Owner>> {
+    /// Returns the owner `id`, ready for any lock that `file` permits. Only a request that takes a lock has a `pid`.
+    pub(super) fn owner(&self, file: &OpenFile, id: u64, pid: Pid) -> Result<Arc<Owner>> {
         let (inode, mut owners) = (file.inode.0.id, lock(&self.owners));
         if owners.len() == owners.capacity() {
             owners.retain(|_, owner| owner.strong_count() > 0);
@@ -81,8 +83,37 @@ impl OwnerLocks {
         owners.insert((inode, id), Arc::downgrade(&owner));
         lock(&file.owners).insert(id, Arc::clone(&owner));
 
+        if pid != Pid::NONE {
+            owner.pid.store(pid.as_raw(), Ordering::SeqCst);
+        }
         owner.allow_writing(file)?;
         Ok(owner)
+    }
+
+    /// Gives a lock that owner `asker` has `found` on `inode` the pid of its holder in the sandbox, or else 0. A pid of home would be
+    /// taken for one of the job.
+    pub(super) fn name_holder(&self, inode: u64, asker: u64, mut found: libc::flock) -> Result<libc::flock> {
+        // Linux gives -1 for a description's lock.
+        if std::mem::take(&mut found.l_pid) != -1 {
+            return Ok(found);
+        }
+
+        let others: Vec<_> = lock(&self.owners)
+            .iter()
+            .filter(|(key, _)| key.0 == inode && key.1 != asker)
+            .filter_map(|(_, owner)| owner.upgrade())
+            .collect();
+        for owner in others {
+            let held = FdInfo::own(&**lock(&owner.description)).map_err(|_| Errno::NOLCK)?;
+            if held
+                .locks()
+                .any(|it| (it.start, it.length) == (found.l_start, found.l_len))
+            {
+                found.l_pid = owner.pid.load(Ordering::SeqCst);
+                break;
+            }
+        }
+        Ok(found)
     }
 
     /// Releases the locks of an owner that has closed a descriptor of `inode`.
@@ -127,6 +158,7 @@ impl Owner {
         Ok(Self {
             description: Mutex::new(Arc::new(description)),
             union,
+            pid: AtomicI32::new(0),
         })
     }
 
@@ -156,11 +188,7 @@ impl Owner {
         if let (None, Some(union)) = (found, &self.union) {
             found = conflict(lock(union).file.as_fd(), wanted)?;
         }
-        // A pid of home would be taken for one of the job.
-        Ok(libc::flock {
-            l_pid: 0,
-            ..found.unwrap_or(range(libc::F_UNLCK, 0, 0))
-        })
+        Ok(found.unwrap_or(range(libc::F_UNLCK, 0, 0)))
     }
 
     /// Like `F_SETLK`.

@@ -21,7 +21,7 @@ use rustix::io::ioctl_fionbio;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
 use super::calls::{self, EXECUTE, SUCCESS, Verdict};
-use super::{Init, network};
+use super::{Init, network, services};
 use crate::messages::{Address, Outcome, ToRelay};
 use crate::{is_readable, sys};
 
@@ -104,12 +104,19 @@ fn ask_relay(init: &Init, request: &ToRelay) -> io::Result<Channel<(), Outcome>>
     Ok(channel)
 }
 
+fn connect_at_home(
+    init: &Init,
+    call: &MemberCall,
+    kind: SocketType,
+    address: Address,
+) -> io::Result<Channel<(), Outcome>> {
+    let service = services::recognize(init, call, &address);
+    ask_relay(init, &ToRelay::Connect(kind.as_raw(), address, service))
+}
+
 fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAddr) -> Verdict {
     let address = network::canonical(given);
-    let relay = ask_relay(
-        init,
-        &ToRelay::Connect(SocketType::STREAM.as_raw(), Address::Internet(address)),
-    )?;
+    let relay = connect_at_home(init, call, SocketType::STREAM, Address::Internet(address))?;
 
     if is_readable(&relay, PROMPT_TIME)? {
         relay.receive()??;
@@ -189,10 +196,7 @@ fn connect_by_path(
     }
     calls::require_jobs_user(init, call, "connect to home's named sockets")?;
 
-    let relay = ask_relay(
-        init,
-        &ToRelay::Connect(kind.as_raw(), Address::Path(calls::path_of(&file)?)),
-    )?;
+    let relay = connect_at_home(init, call, kind, Address::Path(calls::path_of(&file)?))?;
     relay.receive()??;
 
     let mut peer = net::socket(AddressFamily::UNIX, kind, None)?;

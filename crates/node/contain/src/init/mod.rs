@@ -13,6 +13,7 @@ mod names;
 pub(crate) mod network;
 mod pauses;
 mod processes;
+mod services;
 mod watches;
 
 use std::convert::Infallible;
@@ -48,6 +49,8 @@ struct Init {
     relay: Arc<Channel<ToRelay, FromRelay>>,
     listener: Listener,
     mounts: Mounts,
+    /// Home's host name.
+    home_name: Vec<u8>,
     connections: Connections,
     datagrams: Datagrams,
     watches: Watches,
@@ -135,6 +138,7 @@ impl MainLoop {
         rustix::thread::set_name(c"afield-init").step("naming init")?;
         rustix::process::setsid().step("setsid")?;
         let (mounts, hidden) = Mounts::create(settings)?;
+        let home_name = rustix::system::uname().nodename().to_bytes().to_vec();
         let host = names::set_host_name(settings.pid).step("sethostname")?;
         network::configure().step("configuring the job's network")?;
 
@@ -157,6 +161,7 @@ impl MainLoop {
             relay: Arc::clone(relay),
             listener: Listener(listener),
             mounts,
+            home_name,
         });
 
         for (scope, root) in &init.mounts.in_memory {
@@ -174,6 +179,9 @@ impl MainLoop {
                 |master| relay.send_with(&prepared, master),
             )
             .step("reporting to the relay")?;
+        if let Some(address) = &settings.containment.notify_socket {
+            services::relay_notifications(&init, address).step("creating NOTIFY_SOCKET")?;
+        }
 
         Ok(Self {
             init,

@@ -14,8 +14,9 @@ use super::names::DNS_PORT;
 
 /// The index of the loopback interface.
 const LOOPBACK: [u8; 4] = 1_u32.to_ne_bytes();
-/// With `AI_ADDRCONFIG`, the resolver omits a family unless the machine has more than its usual loopback address.
-const SECOND_V4: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
+/// With `AI_ADDRCONFIG`, the resolver omits a family unless the machine has more than its usual loopback address. But Open MPI
+/// rejects loopback if there are two IPv4 addresses. So this one is the *peer* of the usual one, which only the resolver examines.
+const PEER_V4: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 const SECOND_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 pub(super) fn is_own(address: IpAddr) -> bool {
@@ -59,12 +60,17 @@ pub(super) fn bind(address: SocketAddr, kind: SocketType, is_exclusive: bool) ->
 /// rtnetlink(7)
 pub(super) fn configure() -> io::Result<()> {
     let socket = net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
-    let add_address = |family: i32, prefix: u8, address: &[u8]| {
+    let add_address = |family: i32, prefix: u8, address: &[u8], peer: &[u8]| {
         let head = [family as u8, prefix, libc::IFA_F_NODAD as u8, libc::RT_SCOPE_HOST];
         request(
             &socket,
             libc::RTM_NEWADDR,
-            &[&head, &LOOPBACK, &attribute(libc::IFA_LOCAL, address)],
+            &[
+                &head,
+                &LOOPBACK,
+                &attribute(libc::IFA_LOCAL, address),
+                &attribute(libc::IFA_ADDRESS, peer),
+            ],
         )
     };
     let add_default_route = |family: i32, kind: u8, source: &[u8]| {
@@ -89,17 +95,18 @@ pub(super) fn configure() -> io::Result<()> {
         )
     };
 
+    // The kernel would add its own address when the interface comes up.
+    add_address(libc::AF_INET, 8, &Ipv4Addr::LOCALHOST.octets(), &PEER_V4.octets())?;
     let up = libc::IFF_UP.to_ne_bytes();
     request(&socket, libc::RTM_SETLINK, &[&[0; 4], &LOOPBACK, &up, &up])?;
 
     // A local route would let members bind any IPv4 address. IPv6 accepts no other kind on loopback.
-    add_address(libc::AF_INET, 8, &SECOND_V4.octets())?;
     add_default_route(
         libc::AF_INET,
         libc::RTN_UNICAST,
         &attribute(libc::RTA_PREFSRC, &Ipv4Addr::LOCALHOST.octets()),
     )?;
-    match add_address(libc::AF_INET6, 128, &SECOND_V6.octets()) {
+    match add_address(libc::AF_INET6, 128, &SECOND_V6.octets(), &SECOND_V6.octets()) {
         // The node has no IPv6.
         Err(Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT | Errno::EACCES) => Ok(()),
         added => Ok(added.and_then(|()| add_default_route(libc::AF_INET6, libc::RTN_LOCAL, &[]))?),

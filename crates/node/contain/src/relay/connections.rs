@@ -14,11 +14,13 @@ use super::pump::Pump;
 use super::tasks::{Task, Tasks};
 use crate::init::network::family_of;
 use crate::messages::{Address, Outcome};
+use crate::services::Service;
 
 /// Connects a socket at home, and then starts its [`Pump`].
 pub(super) struct Connector {
     kind: SocketType,
     address: Address,
+    service: Option<Service>,
     /// The socket that leads to the job, if that is known from the start.
     job: Option<OwnedFd>,
     /// Otherwise, the channel on which it arrives.
@@ -28,10 +30,11 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub fn new(kind: u32, address: Address, init: OwnedFd) -> Self {
+    pub fn new(kind: u32, address: Address, service: Option<Service>, init: OwnedFd) -> Self {
         Self {
             kind: SocketType::from_raw(kind),
             address,
+            service,
             job: None,
             init: Some(init.into()),
             home: None,
@@ -44,6 +47,7 @@ impl Connector {
         Self {
             kind: SocketType::DGRAM,
             address,
+            service: None,
             job: Some(job),
             init: None,
             home: None,
@@ -118,6 +122,7 @@ impl Task for Connector {
                 sockets,
                 self.kind,
                 matches!(self.address, Address::Path(_)),
+                self.service.take(),
             ));
         }
         Ok(false)
@@ -182,7 +187,7 @@ impl Task for Publisher {
 
         self.init.send(&Ok(()))?;
         match self.init.receive_with()?.1.descriptor {
-            Some(job) => tasks.add(Pump::new((job, home), SocketType::STREAM, false)),
+            Some(job) => tasks.add(Pump::new((job, home), SocketType::STREAM, false, None)),
             None => super::pump::reset(&home)?,
         }
         Ok(true)

@@ -4,6 +4,7 @@
 
 mod connections;
 mod keys;
+mod notifications;
 mod pump;
 mod tasks;
 mod terminal;
@@ -19,6 +20,7 @@ use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid, process};
 
 use self::connections::{Connector, Publisher};
+use self::notifications::Notifier;
 use self::tasks::Tasks;
 use self::terminal::Terminal;
 use self::watches::Watcher;
@@ -74,12 +76,13 @@ impl Relay {
             match (message, received.descriptor, &self.terminal) {
                 (ToRelay::Start, _, Some(terminal)) => terminal.start(&tasks)?,
                 (ToRelay::Resize, _, Some(terminal)) => tasks.add(terminal.resizing()),
-                (ToRelay::Connect(kind, address), Some(channel), _) => {
-                    tasks.add(Connector::new(kind, address, channel))
+                (ToRelay::Connect(kind, address, service), Some(channel), _) => {
+                    tasks.add(Connector::new(kind, address, service, channel))
                 }
                 (ToRelay::Datagrams(address), Some(socket), _) => {
                     tasks.add(Connector::for_datagrams(address, socket))
                 }
+                (ToRelay::Notifications(address), Some(socket), _) => tasks.add(Notifier { address, socket }),
                 (ToRelay::Publish(port), Some(channel), _) => tasks.add(Publisher::new(port, channel)),
                 (ToRelay::Watch, Some(channel), _) => tasks.add(Watcher::new(channel)),
                 (ToRelay::Flush(stop), _, Some(terminal)) => {

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, ReturnFlags, SendFlags, Shutdown, SocketType};
 
 use super::tasks::{Task, Tasks};
+use crate::services::Service;
 
 /// More than a datagram of a socket with the default buffer.
 const BUFFER_BYTES: usize = 240 << 10;
@@ -25,6 +26,8 @@ pub(super) struct Pump {
     kind: SocketType,
     /// A UNIX socket may block, and its messages may carry descriptors. Others need no intercepted call.
     is_unix: bool,
+    /// Set until the job has sent its first request.
+    service: Option<Service>,
     /// The side whose connection has failed.
     failed: Option<usize>,
 }
@@ -36,7 +39,12 @@ struct Flow {
 }
 
 impl Pump {
-    pub fn new((job, home): (OwnedFd, OwnedFd), kind: SocketType, is_unix: bool) -> Self {
+    pub fn new(
+        (job, home): (OwnedFd, OwnedFd),
+        kind: SocketType,
+        is_unix: bool,
+        service: Option<Service>,
+    ) -> Self {
         let flows = [JOB, HOME].map(|_| Flow {
             buffer: vec![0; BUFFER_BYTES],
             unsent: 0..0,
@@ -47,6 +55,7 @@ impl Pump {
             flows,
             kind,
             is_unix,
+            service,
             failed: None,
         }
     }
@@ -80,7 +89,18 @@ impl Pump {
             Err(Errno::AGAIN | Errno::INTR) => {}
             Ok(0) if self.kind == SocketType::DGRAM && (self.is_unix || source == HOME) => {}
             Ok(0) => self.close(source),
-            Ok(count) => flow.unsent = 0..count,
+            Ok(count) => match self
+                .service
+                .take_if(|_| source == JOB)
+                .map(|it| it.adapt(&flow.buffer[..count]))
+            {
+                None => flow.unsent = 0..count,
+                Some(Some(request)) => {
+                    flow.unsent = 0..request.len();
+                    flow.buffer.splice(..count, request);
+                }
+                Some(None) => self.flows.iter_mut().for_each(|flow| flow.is_open = false),
+            },
             Err(_) => (flow.is_open, self.failed) = (false, Some(source)),
         }
         Ok(())

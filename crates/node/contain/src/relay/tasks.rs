@@ -95,11 +95,14 @@ impl Tasks {
         drop(lock(slot).take());
         lock(&self.slots).retain(|other| !Arc::ptr_eq(other, slot));
         if let Err(error) = result {
-            tell_user(
-                &self.init,
-                format!("a connection of the contained job to home has ended: {error}"),
-            );
+            self.tell_user(format!(
+                "a connection of the contained job to home has ended: {error}"
+            ));
         }
+    }
+
+    pub fn tell_user(&self, text: String) {
+        tell_user(&self.init, text);
     }
 
     /// Waits until all data has left for home. Meanwhile a signal ends the job.

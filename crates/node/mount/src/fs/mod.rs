@@ -33,6 +33,7 @@ pub mod contents;
 pub mod deferred;
 pub mod delivery;
 pub mod dev;
+pub mod epoll;
 mod expiry;
 pub mod handles;
 pub mod home;

@@ -15,7 +15,7 @@ use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid, lock};
 
 use super::operations::Operation;
-use crate::fs::{HANDLE, Outcome, Request, error_reply};
+use crate::fs::{HANDLE, Outcome, Request, epoll, error_reply};
 use crate::session::Shared;
 
 /// The commands that use home's process groups. Shells do without job control if these fail.
@@ -37,8 +37,13 @@ pub(super) fn owner(shared: &Shared, inode: u64) -> Option<Pid> {
     shared.guests.job(known.opener).map(|_| known.opener)
 }
 
-/// Answers a request of a member of guest `pid`, unless it is served like any other guest's.
-pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<Option<Outcome>, Errno> {
+/// Answers a request of member `tid` of guest `pid`, unless it is served like any other guest's.
+pub(super) fn answer(
+    shared: &Shared,
+    request: &Request<'_>,
+    tid: Pid,
+    pid: Pid,
+) -> Result<Option<Outcome>, Errno> {
     let (handles, header) = (&shared.files.handles, &request.header);
     if shared.files.home.is_privileged() && header.uid != 0 {
         check_other_user(shared, request, pid)?;
@@ -53,6 +58,12 @@ pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result
                 known.opener = pid
             });
             return Ok(Some(Outcome::Reply(error_reply(header.unique, Errno::SUCCESS))));
+        }
+        Opcode::Poll
+            if handles.is_seekable(request.record::<PollRequest>()?.handle)
+                && epoll::refuse(shared, request, tid)? =>
+        {
+            return Ok(Some(Outcome::Later));
         }
         // `epoll_ctl` is not intercepted.
         Opcode::Poll => handles.want_edges(request.record::<PollRequest>()?.handle),

@@ -56,7 +56,7 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>) -> Result<Outco
         .then(|| super::members::owner(shared, inode))
         .flatten()
         .unwrap_or(pid);
-    if is_member && let Some(outcome) = super::members::answer(shared, request, pid)? {
+    if is_member && let Some(outcome) = super::members::answer(shared, request, tid, pid)? {
         return Ok(outcome);
     }
     let call = Call {

@@ -9,13 +9,13 @@ use std::sync::Mutex;
 
 use afield_abi::fuse::{
     AttributesReply, CreateRequest, EntryReply, GET_HANDLE, GetAttributesRequest, LinkRequest, Opcode,
-    PollReply, Rename2Request, RenameRequest, ReplyHeader, StatxReply, edit_entries,
+    Rename2Request, RenameRequest, ReplyHeader, StatxReply, edit_entries,
 };
 use afield_linux::{Errno, Pid, lock};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
 use crate::fs::owners::Owners;
-use crate::fs::{Outcome, Request, data_reply};
+use crate::fs::{Outcome, Request, epoll};
 use crate::session::Shared;
 
 /// The prefixes and suffixes of lock files that hold only a pid. A program that finds that pid dead removes the file and continues.
@@ -27,16 +27,17 @@ const PID_FILES: [(&str, &str); 4] = [
 ];
 
 /// Answers a request of a contained job that must not go to home.
-pub(super) fn answer(shared: &Shared, request: &Request<'_>, pid: Pid) -> Result<Option<Outcome>, Errno> {
+pub(super) fn answer(
+    shared: &Shared,
+    request: &Request<'_>,
+    tid: Pid,
+    pid: Pid,
+) -> Result<Option<Outcome>, Errno> {
     let names_at = match request.opcode {
-        // `epoll` accepts any FUSE file, and Go adds each one that it opens.
+        Opcode::Poll if epoll::refuse(shared, request, tid)? => return Ok(Some(Outcome::Later)),
         Opcode::Poll => {
-            let events = (libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc::POLLWRNORM) as u32;
-            let reply = PollReply { events, padding: 0 };
-            return Ok(Some(Outcome::Reply(data_reply(
-                request.header.unique,
-                &[reply.as_bytes()],
-            ))));
+            let events = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc::POLLWRNORM;
+            return Ok(Some(Outcome::Reply(epoll::poll_reply(request, events))));
         }
         Opcode::Unlink => 0,
         Opcode::Create => size_of::<CreateRequest>(),

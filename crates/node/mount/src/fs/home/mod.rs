@@ -201,8 +201,8 @@ impl Home {
             return Ok(Some(outcome));
         }
         let is_contained = shared.guests.are_contained();
-        if let Some((_, pid)) = caller.filter(|_| is_contained)
-            && let Some(outcome) = contained::answer(shared, request, pid)?
+        if let Some((tid, pid)) = caller.filter(|_| is_contained)
+            && let Some(outcome) = contained::answer(shared, request, tid, pid)?
         {
             return Ok(Some(outcome));
         }

@@ -1,0 +1,71 @@
+//! Recognizes a member's connection to one of the [services](crate::services) that need help, and provides `NOTIFY_SOCKET`.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+
+use afield_guests::contained::MemberCall;
+use afield_link::contain::NOTIFY_SOCKET;
+use afield_linux::proc::{self, Status};
+use rustix::fs::{FileType, OFlags};
+use rustix::net::{self, AddressFamily, SocketType};
+
+use super::{Init, calls};
+use crate::messages::{Address, ToRelay};
+use crate::services::{Cookie, Service, find_cookie, notify_address};
+
+const DISPLAY_PORT_FIRST: u16 = 6000;
+const AUTHORITY_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) fn recognize(init: &Init, call: &MemberCall, address: &Address) -> Option<Service> {
+    let display = match address {
+        Address::Path(path) if path.ends_with(b"/run/nscd/socket") => {
+            let host = rustix::system::uname().nodename().to_bytes().to_vec();
+            return Some(Service::NameCache { host });
+        }
+        Address::Path(path) => str::from_utf8(path)
+            .ok()?
+            .rsplit_once("/.X11-unix/X")?
+            .1
+            .to_owned(),
+        Address::Internet(address) if address.ip().is_loopback() => {
+            let number = address.port().checked_sub(DISPLAY_PORT_FIRST)?.to_string();
+            let variable = String::from_utf8(proc::variable(call.pid, "DISPLAY")?).ok()?;
+            (variable.rsplit_once(':')?.1.split('.').next()? == number).then_some(number)?
+        }
+        Address::Internet(_) => return None,
+    };
+
+    Some(Service::Display {
+        cookie: cookie(init, call, &display),
+        is_unix: matches!(address, Address::Path(_)),
+    })
+}
+
+/// Returns the cookie that the caller would find at home. Like the caller, this takes an unreadable file for an empty one.
+fn cookie(init: &Init, call: &MemberCall, display: &str) -> Option<Cookie> {
+    let default = || Some([&proc::variable(call.pid, "HOME")?[..], b"/.Xauthority"].concat());
+    let path = proc::variable(call.pid, "XAUTHORITY").or_else(default)?;
+    let file = calls::resolve(call, &path, OFlags::empty()).ok()?;
+
+    // Init must read nothing that the caller could not.
+    let is_same_user = Status::of(call.tid).ok()?.ids("Uid") == Status::of("self").ok()?.ids("Uid");
+    if !is_same_user || init.mounts.type_at_home(&file).ok()? != Some(FileType::RegularFile) {
+        return None;
+    }
+
+    let mut bytes = Vec::new();
+    File::open(calls::link_to(&file))
+        .ok()?
+        .take(AUTHORITY_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .ok()?;
+    find_cookie(&bytes, &init.home_name, display.as_bytes())
+}
+
+/// `sd_notify` names its socket in a `sendmsg`, which is not intercepted. The job therefore gets one that leads to home's `address`.
+pub(super) fn relay_notifications(init: &Init, address: &[u8]) -> io::Result<()> {
+    let socket = net::socket(AddressFamily::UNIX, SocketType::DGRAM, None)?;
+    net::bind(&socket, &notify_address(NOTIFY_SOCKET.as_bytes())?)?;
+    init.relay
+        .send_with(&ToRelay::Notifications(address.to_vec()), socket)
+}
