@@ -1,5 +1,8 @@
 //! Jobs with `--contain`. Tests of other families run in this way too, under names that begin with `contained::`.
 
+mod callers;
+mod services;
+
 use std::fs;
 
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
@@ -69,6 +72,7 @@ modes! {
     known_pid_files_are_refused: |mode| scenario(mode, "pid_files");
     processes_outlast_the_first: |mode| scenario(mode, "outlasting");
     commands_name_the_option: |mode| scenario(mode, "reports");
+    a_nested_command_runs_in_place: |mode| scenario(mode, "nested");
     edits_arrive_with_the_next_job [remote]: |mode| scenario(mode, "edits");
     shells_and_children_do_not_wait [remote]: |mode| scenario(mode, "repetitions");
     only_named_ports_lead_home [remote]: |mode| scenario(mode, "network");

@@ -6,6 +6,7 @@ use afield_link::contain::Containment;
 use afield_view::View;
 
 use crate::cli::ContainArguments;
+use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
 /// Checks the ports. A project's file may have supplied any of the options.
@@ -28,9 +29,15 @@ pub fn check(arguments: &ContainArguments) -> Result<(), Failure> {
 }
 
 /// Returns the settings of a job if it is contained. Its private `/tmp` is then the node's, and no layer of its `view`.
-pub fn settings(arguments: &ContainArguments, view: &mut View) -> Option<Containment> {
+pub fn settings(
+    node: &str,
+    view: &mut View,
+    settings: &Settings,
+    options: &Options,
+) -> Result<Option<Containment>, Failure> {
+    let arguments = &options.contain;
     if !arguments.contain {
-        return None;
+        return Ok(None);
     }
 
     let private_tmp = view.private_tmp.take().map(|mut private| {
@@ -44,11 +51,12 @@ pub fn settings(arguments: &ContainArguments, view: &mut View) -> Option<Contain
         .take_if(|_| view.audit.is_none() && view.devices.is_empty());
 
     let distinct = |ports: &[u16]| BTreeSet::from_iter(ports).into_iter().copied().collect();
-    Some(Containment {
+    Ok(Some(Containment {
         published_ports: distinct(&arguments.publish),
         home_ports: distinct(&arguments.home_port),
         private_tmp,
         has_secrets: !view.encrypt.is_empty(),
+        description: super::nested::describe(node, settings, options)?,
         ..Containment::default()
-    })
+    }))
 }

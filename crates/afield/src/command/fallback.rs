@@ -9,8 +9,8 @@ use afield_link::control::Availability;
 use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
 
+use super::nodes;
 use super::preflight::{self, NAMED_TIME_MAX, Need};
-use super::{nodes, view};
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
@@ -26,7 +26,6 @@ pub fn apply(is_quiet: bool, options: &mut Options) -> Result<(), Failure> {
             settings.saved_directories(&settings.on.value),
         )?
         .is_empty()
-        || view::is_nested(options)?
     {
         return Ok(());
     }

@@ -25,6 +25,7 @@ mod mail;
 mod manual;
 mod migrate;
 mod name;
+mod nested;
 mod no_follow;
 mod node;
 mod node_cache;
@@ -192,6 +193,10 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.retry = run.retry.unwrap_or(0);
             options.allows_lost_workers = run.allow_lost_workers;
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
+            if nested::is_within_job() {
+                nested::check(&options)?;
+                return Err(run::natively(&run.command));
+            }
             contain::check(&options.contain)?;
             resources::fix_node(queue.is_some(), &mut options)?;
             fallback::apply(run.reports.quiet, &mut options)?;

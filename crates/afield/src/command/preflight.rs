@@ -13,7 +13,7 @@ use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
 use afield_proto::runtime::RuntimeDir;
 
-use super::{nodes, run, view};
+use super::{nodes, run};
 use crate::config::{Options, Settings, Source};
 use crate::failure::{Failure, error_text};
 use crate::sys;
@@ -40,10 +40,6 @@ pub enum Need {
 
 /// Prepares the logins and the environment of `afield run`.
 pub fn before_job(is_queued: bool, options: &Options) -> Result<(), Failure> {
-    if view::is_nested(options)? {
-        return Ok(());
-    }
-
     let settings = Settings::load(options)?;
     let (runtime, has_devices) = (settings.runtime(), !options.view.devices.request().is_empty());
     let saved = || nodes::places(&mut Settings::load(options)?, &[]);

@@ -57,7 +57,7 @@ pub fn requested(options: &ResourceOptions, saved: &[String]) -> Result<NodeReso
 pub fn fix_node(is_queued: bool, options: &mut Options) -> Result<(), Failure> {
     let mut resources = requested(&options.view.resources, &[])?;
     resources.is_contained = options.contain.contain;
-    if resources.is_empty() || super::view::is_nested(options)? {
+    if resources.is_empty() {
         return Ok(());
     }
 

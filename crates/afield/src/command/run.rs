@@ -19,10 +19,6 @@ use crate::sys;
 
 /// Checks combinations of options, and chooses the node for `--on any`.
 pub fn prepare(reports: &ReportOptions, is_queued: bool, options: &mut Options) -> Result<(), Failure> {
-    if view::is_nested(options)? {
-        return Ok(());
-    }
-
     let settings = Settings::load(options)?;
     if options.jobs.is_some() && !settings.spread.value {
         return Err(Failure::internal(
@@ -54,9 +50,6 @@ pub fn run(
     stay: bool,
     options: &Options,
 ) -> Result<u8, Failure> {
-    if view::is_nested(options)? {
-        return Err(natively(&command));
-    }
     let settings = Settings::load(options)?;
     let stay = stay || options.contain.contain || !settings.scheduling.compute_at_home.value;
     let mut view = view::of_job(&options.view, &settings)?;
@@ -108,7 +101,7 @@ pub fn run(
     };
     view::share_temporary(&settings, std::iter::once(&place))?;
     let job = Job {
-        containment: super::contain::settings(&options.contain, &mut view),
+        containment: super::contain::settings(&place_name, &mut view, &settings, options)?,
         remedies: remedies(&view, &place, stay, &settings, options),
         view,
         program: None,
@@ -242,6 +235,10 @@ fn start(mut job: Job, queue: Option<i32>, settings: &Settings, options: &Option
                     view::share_temporary(settings, std::iter::once(&place))?;
                     (job.place, job.place_name, job.view.devices) = (place, name, devices);
                     super::resources::add(&mut job.view, &job.place_name, settings, options)?;
+                    if let Some(containment) = &mut job.containment {
+                        containment.description =
+                            super::nested::describe(&job.place_name, settings, options)?;
+                    }
                 }
             }
         }
@@ -359,7 +356,7 @@ pub fn agent_arguments(options: &Options) -> Vec<OsString> {
 }
 
 /// Executes `command` locally, like env(1). Returns only on failure.
-fn natively(command: &[OsString]) -> Failure {
+pub fn natively(command: &[OsString]) -> Failure {
     // The program and its descendants can then be moved, frozen and checkpointed under Yama.
     afield_home_sys::signals::allow_any_tracer();
 

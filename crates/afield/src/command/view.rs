@@ -11,7 +11,7 @@ use afield_confine::paths::{protection, resolve, visibility};
 use afield_link::secure::Identity;
 use afield_linux::Pid;
 use afield_proto::place::Place;
-use afield_view::{Access, CONFINED_VARIABLE, PrivateTmp, View};
+use afield_view::{Access, PrivateTmp, View};
 
 use super::storage;
 use crate::cli::ViewOptions;
@@ -140,19 +140,6 @@ fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Resu
         .map(existing)
         .chain(configured.iter().map(|path| Ok(path.0.clone())))
         .collect()
-}
-
-/// Returns whether this `afield run` was started inside a job with access limits, such as `--hide`. Such a
-/// job cannot reach the agent, so the inner command runs as part of the outer job. Fails if the inner `afield
-/// run` has `--on` or isolation options.
-pub fn is_nested(options: &Options) -> Result<bool, Failure> {
-    let is_nested = std::env::var_os(CONFINED_VARIABLE).is_some();
-    if is_nested && (options.on.is_some() || options.view != ViewOptions::default()) {
-        return Err(Failure::internal(
-            "a confined job cannot choose another node or other layers: give these options to the outer `afield run`",
-        ));
-    }
-    Ok(is_nested)
 }
 
 /// Sets the job's `TMPDIR` to a directory at home that untrusted nodes may access. Does nothing unless one of

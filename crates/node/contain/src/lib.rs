@@ -29,7 +29,11 @@
 //! | The job is frozen and thawed. | `wait` with `WCONTINUED` reports each child. A parent can also see the stop of one that is just starting or ending. |
 //! | A process at home renames the working directory. | `getcwd` fails with `ENOENT`. |
 //! | The link in `/proc/self/fd` of an inherited descriptor | It can be opened, but does not show the name. |
-//! | `PR_SET_DUMPABLE` with 0 | `EPERM` |
+//! | `PR_SET_DUMPABLE` with 0 | `EPERM`, except in `timeout` |
+//! | A script has started the job, which has a terminal. | A zombie leads its process group. |
+//! | A member signals its own group. | The caller at home does not get the signal. |
+//! | A member reads home's terminal after the first process has ended. | `EIO`, as in the background |
+//! | `F_OFD_GETLK` | It names no holder. |
 //! | The absolute path of one of home's sockets exceeds 107 bytes. | `ENAMETOOLONG` |
 //! | An `inotify` descriptor | It is a socket, and each `read` returns one event. |
 //! | `postmaster.pid`, `.s.PGSQL.N.lock`, `mysqld.sock.lock` or `.XN-lock` among home's files | `EPERM`, with a message |

@@ -243,7 +243,12 @@ impl Monitor {
     }
 
     fn apply_limits(&mut self) -> io::Result<()> {
-        let processes = self.job.processes();
+        // Init may keep a zombie as the leader of the job's process group.
+        let mut processes = self.job.processes();
+        let zombie = proc::children(self.job.init)
+            .into_iter()
+            .find(|pid| proc::Stat::of(pid).is_ok_and(|stat| stat.is_in("Z")));
+        processes.retain(|pid| Some(*pid) != zombie);
 
         let Some((quota, seats)) = &mut self.quota else {
             return Ok(());

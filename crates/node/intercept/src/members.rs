@@ -195,7 +195,9 @@ impl MemberCalls {
         let mount = &self.supervisor.mount;
         match (row.number, row.contained()) {
             (nr::SENDTO, _) if self.is_at_home(notification) => {}
-            (nr::SCHED_SETAFFINITY, _) | (_, Contained::Init) => return self.pass_to_init(&call, member),
+            (nr::SCHED_SETAFFINITY | nr::PRCTL, _) | (_, Contained::Init) => {
+                return self.pass_to_init(&call, member);
+            }
             (nr::SENDMSG, _) if has_control_data(&call)? => return Err(Errno::EOPNOTSUPP),
             (nr::PERF_EVENT_OPEN, Contained::OwnAccount(errno)) => {
                 forwarder.report(call.pid, row.number, errno);

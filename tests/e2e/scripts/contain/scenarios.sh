@@ -119,6 +119,20 @@ reports() {
     fails 127 absent run ./absent
 }
 
+nested() {
+    mkdir secret inner
+    local inner="$(command -v afield) run" same='sh -c "[ \$\$ = $$ ]"'
+    run sh -c "exec $inner --on $node --fallback -- $same"
+    run sh -c "exec env -i $inner --on $node --contain $same"
+    run --hide secret --home-port 8000 sh -c "cd inner; exec $inner --hide ../secret --home-port 8000 $same"
+
+    fails 125 'cannot start a job on home' run $inner --on home true
+    for option in '--hide secret' '--node-volume inner' '--contain --publish 8000' --no-network '--gpus 1'; do
+        fails 125 'job that lacks `--' run $inner --on "$node" $option touch ran
+    done
+    test ! -e ran
+}
+
 network() { python3 -S network.py home afield run --on "$node" --contain; }
 
 watching() {
@@ -168,7 +182,7 @@ for process in "/proc/self", "/proc/1", "/proc/1/task/1":
 confinement() {
     start sh -c 'echo secret > $TMPDIR/file; touch ready; exec sleep 1000'
     await test -e ready
-    equal "$(run find /.afield -type f)" ''
+    equal "$(run find /.afield -type f)" /.afield/job
     run python3 -S confinement.py
     kill $job
     wait $job || equal $? 143

@@ -25,7 +25,7 @@ use afield_text::{printable, shell_word};
 
 use crate::cli::Run;
 use crate::command::resources::{self, target_of};
-use crate::command::{absolute, view};
+use crate::command::{absolute, nested, view};
 use crate::config::project::{self, Approval, CACHES, Project, ProjectFile};
 use crate::config::{Options, Settings, Source};
 use crate::failure::Failure;
@@ -71,7 +71,7 @@ pub fn apply(run: &mut Run, common: &Options) -> Result<(), Failure> {
 
 /// Returns whether this command becomes part of a job that already has its options.
 fn is_within_job() -> bool {
-    std::env::var_os(afield_view::CONFINED_VARIABLE).is_some() || Path::new(SANDBOX_MARK).exists()
+    nested::is_within_job() || Path::new(SANDBOX_MARK).exists()
 }
 
 struct Merger<'a> {

@@ -223,11 +223,6 @@ fn lock_now(
     lock.l_pid = 0;
     if opcode == Opcode::GetLock {
         sys::ofd_lock(file.handle.lockable()?, libc::F_OFD_GETLK, &mut lock)?;
-        if open_files.owner_locks.is_enabled() {
-            lock = open_files
-                .owner_locks
-                .name_holder(file.inode.0.id, record.owner, lock)?;
-        }
         reply.record(&LockReply {
             lock: from_home(&lock),
         });

@@ -13,6 +13,7 @@ use afield_link::wire::has_directory_mark;
 use afield_linux::seccomp::Answer;
 use afield_linux::{Errno, Pid, pidfd, proc};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
+use rustix::process::{Resource, Rlimit, prlimit};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, CpuSet, capabilities, sched_getaffinity, sched_setaffinity,
     set_capabilities,
@@ -37,6 +38,7 @@ pub(super) fn dispatch(init: &Arc<Init>, call: MemberCall) -> io::Result<()> {
         nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => watches::create,
         nr::INOTIFY_ADD_WATCH | nr::INOTIFY_RM_WATCH => watches::change,
         nr::FLOCK => lock_directory,
+        nr::PRCTL => forbid_dumps,
         nr::SCHED_SETAFFINITY => set_affinity,
         _ => |_, _| Err(Errno::ENOSYS),
     };
@@ -175,6 +177,27 @@ fn lock_directory(init: &Arc<Init>, call: &MemberCall) -> Verdict {
         }
     }
     Ok(None)
+}
+
+/// Refuses to clear `PR_SET_DUMPABLE`, since the session must inspect a process to serve its files.
+///
+/// `timeout` only wants to die of its child's signal without a core dump. If refused, it exits instead, and a script then continues
+/// after Ctrl-C.
+fn forbid_dumps(_: &Arc<Init>, call: &MemberCall) -> Verdict {
+    if proc::name(call.tid)? != b"timeout" {
+        return Err(Errno::EPERM);
+    }
+
+    let none = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    prlimit(
+        Some(call.pid.to_rustix().ok_or(Errno::ESRCH)?),
+        Resource::Core,
+        none,
+    )?;
+    SUCCESS
 }
 
 /// Keeps members on the CPUs that the node lends, which are init's.

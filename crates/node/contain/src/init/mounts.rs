@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use afield_guests::contained::MountScope;
-use afield_link::contain::Containment;
+use afield_link::contain::{Containment, DESCRIPTION_PATH};
 use afield_link::wire::SpawnError;
 use afield_linux::proc::mountinfo::{self, Mount};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
@@ -111,7 +111,7 @@ impl Mounts {
         let temporary = temporary.transpose().step("opening TMPDIR")?;
         let shown = visible_copies(containment).and_then(|path| Ok(copy_of(&path)?));
 
-        let hidden = hide_sandbox(shown.ok(), settings.pid).step("hiding the sandbox")?;
+        let hidden = hide_sandbox(shown.ok(), settings).step("hiding the sandbox")?;
         let path: &str = &temporary_directory(containment, settings.pid);
         let mount_temporary =
             || temporary.map_or_else(|| in_memory(path), |tree| attach(tree, path.as_ref()));
@@ -273,14 +273,16 @@ fn mount_terminals(settings: &Settings) -> io::Result<Option<File>> {
 }
 
 /// Covers the directory through which other jobs' processes and descriptors are reachable, and returns it.
-fn hide_sandbox(kept: Option<OwnedFd>, pid: afield_linux::Pid) -> io::Result<OwnedFd> {
+fn hide_sandbox(kept: Option<OwnedFd>, settings: &Settings) -> io::Result<OwnedFd> {
     let hidden = rustix::fs::open(HIDDEN, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     for name in ["proc", "roots"] {
         mount::unmount(Path::new(HIDDEN).join(name), UnmountFlags::DETACH)?;
     }
 
     mount_new(HIDDEN, "tmpfs", STRICT, "mode=755")?;
-    fs::create_dir(temporary_directory(&Containment::default(), pid))?;
+    fs::create_dir(temporary_directory(&Containment::default(), settings.pid))?;
+    fs::write(DESCRIPTION_PATH, &settings.containment.description)?;
+    rustix::fs::chmod(DESCRIPTION_PATH, Mode::from_raw_mode(0o444))?;
     if let Some(kept) = kept {
         fs::create_dir(KEPT)?;
         attach(kept, KEPT.as_ref())?;

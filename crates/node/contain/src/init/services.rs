@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 
 use afield_guests::contained::MemberCall;
 use afield_link::contain::NOTIFY_SOCKET;
-use afield_linux::proc::{self, Status};
+use afield_linux::proc;
 use rustix::fs::{FileType, OFlags};
 use rustix::net::{self, AddressFamily, SocketType};
 
@@ -48,8 +48,7 @@ fn cookie(init: &Init, call: &MemberCall, display: &str) -> Option<Cookie> {
     let file = calls::resolve(call, &path, OFlags::empty()).ok()?;
 
     // Init must read nothing that the caller could not.
-    let is_same_user = Status::of(call.tid).ok()?.ids("Uid") == Status::of("self").ok()?.ids("Uid");
-    if !is_same_user || init.mounts.type_at_home(&file).ok()? != Some(FileType::RegularFile) {
+    if call.has_other_user || init.mounts.type_at_home(&file).ok()? != Some(FileType::RegularFile) {
         return None;
     }
 

@@ -147,10 +147,9 @@ impl ContainedFilter {
                 }
             }
             (nr::CLONE, _) if self.has_account => {}
-            // The session could not inspect the process, which it must do to serve its files.
             (nr::PRCTL, _) => filter.rule(
                 &[first.is(libc::PR_SET_DUMPABLE as u32), second.is(0)],
-                Action::Fail(Errno::EPERM),
+                Action::Notify,
             ),
             // The session refuses it, and tells the user why.
             (nr::PERF_EVENT_OPEN, _) if !self.has_account => return filter.otherwise(Action::Notify),
