@@ -1,5 +1,5 @@
 """Acts as the user's shell for a caller that starts a job, and prints who gets which signal: callers.py PART [AFIELD-RUN...]"""
-import fcntl, itertools, os, resource, shlex, shutil, signal, subprocess, sys, termios, time
+import contextlib, fcntl, itertools, os, resource, shlex, shutil, signal, subprocess, sys, termios, time
 from pathlib import Path
 
 RUN = sys.argv[2:] or ["env"]
@@ -19,6 +19,11 @@ while not seen and not os.path.exists("stop"): look(0.01)
 for step in range(10):
     os.mkdir(f"{name}.{step}")
     look(0.002)
+def is_make_behind():
+    try: status = open(f"/proc/{os.getppid()}/status").read()
+    except OSError: return False
+    return "Name:\\tmake" in status and "State:\\tR" in status
+while is_make_behind(): look(0.002)
 with open(name + ".new", "w") as file: print(*seen, file=file)
 os.rename(name + ".new", name)
 if seen:
@@ -96,6 +101,8 @@ class Scene:
 
     def end(self, *results):
         status = self.caller.wait()
+        # make exits with 2 if it reaps its child before it takes its own signal.
+        status = bool(status) if self.caller.args[0] == "make" else status
         os.mkdir("stop")
         while os.read(self.pipe, 1):
             pass
@@ -152,7 +159,7 @@ def keys():
     scene.end("after a shell", signals_of("step"))
 
     # The first process leads no group, so it can leave without a fork.
-    scene = Scene(["dash", "-c", '"$@"; :', "-", *RUN, "setsid", "sh", "-c", f"exec {probe} daemon"])
+    scene = Scene(wrap("python", [*RUN, "setsid", "sh", "-c", f"exec {probe} daemon"], "published"))
     scene.await_dots(1)
     scene.send(b"\x03")
     scene.end("setsid")
@@ -176,6 +183,16 @@ def leftovers():
 
         subprocess.run(["flock", "lock", "true"], check=True)
         scene.end(event, event == signal.SIGKILL or signals_of("step"))
+
+    # A daemon does not keep the terminal open, whether or not its job has had one of its own.
+    for redirection in "", "< /dev/null":
+        job = f"setsid -f {probe} daemon <> /dev/null >&0 2>&0"
+        scene = Scene(["sh", "-c", f'"$@" {redirection}', "-", *RUN, "sh", "-c", job])
+        scene.await_dots(1)
+        os.dup2(scene.pipe, scene.slave)
+        with contextlib.suppress(OSError):
+            print(os.read(scene.master, 4096))
+        scene.end("closed", redirection)
 
 
 if child := os.fork():

@@ -5,7 +5,8 @@ cookie=00112233445566778899aabbccddeeff
 mkfifo ready
 touch server cookies
 xauth -f server add :0 . $cookie
-Xvfb -noreset -auth server -listen tcp -displayfd 1 -screen 0 400x300x24 > ready 2> log &
+# Other tests' programs probe the low numbers.
+Xvfb :$((1000 + $$ % 20000)) -noreset -auth server -listen tcp -displayfd 1 -screen 0 400x300x24 > ready 2> log &
 trap 'kill $!; wait; rm ready log server cookies' EXIT
 read number < ready
 xauth add :$number . $cookie

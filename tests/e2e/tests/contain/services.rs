@@ -10,7 +10,7 @@ fn with_python(program: &str, command: &str) -> Case {
 cases! {
     epoll_and_lock_holders: with_python(script!("contain/files.py"), "$AF python3 -Su program.py < program.py");
     sd_notify: with_python(script!("contain/notify.py"), "python3 -S program.py $AF");
-    x_clients: Case::home(script!("contain/x11.sh")).tools(&["Xvfb", "xauth", "xdpyinfo", "xwd", "feh"]);
+    x_clients [remote]: Case::home(script!("contain/x11.sh")).tools(&["Xvfb", "xauth", "xdpyinfo", "xwd", "feh"]);
     open_mpi: Case::guest(script!("contain/mpi.sh")).tools(&["mpicc", "mpirun"]);
     resolvers_find_ipv4_configured: Case::guest("getent ahostsv4 localhost");
     nscd [root]: Case::home(script!("contain/nscd.sh")).tools(&["nscd"]);

@@ -279,6 +279,14 @@ impl MainLoop {
                 // No process waits for an heir's status.
                 let status = self.processes.status.replace(0).unwrap_or_default();
                 self.finish(status, heir)?;
+
+                // From now on, only members keep the terminal open.
+                if heir.is_some() {
+                    self.processes.terminal = None;
+                    if let Some(terminal) = afield_linux::lock(&self.init.mounts.terminal).take() {
+                        crate::spawn(move || drop(terminal))?;
+                    }
+                }
             }
             FromRelay::Ended(Err(errno)) => {
                 self.init.tell_user(format!(

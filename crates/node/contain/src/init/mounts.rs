@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use std::sync::Mutex;
 
 use afield_guests::contained::MountScope;
 use afield_link::contain::{Containment, DESCRIPTION_PATH};
@@ -63,7 +64,7 @@ pub(super) struct Mounts {
     /// The mounts whose files count towards the memory limit.
     pub in_memory: Vec<(MountScope, OwnedFd)>,
     /// Keeps home's terminal open for `/dev/tty`.
-    _terminal: Option<File>,
+    pub terminal: Mutex<Option<File>>,
 }
 
 impl Mounts {
@@ -134,7 +135,7 @@ impl Mounts {
                 devices,
                 leftovers: Leftovers::new(settings, directory, has_shared_memory),
                 in_memory: counted,
-                _terminal: terminal,
+                terminal: Mutex::new(terminal),
             },
             hidden,
         ))

@@ -28,7 +28,7 @@ pub(super) struct Processes {
     /// The wait status of the first process, once it has ended.
     pub status: Option<i32>,
     /// The slave of a relayed terminal.
-    terminal: Option<OwnedFd>,
+    pub terminal: Option<OwnedFd>,
     are_gone: bool,
     /// Whether the deputy's pid now stands for all members that have outlasted the first.
     pub are_leftovers: bool,

@@ -120,7 +120,7 @@ impl Terminal {
         let (mut output, mut length) = (lock(&self.output), 0);
         while length < output.len() {
             match read(&self.master, &mut output[length..]) {
-                Ok(0) | Err(Errno::AGAIN) => break,
+                Ok(0) | Err(Errno::AGAIN | Errno::IO) => break,
                 count => length += count?,
             }
         }
@@ -159,10 +159,14 @@ impl Task for Output {
     fn step(&mut self, events: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
         self.0.copy_output()?;
 
-        // Replacing the master closes it, which hangs up the job's terminal.
-        let is_open = events[1].is_empty();
+        // Replacing the master closes it, which hangs up the job's terminal. Once no member has that open, home's must be closed too:
+        // programs such as sshd wait for that.
+        let is_open = events[1].is_empty() && !events[0].contains(PollFlags::HUP);
         if !is_open {
-            place(&self.1, self.0.master.as_raw_fd())?;
+            let (_order, empty) = (lock(&self.0.output), OwnedFd::from(io::pipe()?.0));
+            for file in [&self.0.master, &self.0.input, &self.0.home] {
+                place(&empty, file.as_raw_fd())?;
+            }
         }
         Ok(is_open)
     }
@@ -179,7 +183,7 @@ impl Task for Resizing {
         // An older size must not be set last.
         let _order = lock(&self.0.output);
         match tcgetwinsize(&self.0.home) {
-            Err(Errno::IO) => {}
+            Err(Errno::IO | Errno::NOTTY) => {}
             size => tcsetwinsize(&self.0.master, size?)?,
         }
         Ok(false)
