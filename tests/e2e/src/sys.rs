@@ -37,7 +37,7 @@ pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
         calls::umask_022();
         calls::default_signals();
         calls::no_core();
-        check(calls::close_on_exec_from_3())?;
+        calls::close_on_exec_from_3();
         for (flag, namespace) in &surroundings.namespaces {
             check(calls::setns(namespace.as_raw_fd(), *flag))?;
         }
@@ -114,9 +114,16 @@ mod calls {
         }
     }
 
-    pub fn close_on_exec_from_3() -> i64 {
+    pub fn close_on_exec_from_3() {
         // SAFETY: only marks descriptors; none is closed before the exec.
-        unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC) }
+        unsafe {
+            // Linux 5.10 lacks the flag.
+            if libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, CLOSE_RANGE_CLOEXEC) != 0 {
+                for number in 3..libc::getdtablesize() {
+                    libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC);
+                }
+            }
+        }
     }
 
     pub fn setns(descriptor: i32, flag: i32) -> i64 {

@@ -66,3 +66,18 @@ fn a_listening_node_needs_a_network_namespace() {
         afield run --on limited true"#;
     expect_refusal(script, "user.max_net_namespaces");
 }
+
+#[test]
+fn filters_turn_on_no_mitigations() {
+    require(&["cc"]);
+    let mut arena = Arena::new(Mode::EMBEDDED_NO_SUBIDS);
+    arena.install_program("without_mitigations");
+
+    // The limit makes the tracer add a filter.
+    let script = r#"for way in --stay --contain --spread; do afield run --on embedded $way sh -c "ulimit -f 9; /bin/true"; done"#;
+    arena.prepare(&format!(
+        "PATH={}:$PATH; without_mitigations sh -ec '{script}'",
+        arena.bin().display()
+    ));
+    arena.expect_clean();
+}
