@@ -90,6 +90,7 @@ mod sockets;
 mod spooling;
 mod spread;
 mod spread_safely;
+mod stale_reads;
 mod start;
 mod state;
 mod storage;

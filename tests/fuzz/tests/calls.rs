@@ -557,6 +557,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn opened_from_cache(&self, _: afield_link::outage::CachedOpens) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn waits(&self, _: afield_link::outage::WaitingCall) -> Result<(), ()> {
         Ok(())
     }

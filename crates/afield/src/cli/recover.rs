@@ -25,6 +25,12 @@ pub struct Recover {
     /// Kill a job that still runs on a node although its home has restarted
     #[arg(long, value_name = "PID", group = "action", conflicts_with = "job")]
     pub end: Option<Pid>,
+    /// List the files whose old contents a job has read during an outage
+    #[arg(long, group = "action", conflicts_with_all = ["job", "on"])]
+    pub stale: bool,
+    /// Stop warning about the files that --stale lists
+    #[arg(long, group = "action", conflicts_with_all = ["job", "on"])]
+    pub dismiss: bool,
     /// Print a JSON array
     #[arg(long, group = "action")]
     pub json: bool,

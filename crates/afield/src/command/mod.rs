@@ -51,6 +51,7 @@ mod retry;
 mod run;
 mod setup;
 mod shortcuts;
+mod stale_reads;
 mod step;
 mod storage;
 mod summary;
@@ -231,6 +232,9 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 None if choice.shortcuts => shortcuts::shortcuts(&settings, choice.json),
                 None => programs::programs(&settings, choice.json),
             }
+        }
+        Command::Recover(choice) if choice.stale || choice.dismiss => {
+            stale_reads::run(&Settings::load(&options)?, choice.dismiss)
         }
         Command::Recover(choice) => recover::recover(&choice, &options),
         Command::Changes(choice) => changes::changes(&choice, &Settings::load(&options)?),

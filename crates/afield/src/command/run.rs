@@ -62,6 +62,7 @@ pub fn run(
             super::queue::await_turn(&command, priority, options)?;
             reporting.queued = queued_at.elapsed();
         }
+        super::stale_reads::remind(&settings);
         return spread(&command, reporting, &settings, options);
     }
     reporting.summarize = Some(super::summary::lines);
@@ -84,6 +85,9 @@ pub fn run(
     {
         refuse_home(&settings)?;
         note_local(reports, &settings);
+    }
+    if matches!(target, Target::Home) {
+        super::stale_reads::remind(&settings);
     }
 
     let (place, instances) = match target {

@@ -215,9 +215,10 @@ pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = calls.families.lock().ended(pid, status, usage);
     let mount = &calls.mount;
-    mount
-        .writer
-        .holding(|| afield_mount::fs::home::report_opened(mount));
+    mount.writer.holding(|| {
+        afield_mount::fs::home::report_opened(mount);
+        afield_mount::fs::home::cached_opens::note_exit(mount);
+    });
     if ended.parent.is_none() {
         // Otherwise a session that ends with its job would keep writes that have arrived.
         mount.writer.holding(|| afield_mount::fs::receipts::ask(mount));

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
-use crate::outage::WaitingCall;
+use crate::outage::{CachedOpens, WaitingCall};
 use crate::resources::{StorageRequest, Stored, Volume, VolumeRequest};
 use crate::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors, Sharers};
 use crate::shortcuts::Shortcuts;
@@ -265,7 +265,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 15)]
+#[interface(name = "afield.home", version = 16)]
 pub trait Home {
     /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
     /// an errno.
@@ -389,6 +389,9 @@ pub trait Home {
     /// Reports a call that cannot complete during an outage. The report arrives afterwards, just behind the call.
     #[maybe]
     fn waits(&self, call: WaitingCall);
+    /// Reports opens that may have given guests the former contents of their files.
+    #[maybe]
+    fn opened_from_cache(&self, opens: CachedOpens);
     /// Reports that a guest has changed a setting. All later requests from the node see the change.
     #[maybe]
     fn set(&self, pid: Pid, setting: Setting);

@@ -5,6 +5,7 @@
 //! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
 //! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format, and a recall a
 //! [`DelegationRecord`]. Inode ids are those that home uses in its FUSE replies to this node.
+//! A [`Stamp`] has its position in place of the id, and adds its time (8 bytes).
 
 use afield_abi::fuse::Attributes;
 use zerocopy::little_endian::{U16, U64};
@@ -63,6 +64,15 @@ pub struct FreshAttributes {
     pub attributes: Attributes,
 }
 
+/// The place of a frame's changes in home's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stamp {
+    /// The position after the last.
+    pub position: u64,
+    /// When home noticed the first, by its wall clock.
+    pub time_ms: u64,
+}
+
 /// The decoded payload of a cache invalidation frame, which home sends to a node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Invalidations<'a> {
@@ -75,6 +85,8 @@ pub struct Invalidations<'a> {
     pub process_info_stale: bool,
     /// The delegations that the node must return.
     pub recalls: Vec<Delegation>,
+    /// Set unless the frame only repeats changes.
+    pub stamp: Option<Stamp>,
 }
 
 /// Wire tag of a [`FreshAttributes`] entry.
@@ -86,6 +98,8 @@ const TAG_PROCESS_INFO: u8 = 5;
 
 /// Wire tag of an entry in [`Invalidations::recalls`].
 const TAG_RECALL: u8 = 6;
+
+const TAG_STAMP: u8 = 7;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -177,6 +191,13 @@ pub fn append_recall(payload: &mut Vec<u8>, delegation: Delegation) -> Result<()
     Ok(())
 }
 
+/// Appends a stamp to a payload that has no changes yet.
+pub fn append_stamp(payload: &mut Vec<u8>, stamp: Stamp) {
+    let (tag, inode) = (TAG_STAMP, U64::new(stamp.position));
+    payload.extend_from_slice(Head { tag, inode }.as_bytes());
+    payload.extend_from_slice(&stamp.time_ms.to_le_bytes());
+}
+
 /// Decodes an invalidation payload.
 ///
 /// # Errors
@@ -227,6 +248,15 @@ pub fn decode(payload: &[u8]) -> Result<Invalidations<'_>, WireError> {
                     .push(Delegation::from_wire(record).ok_or_else(malformed)?);
                 continue;
             }
+            TAG_STAMP => {
+                let (time_ms, after) = U64::read_from_prefix(rest).map_err(|_| malformed())?;
+                rest = after;
+                news.stamp = Some(Stamp {
+                    position: node,
+                    time_ms: time_ms.get(),
+                });
+                continue;
+            }
             TAG_PROCESS_INFO => {
                 news.process_info_stale = true;
                 continue;
@@ -253,6 +283,11 @@ mod tests {
             Change::Everything,
         ];
         let mut payload = Vec::new();
+        let stamp = Stamp {
+            position: 9,
+            time_ms: 8,
+        };
+        append_stamp(&mut payload, stamp);
         for change in changes {
             append(&mut payload, change).unwrap();
         }
@@ -268,6 +303,7 @@ mod tests {
         append_process_info_stale(&mut payload).unwrap();
         let news = decode(&payload).unwrap();
         assert!(news.process_info_stale);
+        assert_eq!(news.stamp, Some(stamp));
         assert_eq!(
             (&news.changes[..], &news.fresh_attributes[..]),
             (&changes[..], &[now][..])
@@ -291,6 +327,7 @@ mod tests {
             name(b"a\0b"),
             vec![4; 9],
             vec![6; 9],
+            vec![7; 9],
             vec![0; BYTES_MAX + 1],
             vec![1; 9],
         ] {

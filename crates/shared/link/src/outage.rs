@@ -45,6 +45,25 @@ pub struct WaitingCall {
     pub since: Duration,
 }
 
+/// A change that takes this long to reach a node has met an outage, even if neither side has noticed one.
+pub const LATE_MS: u64 = 1000;
+
+/// Maximum number of files in one [`CachedOpens`].
+pub const CACHED_OPENS_MAX: usize = 8192;
+
+/// The files that guests have opened from the cache while changes may have been held up. Times are by home's wall clock.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CachedOpens {
+    /// The [position](crate::invalidation::Stamp) of the first change that the node had not received.
+    pub position: u64,
+    /// The last contact before that.
+    pub contact_ms: u64,
+    /// Whether the node has noticed an outage.
+    pub was_away: bool,
+    /// Inode IDs, each with the latest time at which it can have been opened.
+    pub files: Vec<(u64, u64)>,
+}
+
 /// Returns the time since boot. Unlike `Instant`, it advances while the machine is suspended.
 pub fn uptime() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()

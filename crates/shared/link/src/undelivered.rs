@@ -73,6 +73,9 @@ pub struct Detached {
     #[serde(default)]
     pub is_idle: bool,
     pub jobs: Vec<Job>,
+    /// For orphaned jobs of which some thread needs home, its call and file.
+    #[serde(default)]
+    pub waits: Vec<(Pid, String)>,
     /// The options that give it writable directories of the node.
     pub directories: Vec<String>,
 }

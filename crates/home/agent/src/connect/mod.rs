@@ -28,6 +28,7 @@ use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
 use afield_proto::place::Place;
+use afield_undelivered::stale_reads::StaleReads;
 use afield_view::View;
 
 use self::activity::Activity;
@@ -306,6 +307,9 @@ impl Connections {
             session.files.labels.hide();
         }
         crate::session::mappings::set_table(&session, &self.configuration.current().mapped_files);
+        session
+            .stale_reads
+            .get_or_init(|| StaleReads::new(&self.options.store));
         drains::start(&session)?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send((place.clone(), EventLoop::new(&session)));

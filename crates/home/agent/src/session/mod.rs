@@ -85,6 +85,7 @@ pub(crate) mod sent_pages;
 mod server;
 pub(crate) mod shared;
 pub(crate) mod spool;
+mod stale_reads;
 pub(crate) mod start;
 mod starvation;
 mod stops;
@@ -97,7 +98,7 @@ pub(crate) mod wall_clock;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use afield_dial::nodes::Connection;
 use afield_export::coherence::Coherence;
@@ -117,6 +118,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
 use afield_rpc::{BindError, CallError, DispatchError};
 use afield_streams::table::Streams;
+use afield_undelivered::stale_reads::StaleReads;
 use thiserror::Error;
 
 use self::admission::Admission;
@@ -308,6 +310,7 @@ pub struct Session {
     pub(crate) spool: spool::Spool,
     receipts: receipts::Receipts,
     fetcher: leftovers::Fetcher,
+    pub(crate) stale_reads: OnceLock<StaleReads>,
     /// State for recovering from a node failure. It logs guests' file changes so that they can be undone, and
     /// rejects further changes once home considers a guest lost.
     pub(crate) recovery: Arc<Recovery>,
@@ -478,6 +481,7 @@ impl Session {
             spool: spool::Spool::new(),
             receipts: receipts::Receipts::new(keeps_writes && changes_node)?,
             fetcher: Default::default(),
+            stale_reads: OnceLock::new(),
             recovery,
             peers,
             events,

@@ -8,7 +8,7 @@ use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, Home, NAME_BYTES_MAX,
     OPENED_REPORTED_MAX, PROGRAM, Setting,
 };
-use afield_link::outage::WaitingCall;
+use afield_link::outage::{CachedOpens, WaitingCall};
 use afield_link::undelivered::{Receipt, Target};
 use afield_link::wire::{self, Inherited, Usage};
 use afield_linux::proc::MEMORY_DEVICES;
@@ -268,6 +268,10 @@ impl Home for Server<'_> {
     fn leftovers_changed(&self) -> Result<(), SessionError> {
         super::leftovers::fetch_later(self.session);
         Ok(())
+    }
+
+    fn opened_from_cache(&self, opens: CachedOpens) -> Result<(), SessionError> {
+        super::stale_reads::check(self.session, &opens)
     }
 
     fn waits(&self, call: WaitingCall) -> Result<(), SessionError> {

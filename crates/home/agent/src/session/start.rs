@@ -175,6 +175,9 @@ pub fn start_job(
         entry.turn_away(&ToDeputy::SessionEnded(LossCause::Node.with(session.gone(&why))));
         return Ok(());
     }
+    if request.supervisor.is_none() {
+        super::stale_reads::remind(session, pid)?;
+    }
 
     session.mounts.announce(&session.node)?;
     let (weak, deputy) = (Arc::downgrade(session), Arc::clone(&entry));

@@ -7,7 +7,8 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use afield_link::invalidation::{self, Change};
+use afield_link::invalidation::{self, Change, Stamp};
+use afield_link::wall_clock::now_ms;
 use afield_linux::Limit;
 
 /// Maximum number of recent file changes that home logs for one node.
@@ -55,8 +56,8 @@ impl Entry {
 #[derive(Debug, Default)]
 pub struct Log {
     /// The most recent changes to files that the node caches, oldest first. The first has sequence number
-    /// `end - entries.len()`, where `end` is the next unused number.
-    entries: VecDeque<Entry>,
+    /// `end - entries.len()`, where `end` is the next unused number. Each has its time by the wall clock.
+    entries: VecDeque<(Entry, u64)>,
     /// Number of logged file changes for which the node has already been sent cache invalidations.
     sent: u64,
 }
@@ -79,17 +80,21 @@ impl Log {
     pub fn push(&mut self, end: &NextSequence, change: Change<'_>) {
         let entry = Entry::of(change);
         let number = end.get();
-        self.entries.push_back(entry);
+        self.entries.push_back((entry, now_ms() as u64));
         if self.entries.len() > ENTRIES_MAX.get() {
             self.entries.pop_front();
         }
         end.0.store(number + 1, Ordering::SeqCst);
     }
 
-    /// Returns the changes from sequence number `begin` on, as far as the log still holds them, latest first.
-    pub fn changes(&self, end: &NextSequence, begin: u64) -> impl Iterator<Item = Change<'_>> {
+    /// Returns the changes from sequence number `begin` on with their times, as far as the log still holds them, latest first.
+    pub fn changes(&self, end: &NextSequence, begin: u64) -> impl Iterator<Item = (Change<'_>, u64)> {
         let count = end.get().saturating_sub(begin) as usize;
-        self.entries.iter().rev().take(count).map(Entry::as_change)
+        self.entries
+            .iter()
+            .rev()
+            .take(count)
+            .map(|(entry, time_ms)| (entry.as_change(), *time_ms))
     }
 
     /// Returns whether the log holds file changes that have not been sent to the node.
@@ -100,6 +105,15 @@ impl Log {
     /// Appends to `payload` the file cache invalidations that the node has not been sent yet, and marks them
     /// as sent.
     pub fn take_pending(&mut self, end: &NextSequence, payload: &mut Vec<u8>) {
+        if let Some((_, time_ms)) = self.changes(end, self.sent).last() {
+            invalidation::append_stamp(
+                payload,
+                Stamp {
+                    position: end.get(),
+                    time_ms,
+                },
+            );
+        }
         self.since(end, self.sent, payload);
         self.sent = end.get();
     }
@@ -122,7 +136,10 @@ impl Log {
             self.entries.len().checked_sub(back)
         };
         if let Some((first, behind)) = place(begin).zip(place(until)) {
-            let changes = self.entries.range(first..behind).map(Entry::as_change);
+            let changes = self
+                .entries
+                .range(first..behind)
+                .map(|(entry, _)| entry.as_change());
             let coarse = changes.clone().map(|change| match change {
                 Change::Name { directory, .. } => Change::Contents { inode: directory },
                 change => change,

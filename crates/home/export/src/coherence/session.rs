@@ -96,9 +96,30 @@ impl Session {
         let mut state = self.coherence.lock();
         self.coherence.drain(&mut state);
         if let Some(listener) = state.listeners.get(&self.number) {
-            listener.log.changes(&self.end, position.0).for_each(visit);
+            listener
+                .log
+                .changes(&self.end, position.0)
+                .map(|(change, _)| change)
+                .for_each(visit);
         }
         self.begin()
+    }
+
+    /// Calls `visit` for the changes from a [stamp's](invalidation::Stamp) `position` on and their times, latest first.
+    /// Entries that the log has dropped count as a change to everything at time 0.
+    pub(crate) fn history(&self, position: u64, mut visit: impl FnMut(Change<'_>, u64)) {
+        let mut state = self.coherence.lock();
+        self.coherence.drain(&mut state);
+
+        let mut first = self.end.get();
+        let listener = state.listeners.get(&self.number);
+        for (change, time_ms) in listener.iter().flat_map(|it| it.log.changes(&self.end, position)) {
+            visit(change, time_ms);
+            first -= 1;
+        }
+        if first > position {
+            visit(Change::Everything, 0);
+        }
     }
 
     /// Returns a guard to hold while executing a node's request that may modify files, so that the resulting

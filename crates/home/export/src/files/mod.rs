@@ -25,6 +25,7 @@
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | [`lock_memory`] | leases that keep mutexes and semaphores in one page cache |
 //! | `cache_policy` | what nodes may cache |
+//! | [`stale_reads`] | files that guests have opened from the cache after a change |
 //! | `shared` | changes by other clients of a shared file system |
 //! | `contents`, `cache_file` | hashes and inline data for the content cache; what outlasts the agent |
 //! | [`prefetch`] | replies sent before they are requested |
@@ -71,6 +72,7 @@ mod retained;
 pub mod rights;
 mod shared;
 mod spares;
+pub mod stale_reads;
 pub(crate) mod sys;
 #[cfg(test)]
 mod tests;

@@ -79,6 +79,9 @@ impl<'a> Delivery<'a> {
     /// Handles an [`Invalidate`](Kind::Invalidate) frame.
     pub fn changes(&mut self, frame: &Frame) -> Result<(), LinkError> {
         let news = invalidation::decode(&frame.payload)?;
+        if let Some(stamp) = news.stamp {
+            home::cached_opens::note_changes(self.shared, stamp);
+        }
         if news.process_info_stale {
             self.shared.facts.invalidate_all();
         }

@@ -140,6 +140,8 @@ impl Shared {
         if inner.core.next_timeout().is_none_or(|at| at > now) {
             return;
         }
+
+        inner.core.set_wall_ms(crate::wall_clock::now_ms() as u64);
         match inner.core.handle_timeout(now) {
             Timeout::Nothing => self.pump(&mut inner),
             Timeout::Lost => {

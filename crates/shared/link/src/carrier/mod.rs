@@ -108,6 +108,8 @@ pub struct Status {
     pub round_trip: Option<(Duration, Duration)>,
     /// Number of round-trip samples.
     pub round_trip_count: u64,
+    /// The peer's wall clock, which is behind by the link's delay in one direction.
+    pub peer_wall_ms: Option<u64>,
     /// Traffic counters.
     pub traffic: Traffic,
 }
@@ -336,6 +338,7 @@ impl Carrier {
             silent: inner.core.silent(now),
             round_trip: inner.core.round_trip(),
             round_trip_count: inner.core.round_trip_count(),
+            peer_wall_ms: inner.core.peer_wall_ms(now),
             traffic: inner.core.traffic(),
         }
     }

@@ -1,5 +1,8 @@
 //! Keepalive and round-trip time measurement.
+//!
+//! A ping's number is its sender's wall clock, so that the peer can tell that time even during an outage.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{Limits, Time};
@@ -11,6 +14,9 @@ const FIRST_PINGS: u64 = 50;
 /// Delay between a pong and the next ping on a new connection. The first pings are sent in quick succession
 /// to measure the round-trip time.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
+
+/// Number of the peer's pings from which its clock is estimated. A connection that stalls delays fewer than these.
+const CLOCK_SAMPLES: usize = 8;
 
 /// Keepalive state of a connection. Any received byte counts as a sign of life; prolonged silence ends the
 /// connection.
@@ -24,7 +30,9 @@ pub struct Keepalive {
     ping_next: Time,
     /// Number and send time of the outstanding ping.
     outstanding_ping: Option<(u64, Time)>,
-    number_last: u64,
+    pub number_next: u64,
+    /// The numbers of the peer's latest pings, and when they arrived.
+    peer_pings: VecDeque<(u64, Time)>,
     /// The link's round-trip time, smoothed as in TCP (gain 1/8). After a reconnection, `smoothed` and the
     /// minimum, `least`, keep their old values until the first new measurement.
     smoothed: Option<Duration>,
@@ -52,7 +60,8 @@ impl Keepalive {
             last_received: Time::ZERO,
             ping_next: Time::ZERO,
             outstanding_ping: None,
-            number_last: 0,
+            number_next: 1,
+            peer_pings: VecDeque::new(),
             smoothed: None,
             least: None,
             count: 0,
@@ -76,6 +85,19 @@ impl Keepalive {
     /// Returns the time since data last arrived.
     pub fn silent(&self, now: Time) -> Duration {
         now.saturating_sub(self.last_received)
+    }
+
+    pub fn handle_ping(&mut self, number: u64, now: Time) {
+        self.peer_pings.push_front((number, now));
+        self.peer_pings.truncate(CLOCK_SAMPLES);
+    }
+
+    /// Returns the peer's wall clock, less the delay of its fastest recent ping.
+    pub fn peer_wall_ms(&self, now: Time) -> Option<u64> {
+        let advanced = |(sent_ms, arrived): &(u64, Time)| {
+            sent_ms.saturating_add(now.saturating_sub(*arrived).as_millis() as u64)
+        };
+        self.peer_pings.iter().map(advanced).max()
     }
 
     /// Updates the round-trip time estimates when the peer answers a ping. The answer is ignored unless
@@ -104,10 +126,11 @@ impl Keepalive {
             return Due::Nothing;
         }
         self.ping_next = now + self.interval;
-        self.number_last += 1;
+        let number = self.number_next;
+        self.number_next += 1;
         // This abandons any unanswered ping, which only loses a sample.
-        self.outstanding_ping = Some((self.number_last, now));
-        Due::Ping(self.number_last)
+        self.outstanding_ping = Some((number, now));
+        Due::Ping(number)
     }
 
     /// Returns the time of the next ping or timeout.
@@ -129,6 +152,14 @@ impl Keepalive {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_late_ping_does_not_set_the_peers_clock_back() {
+        let mut pulse = Keepalive::new(&Limits::default());
+        pulse.handle_ping(50_000, Duration::from_secs(1));
+        pulse.handle_ping(52_000, Duration::from_secs(7));
+        assert_eq!(pulse.peer_wall_ms(Duration::from_secs(8)), Some(57_000));
+    }
 
     #[test]
     fn rtt_is_smoothed_and_silence_times_out() {

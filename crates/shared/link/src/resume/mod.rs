@@ -440,6 +440,7 @@ impl Core {
             Ok(())
         })?;
         if let Some(number) = ping {
+            self.keepalive.handle_ping(number, now);
             self.queue_control(RecordKind::Pong, number);
         }
         if closed {
@@ -473,6 +474,16 @@ impl Core {
             Phase::Down(since) => Some(since + self.limits.grace),
             Phase::Closed | Phase::Dead => None,
         }
+    }
+
+    /// Sets the wall clock that the next ping carries.
+    pub fn set_wall_ms(&mut self, wall_ms: u64) {
+        self.keepalive.number_next = wall_ms;
+    }
+
+    /// Estimates the peer's wall clock from its pings.
+    pub fn peer_wall_ms(&self, now: Time) -> Option<u64> {
+        self.keepalive.peer_wall_ms(now)
     }
 
     /// Handles the link's expired timers. This may queue a ping, report a silent connection as lost, or give

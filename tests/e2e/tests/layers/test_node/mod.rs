@@ -477,6 +477,11 @@ fn call_every_procedure(s: &mut Scene) {
                 is_spool_full: true,
                 since: std::time::Duration::MAX,
             }),
+            "opened_from_cache" => home.opened_from_cache(afield_link::outage::CachedOpens {
+                position: u64::MAX,
+                files: (0..64).map(|inode| (inode, u64::MAX)).collect(),
+                ..Default::default()
+            }),
             "crashes" => home.crashes(afield_linux::Pid::new(own), u64::MAX),
             "needs_cpu" => home.needs_cpu(afield_linux::Pid::new(pid), CpuNeed::NativeFlag(String::new())),
             "unsupported" => home.unsupported(afield_linux::Pid::new(pid), 0, Errno::SUCCESS),

@@ -78,7 +78,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         *lock(&self.is_woken) = true;
         self.woken.notify_one();
     }
@@ -136,6 +136,7 @@ pub fn serve(
     match reply {
         Some(_) if has_failed => Ok(Outcome::Reply(error_reply(unique, Errno::EIO))),
         Some(Event::Reply { bytes, .. }) => {
+            shared.files.home.cached_opens.note(request);
             Ok(correct_owners(shared, bytes, Treatment::Plain).map_or(Outcome::Later, Outcome::Reply))
         }
         _ => question.map_or(Ok(Outcome::Later), Err),
@@ -165,6 +166,7 @@ pub fn answer_locally<'a>(
     // The guest that the reply wakes may take this thread's CPU.
     let ticket = reply.is_none().then_some(ticket);
     if let Some(reply) = reply {
+        shared.files.home.cached_opens.note(request);
         shared.files.reply(&reply.encode(request.header.unique));
     }
     ticket
@@ -298,6 +300,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let shared = Arc::clone(shared);
     session::start("file requests", move || {
         loop {
+            super::cached_opens::send(&shared);
             step(&shared, Sending::Now, |_| ());
             shared.files.home.sender.wait();
         }

@@ -28,6 +28,8 @@ fn parse(request: &Request<'_>) -> Vec<ForgetOne> {
 
 /// Drops the node's state for the inodes that the kernel has forgotten, and decreases home's lookup counts.
 pub fn forget(shared: &Arc<Shared>, request: &Request<'_>) {
+    super::cached_opens::send(shared);
+
     let (files, home) = (&shared.files, &shared.files.home);
     let mut forgets = parse(request);
     let proxies: Vec<ForgetOne> = forgets

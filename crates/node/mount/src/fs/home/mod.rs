@@ -5,6 +5,7 @@
 //! `/proc` entries, and devices.
 
 pub(super) mod annotate;
+pub mod cached_opens;
 mod cgroup;
 mod contained;
 mod driving;
@@ -46,6 +47,7 @@ use crate::session::Shared;
 pub struct Home {
     client: RwLock<Client>,
     sender: driving::Sender,
+    cached_opens: cached_opens::Recorder,
     /// The inodes of the devices and FIFOs that are mount points in the sandbox. The kernel must see their
     /// real file type. Other devices and FIFOs are presented as regular files, so that opening them reaches
     /// the deputy.
@@ -80,6 +82,7 @@ impl Home {
         Self {
             client: RwLock::new(client),
             sender: driving::Sender::default(),
+            cached_opens: Default::default(),
             mounted: Mutex::default(),
             ids,
             privileged: owner.0 == 0,
@@ -364,6 +367,7 @@ pub fn tick(shared: &Arc<Shared>) {
     }
     step(shared, Sending::Now, Client::handle_tick);
     report_opened(shared);
+    cached_opens::tick(shared);
     shared.files.home.wake_pollers(&shared.files.connections);
 }
 
