@@ -4,8 +4,12 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Job, Mode, Process, modes};
+use afield_e2e::{Arena, Ended, Job, Mode, Process, Running, modes, require, script};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::stale_reads::until_named;
+
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 modes! {
     reincarnation in new_agent_kills_orphaned_guests;
@@ -139,5 +143,87 @@ fn farewell(mode: Mode) {
     assert_eq!(outcome.output(), "ready\ngoes on\n");
     let stop = arena.afield(&["agent", "stop"]);
     arena.run(&neighbour.own(stop)).expect_exit(0);
+    arena.expect_clean();
+}
+
+/// Starts a patient node with volumes, behind a relay.
+fn patient_node() -> Arena {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("600");
+    arena.start_node();
+    arena.start_relay(&[]);
+    arena.admit(&format!(
+        "priority=normal,volumes=yes {}\n",
+        arena.fingerprint(arena.afield(&[]))
+    ));
+    std::fs::write(arena.work().join("waits.py"), script!("orphans/waits.py")).unwrap();
+    arena
+}
+
+fn start_contained(arena: &Arena, task: &str, rest: &str) -> (Running, Pid) {
+    arena.prepare(&format!("mkdir -p volume {task}.d"));
+    let mut job = arena.afield_script(&format!("test -d {task}.d; python3 waits.py {task} {rest}"));
+    job.arguments
+        .splice(2..2, ["--contain".into(), "--node-volume=volume".into()]);
+    (arena.start(&job), until_named(arena, &format!("{task} ready")))
+}
+
+#[test]
+fn a_contained_orphan_ends_or_says_what_it_waits_for() {
+    let mut arena = patient_node();
+    let jobs = [("stuck", "| cat"), ("exits", ""), ("partly", "")]
+        .map(|(task, rest)| start_contained(&arena, task, rest));
+    arena.stop_relay();
+    arena.agent().unwrap().kill();
+    for (_, pid) in &jobs {
+        kill_process(*pid, Signal::USR1).unwrap();
+    }
+    arena.start_relay(&[]);
+
+    arena.prepare(&format!(
+        r#"PATH={}:$PATH; afield run --on node true
+        until afield ps > list && grep -q "waits for home in mkdir.* on $PWD/partly.d/results" list && ! grep -qE 'stuck|exits' list
+        do sleep 0.2; done
+        afield ps --json | grep '"waits": "for home' && afield recover --end $(awk '/partly/ {{ print $1 }}' list)"#,
+        arena.bin().display()
+    ));
+    for (job, _) in jobs {
+        job.wait().expect_exit(125);
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn a_session_without_a_link_ends_unless_it_has_an_exit_status() {
+    let mut arena = patient_node();
+    arena.run(&arena.afield_script("true")).expect_exit(0);
+    let idle = arena.watch().until_some(WAIT_MAX, Process::is_init).unwrap();
+    let (job, pid) = start_contained(&arena, "exits", "");
+    arena.stop_relay();
+    kill_process(pid, Signal::USR1).unwrap();
+
+    let left = arena
+        .watch()
+        .until_none(WAIT_MAX, |process| process.pid == idle.pid);
+    assert!(left.is_empty(), "{left:?}");
+    // The other session has had no guests for almost as long.
+    std::thread::sleep(Duration::from_secs(1));
+    arena.start_relay(&[]);
+    job.wait().expect_exit(7);
+    arena.run(&arena.afield_script("exit 3")).expect_exit(3);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_read_only_runtime_directory_has_a_remedy() {
+    require(&["bwrap"]);
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    arena.prepare(&format!(
+        "mkdir -m 700 present; for name in present absent; do
+            bwrap --ro-bind / / --dev /dev {}/afield --runtime-dir $PWD/$name run true 2>&1 | grep 'Read-only.*set AFIELD_RUNTIME_DIR' || exit
+        done",
+        arena.bin().display()
+    ));
     arena.expect_clean();
 }

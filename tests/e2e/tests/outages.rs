@@ -104,3 +104,45 @@ fn until_lost(arena: &Arena) {
         std::thread::sleep(Duration::from_millis(100));
     }
 }
+
+/// A login that, while the file `expired` exists, prints a long link and waits.
+const GATE: &str = r#"cd "${0%/*}"; echo $$ > login
+    [ ! -e expired ] || printf 'Visit https://sso.invalid/%0600d-end\nand enter CODE\n' 0 >&2
+    while [ -e expired ]; do sleep 0.05; done; exec sh"#;
+
+#[test]
+fn a_reconnection_is_announced_and_shows_its_link() {
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    arena.set_grace("600");
+    let gate = arena.work().join("gate");
+    std::fs::write(&gate, GATE).unwrap();
+    let config = format!("[node.box]\noptions = 'priority=normal'\ncommand = ['sh', {gate:?}]\n");
+    std::fs::write(arena.work().join("config.toml"), config).unwrap();
+
+    let script = "echo begun; while [ ! -e go ]; do sleep 0.1; done";
+    let job = arena.afield(&["--config=config.toml", "run", "--on=box", "sh", "-c", script]);
+    let (terminal, mut unattended) = (
+        arena.open_terminal(&job, &arena.work(), (24, 1000)),
+        arena.start(&job),
+    );
+    terminal.until("begun");
+    unattended.until_output("begun");
+
+    arena.prepare(": > expired; kill -KILL $(cat login)");
+    for text in ["the job continues", "afield reconnects", "0-end", "enter CODE"] {
+        terminal.until(text);
+    }
+    arena.prepare("rm expired; : > go");
+
+    assert_eq!(terminal.wait().0, Ended::Exit(0));
+    let outcome = unattended.wait();
+    outcome.expect_exit(0);
+    assert_eq!(
+        outcome.message().matches("0-end").count(),
+        1,
+        "{}",
+        outcome.message()
+    );
+    arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
+    arena.expect_clean();
+}

@@ -15,7 +15,7 @@ const EDITS: &str = "sleep 2; for name in early in-place unread draft; do echo n
     mv d former; mv next d; cat same";
 
 /// Waits until the job's process has this name.
-fn reader(arena: &Arena, name: &str) -> Pid {
+pub fn until_named(arena: &Arena, name: &str) -> Pid {
     let has_name = |it: &Process| {
         !it.is_afield()
             && fs::read_to_string(format!("/proc/{}/comm", it.pid)).is_ok_and(|it| it.trim() == name)
@@ -53,12 +53,12 @@ fn read_during_outage(arena: &mut Arena, option: &str, before: &str, after: &str
     job.arguments.splice(2..2, [option.into(), "--quiet".into()]);
     let job = arena.start(&job);
 
-    let pid = reader(arena, "reads ready");
+    let pid = until_named(arena, "reads ready");
     let agent = arena.agent().unwrap().pid;
     arena.stop_relay();
     for (state, script) in [("reads early", before), ("reads done", after)] {
         kill_process(pid, Signal::USR1).unwrap();
-        reader(arena, state);
+        until_named(arena, state);
         arena.prepare(&format!("agent={agent}; {script}"));
     }
     kill_process(pid, Signal::USR1).unwrap();

@@ -2,10 +2,12 @@
 
 use std::io::IsTerminal;
 
+use afield_link::undelivered::{Detached, Job};
 use afield_proto::agents;
 use afield_proto::reports::{Process, State};
 use afield_proto::trips::{Cause, Count};
 use afield_text::printable;
+use afield_undelivered::store::Store;
 use serde_json::json;
 
 use super::agent::{clock, since};
@@ -18,12 +20,24 @@ use crate::failure::Failure;
 pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let mut processes = agents::processes(&settings.runtime())?;
     processes.extend(recover::orphans(settings));
+    // The line above has reported any error.
+    let sessions = Store::new(&settings.store()).orphans().unwrap_or_default();
+
     let text = if as_json {
         format!(
             "{:#}\n",
-            processes.iter().map(object).collect::<serde_json::Value>()
+            processes
+                .iter()
+                .map(|process| object(process, wait_of(process, &sessions)))
+                .collect::<serde_json::Value>()
         )
     } else {
+        for process in &mut processes {
+            if let Some(wait) = wait_of(process, &sessions) {
+                process.command.insert_str(0, &format!("[waits {wait}] "));
+            }
+        }
+
         let stdout = std::io::stdout();
         let columns = stdout
             .is_terminal()
@@ -42,6 +56,18 @@ pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
         );
     }
     Ok(0)
+}
+
+/// Returns what `process` waits for, if it is a job of these orphaned `sessions`.
+fn wait_of<'a>(process: &Process, sessions: &'a [(String, Detached)]) -> Option<&'a str> {
+    let is_it = |job: &Job| (job.pid, job.started_ms) == (process.pid, process.started_ms);
+    let (_, session) = sessions
+        .iter()
+        .find(|(_, session)| session.jobs.iter().any(is_it))?;
+    session
+        .waits
+        .iter()
+        .find_map(|(pid, wait)| (*pid == process.pid).then_some(wait.as_str()))
 }
 
 fn state(state: State) -> &'static str {
@@ -76,13 +102,14 @@ fn by_cause(trips: &[Count; 4]) -> serde_json::Value {
         .into()
 }
 
-fn object(process: &Process) -> serde_json::Value {
+fn object(process: &Process, wait: Option<&str>) -> serde_json::Value {
     json!({
         "pid": process.pid,
         "job": process.job,
         "command": process.command,
         "node": process.node,
         "state": state(process.state),
+        "waits": wait,
         "round_trips": by_cause(&process.trips),
         "contained": process.is_contained,
         "started_ms": process.started_ms,

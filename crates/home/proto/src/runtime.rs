@@ -34,7 +34,7 @@ const SSH_PREFIX: &str = "ssh-";
 #[derive(Debug, Error)]
 pub enum RuntimeError {
     /// The directory could not be created or examined.
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {source}{}", path.display(), remedy(source))]
     Io {
         /// The runtime directory's path.
         path: PathBuf,
@@ -49,6 +49,20 @@ pub enum RuntimeError {
         /// The user who should own the directory.
         uid: u32,
     },
+}
+
+/// Returns the advice to append to an error in the runtime directory.
+pub(crate) fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            " (free some space there, or set AFIELD_RUNTIME_DIR to another directory)"
+        }
+        // Access to an outer agent's directory would defeat a sandbox.
+        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
+            " (the agent needs a writable directory: set AFIELD_RUNTIME_DIR to a new one, which in a sandbox must be the sandbox's own)"
+        }
+        _ => "",
+    }
 }
 
 /// The per-user directory that holds the socket, lock file and log of the agent.

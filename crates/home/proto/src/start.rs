@@ -15,7 +15,7 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use thiserror::Error;
 
-use crate::runtime::{RuntimeDir, RuntimeError};
+use crate::runtime::{RuntimeDir, RuntimeError, remedy};
 
 /// Maximum time to wait for the agent to listen on its socket after being started.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub enum StartError {
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     /// A file in the runtime directory is unusable.
-    #[error("{}: {source}{}", path.display(), error_hint(source))]
+    #[error("{}: {source}{}", path.display(), remedy(source))]
     Io {
         /// The path of the unusable file in afield's runtime directory.
         path: PathBuf,
@@ -63,16 +63,6 @@ pub enum StartError {
         /// The path of the file to which the agent logs.
         log: PathBuf,
     },
-}
-
-/// Returns a hint to append to disk-full and quota errors.
-fn error_hint(error: &io::Error) -> &'static str {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            " (free some space there, or set AFIELD_RUNTIME_DIR to another directory)"
-        }
-        _ => "",
-    }
 }
 
 /// Connects to the agent for the caller's mount namespace and root. If none is running and `agent_arguments`

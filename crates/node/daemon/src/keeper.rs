@@ -17,8 +17,8 @@ use afield_guests::sys::signals;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
 use afield_linux::{Pid, lock, pidfd, proc};
-use afield_mount::fs::receipts;
 use afield_mount::fs::spool::SILENCE_MAX;
+use afield_mount::fs::{exits, receipts};
 use afield_mount::session::{Shared, start};
 use afield_undelivered::directory::{Claim, Directory};
 use afield_undelivered::format::Header;
@@ -29,7 +29,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use tracing::{debug, info, warn};
 
 use crate::journal::Process;
-use crate::outage;
+use crate::outage::orphans;
 use crate::session::SessionOptions;
 
 /// Makes a session save its writes and die.
@@ -40,6 +40,9 @@ const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
 /// The silence after which unconfirmed writes are worth a message to the user.
 const LONG_SILENCE: Duration = Duration::from_secs(6);
+
+/// How long a session without work waits for home. Only its caches are lost, and its agent may be gone for good.
+const IDLE_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The number of steps between two listings of the directory: while it has something or the session is new, and otherwise.
 const WATCH_STEPS: u64 = 5;
@@ -118,8 +121,10 @@ struct State {
     doubted: Option<Instant>,
     /// The jobs that have been killed. Their threads stay for as long as they wait for home.
     ended: HashSet<Pid>,
-    survey: outage::Survey,
+    survey: orphans::Survey,
     last_error: Option<io::ErrorKind>,
+    /// Since when the session has had neither contact nor anything that home lacks.
+    idle: Option<Instant>,
     is_finished: bool,
 }
 
@@ -203,6 +208,7 @@ impl Keeper {
         for step in 1.. {
             std::thread::sleep(STEP);
             receipts::refresh(&self.mount);
+            exits::refresh(&self.mount);
 
             let period = if last.is_empty() && step > IDLE_STEPS {
                 IDLE_STEPS
@@ -246,6 +252,17 @@ impl Keeper {
             self.advance(state);
             if state.is_orphan && (!self.acts_alone || self.jobs(state).is_empty()) {
                 info!("home has restarted, and no job can continue");
+                break;
+            }
+
+            let is_idle =
+                self.silence().is_some() && state.lost.is_empty() && exits::are_complete(&self.mount);
+            state.idle = is_idle.then(|| state.idle.unwrap_or_else(Instant::now));
+            if state
+                .idle
+                .is_some_and(|since| since.elapsed() >= IDLE_SILENCE_MAX)
+            {
+                info!("home is away, and has left no work");
                 break;
             }
         }
@@ -295,11 +312,9 @@ impl Keeper {
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
             state.ended.extend(&requests.1);
             if state.is_orphan && is_due {
-                state
-                    .ended
-                    .extend(outage::stuck_jobs(&self.mount, &mut state.survey));
+                state.ended.extend(state.survey.stuck_jobs(&self.mount));
             }
-            outage::kill_jobs(&self.mount, &state.ended);
+            orphans::kill_jobs(&self.mount, &state.ended);
         } else {
             state.ended.clear();
         }
@@ -345,6 +360,7 @@ impl Keeper {
             contact_ms,
             expiry_ms: contact_ms.saturating_add(self.grace.as_millis() as u64),
             is_orphan: state.is_orphan,
+            waits: Vec::from_iter(state.survey.waits.iter().take(LISTED_MAX).cloned()),
             jobs,
             ..self.description.clone()
         }))?;

@@ -4,6 +4,8 @@
 //! delay: writes go to the [spool], and other calls wait. The exception is a job whose lock may pass to another process,
 //! and whose effects home cannot fence. Such a job is paused.
 
+pub mod orphans;
+
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -70,14 +72,12 @@ struct Thread {
 
 /// The state of the guests' threads when they were last examined.
 #[derive(Default)]
-pub struct Survey {
+struct Survey {
     /// Its [`uptime`].
     time: Duration,
     sleep_counts: HashMap<Pid, Option<u64>>,
     /// The threads whose calls have been reported during this outage, by job.
     reported: HashMap<Pid, Vec<Pid>>,
-    /// The jobs that seemed [stuck](stuck_jobs).
-    stuck: HashSet<Pid>,
 }
 
 struct Watcher {
@@ -248,49 +248,6 @@ impl Watcher {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns the jobs whose threads have all waited since the previous survey for a file, a pid or a child, which only home
-/// could give them. Other waits may time out.
-pub fn stuck_jobs(mount: &Shared, survey: &mut Survey) -> Vec<Pid> {
-    let requests: HashMap<_, _> = spool::waiting_threads(mount).into_iter().collect();
-    let counts = std::mem::take(&mut survey.sleep_counts);
-    let may_get_room = mount.files.spool.is_pacing() || mount.files.spool.lacks_disk();
-
-    let mut jobs = HashMap::new();
-    for Thread { tid, job, .. } in threads(mount) {
-        let count = sleep_count(tid);
-        survey.sleep_counts.insert(tid, count);
-        let waits = match call_now(tid) {
-            Call::Blocked(call) => match call.map(|call| call.number) {
-                Some(nr::WAIT4 | nr::WAITID) => true,
-                Some(nr::FORK | nr::VFORK | nr::CLONE | nr::CLONE3) => {
-                    Stat::of(tid).is_ok_and(|stat| stat.is_in("t"))
-                }
-                _ => requests.contains_key(&tid),
-            },
-            _ => false,
-        };
-        *jobs.entry(job).or_insert(true) &= waits && count.is_some() && counts.get(&tid) == Some(&count);
-    }
-
-    // Until the spool is open, writes wait too.
-    jobs.retain(|_, is_stuck| *is_stuck && mount.files.spool.is_open() && !may_get_room);
-    let earlier = std::mem::replace(&mut survey.stuck, jobs.into_keys().collect());
-    earlier.intersection(&survey.stuck).copied().collect()
-}
-
-pub fn kill_jobs(mount: &Shared, jobs: &HashSet<Pid>) {
-    let register = mount.guests.lock();
-    let guests = register
-        .pids()
-        .into_iter()
-        .filter_map(|pid| register.process(pid));
-    for guest in guests.filter(|guest| jobs.contains(&guest.deferral.0)) {
-        if let Err(error) = afield_guests::sys::signals::kill(guest.leader, libc::SIGKILL) {
-            debug!("killing {}: {error}", guest.leader);
-        }
     }
 }
 

@@ -223,7 +223,7 @@ pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
         // Otherwise a session that ends with its job would keep writes that have arrived.
         mount.writer.holding(|| afield_mount::fs::receipts::ask(mount));
     }
-    let report = || mount.home.exit(pid, status, usage);
+    let report = || afield_mount::fs::exits::report(mount, pid, || mount.home.exit(pid, status, usage));
     let reported = match ended.parent {
         Some(_) => mount.writer.holding(report),
         None => report(),

@@ -73,7 +73,7 @@ pub struct Detached {
     #[serde(default)]
     pub is_idle: bool,
     pub jobs: Vec<Job>,
-    /// For orphaned jobs of which some thread needs home, its call and file.
+    /// The wait of each orphaned job that is blocked, such as "for home in mkdir".
     #[serde(default)]
     pub waits: Vec<(Pid, String)>,
     /// The options that give it writable directories of the node.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
-use afield_dial::login::{Bootstrap, LOGIN_TIME_MAX, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
+use afield_dial::login::{Bootstrap, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
 use afield_dial::nodes::{Connector, GONE, NodeError};
 use afield_home_sys::thread::lock;
 use afield_link::secure::Fingerprint;
@@ -25,6 +25,7 @@ use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 
 use super::rejections::{has_master, needs_login};
 use super::{Connections, MainRequest};
+use crate::session::reachability::LoginPrompt;
 
 /// After this many logins in a row to the wrong machine, each is followed by a pause. They may continue for days.
 const PROMPT_MISSES_MAX: u32 = 16;
@@ -61,6 +62,7 @@ impl Connections {
         environment: &[Vec<u8>],
         home: Fingerprint,
         waiters: Weak<Waiters>,
+        prompt: &Arc<LoginPrompt>,
     ) -> Connector {
         let (place, name) = (place.clone(), name.to_owned());
         let environment = environment.to_vec();
@@ -74,6 +76,7 @@ impl Connections {
         let running = Running {
             main_thread: self.main_thread.clone(),
             pid: Mutex::new(None),
+            prompt: Arc::clone(prompt),
             node: name.clone(),
             command: match &place {
                 Place::Shell(shell) => Some(abbreviated(shell)),
@@ -186,6 +189,7 @@ fn suggests_gone(why: &str) -> bool {
 struct Running {
     main_thread: Sender<MainRequest>,
     pid: Mutex<Option<Pid>>,
+    prompt: Arc<LoginPrompt>,
     node: String,
     /// The configured command that provides a shell on the node, abbreviated for display. It may wait in a
     /// batch queue. `None` for ssh.
@@ -227,9 +231,8 @@ impl Running {
     /// Waits until ssh or the configured launch command provides a shell on the node. A launch command may
     /// sit in a batch queue, so it has no time limit as long as a client is waiting for the node.
     fn await_shell(&self, copying: &mut Bootstrap, waiters: Option<&Waiters>) -> Result<(), Refusal> {
-        let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
         match (waiters, &self.command) {
-            (None, _) => copying.await_shell(deadline, &|_| Ok(())),
+            (None, _) => self.await_reconnection(copying),
             (Some(waiters), None) => {
                 let began = Instant::now();
                 copying.await_attended_shell(&|messages| {
@@ -247,6 +250,26 @@ impl Running {
                 Ok(())
             }
         }
+    }
+
+    /// Waits for the shell of a reconnection, and passes on any link that the login prints.
+    fn await_reconnection(&self, login: &mut Bootstrap) -> Result<(), Refusal> {
+        let began = Instant::now();
+        let outcome = login.await_attended_shell(&|messages| {
+            if began.elapsed() >= USUAL_SSH_TIME && messages.has_link() {
+                *lock(&self.prompt) = messages.since(0).0;
+            }
+            Ok(())
+        });
+
+        let mut prompt = lock(&self.prompt);
+        if outcome.is_ok() {
+            prompt.clear();
+        } else if prompt.is_empty() && login.messages.has_link() {
+            // A login that fails at once is repeated every few seconds, so only its first link is shown.
+            *prompt = login.messages.since(0).0;
+        }
+        outcome
     }
 
     fn replace(&self, pid: Option<Pid>) {

@@ -197,6 +197,7 @@ impl Connections {
             fencing::retire(session, &SessionError::Abandoned);
         }
 
+        let prompt = Arc::default();
         let (connection, embedded, pending) = if *place == Place::Embedded {
             let (connection, embedded) = self.start_embedded(name, view)?;
             (connection, Some(embedded), None)
@@ -205,7 +206,7 @@ impl Connections {
             let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
             let connector = match place {
                 Place::Tcp { address, key } => nodes::by_address(address, name, Some(*key)),
-                _ => self.by_login(place, name, environment, identity.fingerprint(), waiters),
+                _ => self.by_login(place, name, environment, identity.fingerprint(), waiters, &prompt),
             };
             let (grace, pending) = (self.configuration.current().grace, &self.pending_sessions);
             let (connection, pending) = nodes::connect(
@@ -222,6 +223,7 @@ impl Connections {
         let session = self
             .begin_session(connection, (place, name), embedded, view)
             .map_err(NodeError::Home)?;
+        session.contact.prompt.get_or_init(|| prompt);
         if let Some(old) = slot.session().filter(|old| !is_current(old)) {
             self.set_aside(place, old);
         }

@@ -7,7 +7,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
@@ -48,6 +48,9 @@ const SLEEP_MIN: Duration = Duration::from_secs(8);
 /// The time that home gets after a sleep to join a network, before its nodes count as lost.
 const WAKING_TIME: Duration = Duration::from_secs(120);
 
+/// The output of a reconnection's login, if it has a link for the user to visit.
+pub(crate) type LoginPrompt = Mutex<Vec<String>>;
+
 /// Tracks whether a node is reachable.
 #[derive(Debug)]
 pub(crate) struct Reachability {
@@ -57,6 +60,9 @@ pub(crate) struct Reachability {
     is_long: AtomicBool,
     /// Whether the jobs have been notified that the user must log in.
     has_asked: AtomicBool,
+    pub(crate) prompt: OnceLock<Arc<LoginPrompt>>,
+    /// The messages that the jobs have got for it.
+    shown_prompt: Mutex<Vec<String>>,
     times: Mutex<Times>,
     /// The guests that have had a Ctrl-C while home is catching up.
     interrupted: Mutex<HashSet<Pid>>,
@@ -116,6 +122,8 @@ impl Reachability {
             is_lost: AtomicBool::default(),
             is_long: AtomicBool::default(),
             has_asked: AtomicBool::default(),
+            prompt: OnceLock::new(),
+            shown_prompt: Mutex::default(),
             times: Mutex::default(),
             interrupted: Mutex::default(),
             signals: Mutex::default(),
@@ -212,6 +220,27 @@ impl Reachability {
         Ok(Some(heard))
     }
 
+    fn show_prompt(&self) -> Result<(), SessionError> {
+        let lines = self
+            .prompt
+            .get()
+            .filter(|_| self.is_lost())
+            .map(|lines| lock(lines).clone());
+        let texts = Vec::from_iter(
+            lines
+                .iter()
+                .flatten()
+                .map(|line| format!("node {}: reconnecting: {line}", self.name)),
+        );
+        let shown = std::mem::replace(&mut *lock(&self.shown_prompt), texts.clone());
+
+        for text in texts.iter().filter(|text| !shown.contains(text)) {
+            self.notify_jobs(|_| ToDeputy::Outage(text.clone()))?;
+            self.notify_jobs(|_| ToDeputy::TerminalNotice(text.clone()))?;
+        }
+        Ok(())
+    }
+
     /// Returns the end of a sentence that explains the loss of a node, if home has slept beyond its grace period.
     pub(super) fn overslept(&self, welcome: &Welcome) -> Option<String> {
         let times = lock(&self.times);
@@ -224,20 +253,37 @@ impl Reachability {
 
     fn unreachable_message(&self, status: &Status, job: Pid) -> String {
         let (name, seconds, cause) = (&self.name, status.silent.as_secs(), cause(status));
+        let when = if status.needs_login {
+            "once you have logged in"
+        } else {
+            "by itself"
+        };
         // Mention `kill` because programs such as editors read Ctrl-C as a character.
-        format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job{cause}")
+        format!(
+            "node {name}: no contact for {seconds} s{cause}; the job continues until it needs this machine, and afield \
+             reconnects {when}; Ctrl-C or `kill {job}` ends the job"
+        )
     }
 
     /// Notifies a newly started job if its node is currently unreachable.
     pub(crate) fn notify_if_unreachable(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
-        match self.writer.status().filter(|_| self.is_lost()) {
+        match self
+            .writer
+            .status()
+            .filter(|status| self.is_lost() && is_without_contact(status))
+        {
             Some(status) => {
                 let text = self.unreachable_message(&status, deputy.job);
                 let message = match self.is_long.load(Ordering::Relaxed) {
                     true => ToDeputy::Outage(text),
                     false => ToDeputy::TerminalNotice(text),
                 };
-                self.channels.tell(deputy, &message)
+                self.channels.tell(deputy, &message)?;
+
+                let prompt = lock(&self.shown_prompt).clone();
+                prompt
+                    .into_iter()
+                    .try_for_each(|text| self.channels.tell(deputy, &ToDeputy::Outage(text)))
             }
             None => Ok(()),
         }
@@ -271,6 +317,7 @@ fn is_up(link: &Writer) -> bool {
 
 /// Updates the node's reachability. At the start of an outage, acts on the signals that may not have arrived.
 pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
+    session.contact.show_prompt()?;
     let Some(heard) = session.contact.update(session.spool.is_arriving())? else {
         return Ok(());
     };

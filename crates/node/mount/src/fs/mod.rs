@@ -34,6 +34,7 @@ pub mod deferred;
 pub mod delivery;
 pub mod dev;
 pub mod epoll;
+pub mod exits;
 mod expiry;
 pub mod handles;
 pub mod home;
@@ -171,6 +172,7 @@ pub struct Files {
     expiry: expiry::Expiry,
     /// Admits writes while home is away.
     pub spool: spool::Spool,
+    exits: exits::Exits,
     pub receipts: receipts::Receipts,
     revalidation: revalidate::Revalidation,
 }
@@ -196,6 +198,7 @@ impl Files {
             mapped: mapped::MappingBarrier::default(),
             expiry: expiry::Expiry::new(),
             spool: spool::Spool::default(),
+            exits: Default::default(),
             receipts: receipts::Receipts::default(),
             contents: store.map(contents::DiskCache::new),
             handles: handles::Handles::new(owner),
