@@ -80,7 +80,10 @@ fn opens_are_watched_only_for_own_files() {
         // Both fanotify and inotify show `ino:HEX ... mask:HEX`.
         let watches_opens = |path: &std::path::Path| {
             let inode = format!(" ino:{:x} ", fs::metadata(path).expect("the file").ino());
-            let mark = marks.lines().find(|line| line.contains(&inode)).expect("a mark");
+            let mark = marks
+                .lines()
+                .find(|line| line.contains(&inode) && line.contains("notify "))
+                .expect("a mark");
             let mask = mark.split(' ').find_map(|word| word.strip_prefix("mask:"));
             u64::from_str_radix(mask.expect("a mask"), 16).expect("a number") & libc::FAN_OPEN != 0
         };
