@@ -153,7 +153,8 @@ impl Connections {
     /// process at home, which would bypass the isolation.
     pub(crate) fn apply_view(&self, pid: Pid, request: &mut RunRequest, supervisor: Option<&Supervisor>) {
         // These paths depend on the agent's environment, which the embedded node inherits.
-        if request.view.confines() {
+        // A restricted view is complete: a repeated start must get the same one, and thereby the same session.
+        if request.view.confines() && !request.view.is_restricted() {
             let hidden = afield_confine::paths::protection(&[], &self.options.temporary_directories);
             if !request.view.rules.contains(&hidden) {
                 request.view.rules.push(hidden);
