@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a node with these `options`, behind a relay.
-fn arena(options: &str) -> Arena {
+pub(crate) fn arena(options: &str) -> Arena {
     require(&["python3"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");
@@ -23,7 +23,7 @@ fn arena(options: &str) -> Arena {
 }
 
 /// Starts a script at home, whose arguments run a command on the node.
-fn start(arena: &Arena, script: &str) -> Running {
+pub(crate) fn start(arena: &Arena, script: &str) -> Running {
     let mut job = Job::new(TIMEOUT);
     job.arguments = ["bash", "-o", "pipefail", "-c", script, "bash"]
         .map(Into::into)
@@ -33,7 +33,7 @@ fn start(arena: &Arena, script: &str) -> Running {
 }
 
 #[track_caller]
-fn until<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
+pub(crate) fn until<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT / 2;
     loop {
         if let Some(found) = find() {
@@ -45,7 +45,7 @@ fn until<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
 }
 
 /// Waits for a guest whose `/proc/PID/stat` contains `text`.
-fn until_guest(arena: &Arena, text: &str) -> Pid {
+pub(crate) fn until_guest(arena: &Arena, text: &str) -> Pid {
     let matches = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(text));
     until(text, || {
         let guest = arena
@@ -58,7 +58,7 @@ fn until_guest(arena: &Arena, text: &str) -> Pid {
 }
 
 /// Cuts the link once `tasks` are ready, and lets them begin.
-fn leave(arena: &mut Arena, tasks: &[&str]) {
+pub(crate) fn leave(arena: &mut Arena, tasks: &[&str]) {
     let guests: Vec<_> = tasks
         .iter()
         .map(|task| until_guest(arena, &format!("({task} ready)")))
@@ -78,7 +78,7 @@ fn until_reported(arena: &Arena) {
     });
 }
 
-/// Waits until the completed copies, in the directory `copies`, pass `check`.
+/// Waits until the copies, in the directory `copies`, pass `check`.
 fn until_recovered(arena: &Arena, check: &str) {
     let script = format!(
         r#"until rm -rf copies && "$1" recover --to copies > /dev/null && {check}; do sleep 0.2; done"#
@@ -87,7 +87,7 @@ fn until_recovered(arena: &Arena, check: &str) {
 }
 
 /// Returns whether a file on the node's disk contains `text`.
-fn node_keeps(arena: &Arena, text: &str) -> bool {
+pub(crate) fn node_keeps(arena: &Arena, text: &str) -> bool {
     Command::new("grep")
         .args(["-rqsF", text])
         .arg(arena.node_data())
@@ -97,7 +97,7 @@ fn node_keeps(arena: &Arena, text: &str) -> bool {
 }
 
 /// Kills the agent, whose `job` then fails. If home `restarts`, the next agent also has another identity.
-fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
+pub(crate) fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
     kill_process(Pid::from_raw(arena.agent().unwrap().pid).unwrap(), Signal::KILL).unwrap();
     until("the job's end", || (!job.is_alive()).then_some(()));
     if restarts {

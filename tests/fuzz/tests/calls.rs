@@ -308,6 +308,10 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn name_file(&self, _: u64, _: Vec<u8>) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn keep_writes(&self) -> Result<(), ()> {
         Ok(())
     }

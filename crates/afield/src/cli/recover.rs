@@ -16,7 +16,7 @@ pub struct Recover {
     /// First fetch all that NODE has kept for your key, also for other machines
     #[arg(long, value_name = "NODE")]
     pub on: Option<String>,
-    /// Write a completed copy of each file to DIR/JOB
+    /// Copy each file to DIR/JOB, and apply its saved writes to the copy
     #[arg(long, value_name = "DIR", group = "action")]
     pub to: Option<PathBuf>,
     /// Delete the saved writes

@@ -1,9 +1,11 @@
 //! `afield recover`, and what other commands show of undelivered writes and orphaned jobs.
 //!
 //! The next `afield ps`, `afield nodes` or job without `--spread` announces writes from an outage of 6 s or
-//! more, or from before a restart. `recover` warns if a file has changed since the fetch, or over three
+//! more, from before a restart, or of a killed job.
+//! `recover` warns if a file has changed since the fetch, or over three
 //! seconds after the last contact.
 
+use std::collections::HashMap;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
@@ -15,6 +17,7 @@ use afield_proto::reports::{Process, State};
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, print_notice};
 use afield_text::printable;
+use afield_undelivered::format::{Outcome, Progress};
 use afield_undelivered::store::{Saved, Store};
 use serde_json::json;
 
@@ -57,6 +60,7 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
         .partition(|it| choice.job.is_none_or(|job| job == it.description.job.pid));
     chosen.sort_by_cached_key(|it| (it.description.job.clone(), it.description.path.clone()));
     chosen.dedup_by(|next, first| first.merge_appends(next));
+    let report = Report::new(chosen.iter().chain(&others));
 
     match (&choice.to, choice.job) {
         (_, Some(job)) if chosen.is_empty() => {
@@ -66,23 +70,17 @@ pub fn recover(choice: &Recover, options: &Options) -> Result<u8, Failure> {
         }
         _ if choice.json => output(&format!(
             "{:#}\n",
-            chosen.iter().map(object).collect::<serde_json::Value>()
+            chosen
+                .iter()
+                .map(|saved| report.object(saved))
+                .collect::<serde_json::Value>()
         ))?,
         _ if choice.discard => discard(&contents.files, &chosen, &others)?,
         _ if chosen.is_empty() => {
             output("no undelivered writes are saved; `afield recover --on NODE` asks a node\n")?
         }
-        (Some(directory), _) => {
-            let failures = chosen
-                .iter()
-                .filter_map(|saved| write_copy(saved, directory, &settings).err());
-            return Ok(if failures.inspect(|failure| print_notice(failure)).count() > 0 {
-                EXIT_INTERNAL
-            } else {
-                0
-            });
-        }
-        (None, _) => output(&listing(&chosen))?,
+        (Some(directory), _) => return report.write_copies(&chosen, directory, &settings),
+        (None, _) => output(&report.listing(&chosen))?,
     }
     Ok(0)
 }
@@ -235,7 +233,16 @@ fn discard(files: &[PathBuf], chosen: &[Saved], others: &[Saved]) -> Result<(), 
         )));
     }
 
-    for file in files.iter().filter(|file| user(others, file).is_none()) {
+    let is_needed = |file: &Path| {
+        others
+            .iter()
+            .flat_map(|saved| &saved.sources)
+            .any(|it| **it == *file)
+    };
+    for file in files
+        .iter()
+        .filter(|file| user(chosen, file).is_some() || !is_needed(file))
+    {
         Store::discard(file).map_err(at(file))?;
     }
     output(&format!(
@@ -251,47 +258,127 @@ fn label(saved: &Saved) -> String {
     )
 }
 
-fn write_copy(saved: &Saved, directory: &Path, settings: &Settings) -> Result<(), Failure> {
-    let copy = recover_copy::write(saved, directory, settings).map_err(|error| {
-        Failure::internal(format!(
-            "cannot copy {} to {}",
-            label(saved),
-            at(directory)(error)
-        ))
-    })?;
-    output(&format!("{} -> {copy}\n", label(saved)))
+/// Returns the heading and the files of each job.
+fn jobs(all: &[Saved]) -> impl Iterator<Item = (String, &[Saved])> {
+    all.chunk_by(|one, other| one.description.job == other.description.job)
+        .map(|files| {
+            let (node, job) = (&files[0].node, &files[0].description.job);
+            let outcome = match files[0].description.outcome {
+                Some(Outcome::Finished(status)) => format!("finished with status {status}"),
+                Some(Outcome::Killed(signal)) => format!("killed by signal {signal}"),
+                None => "outcome unknown".to_owned(),
+            };
+            let heading = match job.pid {
+                Pid::NONE => format!("stores to mapped files on {node}, {outcome}\n"),
+                pid => format!(
+                    "job {pid} on {node}, started {} ago, {outcome}: {}\n",
+                    clock(since(job.started_ms)),
+                    printable(&job.command)
+                ),
+            };
+            (heading, files)
+        })
 }
 
-fn object(saved: &Saved) -> serde_json::Value {
-    let job = &saved.description.job;
-    json!({
-        "job": job.pid,
-        "command": job.command,
-        "started_ms": job.started_ms,
-        "node": saved.node,
-        "kind": saved.kind(),
-        "path": saved.path().map(Path::to_string_lossy),
-        "bytes": saved.bytes(),
-    })
+/// Describes saved writes to the user.
+struct Report<'a> {
+    /// The number of entries for each path. They are not merged, because two runs with `> FILE` look like two with `>> FILE`.
+    counts: HashMap<&'a Path, usize>,
 }
 
-fn listing(all: &[Saved]) -> String {
-    let mut text = String::new();
-    for files in all.chunk_by(|one, other| one.description.job == other.description.job) {
-        let (node, job) = (&files[0].node, &files[0].description.job);
-        text += &match job.pid {
-            Pid::NONE => format!("stores to mapped files on {node}\n"),
-            pid => format!(
-                "job {pid} on {node}, started {} ago: {}\n",
-                clock(since(job.started_ms)),
-                printable(&job.command)
-            ),
+impl<'a> Report<'a> {
+    fn new(all: impl Iterator<Item = &'a Saved>) -> Self {
+        let mut counts = HashMap::new();
+        all.filter_map(Saved::path)
+            .for_each(|path| *counts.entry(path).or_default() += 1);
+        Self { counts }
+    }
+
+    fn is_partial(&self, saved: &Saved) -> bool {
+        saved.path().is_some_and(|path| self.counts.get(path) > Some(&1))
+    }
+
+    /// Returns the end of a file's line.
+    fn remarks(&self, saved: &Saved, caveat: Option<String>) -> String {
+        let progress = match saved.description.progress.filter(|_| saved.kind() == "file") {
+            Some(Progress::Open) => Some("unfinished, because it was still open"),
+            Some(Progress::Doubtful) => Some("probably unfinished, because its writer was killed"),
+            Some(Progress::Closed) | None => None,
         };
-        text.extend(
+        let partial = self
+            .is_partial(saved)
+            .then_some("partial, because other writes to this file are saved separately");
+
+        let all = Vec::from_iter([caveat.as_deref(), progress, partial].into_iter().flatten());
+        format!("{}{}\n", if all.is_empty() { "" } else { ": " }, all.join("; "))
+    }
+
+    fn write_copies(&self, all: &[Saved], directory: &Path, settings: &Settings) -> Result<u8, Failure> {
+        let mut code = 0;
+        let mut check = |result: Result<(), Failure>| {
+            if let Err(failure) = result {
+                print_notice(failure);
+                code = EXIT_INTERNAL;
+            }
+        };
+        for (heading, files) in jobs(all) {
+            check(output(&heading));
             files
                 .iter()
-                .map(|saved| format!("{:>12}  {}\n", bytes(saved.bytes()), label(saved))),
-        );
+                .for_each(|saved| check(self.write_copy(saved, directory, settings)));
+        }
+        Ok(code)
     }
-    text + "`afield recover --to DIR` writes completed copies\n"
+
+    fn write_copy(&self, saved: &Saved, directory: &Path, settings: &Settings) -> Result<(), Failure> {
+        let (copy, caveat) = recover_copy::write(saved, directory, settings).map_err(|error| {
+            Failure::internal(format!(
+                "cannot copy {} to {}",
+                label(saved),
+                at(directory)(error)
+            ))
+        })?;
+        let remarks = self.remarks(saved, caveat.map(|caveat| caveat.to_string()));
+        output(&format!("{} -> {}{remarks}", label(saved), copy.display()))
+    }
+
+    fn object(&self, saved: &Saved) -> serde_json::Value {
+        let job = &saved.description.job;
+        let (outcome, status, signal) = match saved.description.outcome {
+            Some(Outcome::Finished(status)) => ("finished", Some(status), None),
+            Some(Outcome::Killed(signal)) => ("killed", None, Some(signal)),
+            None => ("unknown", None, None),
+        };
+        let progress = saved.description.progress.filter(|_| saved.kind() == "file");
+        json!({
+            "job": job.pid,
+            "command": job.command,
+            "started_ms": job.started_ms,
+            "node": saved.node,
+            "kind": saved.kind(),
+            "path": saved.path().map(Path::to_string_lossy),
+            "bytes": saved.bytes(),
+            "outcome": outcome,
+            "status": status,
+            "signal": signal,
+            "unfinished": progress.map(|it| it != Progress::Closed),
+            "partial": self.is_partial(saved),
+        })
+    }
+
+    fn listing(&self, all: &[Saved]) -> String {
+        let mut text = String::new();
+        for (heading, files) in jobs(all) {
+            text += &heading;
+            for saved in files {
+                text += &format!(
+                    "{:>12}  {}{}",
+                    bytes(saved.bytes()),
+                    label(saved),
+                    self.remarks(saved, None)
+                );
+            }
+        }
+        text + "`afield recover --to DIR` applies these writes to copies of their files\n"
+    }
 }

@@ -8,12 +8,12 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use afield_abi::repositories::is_marker;
 use afield_confine::paths::{protection, resolve};
 use afield_text::printable;
-use afield_undelivered::copy::complete;
+use afield_undelivered::copy::{Caveat, complete};
 use afield_undelivered::store::{Saved, Store};
 use afield_view::{Access, Guard, Rules};
 use rustix::fs::{AtFlags, unlinkat};
@@ -78,8 +78,8 @@ fn name_of(saved: &Saved) -> String {
     name
 }
 
-/// Writes a copy below `directory`. Returns its path, and the ways in which it may be incomplete.
-pub fn write(saved: &Saved, directory: &Path, settings: &Settings) -> io::Result<String> {
+/// Writes a copy below `directory`. Returns its path, and why it may differ from what the job has written.
+pub fn write(saved: &Saved, directory: &Path, settings: &Settings) -> io::Result<(PathBuf, Option<Caveat>)> {
     let (resolved, job) = (
         resolve(&absolute(directory.into())),
         saved.description.job.pid.to_string(),
@@ -120,6 +120,5 @@ pub fn write(saved: &Saved, directory: &Path, settings: &Settings) -> io::Result
     if caveat.is_err() {
         unlinkat(&folder, &name, AtFlags::empty())?;
     }
-    let caveat = caveat?.map(|caveat| format!(": {caveat}")).unwrap_or_default();
-    Ok(format!("{}{caveat}", directory.join(job).join(name).display()))
+    Ok((directory.join(job).join(name), caveat?))
 }

@@ -190,6 +190,10 @@ impl Monitor {
                 }
                 Ok(())
             }
+            FromInit::Exited(status) => {
+                afield_mount::fs::receipts::note_exit(&self.supervisor.mount, relay, status);
+                Ok(())
+            }
             FromInit::Held => {
                 self.job.confirm_hold();
                 Ok(())

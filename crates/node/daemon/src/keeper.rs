@@ -314,6 +314,10 @@ impl Keeper {
             if state.is_orphan && is_due {
                 state.ended.extend(state.survey.stuck_jobs(&self.mount));
             }
+            state
+                .ended
+                .iter()
+                .for_each(|job| receipts::note_kill(&self.mount, *job));
             orphans::kill_jobs(&self.mount, &state.ended);
         } else {
             state.ended.clear();
@@ -394,6 +398,7 @@ impl Keeper {
 
     /// Saves the lost writes, and the unconfirmed ones if home `is_away` or is still catching up.
     fn save(&self, state: &mut State, is_away: bool) -> io::Result<()> {
+        receipts::note_closes(&self.mount);
         let mut ledger = self.mount.files.receipts.ledger();
         state.lost.extend(ledger.take_lost());
         let mut unconfirmed = match &state.claim {
@@ -460,6 +465,10 @@ impl Keeper {
 
     /// Kills the guests, and leaves their undelivered writes for home's next contact.
     pub fn finish(&self) {
+        let guests = self.mount.guests.lock().pids();
+        guests
+            .into_iter()
+            .for_each(|pid| receipts::note_kill(&self.mount, pid));
         if let Err(errno) = pidfd_send_signal(&self.init, Signal::KILL) {
             debug!("killing init: {errno}");
         }

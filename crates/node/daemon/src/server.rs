@@ -159,6 +159,11 @@ impl Node for Server {
         })
     }
 
+    fn name_file(&self, handle: u64, path: Vec<u8>) -> Result<(), SessionError> {
+        afield_mount::fs::receipts::name_file(&self.supervisor.mount, handle, path);
+        Ok(())
+    }
+
     fn keep_writes(&self) -> Result<(), SessionError> {
         if self.keeper.is_some() {
             self.supervisor.mount.files.receipts.enable();
@@ -231,6 +236,7 @@ impl Node for Server {
 
     fn kill(&self, pid: Pid) -> Result<(), SessionError> {
         self.moves.forget(pid);
+        afield_mount::fs::receipts::note_kill(&self.supervisor.mount, pid);
         self.supervisor.kill(pid);
         // The guest may not have started yet.
         self.supervisor.tracer.send(Order::Kill { pid });

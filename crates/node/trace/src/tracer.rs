@@ -741,6 +741,7 @@ impl Tracer {
             Some(Effect::ReportExit) => {
                 let (mount, session) = (Arc::clone(&self.mount), Arc::clone(&self.session));
                 let (status, usage) = outcome.unwrap_or((event.status, usage_of(&event.usage)));
+                afield_mount::fs::receipts::note_exit(&mount, pid, status);
                 self.reports.add(move || {
                     flush_closes(&mount);
                     session.ended(pid, status, usage);

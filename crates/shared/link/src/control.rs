@@ -247,6 +247,9 @@ pub trait Node {
     /// Lets the node keep the session's undelivered writes on its disk. Without this, writers wait during an outage.
     #[maybe]
     fn keep_writes(&self);
+    /// Gives the path of a regular file that a deputy has open for writing, in case its writes get no receipt.
+    #[maybe]
+    fn name_file(&self, handle: u64, path: Vec<u8>);
     /// Carries out `actions`, and lists the kept writes and the other sessions without contact that have home's key.
     #[at_most_once(timeout = "60s")]
     #[later]

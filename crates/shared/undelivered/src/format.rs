@@ -34,6 +34,31 @@ pub struct Description {
     pub is_overdue: bool,
     /// The time by home's clock after which none of the writes can have been executed.
     pub cutoff_ms: Option<u64>,
+    /// `None` while the job runs, or if the node has not seen its end.
+    pub outcome: Option<Outcome>,
+    pub progress: Option<Progress>,
+}
+
+/// How a job's first process has ended on the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// With this exit status.
+    Finished(i32),
+    /// By this signal.
+    Killed(i32),
+}
+
+/// Whether a file's writers were done with it. Of two claims, the greater applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Progress {
+    #[default]
+    Closed,
+    /// A writer has died at about the time of the close, which the node cannot tell from the program's own.
+    Doubtful,
+    /// It is open, or was when a writer was killed.
+    Open,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

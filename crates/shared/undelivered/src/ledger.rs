@@ -7,8 +7,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use afield_link::undelivered::{Job, Receipt, Target};
+use afield_linux::Pid;
 
-use crate::format::{Description, OVERHEAD_BYTES, Position};
+use crate::format::{Description, OVERHEAD_BYTES, Outcome, Position, Progress};
+
+/// How long before the report of a process's death the kernel may have closed its files.
+const DYING_MS_MAX: u64 = 1000;
+
+/// The number of outcomes at which those of jobs without writes are forgotten.
+const OUTCOMES_MAX: usize = 1024;
+
+/// The number of writers beyond which any process counts as one.
+const WRITERS_MAX: usize = 64;
+
+type Outcomes = BTreeMap<Arc<Job>, Outcome>;
 
 #[derive(Debug, Clone)]
 pub struct Write {
@@ -43,6 +55,14 @@ struct Track {
     end: Option<u64>,
     /// Whether a question covers all of `writes`.
     is_asked: bool,
+    /// The guests that have written, and their jobs.
+    writers: BTreeSet<Pid>,
+    /// When it was first seen closed after the last write.
+    closed_ms: Option<u64>,
+    /// The progress at the death of a writer.
+    interruption: Progress,
+    /// The description of writes that have left the ledger undelivered, while it can still change.
+    offered: Option<Description>,
 }
 
 /// Gives a write without an offset the expected one, and advances that.
@@ -58,8 +78,38 @@ fn place(end: &mut Option<u64>, write: &mut Write) {
 }
 
 impl Track {
+    fn progress(&self) -> Progress {
+        self.closed_ms.map_or(Progress::Open, |_| self.interruption)
+    }
+
+    fn has_writer(&self, pid: Pid) -> bool {
+        self.writers.len() > WRITERS_MAX || self.writers.contains(&pid)
+    }
+
+    /// Returns a replacement for `offered`, if the job has ended or the file has been closed since.
+    fn amend(&mut self, outcomes: &Outcomes) -> Option<Batch> {
+        let old = self.offered.take()?;
+        let (outcome, progress) = (outcomes.get(&old.job).copied(), Some(self.progress()));
+        let is_news = outcome != old.outcome || progress < old.progress;
+        let description = if is_news {
+            Description {
+                outcome,
+                progress,
+                ..old
+            }
+        } else {
+            old
+        };
+
+        self.offered = (outcome.is_none() || self.closed_ms.is_none()).then(|| description.clone());
+        is_news.then_some(Batch {
+            description,
+            writes: Vec::new(),
+        })
+    }
+
     /// Returns `None` if there is no data.
-    fn describe(&self, target: Target, overdue: u64) -> Option<Description> {
+    fn describe(&self, target: Target, overdue: u64, outcomes: &Outcomes) -> Option<Description> {
         let data = self.writes.iter().find(|write| !write.data.is_empty())?;
         Some(Description {
             target,
@@ -68,6 +118,8 @@ impl Track {
             first: self.writes.front()?.sequence,
             is_overdue: data.sequence < overdue,
             cutoff_ms: None,
+            outcome: outcomes.get(&self.job).copied(),
+            progress: Some(self.progress()),
         })
     }
 
@@ -87,6 +139,7 @@ pub struct Ledger {
     unasked_bytes: usize,
     /// The writes that home will never execute.
     lost: Vec<Batch>,
+    outcomes: Outcomes,
 }
 
 impl Ledger {
@@ -94,8 +147,12 @@ impl Ledger {
     pub fn record(&mut self, target: Target, job: Option<Arc<Job>>, position: Position, data: Arc<[u8]>) {
         let track = self.tracks.entry(target).or_default();
         if let Some(job) = job {
+            if track.job != job && (track.writes.is_empty() || position == Position::Truncate(0)) {
+                (track.writers, track.interruption) = Default::default();
+            }
             track.job = job;
         }
+        track.closed_ms = None;
         self.unasked_bytes += data.len() + OVERHEAD_BYTES;
 
         let mut write = Write {
@@ -109,12 +166,73 @@ impl Ledger {
         self.next += 1;
     }
 
+    /// Call after [`record`](Self::record). `path` applies until a receipt has one.
+    pub fn note_writer(&mut self, target: Target, pid: Pid, path: impl FnOnce() -> Option<Vec<u8>>) {
+        let track = self.tracks.entry(target).or_default();
+        if track.writers.len() <= WRITERS_MAX {
+            track.writers.extend([pid, track.job.pid]);
+        }
+        if track.path.is_empty() {
+            track.path = path().unwrap_or_default();
+        }
+    }
+
     /// Names the targets that guests have open. Home describes them in advance, since their first write may come in an outage.
     pub fn set_open(&mut self, open: &BTreeSet<Target>) {
-        self.tracks
-            .retain(|target, track| !track.writes.is_empty() || open.contains(target));
+        self.tracks.retain(|target, track| {
+            !track.writes.is_empty() || track.offered.is_some() || open.contains(target)
+        });
         for target in open {
             self.tracks.entry(*target).or_default();
+        }
+    }
+
+    pub fn note_closes(&mut self, is_open: impl Fn(Target) -> bool, now_ms: u64) {
+        for (target, track) in &mut self.tracks {
+            track.closed_ms = (!is_open(*target)).then(|| track.closed_ms.unwrap_or(now_ms));
+        }
+    }
+
+    /// Records that a guest or job is about to be killed. Call after [`note_closes`](Self::note_closes).
+    pub fn note_kill(&mut self, pid: Pid) {
+        for track in self.tracks.values_mut().filter(|track| track.has_writer(pid)) {
+            track.interruption = track.progress();
+        }
+    }
+
+    /// Records that a guest has died of a signal.
+    pub fn note_death(&mut self, pid: Pid, now_ms: u64) {
+        for (target, track) in self.tracks.iter_mut().filter(|(_, track)| track.has_writer(pid)) {
+            let is_recent = track.closed_ms.is_none_or(|time| now_ms <= time + DYING_MS_MAX);
+            // An inherited file outlasts the steps of a script.
+            let claim = match target {
+                Target::Inode(_) if is_recent => Progress::Doubtful,
+                _ if is_recent && pid == track.job.pid => Progress::Open,
+                _ => continue,
+            };
+            track.interruption = track.interruption.max(claim);
+        }
+    }
+
+    /// The first outcome of a job counts, except that a kill may come too late, or hit only the copy of a failed move.
+    pub fn note_outcome(&mut self, job: Arc<Job>, outcome: Outcome) {
+        if self.outcomes.len() >= OUTCOMES_MAX + self.tracks.len() {
+            let offered = self
+                .tracks
+                .values()
+                .flat_map(|track| &track.offered)
+                .map(|it| &it.job);
+            let needed: BTreeSet<&Job> = self
+                .tracks
+                .values()
+                .map(|track| &*track.job)
+                .chain(offered)
+                .collect();
+            self.outcomes.retain(|job, _| needed.contains(&**job));
+        }
+        let known = self.outcomes.entry(job).or_insert(outcome);
+        if matches!(known, Outcome::Killed(_)) && matches!(outcome, Outcome::Finished(_)) {
+            *known = outcome;
         }
     }
 
@@ -155,17 +273,17 @@ impl Ledger {
         let mut count = track.count_before(through);
 
         if receipt.has_loss {
-            let description = track.describe(target, self.overdue);
+            let description = track.describe(target, self.overdue, &self.outcomes);
             let writes = track.writes.drain(..count).collect();
             // A reader that leaves early, such as `head`, drops a pipe's contents natively too.
             let matters = |it: &Description| {
                 count > 0 && (it.first < self.spooled || !matches!(target, Target::Stream(_)))
             };
-            self.lost.extend(
-                description
-                    .filter(matters)
-                    .map(|description| Batch { description, writes }),
-            );
+            if let Some(description) = description.filter(matters) {
+                self.lost.extend(track.amend(&self.outcomes));
+                track.offered = Some(description.clone());
+                self.lost.push(Batch { description, writes });
+            }
             return;
         }
 
@@ -186,7 +304,13 @@ impl Ledger {
         }
     }
 
+    /// A batch without writes updates the description of earlier ones.
     pub fn take_lost(&mut self) -> Vec<Batch> {
+        self.lost.extend(
+            self.tracks
+                .values_mut()
+                .filter_map(|track| track.amend(&self.outcomes)),
+        );
         std::mem::take(&mut self.lost)
     }
 
@@ -194,7 +318,7 @@ impl Ledger {
     pub fn unconfirmed(&self, start: impl Fn(Target) -> u64) -> Vec<Batch> {
         let batch = |(target, track): (&Target, &Track)| {
             Some(Batch {
-                description: track.describe(*target, self.overdue)?,
+                description: track.describe(*target, self.overdue, &self.outcomes)?,
                 writes: track
                     .writes
                     .range(track.count_before(start(*target))..)
@@ -208,7 +332,18 @@ impl Ledger {
     /// Forgets each target's writes below the sequence number that `end` returns, which are safe elsewhere.
     pub fn forget(&mut self, end: impl Fn(Target) -> u64) {
         for (target, track) in &mut self.tracks {
-            track.writes.drain(..track.count_before(end(*target)));
+            let count = track.count_before(end(*target));
+            if let Some(description) = track
+                .describe(*target, self.overdue, &self.outcomes)
+                .filter(|_| count > 0)
+            {
+                // The job may have ended since the writes were saved.
+                track.offered = Some(Description {
+                    outcome: None,
+                    ..description
+                });
+            }
+            track.writes.drain(..count);
         }
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! A session holds each write in its [`ledger`] until home sends a receipt. If none comes, or it reports a loss, the writes go
 //! to a file ([`mod@format`]) in the node's [`directory`]. Home fetches that into its [`store`], from which the user can make a
-//! completed [`copy`] of each file. [`stale_reads`] lists the changes that an outage has held up in the other direction.
+//! [`copy`] of each file that includes them. [`stale_reads`] lists the changes that an outage has held up in the other direction.
 //!
 //! This crate never writes to a path that a node has named.
 //!
-//! If the job has a writable node directory, home syncs the file's file system, in the background, before it
+//! If the job has a writable node directory, home syncs the file and its directories, in the background, before it
 //! sends the receipt.
 
 pub mod copy;

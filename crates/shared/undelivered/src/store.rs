@@ -1,5 +1,6 @@
 //! The part of home's store of saved bytes that holds the files fetched from nodes. Only the user removes them.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -50,6 +51,8 @@ pub struct Saved {
     pub description: Description,
     /// By sequence number.
     pub pieces: BTreeMap<u64, Piece>,
+    /// The files that describe it, with or without writes.
+    pub sources: Vec<Arc<Path>>,
 }
 
 impl Saved {
@@ -71,6 +74,19 @@ impl Saved {
         (self.kind() == "file" && !path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
     }
 
+    /// Applies a description from a later file of the session.
+    fn amend(&mut self, later: Description) {
+        let ours = &mut self.description;
+        if ours.job == later.job && (later.outcome.is_some() || ours.outcome.is_none()) {
+            (ours.outcome, ours.progress) = (later.outcome, later.progress);
+        } else if ours.job != later.job {
+            ours.progress = ours.progress.max(later.progress);
+        }
+        if later.path.starts_with(b"/") || ours.path.is_empty() {
+            ours.path = later.path;
+        }
+    }
+
     fn is_appended_file(&self) -> bool {
         let appends = |piece: &Piece| matches!(piece.position, Position::Next(_));
         !matches!(self.description.target, Target::Stream(_))
@@ -90,6 +106,8 @@ impl Saved {
         }
 
         self.is_restricted |= other.is_restricted;
+        self.description.progress = self.description.progress.max(other.description.progress);
+        self.sources.append(&mut other.sources);
         self.pieces.append(&mut other.pieces);
         // The expected offsets of one target do not count the writes to the other.
         for piece in self.pieces.values_mut().skip(1) {
@@ -157,19 +175,25 @@ impl Contents {
                 .remove(&target)
                 .unwrap_or_default()
                 .split_off(&description.first);
-            if pieces.values().any(|piece| piece.bytes > 0) {
-                let saved = self
-                    .saved
-                    .entry((node.to_owned(), header.session.clone(), target));
-                let saved = saved.or_insert(Saved {
+            let has_data = pieces.values().any(|piece| piece.bytes > 0);
+            let saved = match self
+                .saved
+                .entry((node.to_owned(), header.session.clone(), target))
+            {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) if has_data => new.insert(Saved {
                     node: node.to_owned(),
                     is_restricted,
-                    description,
+                    description: description.clone(),
                     pieces: BTreeMap::new(),
-                });
-                saved.is_restricted |= is_restricted;
-                saved.pieces.extend(pieces);
-            }
+                    sources: Vec::new(),
+                }),
+                Entry::Vacant(_) => continue,
+            };
+            saved.amend(description);
+            saved.is_restricted |= is_restricted;
+            saved.sources.push(Arc::clone(&source));
+            saved.pieces.extend(pieces.into_iter().filter(|_| has_data));
         }
         Ok(())
     }
@@ -300,9 +324,22 @@ impl Store {
         let mut contents = Contents::default();
         for node in self.nodes()? {
             let folder = self.folder(&node);
-            for name in names(&folder, ".writes")? {
+            let mut names = names(&folder, ".writes")?;
+            // A session numbers its files from 1, but gives its last one 0.
+            names.sort_by_key(|name| (name.ends_with("-0"), name.len()));
+            for name in names {
                 contents.add(&node, folder.join(name + ".writes"));
             }
+        }
+
+        let all = &mut contents.saved;
+        let job = |saved: &Saved| (saved.node.clone(), saved.description.job.clone());
+        let outcomes = BTreeMap::from_iter(
+            all.values()
+                .filter_map(|it| Some((job(it), it.description.outcome?))),
+        );
+        for saved in all.values_mut() {
+            saved.description.outcome = outcomes.get(&job(saved)).copied();
         }
         Ok(contents)
     }

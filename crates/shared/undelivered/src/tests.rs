@@ -1,15 +1,16 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use afield_link::secure::Fingerprint;
-use afield_link::undelivered::{Action, Detached, KeptFile, Origin, Receipt, Target};
+use afield_link::undelivered::{Action, Detached, Job, KeptFile, Origin, Receipt, Target};
 use afield_linux::Pid;
 
 use crate::copy::{Caveat, complete};
 use crate::directory::{Claim, Directory, expire};
-use crate::format::{Header, Position, Reader};
+use crate::format::{Header, Outcome, Position, Progress, Reader};
 use crate::ledger::Ledger;
 use crate::store::{Contents, Store};
 use crate::{now_ms, origin};
@@ -44,7 +45,7 @@ fn save(ledger: &mut Ledger, claim: &mut Claim) {
         .unwrap();
 }
 
-/// Fetches everything, and returns the completed copy if there is one.
+/// Fetches everything, and returns the copy if there is one.
 fn recover(directory: &Directory, root: &Path) -> Option<(Vec<u8>, Option<Caveat>)> {
     let store = Store::new(&root.join("home"));
     for kept in directory.list().unwrap().files {
@@ -215,6 +216,46 @@ fn output_that_a_reader_leaves_is_kept_only_after_an_outage() {
     }
 }
 
+/// Returns what the fetched files say of their only target.
+fn state(root: &Path) -> (Option<Outcome>, Option<Progress>) {
+    let (_, saved) = Store::new(&root.join("home"))
+        .contents()
+        .unwrap()
+        .saved
+        .pop_first()
+        .unwrap();
+    (saved.description.outcome, saved.description.progress)
+}
+
+#[test]
+fn an_orphans_end_reaches_the_writes_that_were_fetched_before() {
+    for (outcome, progress) in [
+        (Outcome::Finished(3), Progress::Closed),
+        (Outcome::Killed(9), Progress::Open),
+    ] {
+        let (root, job) = (temporary(), Arc::new(Job::default()));
+        let ((directory, mut claim), mut ledger) = (claim(root.path()), ledger(root.path(), 0));
+        ledger.record(FILE, Some(Arc::clone(&job)), Position::At(0), (*b"ab").into());
+        ledger.note_writer(FILE, job.pid, || None);
+        save(&mut ledger, &mut claim);
+        let ends = claim.finish().unwrap();
+        ledger.forget(|target| ends[&target]);
+        recover(&directory, root.path());
+        assert_eq!(state(root.path()), (None, Some(Progress::Open)));
+
+        if outcome == Outcome::Killed(9) {
+            ledger.note_kill(job.pid);
+        }
+        ledger.note_outcome(job, outcome);
+        ledger.note_closes(|_| false, 0);
+        ledger.set_open(&[].into());
+        save(&mut ledger, &mut claim);
+        assert_eq!(recover(&directory, root.path()).unwrap().0, b"ab");
+        assert_eq!(state(root.path()), (Some(outcome), Some(progress)));
+        assert!(ledger.take_lost().is_empty());
+    }
+}
+
 #[test]
 fn version_1_opens_and_expires() {
     let root = temporary();
@@ -222,6 +263,7 @@ fn version_1_opens_and_expires() {
     let path = directory.path().join("a1-1.writes");
     fs::write(&path, VERSION_1).unwrap();
     assert_eq!(recover(&directory, root.path()).unwrap().0, b"one\ntwo\n");
+    assert_eq!(state(root.path()), (None, None));
 
     File::open(&path)
         .unwrap()

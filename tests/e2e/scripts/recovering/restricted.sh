@@ -64,6 +64,7 @@ recovers() {
     }
     afield recover --on big --to copies > "$said"
     check copies
+    grep -q 'outcome unknown' "$said"
     grep -q 'outside the grant of restricted node big' "$said"
 
     mkdir planted

@@ -20,7 +20,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use afield_export::files::FileService;
@@ -29,9 +29,10 @@ use afield_life::drain::{Check, STALL_TIME_MAX, Step};
 use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_rerun::fence::Fence;
+use afield_streams::table::Streams;
 
 use super::deputy_table::DeputyTable;
-use super::{Session, fencing, reachability};
+use super::{Session, fencing, leftovers, reachability};
 use crate::process::deputies::DeputyEntry;
 use crate::process::exit_gate::is_killed;
 use crate::process::lives::{Life, LifeEvent};
@@ -64,6 +65,7 @@ struct State {
     /// A restricted node must not keep its access by ignoring the kill, so nothing counts as its progress.
     is_restricted: bool,
     is_closed: bool,
+    streams: Weak<Streams>,
 }
 
 /// Starts the thread that checks the session's drains.
@@ -71,6 +73,7 @@ pub(crate) fn start(session: &Session) -> io::Result<()> {
     let (recovery, files) = (Arc::clone(&session.recovery), Arc::downgrade(&session.files));
     let (number, writer) = (session.number, session.writer.clone());
     lock(&recovery.drains.state).is_restricted = session.confinement.view().is_restricted();
+    lock(&recovery.drains.state).streams = Arc::downgrade(&session.streams);
 
     let watch = move || {
         let (drains, mut swept) = (&recovery.drains, Instant::now());
@@ -208,6 +211,10 @@ impl Drains {
             if is_impatient {
                 deputy.life.record(LifeEvent::Abandoned);
             }
+            if let Some(streams) = state.streams.upgrade() {
+                streams.begin_drain(deputy.pid);
+            }
+            leftovers::note_kill(deputy.job);
             state.draining.push((Arc::clone(deputy), 0));
             self.changed.notify_one();
         }
@@ -354,6 +361,11 @@ impl Drains {
         lock(&self.state)
             .draining
             .retain(|(other, _)| !Arc::ptr_eq(other, deputy));
+        let streams = lock(&self.state).streams.upgrade();
+        if let Some(streams) = streams {
+            streams.end_drain(deputy.pid);
+        }
+
         lock(&deputy.status).program.write_guard = None;
         deputy.open_exit_gate();
     }

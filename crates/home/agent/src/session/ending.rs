@@ -8,6 +8,7 @@ use afield_rpc::endpoint::Endpoint;
 use super::SessionError;
 use super::deputy_table::DeputyTable;
 use super::poller::Poller;
+use super::syncing::Syncer;
 use crate::files::unlocks::Unlocks;
 use crate::process::exiting::Exiting;
 
@@ -31,6 +32,7 @@ pub(crate) struct Ending {
     poller: Arc<Poller>,
     exiting: Arc<Exiting>,
     unlocks: Arc<Unlocks>,
+    syncer: OnceLock<Option<Syncer>>,
 }
 
 impl Ending {
@@ -50,7 +52,12 @@ impl Ending {
             poller: Arc::clone(poller),
             exiting: Arc::clone(exiting),
             unlocks: Arc::clone(unlocks),
+            syncer: OnceLock::new(),
         }
+    }
+
+    pub(super) fn set_syncer(&self, syncer: Option<Syncer>) {
+        self.syncer.get_or_init(|| syncer);
     }
 
     /// Permanently closes the connection to the node. The event loop does the remaining cleanup.
@@ -58,6 +65,16 @@ impl Ending {
     /// If `error` is only a failure to send, the connection stays open until the reading threads reach end
     /// of file.
     pub fn end(&self, error: &SessionError) {
+        // Without its last receipts, the node would keep writes that have arrived.
+        if let Some(Some(syncer)) = self.syncer.get()
+            && matches!(
+                error,
+                SessionError::Idle | SessionError::Stopped | SessionError::Abandoned
+            )
+        {
+            syncer.flush();
+        }
+
         // A failed send also interrupts reading a deputy's messages, so its confirmations may never be seen.
         self.exiting.close();
         self.unlocks.close();

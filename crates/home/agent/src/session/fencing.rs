@@ -450,6 +450,10 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
 /// A request to change a file fails with `EIO` if the guest is fenced. Home fences a guest that it presumes
 /// dead, or that held a distributed lock whose lease has expired.
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
+    if let Some(syncer) = &session.receipts.syncer {
+        syncer.note_request(&session.files.tree, request);
+    }
+
     if let Some((header, opcode, first)) = fence::parse(request) {
         let (pid, target) = (header.pid, Target::Inode(header.inode));
         let is_change = fence::is_change(opcode, first as i32);

@@ -191,7 +191,17 @@ pub(crate) fn handle_message(
         }
         FromDeputy::Continued => session.life_cycle().apply(deputy, LifeEvent::Continued)?,
         FromDeputy::Shared(result) => session.guests.shared.store(deputy, id, result, descriptor)?,
-        FromDeputy::ReadAhead(course) => session.buffering.begin_stream(deputy, id, course, descriptor)?,
+        FromDeputy::ReadAhead(course) => {
+            // The guest may have brought this file from another machine.
+            let handle = session.pending.with(id, |what| match what? {
+                Outstanding::Stream(_, handle) => Some(*handle),
+                _ => None,
+            });
+            if let (Some(handle), Some(file)) = (handle, &descriptor) {
+                super::receipts::note_file(session, handle, file);
+            }
+            session.buffering.begin_stream(deputy, id, course, descriptor)?
+        }
         FromDeputy::Connected {
             handle,
             local,

@@ -2,7 +2,7 @@
 //!
 //! The writes and jobs of another machine with the same key are left alone, unless the user asks for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +28,9 @@ const FETCH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Lets one session at a time fetch from each node.
 static TURNS: Mutex<BTreeMap<String, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
+
+/// The latest jobs of which a deputy was killed, each with whether its fenced writes have been announced. Any session may fetch those.
+static KILLED: Mutex<VecDeque<(Pid, bool)>> = Mutex::new(VecDeque::new());
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
@@ -205,10 +208,27 @@ fn report(session: &Session, store: &Store, path: PathBuf) -> io::Result<()> {
         session.journal.record(Kind::Link, job, text);
     }
 
-    match contents.saved.values().any(|saved| saved.description.is_overdue) {
+    let mut is_news = false;
+    for saved in contents.saved.values() {
+        is_news |= match lock(&KILLED)
+            .iter_mut()
+            .find(|(job, _)| *job == saved.description.job.pid)
+        {
+            Some((_, is_announced)) => !std::mem::replace(is_announced, true),
+            None => saved.description.is_overdue,
+        };
+    }
+    match is_news {
         true => store.announce(&session.name),
         false => Ok(()),
     }
+}
+
+pub(super) fn note_kill(job: Pid) {
+    let mut killed = lock(&KILLED);
+    killed.retain(|(other, _)| *other != job);
+    killed.push_front((job, false));
+    killed.truncate(LISTED_MAX);
 }
 
 /// Leaves a message for the user's next command.

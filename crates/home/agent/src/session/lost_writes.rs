@@ -263,11 +263,11 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
             .guests
             .lost_writes
             .salvage(&session.files, header.pid, request);
-    if opcode == Opcode::Write {
-        session.receipts.note_change(&session.files.tree, header.inode);
-        if is_lost && is_behind(opcode, request) {
-            session.receipts.note_loss(header.inode);
-        }
+    if let (Some(syncer), Errno::SUCCESS) = (&session.receipts.syncer, errno) {
+        syncer.note_names(&session.files.tree, request);
+    }
+    if opcode == Opcode::Write && is_lost && is_behind(opcode, request) {
+        session.receipts.note_loss(header.inode);
     }
     if failure.is_some() {
         return Ok(());

@@ -90,6 +90,7 @@ pub(crate) mod start;
 mod starvation;
 mod stops;
 mod streams;
+mod syncing;
 pub(crate) mod table;
 mod transfers;
 pub(crate) mod volume_projects;
@@ -412,6 +413,12 @@ impl Session {
         let guard = &confinement.guard;
         let admission = Admission::new(number, guard, &files, &deputies, &channels, &replies, &shared);
 
+        let syncer = (keeps_writes && changes_node)
+            .then(|| syncing::Syncer::start(&files, confinement.view()))
+            .transpose()?;
+        ending.set_syncer(syncer.clone());
+        let receipts = receipts::Receipts::new(keeps_writes, syncer);
+
         let guests = GuestTables {
             locks: FileLocks::new(&pending, &replies, &channels, &unlocks, &files, &ending),
             lost_writes: LostWrites::new(&deputies, &pending, &recovery, &notices, &ending),
@@ -479,7 +486,7 @@ impl Session {
             load_cache: LoadCache::default(),
             clock: wall_clock::WallClock::new(skew),
             spool: spool::Spool::new(),
-            receipts: receipts::Receipts::new(keeps_writes && changes_node)?,
+            receipts,
             fetcher: Default::default(),
             stale_reads: OnceLock::new(),
             recovery,

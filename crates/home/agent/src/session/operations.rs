@@ -13,7 +13,7 @@ use afield_streams::backlog::Disposition;
 use zerocopy::little_endian::U64;
 
 use super::lost_writes::Target;
-use super::{Outstanding, Session, SessionError, lost_writes, new_handles, spool};
+use super::{Outstanding, Session, SessionError, lost_writes, new_handles, receipts, spool};
 use crate::process::undo;
 
 pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), SessionError> {
@@ -26,6 +26,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
     session.transfers.count_operation(&session.streams, header, data);
     match op {
         Some(HandleOp::Close) => lost_writes::closed(session, pid, target),
+        Some(HandleOp::Reopen) => receipts::note_reopened(session, handle, header.argument.get()),
         Some(op @ (HandleOp::Write | HandleOp::Sync)) if !is_writeback => {
             if let Some(errno) = session
                 .guests
@@ -207,6 +208,9 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
         return match file {
             Err(errno) => session.replies.fail_operation(frame.id, errno),
             Ok(descriptor) => {
+                if flags & libc::O_ACCMODE as u32 != 0 {
+                    receipts::note_file(session, handle, &descriptor);
+                }
                 session
                     .pending
                     .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;

@@ -1,96 +1,47 @@
-//! Tells the node which writes it may forget.
-//!
-//! A job that can change a directory of the node may remove its source there once it has written a copy. Its receipts
-//! therefore wait until the copy is on home's disk. `syncfs` also covers the file's name, and unlike `fsync` needs no open
-//! file, which would break leases or make `execve` fail.
+//! Tells the node which writes it may forget, and which files they belong to.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::{Duration, Instant};
 
-use afield_export::files::Tree;
 use afield_home_sys::proc::shown_path;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::lock;
 use afield_link::undelivered::{Receipt, TARGETS_MAX, Target};
 use afield_link::wire::{Inherited, Spawn};
 use afield_rpc::Answer;
-use rustix::fs::{AtFlags, StatxFlags, statx};
-use tracing::{debug, warn};
+use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
+use tracing::debug;
 
+use super::syncing::{Location, Syncer, Written};
 use super::{Session, SessionError};
 
-/// Maximum number of requests that wait for the disk. Any further one stops the session's reader, and so its writers.
-const WAITING_MAX: usize = 32;
-
-/// The least time between two syncs, unless many requests are waiting.
-const SYNC_PERIOD: Duration = Duration::from_secs(2);
-
-/// Maximum number of entries in each table. A node asks for receipts long before it has written to as many files.
+/// Maximum number of inodes with a loss. A node asks for receipts long before it has written to as many files.
 const FILES_MAX: usize = 1 << 16;
 
-/// An answer, with the path to sync for each receipt that needs one. An empty path is unknown.
-type Waiting = (Answer<Vec<Receipt>>, Vec<(Receipt, Option<PathBuf>)>);
+/// The number of handles whose files are remembered.
+const HANDLES_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
 pub(crate) struct Receipts {
+    keeps_writes: bool,
     /// The inodes that have lost a write since their last receipt.
     failed: Mutex<HashSet<u64>>,
     /// Set if receipts wait for the disk.
-    syncer: Option<SyncSender<Waiting>>,
-    /// Where written files have been, in case they are closed before their receipts.
-    paths: Mutex<HashMap<Target, PathBuf>>,
+    pub(super) syncer: Option<Syncer>,
+    /// The files that deputies have open for writing, and may close before their receipts.
+    handles: Mutex<BTreeMap<u64, Location>>,
 }
 
 impl Receipts {
-    pub(super) fn new(syncs: bool) -> io::Result<Self> {
-        let (syncer, waiting) = sync_channel(WAITING_MAX);
-        if syncs {
-            spawn("receipts", move || answer_after_sync(&waiting))?;
-        }
-        Ok(Self {
+    pub(super) fn new(keeps_writes: bool, syncer: Option<Syncer>) -> Self {
+        Self {
+            keeps_writes,
             failed: Mutex::default(),
-            syncer: syncs.then_some(syncer),
-            paths: Mutex::default(),
-        })
-    }
-
-    fn remember(&self, target: Target, path: impl FnOnce() -> Option<PathBuf>) {
-        if self.syncer.is_some() {
-            let mut paths = lock(&self.paths);
-            if paths.len() >= FILES_MAX {
-                paths.clear();
-            }
-            paths.entry(target).or_insert_with(|| path().unwrap_or_default());
+            syncer,
+            handles: Mutex::default(),
         }
-    }
-
-    pub(super) fn note_inherited(&self, spawn: &Spawn) {
-        for descriptor in &spawn.descriptors {
-            if let Inherited::Handle {
-                handle,
-                stream: false,
-                ..
-            } = descriptor.object
-            {
-                self.remember(Target::File(handle), || {
-                    std::fs::read_link(format!("/proc/{}/fd/{}", spawn.pid, descriptor.number)).ok()
-                });
-            }
-        }
-    }
-
-    pub(super) fn note_change(&self, tree: &Tree, inode: u64) {
-        self.remember(Target::Inode(inode), || {
-            Some(shown_path(tree.cached_path_descriptor(inode)?.as_fd()))
-        });
     }
 
     pub(super) fn note_loss(&self, inode: u64) {
@@ -99,6 +50,53 @@ impl Receipts {
             failed.insert(inode);
         }
     }
+}
+
+fn name(session: &Session, handle: u64, find: impl FnOnce() -> Option<Location>) {
+    let receipts = &session.receipts;
+    let is_new = receipts.keeps_writes && !lock(&receipts.handles).contains_key(&handle);
+    let Some(location) = is_new.then(find).flatten() else {
+        return;
+    };
+    let path = location.path.as_os_str().as_bytes().to_vec();
+
+    let mut handles = lock(&receipts.handles);
+    if handles.len() >= HANDLES_MAX {
+        handles.pop_first();
+    }
+    handles.insert(handle, location);
+    drop(handles);
+    session.end_on_error(session.writer.holding(|| session.node.name_file(handle, path)));
+}
+
+pub(super) fn note_inherited(session: &Session, spawn: &Spawn) {
+    for descriptor in &spawn.descriptors {
+        if let Inherited::Handle {
+            handle,
+            flags,
+            stream: false,
+            ..
+        } = descriptor.object
+            && flags & libc::O_ACCMODE as u32 != 0
+        {
+            name(session, handle, || {
+                let entry = format!("{}/fd/{}", spawn.pid, descriptor.number);
+                let file = afield_linux::proc::open(&entry, OFlags::PATH);
+                Location::of(file.inspect_err(|error| debug!("{entry}: {error}")).ok()?)
+            });
+        }
+    }
+}
+
+/// Records what `handle` refers to, if that is a regular file.
+pub(super) fn note_file(session: &Session, handle: u64, file: &OwnedFd) {
+    name(session, handle, || Location::of(file).filter(|it| it.is_stored));
+}
+
+pub(super) fn note_reopened(session: &Session, old: u64, new: u64) {
+    name(session, new, || {
+        lock(&session.receipts.handles).get(&old).cloned()
+    });
 }
 
 fn of_inode(session: &Session, inode: u64) -> Receipt {
@@ -116,15 +114,15 @@ fn of_inode(session: &Session, inode: u64) -> Receipt {
             StatxFlags::SIZE,
         );
         receipt.end = status.ok().map(|status| status.stx_size);
+    } else if receipt.has_loss {
+        receipt.path = session
+            .files
+            .tree
+            .shown_path(inode, None)
+            .into_os_string()
+            .into_encoded_bytes();
     }
     receipt
-}
-
-fn dated(receipt: Receipt) -> Receipt {
-    Receipt {
-        time_ms: afield_undelivered::now_ms(),
-        ..receipt
-    }
 }
 
 /// Answers a request for receipts. Call before handling the node's next frame.
@@ -145,89 +143,28 @@ pub(super) fn issue(
         Target::Stream(handle) => session.streams.receipt(handle, false),
     });
     let Some(syncer) = &session.receipts.syncer else {
-        return Ok(answer.send(&receipts.map(dated).collect())?);
+        return super::syncing::answer(answer, receipts);
     };
 
-    let with_path = |(receipt, target): (Receipt, &Target)| {
-        let path = match (target, &receipt.path[..]) {
-            (Target::Stream(_), _) => None,
-            (_, []) => Some(
-                lock(&session.receipts.paths)
-                    .get(target)
-                    .cloned()
-                    .unwrap_or_default(),
-            ),
-            (_, path) => Some(OsStr::from_bytes(path).into()),
+    let with_file = |(receipt, target): (Receipt, &Target)| {
+        let file = match *target {
+            Target::Stream(_) => None,
+            Target::Inode(inode) => Some(Written::Inode(inode)),
+            Target::File(handle) => Some(Written::Handle(locate(session, handle, &receipt.path))),
         };
-        (receipt, path)
+        (receipt, file)
     };
-    let waiting = (answer, receipts.zip(targets).map(with_path).collect());
-    syncer.send(waiting).map_err(|_| SessionError::Stopped)
+    syncer.queue(answer, receipts.zip(targets).map(with_file).collect())
 }
 
-fn answer_after_sync(waiting: &Receiver<Waiting>) {
-    let mut due = Instant::now();
-    while let Ok(first) = waiting.recv() {
-        let has_files = first.1.iter().any(|(_, path)| path.is_some());
-        let more = std::iter::from_fn(|| {
-            waiting
-                .recv_timeout(due.saturating_duration_since(Instant::now()))
-                .ok()
-        });
-        let round: Vec<Waiting> = [first]
-            .into_iter()
-            .chain(more.take(if has_files { WAITING_MAX / 2 } else { 0 }))
-            .collect();
-
-        let mut synced = HashMap::new();
-        for (answer, receipts) in round {
-            let receipts = receipts.into_iter().map(|(mut receipt, path)| {
-                receipt.has_loss |= path.is_some_and(|path| !sync(&path, &mut synced));
-                receipt
-            });
-            if let Err(error) = answer.send(&receipts.map(dated).collect()) {
-                debug!("sending receipts: {error}");
-            }
-        }
-        if has_files {
-            due = Instant::now() + SYNC_PERIOD;
-        }
+/// `path` is the file's current one, or empty.
+fn locate(session: &Session, handle: u64, path: &[u8]) -> Location {
+    let (mut handles, mut unknown) = (lock(&session.receipts.handles), Location::unknown());
+    let location = handles.get_mut(&handle).unwrap_or(&mut unknown);
+    if !path.is_empty() {
+        location.path = OsStr::from_bytes(path).into();
+        // `/proc` marks the path of a removed file.
+        location.is_stored &= !path.ends_with(b" (deleted)") || location.path.exists();
     }
-}
-
-/// Syncs the file system of `path`, or all if that is unknown, and returns whether that has worked. `synced` has the
-/// results so far, by device.
-fn sync(path: &Path, synced: &mut HashMap<Option<u64>, bool>) -> bool {
-    let open = |path| {
-        File::options()
-            .read(true)
-            .custom_flags(libc::O_DIRECTORY)
-            .open(path)
-    };
-    let is_removed = |opened: &io::Result<File>| {
-        opened
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-    };
-    let directory = path
-        .ancestors()
-        .skip(1)
-        .map(open)
-        .find(|opened| !is_removed(opened))
-        .and_then(Result::ok);
-    let device = directory
-        .as_ref()
-        .and_then(|directory| Some(directory.metadata().ok()?.dev()));
-
-    *synced
-        .entry(device)
-        .or_insert_with(|| match directory.filter(|_| device.is_some()) {
-            Some(directory) => rustix::fs::syncfs(directory)
-                .inspect_err(|errno| warn!("syncing {path:?}: {errno}"))
-                .is_ok(),
-            None => {
-                rustix::fs::sync();
-                true
-            }
-        })
+    location.clone()
 }

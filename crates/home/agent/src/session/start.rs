@@ -163,7 +163,7 @@ pub fn start_job(
         Err(error) => session.ending.end(&error),
     }
     entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
-    session.receipts.note_inherited(&request.spawn);
+    super::receipts::note_inherited(session, &request.spawn);
     // A program's standard error in a spread job may go to its parent.
     if request.supervisor.is_none() {
         for text in super::leftovers::notices(session) {

@@ -164,6 +164,7 @@ impl Asked for RecordedCalls {
         unpause(u64);
         leased(Pid);
         keep_writes();
+        name_file(u64, Vec<u8>);
         leftovers(Vec<afield_link::undelivered::Action>, Answer<Result<afield_link::undelivered::Leftovers, String>>);
         read_kept(String, u64, Answer<Result<afield_link::undelivered::Chunk, String>>);
         round(Pid, Answer<Result<(), String>>);

@@ -101,6 +101,20 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
+    /// Keeps the inherited outputs of guest `pid` open after it has [left](Self::left), until [`end_drain`](Self::end_drain).
+    pub fn begin_drain(&self, pid: Pid) {
+        for entry in lock(&self.table).entries.values_mut() {
+            let is_output = entry.inherited && entry.flow.as_ref().is_some_and(|flow| flow.output.is_some());
+            if is_output && entry.holders.contains(&Holder::Guest(pid)) {
+                entry.holders.insert(Holder::Drain(pid));
+            }
+        }
+    }
+
+    pub fn end_drain(&self, pid: Pid) {
+        self.replace(Holder::Drain(pid), None);
+    }
+
     /// Keeps the sockets, pipes, terminals and files of guest `pid` open during a fork. The child will
     /// inherit them. `id` identifies the node's fork request.
     pub fn forking(&self, pid: Pid, id: u64) {

@@ -103,6 +103,8 @@ pub enum Holder {
     Fork(u64),
     /// The agent keeps the file open while one guest passes its descriptor to another.
     Agent,
+    /// The deputy with this pid is dead, but writes of its guest may still arrive.
+    Drain(Pid),
 }
 
 /// Home's record of a connection, pipe, terminal or file that guests have open at home. Includes any

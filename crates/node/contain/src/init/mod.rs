@@ -309,7 +309,10 @@ impl MainLoop {
     }
 
     fn advance(&mut self) -> io::Result<()> {
-        if self.phase == Phase::Running && self.processes.status.is_some() {
+        if self.phase == Phase::Running
+            && let Some(status) = self.processes.status
+        {
+            self.init.report(&FromInit::Exited(status));
             self.phase = Phase::Waiting(Some(Instant::now() + GRACE_TIME));
         }
 

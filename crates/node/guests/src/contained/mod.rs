@@ -74,6 +74,8 @@ pub enum FromInit {
     MakeRoom { bytes: u64, inodes: u64 },
     /// Init has sent the signals for a [`ToInit::Hold`].
     Held,
+    /// The first process has ended with this wait status. [`Finished`](Self::Finished) may have to wait for home.
+    Exited(i32),
     /// The answer to a held call. Without a result, the kernel executes it.
     Answered { id: u64, result: Option<i64> },
     /// A signal has interrupted this call.

@@ -13,7 +13,7 @@ use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
 use afield_linux::{Pid, lock};
-use afield_undelivered::format::Position;
+use afield_undelivered::format::{Outcome, Position};
 use afield_undelivered::ledger::Ledger;
 use afield_undelivered::now_ms;
 use tracing::debug;
@@ -27,6 +27,9 @@ const INTERVAL_BYTES: usize = 4 << 20;
 /// The number of jobs at which those that have ended are forgotten.
 const JOBS_MAX: usize = 4096;
 const COMMAND_CHARACTERS_MAX: usize = 200;
+
+/// The number of paths at which those of closed files are forgotten.
+const PATHS_MAX: usize = 4096;
 
 /// The change that one frame makes to a target.
 pub(super) struct Change {
@@ -45,6 +48,8 @@ pub struct Receipts {
     order: Mutex<()>,
     answers: Arc<Answers>,
     jobs: Mutex<HashMap<Pid, Arc<Job>>>,
+    /// The paths that home has given, by handle. Taken after `ledger`.
+    paths: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
 /// The state that home's answers need.
@@ -126,6 +131,60 @@ pub fn job_of(shared: &Shared, pid: Pid) -> Option<Arc<Job>> {
     Some(known.unwrap_or_else(|| name_job(shared, job, &name_of(leader).unwrap_or_default())))
 }
 
+pub fn name_file(shared: &Shared, handle: u64, mut path: Vec<u8>) {
+    let (paths, handles) = (&shared.files.receipts.paths, &shared.files.handles);
+    if lock(paths).len() >= PATHS_MAX {
+        let open = handles.seekable();
+        lock(paths).retain(|handle, _| open.contains(handle));
+    }
+    path.truncate(libc::PATH_MAX as usize);
+    lock(paths).insert(handle, path);
+}
+
+/// Tells the ledger which files are still open.
+pub fn note_closes(shared: &Shared) {
+    let files = &shared.files;
+    let mut open = BTreeSet::new();
+    // The kernel releases the files of the last guest a moment after its exit.
+    if !shared.guests.lock().pids().is_empty() {
+        open.extend(files.home.cached().writable_inodes().map(Target::Inode));
+        open.extend(files.handles.seekable().into_iter().map(Target::File));
+    }
+    files
+        .receipts
+        .ledger()
+        .note_closes(|target| open.contains(&target), now_ms());
+}
+
+/// Call before killing a guest, or the job with this pid. Its exit may have to wait for home.
+pub fn note_kill(shared: &Shared, pid: Pid) {
+    if shared.files.receipts.is_enabled() {
+        note_closes(shared);
+        shared.files.receipts.ledger().note_kill(pid);
+        note_outcome(shared, pid, Outcome::Killed(libc::SIGKILL));
+    }
+}
+
+/// Records a guest's wait status.
+pub fn note_exit(shared: &Shared, pid: Pid, status: i32) {
+    let outcome = match libc::WIFSIGNALED(status) {
+        true => Outcome::Killed(libc::WTERMSIG(status)),
+        false => Outcome::Finished(libc::WEXITSTATUS(status)),
+    };
+    // A shell's status is the only sign that a member of a contained job has been killed.
+    if matches!(outcome, Outcome::Killed(_) | Outcome::Finished(129..=159)) {
+        shared.files.receipts.ledger().note_death(pid, now_ms());
+    }
+    note_outcome(shared, pid, outcome);
+}
+
+fn note_outcome(shared: &Shared, pid: Pid, outcome: Outcome) {
+    let job = lock(&shared.files.receipts.jobs).get(&pid).cloned();
+    if let Some(job) = job {
+        shared.files.receipts.ledger().note_outcome(job, outcome);
+    }
+}
+
 /// Returns how a FUSE request for home changes a file's data.
 pub(super) fn change_of(shared: &Shared, request: &[u8]) -> Option<Change> {
     let (header, body) = RequestHeader::read_from_prefix(request)
@@ -187,6 +246,10 @@ pub(super) fn send(
     for (position, data) in parts {
         ledger.record(target, job.clone(), position, data);
     }
+    ledger.note_writer(target, pid, || match target {
+        Target::File(handle) => lock(&receipts.paths).get(&handle).cloned(),
+        _ => None,
+    });
     if shared.files.spool.is_open() {
         ledger.note_outage(false);
     }

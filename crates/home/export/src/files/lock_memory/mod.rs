@@ -155,7 +155,7 @@ fn unshare(files: &FileService, file: &Arc<OpenFile>) -> Result<()> {
 }
 
 /// Opens `file` for home's own purposes. Fails with `EAGAIN` instead of breaking a lease.
-pub(crate) fn open_unleased(file: BorrowedFd<'_>, flags: OFlags) -> Result<OwnedFd> {
+pub fn open_unleased(file: BorrowedFd<'_>, flags: OFlags) -> Result<OwnedFd> {
     match leased(file) {
         Some(_) => Err(Errno::AGAIN),
         None => rustix::fs::open(&*proc_path(file), flags, Mode::empty()),

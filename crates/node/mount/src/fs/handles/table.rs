@@ -498,6 +498,15 @@ impl Handles {
         self.get(handle).is_some_and(|known| !known.stream)
     }
 
+    /// Returns the handles of all files that [are seekable](Self::is_seekable).
+    pub(in crate::fs) fn seekable(&self) -> std::collections::HashSet<u64> {
+        let objects = self.known();
+        objects
+            .iter()
+            .filter_map(|(handle, known)| (!known.stream).then_some(*handle))
+            .collect()
+    }
+
     /// Records the file position that the node's kernel now has for `handle`, a file that is open at home.
     pub(super) fn set_offset(&self, handle: u64, offset: i64) {
         self.change(handle, |known| (known.offset, known.superseded) = (offset, None));
