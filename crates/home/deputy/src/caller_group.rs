@@ -22,7 +22,6 @@ use rustix::process::Signal;
 
 use crate::channel::Channel;
 use crate::move_to_high_fd;
-use crate::relayed_terminal::{self, Modes};
 
 /// How long the group's leader may take to repeat a signal for the whole group.
 const REPETITION_TIME_MAX: Duration = Duration::from_millis(200);
@@ -118,25 +117,10 @@ fn group_signal(signal: i32) -> [u8; INFO_BYTES] {
     zerocopy::transmute!(words)
 }
 
-/// Sends the rest of the group the signal of a key that only the job's terminal has seen.
-pub(crate) fn pass_key(channel: &Channel, number: i64) -> Result<(), Errno> {
-    let is_meant = |signal: &Signal| i64::from(signal.as_raw()) == number;
-    let signal = [Signal::INT, Signal::QUIT]
-        .into_iter()
-        .find(is_meant)
-        .ok_or(Errno::EINVAL)?;
-
-    let sending = channel.lock();
-    sending.forward_signals();
-
-    // If the caller dies, its shell takes the terminal at once. Otherwise, the job's next read makes it raw again.
-    if !relayed_terminal::is_in_foreground() {
-        return Err(Errno::EIO);
-    }
-    relayed_terminal::set(Modes::Original);
+/// Sends the rest of the group a signal that the job has already. The caller must hold the channel's lock.
+pub(crate) fn signal_others(signal: Signal) -> Result<(), Errno> {
     rustix::process::kill_current_process_group(signal)?;
 
-    // The job has this signal already.
     signals::take_pending(only(signal.as_raw()));
     if let Role::First(witness) = &mut *lock(&ROLE) {
         take(witness, signal.as_raw());

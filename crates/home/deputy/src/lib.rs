@@ -62,6 +62,7 @@ mod operations;
 mod pending_stop;
 mod promotion;
 mod readiness;
+mod relayed_keys;
 mod relayed_terminal;
 pub mod rerun;
 mod resolved;

@@ -24,7 +24,9 @@ use crate::operations::open;
 use crate::relayed_terminal::{self, Modes};
 use crate::rerun::{self, effects};
 use crate::restore::{self, Restore};
-use crate::{Deputy, Loss, caller_group, confinement, exit_gate, forks, semaphores, terminal, waits};
+use crate::{
+    Deputy, Loss, caller_group, confinement, exit_gate, forks, relayed_keys, semaphores, terminal, waits,
+};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
@@ -256,7 +258,7 @@ impl MainLoop {
             }
             ToDeputy::Exit { status } => {
                 deputy.user.await_notices();
-                relayed_terminal::set(Modes::Original);
+                let status = relayed_keys::release(&deputy.channel).unwrap_or(status);
                 caller_group::end();
                 deputy.user.fail_if_diverged(status);
                 deputy.die(status)

@@ -95,18 +95,19 @@ pub(crate) fn is_in_foreground() -> bool {
 }
 
 pub(crate) fn is_taken() -> bool {
-    lock(&TAKEN)
-        .as_ref()
-        .is_some_and(|(deputy, _)| *deputy == Pid::current())
+    original_modes().is_some()
+}
+
+/// Returns the modes that this deputy has found, if it has taken the terminal.
+pub(crate) fn original_modes() -> Option<Termios> {
+    let (deputy, modes) = lock(&TAKEN).clone()?;
+    (deputy == Pid::current()).then_some(modes)
 }
 
 /// Sets the terminal's modes, if this deputy has taken it and is in the foreground. Threads other than the main one must hold the
 /// channel's lock.
 pub(crate) fn set(wanted: Modes) {
-    let taken = lock(&TAKEN)
-        .clone()
-        .filter(|(deputy, _)| *deputy == Pid::current());
-    let Some((mut modes, terminal)) = taken.and_then(|(_, modes)| Some((modes, open_in_foreground()?)))
+    let Some((mut modes, terminal)) = original_modes().and_then(|modes| Some((modes, open_in_foreground()?)))
     else {
         return;
     };

@@ -164,6 +164,15 @@ def keys():
     scene.send(b"\x03")
     scene.end("setsid")
 
+    # A key ends a script at any point in the life of a short job.
+    for delay in range(10):
+        loop = "import os, signal, sys\nsignal.signal(2, signal.SIG_DFL)\nwhile True: os.spawnvp(os.P_WAIT, sys.argv[1], sys.argv[1:])"
+        scene = Scene([*PYTHON, "-c", loop, *RUN, "sh", "-c", "printf . >&3"])
+        scene.await_dots(1)
+        time.sleep(delay / 1000)
+        scene.send(b"\x03")
+        scene.end("loop")
+
     # Only the first process gets a signal for its pid.
     job = f"trap 'mkdir trapped' TERM; {probe} daemon & wait"
     scene = Scene([*RUN, "sh", "-c", job], has_terminal=False)

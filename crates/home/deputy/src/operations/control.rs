@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Operation, Outcome};
 use crate::workers::Worker;
-use crate::{caller_group, relayed_terminal};
+use crate::{relayed_keys, relayed_terminal};
 
 pub(super) fn control(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
     let command = operation.argument as u32;
@@ -20,7 +20,9 @@ pub(super) fn control(worker: &mut Worker<'_>, operation: &Operation) -> Outcome
         && relayed_terminal::is_taken()
         && relayed_terminal::is_controlling(operation.file())
     {
-        return Outcome::plain(caller_group::pass_key(&operation.channel, operation.offset).map(|()| 0));
+        return Outcome::plain(
+            relayed_keys::answer(worker, &operation.channel, operation.offset).map(|()| 0),
+        );
     }
 
     let mut memory = operation.data().to_vec();

@@ -12,6 +12,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 
 use super::{Operation, Outcome, is_nonblocking};
 use crate::handles::FileKind;
+use crate::relayed_keys::Keyboard;
 use crate::relayed_terminal::{self, Modes};
 use crate::workers::{Worker, Workers};
 
@@ -99,6 +100,7 @@ fn may_stop_early(operation: &Operation) -> bool {
 fn read_terminal(workers: &Arc<Workers>, operation: Operation) {
     // A request from the node also shows that the link works.
     relayed_terminal::set(Modes::Raw);
+    let keyboard = Keyboard::open().filter(|_| relayed_terminal::is_controlling(operation.file()));
 
     operation.in_worker(workers, move |worker, operation| {
         if operation.nonblocking
@@ -108,8 +110,11 @@ fn read_terminal(workers: &Arc<Workers>, operation: Operation) {
             return Outcome::error(Errno::EAGAIN);
         }
         let mut bytes = vec![0u8; operation.size];
-        let result = operation.with_terminal(|| {
-            worker.wait(|flag| object::read(flag, operation.file(), &mut bytes, operation.position()))
+        let result = operation.with_terminal(|| match &keyboard {
+            Some(keyboard) => keyboard.read(worker, &mut bytes),
+            None => {
+                worker.wait(|flag| object::read(flag, operation.file(), &mut bytes, operation.position()))
+            }
         });
         match result {
             Ok(count) => {

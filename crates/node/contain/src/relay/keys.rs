@@ -1,6 +1,6 @@
 //! Finds the keys whose signals are also meant for the job's caller, such as a script.
 //!
-//! Home's terminal is raw, so only the job's knows what a key means. A key that arrives after the job has ended is lost, as with ssh.
+//! Home's terminal is raw, so only the job's knows what a key means. The deputy expects an answer for each key that it would take for a signal.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,6 +15,8 @@ const DISABLED: u8 = 0;
 pub(super) struct Keys {
     /// The job's process group, which stands for the caller's.
     group: Pid,
+    /// The keys that raise signals at home.
+    usual: [u8; 2],
     /// Whether the last key was Ctrl-V.
     is_quoting: bool,
 }
@@ -22,13 +24,15 @@ pub(super) struct Keys {
 impl Keys {
     /// The job must not have started yet.
     pub fn new(master: &OwnedFd) -> io::Result<Self> {
+        let codes = tcgetattr(master)?.special_codes;
         Ok(Self {
+            usual: [codes[SpecialCodeIndex::VINTR], codes[SpecialCodeIndex::VQUIT]],
             group: tcgetpgrp(master)?,
             is_quoting: false,
         })
     }
 
-    /// Returns the signals that the job's group will get when `keys` are written to `master`.
+    /// Returns the signals that the job's group will get when `keys` are written to `master`, or 0 for one that it will not.
     pub fn signals(&mut self, master: &OwnedFd, keys: &[u8]) -> io::Result<Vec<i32>> {
         let modes = tcgetattr(master)?;
         let is = |key, index, needed| {
@@ -53,6 +57,9 @@ impl Keys {
 
         signals.dedup();
         signals.retain(|_| tcgetpgrp(master) == Ok(self.group));
+        if signals.is_empty() && self.usual.iter().any(|key| keys.contains(key)) {
+            signals.push(0);
+        }
         Ok(signals)
     }
 }

@@ -1,4 +1,4 @@
-//! Passes a job's `sd_notify` messages to home's service manager, which sees the deputy as their sender.
+//! Passes a job's `sd_notify` messages to home's service manager, which sees the deputy as their sender, even if that has given up root.
 //!
 //! Their descriptors are closed, after all earlier messages have been sent. That completes a barrier.
 //!

@@ -19,9 +19,6 @@ use super::tasks::{Task, Tasks};
 const OUTPUT_BYTES_MAX: usize = 128 << 10;
 /// How often a job in the background tries to read. Nothing reports that it is back in the foreground.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// How long home's terminal is left alone after the caller has got a signal. If that dies, its shell must find the usual modes, and get
-/// the next key. Python's `subprocess.run` takes a quarter of a second.
-const CALLER_EXIT_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Terminal {
@@ -97,17 +94,11 @@ impl Terminal {
             count => count?,
         };
         for signal in signals {
-            match crate::sys::signal_foreground(&self.input, signal) {
-                // The job is in the background by now.
-                Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
-                sent => sent?,
-            }
+            crate::sys::signal_foreground(&self.input, signal)?;
         }
 
         drop(state);
-        write_all(&self.master, &keys[written..])?;
-        std::thread::sleep(CALLER_EXIT_TIME);
-        Ok(())
+        write_all(&self.master, &keys[written..])
     }
 
     /// Waits until the caller has the signals of all keys so far. A shell ignores one that arrives after its child has died of it.
