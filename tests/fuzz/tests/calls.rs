@@ -462,6 +462,10 @@ impl Home for StubPeer {
         Ok(())
     }
 
+    fn keep_stderr(&self, _: Pid) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn deserted(&self, _: Pid) -> Result<(), ()> {
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use afield_export::files::rights;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
@@ -435,6 +436,7 @@ impl MainLoop {
                 process::exit(EXIT_OWN_FAILURE.into());
             }
             ToDeputy::Outage(text) => deputy.user.print_outage(&text),
+            ToDeputy::KeepStderr => deputy.user.set_stderr_linger(Duration::MAX),
             ToDeputy::CloseRetained => deputy.retained.release(),
             ToDeputy::Notice(text) => deputy.user.print_notice(&deputy.workers, None, &text),
             ToDeputy::NoticeTo(handle, text) => {

@@ -20,6 +20,8 @@ use crate::workers::{Worker, Workers};
 /// How long the deputy keeps standard error open after the guest closes it. The guest may have died, in which
 /// case the deputy still has to print the cause once the agent reports it.
 const STDERR_LINGER: Duration = Duration::from_millis(100);
+/// Likewise for a contained job, whose init must first report that the first process has ended.
+pub(crate) const CONTAINED_STDERR_LINGER: Duration = Duration::from_secs(2);
 
 /// A job's command name and standard error. The deputy of the job's first process uses them to print messages
 /// to the user.
@@ -37,8 +39,9 @@ pub(crate) struct User {
     /// Set only in the deputy of the job's first process.
     root: Option<RootJob>,
     terminal: Option<Arc<Terminal>>,
-    /// Standard error after the guest has closed it, and the time until which it stays open.
+    /// Standard error after the guest has closed it, and the time of that.
     closed_stderr: Mutex<Option<(Instant, Arc<OwnedFd>)>>,
+    stderr_linger: Mutex<Duration>,
     /// Set once the latest notice that had to wait has been printed.
     delayed_notice: Mutex<Option<Arc<OnceLock<()>>>>,
     open_files: Arc<OpenFiles>,
@@ -57,6 +60,7 @@ impl User {
             root,
             terminal,
             closed_stderr: Mutex::default(),
+            stderr_linger: Mutex::new(STDERR_LINGER),
             delayed_notice: Mutex::default(),
             open_files: Arc::clone(open_files),
             signals: Arc::clone(signals),
@@ -72,11 +76,15 @@ impl User {
         self.terminal.clone()
     }
 
-    /// Delays closing the guest's standard error by `STDERR_LINGER`; other files are not delayed. If the
+    pub(crate) fn set_stderr_linger(&self, time: Duration) {
+        *lock(&self.stderr_linger) = time;
+    }
+
+    /// Delays closing the guest's standard error; other files are not delayed. If the
     /// guest has died, the deputy can then still print the cause.
     pub(crate) fn keep_if_stderr(&self, handle: u64, file: &Arc<OwnedFd>) {
         if self.stderr() == Some(handle) {
-            *lock(&self.closed_stderr) = Some((Instant::now() + STDERR_LINGER, Arc::clone(file)));
+            *lock(&self.closed_stderr) = Some((Instant::now(), Arc::clone(file)));
         }
     }
 
@@ -85,7 +93,7 @@ impl User {
     /// guest died.
     pub(crate) fn stderr_linger_remaining(&self) -> Option<Duration> {
         let mut closed = lock(&self.closed_stderr);
-        let left = closed.as_ref()?.0.saturating_duration_since(Instant::now());
+        let left = lock(&self.stderr_linger).saturating_sub(closed.as_ref()?.0.elapsed());
         if left.is_zero() {
             *closed = None;
         }
@@ -148,7 +156,7 @@ impl User {
             .open_files
             .get(handle.or_else(|| self.stderr())?)
             .map(|handle| handle.file);
-        let file = open.or_else(|| lock(&self.closed_stderr).take().map(|(_, file)| file))?;
+        let file = open.or_else(|| lock(&self.closed_stderr).clone().map(|(_, file)| file))?;
         let is_raw = crate::relayed_terminal::is_taken() && rustix::termios::isatty(&*file);
         Some((
             file,

@@ -192,7 +192,11 @@ impl Monitor {
             }
             FromInit::Exited(status) => {
                 afield_mount::fs::receipts::note_exit(&self.supervisor.mount, relay, status);
-                Ok(())
+                self.supervisor
+                    .mount
+                    .home
+                    .keep_stderr(relay)
+                    .map_err(io::Error::other)
             }
             FromInit::Held => {
                 self.job.confirm_hold();

@@ -24,7 +24,7 @@ use crate::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use crate::wire::{Inherited, InitialState, MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 18)]
+#[interface(name = "afield.node", version = 19)]
 pub trait Node {
     /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
     /// forwards none of the new program's requests to home before that reply.
@@ -329,6 +329,9 @@ pub trait Home {
     /// still running.
     #[maybe]
     fn deserted(&self, pid: Pid);
+    /// Tells home that the first process of the contained job `pid` has ended. Notices about its files may follow much later.
+    #[maybe]
+    fn keep_stderr(&self, pid: Pid);
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: Pid, text: String);

@@ -72,6 +72,10 @@ leftovers() {
     run sh -c 'mkdir /dev/shm/results; echo 42 > /dev/shm/results/answer' 2> message
     grep -q '"results"' message
     equal "$(run cat "$(grep -o '/.afield/kept/[0-9a-f]*' message)/results/answer")" 42
+
+    # Both messages follow the closing of standard error.
+    run sh -c 'echo 1 > /dev/shm/a; echo 2 > $TMPDIR/b' 2> message
+    equal "$(grep -c /.afield/kept message)" 2
 }
 
 temporary_results() {

@@ -252,6 +252,10 @@ impl Home for Server<'_> {
         starvation::report(self.session, pid)
     }
 
+    fn keep_stderr(&self, pid: Pid) -> Result<(), SessionError> {
+        self.session.channels.tell_pid(pid, &ToDeputy::KeepStderr)
+    }
+
     fn deserted(&self, pid: Pid) -> Result<(), SessionError> {
         self.session.channels.tell_pid(pid, &ToDeputy::ParentThreadExited)
     }

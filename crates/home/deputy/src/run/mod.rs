@@ -656,6 +656,11 @@ impl RootDeputySetup {
             dump_directory: Arc::new(self.dump_directory),
         })?;
 
+        if self.is_contained {
+            deputy
+                .user
+                .set_stderr_linger(crate::user::CONTAINED_STDERR_LINGER);
+        }
         if self.is_contained
             && let Err(error) = crate::caller_group::watch()
         {

@@ -246,6 +246,8 @@ pub enum ToDeputy {
     /// Close the inherited files that the guest has already closed. The deputy kept them open in case the
     /// node was lost and the program had to be restarted.
     CloseRetained,
+    /// The job is ending, so standard error may stay open for the last notices.
+    KeepStderr,
     /// The agent could not receive the descriptor for read-ahead, so the deputy must report readiness again.
     CancelReadAhead {
         /// The id of the open file.
