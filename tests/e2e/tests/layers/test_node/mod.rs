@@ -461,6 +461,7 @@ fn call_every_procedure(s: &mut Scene) {
                 afield_link::control::Setting::Umask(0),
             ),
             "deserted" => home.deserted(afield_linux::Pid::new(pid)),
+            "keep_stderr" => home.keep_stderr(afield_linux::Pid::new(pid)),
             "starves" => home.starves(afield_linux::Pid::new(pid)),
             "clocks" => home
                 .begin_clocks(afield_linux::Pid::new(pid))
