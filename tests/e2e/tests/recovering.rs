@@ -144,6 +144,34 @@ fn each_contained_job_has_its_outcome() {
 }
 
 #[test]
+fn the_file_of_a_contained_scripts_killed_step_is_marked() {
+    let mut arena = arena();
+    let job = start(
+        &arena,
+        r#""${@:1:4}" --contain sh -c 'python3 ends.py dies; exit 3' > rows 2> /dev/null"#,
+    );
+    leave(&mut arena, &["dies"]);
+    let await_kept = |text| until(text, || node_keeps(&arena, text).then_some(()));
+    await_kept(r#""is_overdue":true"#);
+    kill_process(until_guest(&arena, "(dies done)"), Signal::KILL).unwrap();
+    await_kept(r#""finished":3"#);
+    kill_agent(&arena, &job, true);
+    arena.start_relay(&[]);
+
+    let text = recover(&arena, "");
+    let marked = Vec::from_iter(
+        text.lines()
+            .filter(|line| line.contains("/dies.") && line.contains("unfinished")),
+    );
+    assert!(
+        matches!(marked[..], [line] if line.contains("/dies.open")),
+        "{text}"
+    );
+    job.wait();
+    arena.expect_clean();
+}
+
+#[test]
 fn a_killed_jobs_output_arrives_before_wait_returns() {
     let mut arena = arena();
     let job = start(

@@ -19,6 +19,8 @@ pub enum Caveat {
     Gap(u64),
     Appended,
     Changed,
+    /// The first write replaces other data.
+    Overwritten,
 }
 
 impl fmt::Display for Caveat {
@@ -38,6 +40,10 @@ impl fmt::Display for Caveat {
             Self::Changed => write!(
                 formatter,
                 "the original has changed since these writes, so the copy may mix two runs"
+            ),
+            Self::Overwritten => write!(
+                formatter,
+                "the saved writes replace data of the original; if that file has been rotated or replaced, the copy mixes two files"
             ),
             Self::Appended => write!(
                 formatter,
@@ -86,6 +92,7 @@ pub fn complete(
         .values()
         .rposition(|piece| piece.bytes > 0)
         .map_or(0, |last| last + 1);
+    let mut overwrites = false;
     let (mut appends, mut end, mut data) = (caveat.is_some(), None, Vec::new());
     for piece in saved.pieces.values().take(count) {
         data.resize(piece.bytes as usize, 0);
@@ -105,7 +112,10 @@ pub fn complete(
                 }
                 continue;
             }
-            Position::At(offset) => offset,
+            Position::At(offset) => {
+                overwrites |= end.is_none() && !agrees(copy, size, offset, &data)?;
+                offset
+            }
             Position::Next(_) if appends => size,
             Position::Next(expected) => {
                 let offset = expected.or(end).unwrap_or(0);
@@ -123,6 +133,9 @@ pub fn complete(
         copy.write_all_at(&data, offset)?;
         end = offset.checked_add(piece.bytes);
     }
-    copy.sync_all()
-        .map(|()| caveat.or(has_changed.then_some(Caveat::Changed)))
+    copy.sync_all().map(|()| {
+        caveat
+            .or(has_changed.then_some(Caveat::Changed))
+            .or(overwrites.then_some(Caveat::Overwritten))
+    })
 }

@@ -214,6 +214,13 @@ impl Ledger {
         }
     }
 
+    /// Records that a process has died of a signal while it had `target` open. It may not have been the writer.
+    pub fn note_dying_close(&mut self, target: Target) {
+        if let Some(track) = self.tracks.get_mut(&target) {
+            track.interruption = track.interruption.max(Progress::Doubtful);
+        }
+    }
+
     /// The first outcome of a job counts, except that a kill may come too late, or hit only the copy of a failed move.
     pub fn note_outcome(&mut self, job: Arc<Job>, outcome: Outcome) {
         if self.outcomes.len() >= OUTCOMES_MAX + self.tracks.len() {

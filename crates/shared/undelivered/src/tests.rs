@@ -167,6 +167,22 @@ fn a_changed_original_loses_nothing_and_is_reported() {
 }
 
 #[test]
+fn a_write_into_a_rotated_log_is_reported() {
+    for (original, caveat) in [("ab", "None"), ("abc", "None"), ("other", "Some(Overwritten)")] {
+        let root = temporary();
+        let ((directory, mut claim), mut ledger) = (claim(root.path()), ledger(root.path(), 2));
+        ledger.record(FILE, None, Position::At(2), (*b"cd").into());
+        claim.keep(&mut ledger.unconfirmed(|_| 0)).unwrap();
+
+        fs::write(root.path().join("original"), original).unwrap();
+        assert_eq!(
+            format!("{:?}", recover(&directory, root.path()).unwrap().1),
+            caveat
+        );
+    }
+}
+
+#[test]
 fn an_original_that_was_rewritten_before_the_fetch_is_reported() {
     for (cutoff_ms, first, caveat) in [
         (now_ms() - 9000, Position::At(0), "Some(Changed)"),

@@ -12,6 +12,7 @@ use afield_guests::status::name_of;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
+use afield_linux::proc::{Stat, Status};
 use afield_linux::{Pid, lock};
 use afield_undelivered::format::{Outcome, Position};
 use afield_undelivered::ledger::Ledger;
@@ -171,11 +172,29 @@ pub fn note_exit(shared: &Shared, pid: Pid, status: i32) {
         true => Outcome::Killed(libc::WTERMSIG(status)),
         false => Outcome::Finished(libc::WEXITSTATUS(status)),
     };
-    // A shell's status is the only sign that a member of a contained job has been killed.
+    // Before an outage is noticed, a shell's status is the only sign that a member of a contained job has been killed.
     if matches!(outcome, Outcome::Killed(_) | Outcome::Finished(129..=159)) {
         shared.files.receipts.ledger().note_death(pid, now_ms());
     }
     note_outcome(shared, pid, outcome);
+}
+
+/// Handles a close by thread `tid` of a contained job, which is all that the session sees of a member's death.
+pub(super) fn note_member_close(shared: &Shared, inode: u64, tid: Pid) {
+    const FLAGS_FIELD: usize = 9;
+
+    // Reading `stat` could block during `execve`. A thread that is exiting has no memory.
+    let is_killed = shared.files.spool.is_open()
+        && Status::of(tid).is_ok_and(|status| status.text("VmSize").is_none())
+        && Stat::of(tid)
+            .is_ok_and(|stat| stat.field::<u32>(FLAGS_FIELD).unwrap_or(0) & libc::PF_SIGNALED as u32 != 0);
+    if is_killed {
+        shared
+            .files
+            .receipts
+            .ledger()
+            .note_dying_close(Target::Inode(inode));
+    }
 }
 
 fn note_outcome(shared: &Shared, pid: Pid, outcome: Outcome) {

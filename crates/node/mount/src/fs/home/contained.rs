@@ -15,7 +15,7 @@ use afield_linux::{Errno, Pid, lock};
 use zerocopy::FromBytes;
 
 use crate::fs::owners::Owners;
-use crate::fs::{Outcome, Request, epoll};
+use crate::fs::{Outcome, Request, epoll, receipts};
 use crate::session::Shared;
 
 /// The prefixes and suffixes of lock files that hold only a pid. A program that finds that pid dead removes the file and continues.
@@ -38,6 +38,10 @@ pub(super) fn answer(
         Opcode::Poll => {
             let events = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc::POLLWRNORM;
             return Ok(Some(Outcome::Reply(epoll::poll_reply(request, events))));
+        }
+        Opcode::Flush => {
+            receipts::note_member_close(shared, request.header.inode, tid);
+            return Ok(None);
         }
         Opcode::Unlink => 0,
         Opcode::Create => size_of::<CreateRequest>(),
