@@ -101,8 +101,10 @@ class Scene:
 
     def end(self, *results):
         status = self.caller.wait()
-        # make exits with 2 if it reaps its child before it takes its own signal.
-        status = bool(status) if self.caller.args[0] == "make" else status
+        # make exits with 2 if it reaps its child before it takes its own signal. Its status also shows whether the `SIGQUIT` that
+        # `timeout` repeats has merged with the first.
+        is_racy = self.caller.args[0] in ("make", "timeout") and "make" in self.caller.args
+        status = bool(status) if is_racy else status
         os.mkdir("stop")
         while os.read(self.pipe, 1):
             pass
