@@ -16,30 +16,30 @@
 //! | spare deputies | `agent::session::spares`, `deputy::spares`, `trace::spares` |
 //! | converting node-local objects to objects at home | `intercept::sockets::promotion` |
 //! | descriptor passing | `intercept::in_flight`, `agent::process::placeholders` |
-//! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `files::client::status`, `link::identity` |
-//! | file systems and mounts | `fuse::connections`, `daemon::sandbox::filesystems` |
-//! | a node's devices in home's tree | `devices::install`, `fuse::grafts`, `link::devices`, `jobs::queue::devices` |
-//! | write-behind | `files::write_behind`, `export::files::write_behind` |
-//! | deferred changes to files | `link::deferred`, `files::client::deferral`, `export::files::deferred`, `agent::session::lost_writes`, `rerun::salvage` |
-//! | the files that a job holds, and their recall | `files::caches::holdings`, `files::spares`, `files::client::delegation`, `export::files::delegation`, `export::coherence::recalls` |
-//! | reading written data back | `files::caches::written` |
-//! | locks on new files | `export::files::locks` |
-//! | private temporary files | `layers::private_tmp`, `mount::fs::home::retained`, `export::files::retained` |
-//! | mapped files | `mount::fs::mapped`, `files::page_snapshots` |
-//! | hard links on overlayfs; ambiguous inode numbers | `export::files::{overlay_links, places}` |
-//! | a guest's own `/proc` and cgroup | `mount::fs::proc::own`, `files::caches::fixed_entries`, `mount::fs::home::cgroup` |
-//! | home's `/sys` and `/proc` | `export::coherence::kernel_files` |
-//! | files that cannot be cached, or kept open | `files::read_ahead`, `files::caches::opens` |
-//! | the content cache | `store`, `files::contents`, `mount::fs::contents`, `export::files::contents` |
-//! | prefetching | `export::files::prefetch`, `files::caches::prefetch` |
-//! | process groups, limits and names cached on the node | `mount::facts`, `agent::process::facts` |
-//! | users and capabilities | `daemon::sandbox`, `fuse::owners`, `intercept::credentials` |
+//! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `file_client::client::status`, `link::identity` |
+//! | file systems and mounts | `fuse_device::connections`, `daemon::sandbox::filesystems` |
+//! | a node's devices in home's tree | `devices::install`, `fuse_device::grafts`, `link::devices`, `jobs::queue::devices` |
+//! | write-behind | `file_client::write_behind`, `file_service::files::write_behind` |
+//! | deferred changes to files | `link::deferred`, `file_client::client::deferral`, `file_service::files::deferred`, `agent::session::lost_writes`, `rerun::salvage` |
+//! | the files that a job holds, and their recall | `file_client::caches::holdings`, `file_client::spares`, `file_client::client::delegation`, `file_service::files::delegation`, `file_service::coherence::recalls` |
+//! | reading written data back | `file_client::caches::written` |
+//! | locks on new files | `file_service::files::locks` |
+//! | private temporary files | `layers::private_tmp`, `fuse_server::fs::home::retained`, `file_service::files::retained` |
+//! | mapped files | `fuse_server::fs::mapped`, `file_client::page_snapshots` |
+//! | hard links on overlayfs; ambiguous inode numbers | `file_service::files::{overlay_links, places}` |
+//! | a guest's own `/proc` and cgroup | `fuse_server::fs::proc::own`, `file_client::caches::fixed_entries`, `fuse_server::fs::home::cgroup` |
+//! | home's `/sys` and `/proc` | `file_service::coherence::kernel_files` |
+//! | files that cannot be cached, or kept open | `file_client::read_ahead`, `file_client::caches::opens` |
+//! | the content cache | `store`, `file_client::contents`, `fuse_server::fs::contents`, `file_service::files::contents` |
+//! | prefetching | `file_service::files::prefetch`, `file_client::caches::prefetch` |
+//! | process groups, limits and names cached on the node | `fuse_server::facts`, `agent::process::facts` |
+//! | users and capabilities | `daemon::sandbox`, `fuse_device::owners`, `intercept::credentials` |
 //! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::explain`, `agent::placement::advice` |
 //! | the status line, summary, timeline and event log | `supervisor::report`, `agent::session::event_log` |
 //! | guests with idle priority on a busy node | `daemon::{priority, starvation, dying}`, `agent::session::starvation` |
 //! | load reports | `daemon::load`, `linux::machine`, `agent::connect::load` |
 //! | cgroup limits, clocks and CPU affinity | `linux::cgroup`, `image::{clocks, affinity}`, `agent::migration::home::clocks` |
-//! | lock memory, and files that two machines map | `abi::mapped_files`, `export::files::lock_memory`, `agent::migration::mappings` |
+//! | lock memory, and files that two machines map | `abi::mapped_files`, `file_service::files::lock_memory`, `agent::migration::mappings` |
 //! | shared memory and build servers under `--spread` | `intercept::rendezvous`, `agent::placement::{rendezvous, readers}`, `supervisor::lending` |
 //! | placement | `sched::{planner, profiles}`; `crates/shared/sched/tests/simulation.rs` compares the planner with an omniscient one |
 //! | compilers: whole drivers, cached inputs | `sched::planner::trees`, `sched::locality`, `supervisor::commands` |
@@ -49,12 +49,12 @@
 //! | pools that are larger than home | `supervisor::surplus` |
 //! | the memory of guests in psutil | `supervisor::watchers` |
 //! | batch jobs, nodes on demand and successors | `proto::batch`, `agent::placement::{pool, renewal, successor}`, `agent::connect::replacement`, `supervisor::event_loop::{demand, off_home}` |
-//! | direct access to shared file systems | `store::direct`, `export::files::contents` |
+//! | direct access to shared file systems | `content_cache::direct`, `file_service::files::contents` |
 //! | the job queue | `sched::queues`, `jobs::queue` |
 //! | tracing descendants under Yama | `image::yama` |
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
 //! | semaphores that stay at home | `abi::semaphore`, `supervisor::semaphores`, `trace::semaphores`, `deputy::semaphores` |
-//! | undelivered writes, orphaned jobs | `undelivered`, `mount::fs::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
+//! | undelivered writes, orphaned jobs | `undelivered`, `fuse_server::fs::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
 //! | reruns | `rerun`, `agent::recovery`, `agent::session::fencing`, `deputy::rerun`, `supervisor::rerun` |
 //! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::admission` |
 //! | keys, logins and control requests | `link::{secure, control}`, `dial::{trust, login}`, `daemon::{admission, bridge}` |

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use afield_files::page_snapshots::{Disk, Page};
+use afield_file_client::page_snapshots::{Disk, Page};
 use fastrand::Rng;
 
 use crate::page_bytes;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use afield_abi::fuse::Opcode;
-use afield_files::{CallKind, StatCall};
+use afield_file_client::{CallKind, StatCall};
 use afield_linux::Errno;
 
 use crate::kernel::{File, Result, Thread};

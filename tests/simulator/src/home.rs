@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader, RequestHeader, WriteRequest, write_flag};
-use afield_export::coherence::{Coherence, Grant};
-use afield_export::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
-use afield_export::files::{FileService, Occupancy, Options, Outcome, Validity};
-use afield_files::request::header_of;
+use afield_file_client::request::header_of;
+use afield_file_service::coherence::{Coherence, Grant};
+use afield_file_service::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
+use afield_file_service::files::{FileService, Occupancy, Options, Outcome, Validity};
 use afield_link::deferred::ASSIGNED;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;

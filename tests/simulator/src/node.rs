@@ -1,4 +1,4 @@
-//! A node: the file client between the model of the kernel and the link, driven as `afield_mount` drives it.
+//! A node: the file client between the model of the kernel and the link, driven as `afield_fuse_server` drives it.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{EntryReply, ForgetOne, Opcode, ReplyHeader, RequestHeader, init_flag};
-use afield_files::contents::Found;
-use afield_files::request::{Request, error_reply, header_of};
-use afield_files::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
-use afield_fuse::kernel_cache::Invalidation;
+use afield_file_client::contents::Found;
+use afield_file_client::request::{Request, error_reply, header_of};
+use afield_file_client::{Caller, Client, Context, Event, HomeReply, Question, Treatment};
+use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::contents::Hash;
 use afield_link::deferred::Scope;
 use afield_link::frame::{FILE_ID, Frame, Kind};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use afield_export::coherence::mounts::Client;
+use afield_file_service::coherence::mounts::Client;
 use afield_link::deferred::Scope;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use fastrand::Rng;

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_export::coherence::Coherence;
-use afield_files::Client;
+use afield_file_client::Client;
+use afield_file_service::coherence::Coherence;
 use fastrand::Rng;
 use tempfile::TempDir;
 

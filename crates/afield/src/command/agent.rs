@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_agent::{KnownNodes, Options as AgentOptions};
 use afield_dial::trust::TrustedNodes;
-use afield_export::files::prefetch::PrefetchBudget;
+use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::lock;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Stopped};

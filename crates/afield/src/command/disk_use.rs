@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use afield_content_cache::{StoreError, tree};
 use afield_daemon::{bridge, stored};
 use afield_link::resources::{StorageRequest, Stored};
-use afield_store::{StoreError, tree};
 use afield_text::printable;
 use serde_json::json;
 

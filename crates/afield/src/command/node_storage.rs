@@ -8,11 +8,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use afield_content_cache::Policy;
 use afield_daemon::admission::Limits;
 use afield_daemon::bridge::{self, BridgeError};
-use afield_export::coherence::FileSystem;
+use afield_file_service::coherence::FileSystem;
 use afield_proto::batch::BatchJob;
-use afield_store::Policy;
 use rustix::fs::{Mode, OFlags};
 use tracing::{debug, warn};
 

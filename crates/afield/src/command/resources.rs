@@ -99,7 +99,7 @@ pub fn add(view: &mut View, name: &str, settings: &Settings, options: &Options) 
     view.resources = requested(&options.view.resources, settings.saved_directories(name))?;
     view.resources.is_contained = options.contain.contain;
     if !view.resources.directories.is_empty() {
-        view.resources.formats = afield_export::files::formats_for_node();
+        view.resources.formats = afield_file_service::files::formats_for_node();
     }
     check_options(&view.resources, settings, options)?;
 

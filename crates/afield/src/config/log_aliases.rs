@@ -54,13 +54,13 @@ mod tests {
     fn aliases_select_their_crates() {
         for (filter, target, selected) in [
             ("afield_node=debug", "afield_daemon::session", true),
-            ("afield_node=debug", "afield_mount::fs", false),
+            ("afield_node=debug", "afield_fuse_server::fs", false),
             ("afield_node::session=debug", "afield_daemon::session", true),
             ("afield_node::session=debug", "afield_daemon::hub", false),
             ("afield_door=debug", "afield_intercept::notify", true),
             ("afield_home=debug", "afield_dial::login", true),
             ("afield_home=debug", "afield_home_sys::process", true),
-            ("afield_home=debug", "afield_export::files", false),
+            ("afield_home=debug", "afield_file_service::files", false),
             ("afield_home::agent=off,afield_home=debug", "afield_agent", false),
             ("afield_dial=off,afield_home=debug", "afield_dial", false),
             ("debug,afield_home=off", "afield_link", true),

@@ -14,7 +14,7 @@ use afield_abi::syscalls::nr;
 use afield_daemon::admission::AuthorizedHomes;
 use afield_daemon::obstacles::Prevents;
 use afield_dial::trust::TrustedNodes;
-use afield_export::coherence::mounts;
+use afield_file_service::coherence::mounts;
 use afield_home_sys::ptrace_scope::Scope;
 use afield_link::secure::Identity;
 use afield_linux::seccomp::{self, Action, Answer, Filter, Listener};

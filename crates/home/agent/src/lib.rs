@@ -204,11 +204,11 @@ fn start_layers(
     main_thread: Sender<MainRequest>,
 ) -> Result<Arc<Listener>, AgentError> {
     if !options.prefetch_policy.is_zero()
-        && let Err(error) = afield_export::files::prefetch::load_traces(&options.access_history)
+        && let Err(error) = afield_file_service::files::prefetch::load_traces(&options.access_history)
     {
         tracing::warn!("{}: {error}", options.access_history.display());
     }
-    if let Err(error) = afield_export::files::load_hashes(&options.saved_hashes()) {
+    if let Err(error) = afield_file_service::files::load_hashes(&options.saved_hashes()) {
         tracing::warn!("{}: {error}", options.saved_hashes().display());
     }
 
@@ -328,7 +328,7 @@ impl Agent {
 
         self.save_access_history();
         let hashes = connections.options.saved_hashes();
-        if let Err(error) = afield_export::files::save_hashes(&hashes) {
+        if let Err(error) = afield_file_service::files::save_hashes(&hashes) {
             tracing::warn!("{}: {error}", hashes.display());
         }
 
@@ -373,7 +373,7 @@ impl Agent {
     /// after a restart.
     fn save_access_history(&mut self) {
         let path = &self.connections.options.access_history;
-        match afield_export::files::prefetch::save_traces(path, self.saved_history_count) {
+        match afield_file_service::files::prefetch::save_traces(path, self.saved_history_count) {
             Ok(additions) => self.saved_history_count = additions,
             Err(error) => tracing::warn!("{}: {error}", path.display()),
         }

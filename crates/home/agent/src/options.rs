@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_confine::grant::Grant;
-use afield_export::files::prefetch::PrefetchBudget;
+use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::memory::{needed_bytes, reserve_bytes};

@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use afield_abi::repositories::is_marker;
-use afield_export::chain::{Entry, File, Intent, NewFile, Result};
-use afield_export::files::FileService;
+use afield_file_service::chain::{Entry, File, Intent, NewFile, Result};
+use afield_file_service::files::FileService;
 use afield_link::identity::Anchor;
 use afield_linux::Pid;
 use afield_view::{Access, Denial, Guard};

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_linux::Pid;
 use rustix::fs::{Access, FileType};
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_export::files::DescriptorUsage;
+use afield_file_service::files::DescriptorUsage;
 use afield_home_sys::call::Prepared;
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;

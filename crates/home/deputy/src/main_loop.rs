@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use afield_export::files::rights;
+use afield_file_service::files::rights;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::{proc, signals};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::sockets;
-use afield_export::files::DescriptorUsage;
+use afield_file_service::files::DescriptorUsage;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::message::{
     OutgoingMessage, ReceiveBuffers, attach_filter, has_timeout, receive, send, take_descriptors,

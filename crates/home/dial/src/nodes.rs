@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use afield_export::mounts::MountSnapshot;
+use afield_file_service::mounts::MountSnapshot;
 use afield_link::byte_stream::ByteStream;
 use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};

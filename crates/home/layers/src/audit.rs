@@ -15,7 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Attribute, Chain, Entry, File, Handle, Intent, Layer, Level, NewFile, Next, Result,
 };
 use afield_linux::{Pid, lock};

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Chain, Entry, EntryIntent, File, Intent, Layer, Level, Listed, NameMap, Next, Result,
 };
 use afield_linux::Pid;

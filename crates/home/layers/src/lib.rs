@@ -3,7 +3,7 @@
 //!
 //! This crate never sees FUSE messages, inode IDs or caches.
 //!
-//! Each module has one implementation of [`Layer`](afield_export::chain::Layer), and a function `register`
+//! Each module has one implementation of [`Layer`](afield_file_service::chain::Layer), and a function `register`
 //! that inserts it into the stack if the job's settings enable it.
 //!
 //! # Differences from Linux
@@ -24,7 +24,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use afield_export::chain::{Chain, Next, Result, WeakChain};
+use afield_file_service::chain::{Chain, Next, Result, WeakChain};
 use afield_linux::{Pid, lock};
 use afield_view::{Access, Guard, View};
 use rustix::io::Errno;

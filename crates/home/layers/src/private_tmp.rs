@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Object, Result,
     host_file,
 };

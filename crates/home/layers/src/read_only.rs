@@ -10,7 +10,7 @@ use std::ffi::CStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, NewFile, Next, Result,
     SEPARATE_MOUNT,
 };

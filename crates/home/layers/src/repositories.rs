@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::sync::Arc;
 
 use afield_abi::repositories::is_marker;
-use afield_export::chain::{Chain, Entry, File, Handle, Layer, Level, NewFile, Next, Result};
+use afield_file_service::chain::{Chain, Entry, File, Handle, Layer, Level, NewFile, Next, Result};
 use afield_view::Guard;
 use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
-use afield_export::chain::{File, Object, Result};
+use afield_file_service::chain::{File, Object, Result};
 use afield_linux::lock;
 use afield_scratch::journal::FileId;
 use rustix::io::Errno;

@@ -14,7 +14,7 @@ use std::sync::Mutex;
 use afield_abi::fuse::{
     EntryReply, Opcode, OpenReply, ReleaseRequest, ReplyHeader, RequestHeader, release_flag,
 };
-use afield_export::files::{FileService, Outcome, status_reply};
+use afield_file_service::files::{FileService, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest, write_flag};
-use afield_export::files::Tree;
+use afield_file_service::files::Tree;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::write_ranges;
 use zerocopy::FromBytes;

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use afield_export::chain::{Attribute, Chain, Entry, Extent, Handle, Layer, Level, NewFile, Result};
+use afield_file_service::chain::{Attribute, Chain, Entry, Extent, Handle, Layer, Level, NewFile, Result};
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 
 /// The kinds of change.

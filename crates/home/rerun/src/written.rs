@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-use afield_export::chain::{Extent, Handle};
+use afield_file_service::chain::{Extent, Handle};
 
 pub(crate) trait Observer: Debug + Send + Sync + 'static {
     /// Called before `file` changes. The result is dropped afterwards.

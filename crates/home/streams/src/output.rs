@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_export::chain::Extent;
-use afield_export::files::{WriteTimer, allows_write_behind};
+use afield_file_service::chain::Extent;
+use afield_file_service::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
 use afield_home_sys::terminal::Device;
 use afield_linux::{Errno, Pid, proc};

@@ -28,6 +28,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use afield_content_cache::Policy;
 use afield_devices::Allocation;
 use afield_guests::sys::process::place;
 use afield_guests::sys::signals;
@@ -36,7 +37,6 @@ use afield_link::secure::{Fingerprint, Identity};
 use afield_linux::Pid;
 use afield_linux::clone;
 use afield_linux::process::exit;
-use afield_store::Policy;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;

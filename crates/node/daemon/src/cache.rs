@@ -1,8 +1,8 @@
 //! A home's part of the node's content cache, as the home sees and manages it.
 
+use afield_content_cache::{Policy, Store, StoreError};
 use afield_link::control::CacheUsage;
 use afield_link::secure::Fingerprint;
-use afield_store::{Policy, Store, StoreError};
 use tracing::warn;
 
 /// Identifies one home's part of the cache.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::Usage;
+use afield_fuse_server::fs::handles::members;
 use afield_guests::contained::{Channel, FromInit, Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::sys::seccomp::{Answer, Listener};
@@ -18,7 +19,6 @@ use afield_intercept::members::MemberCalls;
 use afield_link::wire::Spawn;
 use afield_linux::proc::{self, mountinfo};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles::members;
 use afield_trace::{Order, Tracer};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::debug;
@@ -184,14 +184,14 @@ impl Monitor {
                 if let Some(cache) = &self.supervisor.mount.files.contents
                     && let Err(error) = cache
                         .store
-                        .make_room(afield_store::space::Amount { bytes, inodes })
+                        .make_room(afield_content_cache::space::Amount { bytes, inodes })
                 {
                     debug!("shrinking the content cache: {error}");
                 }
                 Ok(())
             }
             FromInit::Exited(status) => {
-                afield_mount::fs::receipts::note_exit(&self.supervisor.mount, relay, status);
+                afield_fuse_server::fs::receipts::note_exit(&self.supervisor.mount, relay, status);
                 self.supervisor
                     .mount
                     .home
@@ -239,7 +239,7 @@ impl Monitor {
             self.relay = heir;
 
             // Requests that have been attributed to the relay are then in the tables.
-            afield_mount::fs::drain_requests(mount)?;
+            afield_fuse_server::fs::drain_requests(mount)?;
             members::transfer(mount, (relay, heir), &self.inherited)?;
             while members::restart_operations(mount, relay)
                 | self.supervisor.calls.restart_calls(relay, &self.listener)

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
+use afield_fuse_server::fs;
+use afield_fuse_server::fs::delivery::Delivery;
+use afield_fuse_server::fs::notifier::NotifierDescriptors;
+use afield_fuse_server::session::Shared;
 use afield_intercept::MemoryTask;
 use afield_link::control::dispatch_node;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::shared_reader::{Next, SharedReader};
 use afield_link::stream::{LinkError, Reader, Writer};
 use afield_linux::Errno;
-use afield_mount::fs;
-use afield_mount::fs::delivery::Delivery;
-use afield_mount::fs::notifier::NotifierDescriptors;
-use afield_mount::session::Shared;
 use afield_rpc::endpoint::Endpoint;
 
 use crate::server::Server;

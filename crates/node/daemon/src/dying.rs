@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use afield_fuse_server::session::Shared;
 use afield_guests::Guests;
 use afield_guests::sys::signals::{STOPS, State, bit};
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::priority::Booster;

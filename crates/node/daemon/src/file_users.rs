@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_abi::mapped_files::Use;
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::{drain_requests, mapped};
+use afield_fuse_server::session::Shared;
 use afield_image::MappedLocks;
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
 use afield_link::sharing::{FileUser, LOCK_MEMORY_PAUSE, MappedInode};
 use afield_linux::proc::{self, Census, Holders, Reference, Status, empty_if_gone};
 use afield_linux::{Pid, lock};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::{drain_requests, mapped};
-use afield_mount::session::Shared;
 use afield_trace::{Order, Pause};
 
 /// Maximum time for the threads to stop, and the interval at which they are checked.

@@ -6,10 +6,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use afield_fuse_server::session::Shared;
 use afield_image::Clocks;
 use afield_link::wire::Hello;
 use afield_linux::{Pid, lock};
-use afield_mount::session::Shared;
 
 /// Maximum number of queries for one job. On some links, no reply is prompt.
 const QUERIES_MAX: u32 = 4;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_contain::storage::{self, Storage, location};
-use afield_store::Policy;
-use afield_store::space::{Amount, Reserve, Space};
+use afield_content_cache::Policy;
+use afield_content_cache::space::{Amount, Reserve, Space};
 use tracing::debug;
 
 /// The fastest writer that the interval allows for.

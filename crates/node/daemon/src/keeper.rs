@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use afield_fuse_server::fs::spool::SILENCE_MAX;
+use afield_fuse_server::fs::{exits, receipts};
+use afield_fuse_server::session::{Shared, start};
 use afield_guests::sys::signals;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
 use afield_linux::{Pid, lock, pidfd, proc};
-use afield_mount::fs::spool::SILENCE_MAX;
-use afield_mount::fs::{exits, receipts};
-use afield_mount::session::{Shared, start};
 use afield_undelivered::directory::{Claim, Directory};
 use afield_undelivered::format::Header;
 use afield_undelivered::ledger::Batch;

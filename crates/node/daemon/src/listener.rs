@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_content_cache::Policy;
 use afield_guests::sys::process;
 use afield_guests::sys::sockets::{Received, receive_with, send_with};
 use afield_guests::sys::{namespaces, signals};
@@ -33,7 +34,6 @@ use afield_link::upgrade::{self, Side};
 use afield_linux::Pid;
 use afield_linux::clone;
 use afield_linux::process::exit;
-use afield_store::Policy;
 use afield_text::counted;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;

@@ -3,6 +3,7 @@
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_link::control::{Availability, GuestUsage, Load};
@@ -10,7 +11,6 @@ use afield_link::sharing::ReadMapping;
 use afield_linux::Pid;
 use afield_linux::machine::{self, CpuTimes, Cpus};
 use afield_linux::proc::{Stat, Status};
-use afield_mount::session::Shared;
 use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;

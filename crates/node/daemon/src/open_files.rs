@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 
+use afield_fuse_server::fs::{HANDLE, RESERVED_BITS, SPECIAL};
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, PROGRAM};
 use afield_link::wire::Inherited;
 use afield_linux::{Pid, proc};
-use afield_mount::fs::{HANDLE, RESERVED_BITS, SPECIAL};
-use afield_mount::session::Shared;
 use afield_rpc::CallError;
 
 /// A guest's open files as last reported to home.

@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
+use afield_fuse_server::fs::spool::{self, SILENCE_MAX};
+use afield_fuse_server::session::{Shared, start};
 use afield_guests::Guests;
 use afield_guests::status::name_of;
 use afield_link::carrier::Status;
@@ -19,8 +21,6 @@ use afield_link::outage::{LEASE_THREAD, SPOOL_BYTES_MAX, WaitingCall, uptime};
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, Stat, call_now};
 use afield_linux::{Pid, lock, machine};
-use afield_mount::fs::spool::{self, SILENCE_MAX};
-use afield_mount::session::{Shared, start};
 use afield_rpc::CallError;
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, info};

@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::MappedFiles;
+use afield_fuse_server::fs::handles::ReadinessSample;
 use afield_guests::contained::ToInit;
 use afield_image::Clocks;
 use afield_intercept::SupervisorState;
@@ -17,7 +18,6 @@ use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
 use afield_linux::{Pid, lock};
-use afield_mount::fs::handles::ReadinessSample;
 use afield_rpc::Answer;
 use afield_trace::{Order, Pause, Session as _};
 use serde::Serialize;
@@ -90,7 +90,11 @@ impl Node for Server {
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
-        afield_mount::fs::receipts::name_job(&self.supervisor.mount, spawn.pid, &spawn.arguments.join(&b' '));
+        afield_fuse_server::fs::receipts::name_job(
+            &self.supervisor.mount,
+            spawn.pid,
+            &spawn.arguments.join(&b' '),
+        );
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
 
@@ -160,7 +164,7 @@ impl Node for Server {
     }
 
     fn name_file(&self, handle: u64, path: Vec<u8>) -> Result<(), SessionError> {
-        afield_mount::fs::receipts::name_file(&self.supervisor.mount, handle, path);
+        afield_fuse_server::fs::receipts::name_file(&self.supervisor.mount, handle, path);
         Ok(())
     }
 
@@ -236,7 +240,7 @@ impl Node for Server {
 
     fn kill(&self, pid: Pid) -> Result<(), SessionError> {
         self.moves.forget(pid);
-        afield_mount::fs::receipts::note_kill(&self.supervisor.mount, pid);
+        afield_fuse_server::fs::receipts::note_kill(&self.supervisor.mount, pid);
         self.supervisor.kill(pid);
         // The guest may not have started yet.
         self.supervisor.tracer.send(Order::Kill { pid });

@@ -30,6 +30,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use afield_devices::{Allocation, Grant, Lender, Volumes};
+use afield_fuse_server::facts::Facts;
+use afield_fuse_server::fs::connections::Connections;
+use afield_fuse_server::fs::{self, Files};
+use afield_fuse_server::session::Shared;
+pub use afield_fuse_server::session::start;
 use afield_guests::Guests;
 use afield_intercept::installer::Installer;
 use afield_intercept::{MemoryTask, SupervisorState};
@@ -43,11 +48,6 @@ use afield_link::upgrade::Side;
 use afield_link::wire::{self, Hello, SessionRefusal, Welcome};
 use afield_linux::arch::Platform;
 use afield_linux::{Pid, pidfd};
-use afield_mount::facts::Facts;
-use afield_mount::fs::connections::Connections;
-use afield_mount::fs::{self, Files};
-use afield_mount::session::Shared;
-pub use afield_mount::session::start;
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
 use afield_trace::{Handle, Order, Orders, Tracer};
@@ -163,7 +163,7 @@ pub struct SessionOptions {
     /// The grace period and home's address, for the handshake.
     pub outage: OutageTerms,
     /// Policy for caching the home's file contents on disk.
-    pub cache_policy: Option<afield_store::Policy>,
+    pub cache_policy: Option<afield_content_cache::Policy>,
     /// A function, run on its own thread, that accepts a new connection each time the home reconnects.
     pub arrivals: Option<Box<dyn FnOnce() + Send>>,
 }
@@ -594,7 +594,7 @@ fn welcome(
     name: &str,
     refusal: Option<SessionRefusal>,
     (store, direct, file_systems, outage): (
-        Option<&afield_store::Store>,
+        Option<&afield_content_cache::Store>,
         &[std::path::PathBuf],
         usize,
         OutageTerms,
@@ -608,7 +608,7 @@ fn welcome(
         name: name.to_owned(),
         cpus: thread::available_parallelism().map_or(1, |count| count.get() as u32),
         caches_contents: store.is_some(),
-        is_cache_warm: store.is_some_and(afield_store::Store::is_warm),
+        is_cache_warm: store.is_some_and(afield_content_cache::Store::is_warm),
         direct: direct.to_vec(),
         file_systems: file_systems as u32,
         outage,

@@ -7,14 +7,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Sender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use afield_fuse_server::fs::handles::Handles;
+use afield_fuse_server::session;
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, lock, pidfd};
-use afield_mount::fs::handles::Handles;
-use afield_mount::session;
 use afield_rpc::Answer;
 use afield_trace::{Order, died};
 use tracing::debug;
@@ -141,7 +141,7 @@ impl Spawner {
             }) => {
                 note_objects(handles, &descriptors);
                 let inherited = handles_of(&descriptors);
-                let sent = afield_mount::fs::programs::open_for(&self.supervisor.mount, pid, || {
+                let sent = afield_fuse_server::fs::programs::open_for(&self.supervisor.mount, pid, || {
                     self.send_descriptors(descriptors, channel)
                 });
                 // The receiver may have timed out.

@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_linux::Pid;
 use afield_linux::machine::Cpus;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::load::{self, CpuUse};

@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use afield_contain::storage::{Storage, location};
+use afield_content_cache::{StoreError, tree};
 use afield_devices::Volumes;
 use afield_link::resources::{StorageRequest, Stored};
 use afield_link::secure::Fingerprint;
-use afield_store::{StoreError, tree};
 use afield_undelivered::directory::Directory;
 
 use crate::bridge;

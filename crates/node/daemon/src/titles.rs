@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::status::{arguments_of, digest, name_of};
 use afield_guests::sys::process;
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 use afield_rpc::CallError;
 use tracing::debug;
 
@@ -52,7 +52,7 @@ pub fn watch(shared: &Arc<Shared>) {
     let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {
         std::thread::sleep(PERIOD);
-        afield_mount::fs::home::tick(shared);
+        afield_fuse_server::fs::home::tick(shared);
         // A relay has the name and the files of no program.
         if shared.guests.are_contained() {
             continue;

@@ -4,7 +4,7 @@
 //! its root, and attaches them afterwards. Parent directories are resolved through home's symbolic links.
 //!
 //! Nothing is created at home. Mount points, links and missing directories exist only in the node's FUSE
-//! server ([`afield_fuse::grafts`]).
+//! server ([`afield_fuse_device::grafts`]).
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use afield_fuse::grafts::{Graft, GraftKind};
+use afield_fuse_device::grafts::{Graft, GraftKind};
 use afield_guests::sys::inodes::fuse_inode_of;
 use afield_guests::sys::namespaces::{mount, unshare};
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};

@@ -1,9 +1,9 @@
 //! `sched_setaffinity`: confines guests to the CPUs that the node allots to their home.
 
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::intercepted::{InterceptedCall, Verdict};

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{GET_FLOAT_REGISTERS, GET_REGISTERS};
+use afield_fuse_server::session::Shared;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::CallContext;
 use afield_linux::arch::HAS_USER_AREA;
 use afield_linux::{Errno, Pid, kcmp};
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order, Task, Waiter};
 
 use crate::Calls;

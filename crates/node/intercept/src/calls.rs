@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::fs::handles::{self, readiness_of};
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
@@ -11,8 +13,6 @@ use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
 use afield_linux::proc::Stat;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles::{self, readiness_of};
-use afield_mount::session::Shared;
 use afield_trace::Order;
 use tracing::warn;
 

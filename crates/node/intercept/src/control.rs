@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use afield_abi::filter::REDIRECTED;
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::fs::{HANDLE, handles};
 use afield_guests::descriptors::descriptor_kind;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
 use afield_linux::proc::Status;
-use afield_mount::fs::{HANDLE, handles};
 use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{Handle, Watch};
 

@@ -8,11 +8,11 @@ use std::fs;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::facts::FactQuery;
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::{credentials, memory};
 use afield_linux::{Errno, Pid, proc};
-use afield_mount::facts::FactQuery;
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order};
 
 use super::{calls, waits};

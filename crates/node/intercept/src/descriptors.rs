@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::MagicLink;
+use afield_fuse_server::fs::{HANDLE, RESERVED_BITS, SPECIAL};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_linux::Pid;
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::MagicLink;
-use afield_mount::fs::{HANDLE, RESERVED_BITS, SPECIAL};
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::installer::Installer;

@@ -11,13 +11,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
+use afield_fuse_server::fs::handles;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles;
 use afield_trace::{Handle, Order, Task, Watch};
 use tracing::debug;
 use zerocopy::IntoBytes;
@@ -334,7 +334,7 @@ impl Forwarder {
         let send = |id| {
             if self.supervisor.mount.files.home.has_locks() {
                 // If the mount is gone, there is nothing to flush.
-                let _ = afield_mount::fs::drain_requests(&self.supervisor.mount);
+                let _ = afield_fuse_server::fs::drain_requests(&self.supervisor.mount);
             }
             let send = || {
                 self.supervisor

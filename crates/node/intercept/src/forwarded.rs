@@ -10,13 +10,13 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::facts::CacheEffect;
+use afield_fuse_server::fs::handles;
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::seccomp::Listener;
 use afield_guests::sys::signals::State;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid, lock};
-use afield_mount::facts::CacheEffect;
-use afield_mount::fs::handles;
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order};
 use tracing::debug;
 

@@ -179,13 +179,13 @@ fn by_handler(
                 .add_watch(arguments[2] as u32 & READING != 0);
             // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
             // session.
-            let _ = afield_mount::fs::drain_requests(mount);
+            let _ = afield_fuse_server::fs::drain_requests(mount);
             return Ok(None);
         }
         Handler::WorkingDirectory => paths::working_directory(descriptors, forwarder, call)?,
 
         Handler::Append => {
-            afield_mount::fs::home::override_append(mount, tid);
+            afield_fuse_server::fs::home::override_append(mount, tid);
             EXECUTE
         }
         Handler::Copy => transfers::copy_range(calls, descriptors, call)?,
@@ -214,7 +214,7 @@ fn by_handler(
         Handler::Address => return sockets::use_address(descriptors, sockets, forwarder, call),
         Handler::DatagramPair => sockets::datagram_pairs::create(calls, descriptors, call)?,
         Handler::Receive => {
-            afield_mount::fs::home::note_receive(mount);
+            afield_fuse_server::fs::home::note_receive(mount);
             sockets::receive(calls, descriptors, sockets, call)?
         }
         Handler::Send => sockets::send(calls, descriptors, sockets, call)?,

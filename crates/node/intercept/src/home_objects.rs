@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER, nr};
+use afield_fuse_server::fs::epoll::is_pollable_synthetic;
+use afield_fuse_server::fs::handles::{send_operation_with, terminals};
+use afield_fuse_server::fs::mapped::{self, Backing};
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::MagicLink;
 use afield_guests::descriptors::{directory_handle, has_free_descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{HandleOp, tty_signals};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::epoll::is_pollable_synthetic;
-use afield_mount::fs::handles::{send_operation_with, terminals};
-use afield_mount::fs::mapped::{self, Backing};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::MagicLink;
 use afield_trace::inherited::is_inherited_epoll;
 
 use super::control::{self, SIOCGIFCONF};

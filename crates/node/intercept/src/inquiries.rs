@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
+use afield_fuse_server::fs::handles::send_operation;
 use afield_link::wire::{CallHeader, HandleOp};
 use afield_linux::Errno;
-use afield_mount::fs::handles::send_operation;
 
 use crate::Calls;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};

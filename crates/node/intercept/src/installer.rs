@@ -16,14 +16,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use afield_fuse_server::fs::connections::{self, ConnectionSet};
+use afield_fuse_server::fs::home::PROBE_OFFSET;
 use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::seccomp::{self, Answer, Listener};
 use afield_guests::sys::sockets;
 use afield_link::wire::{INHERITED_DIRECTORY, NODE_HANDLE};
 use afield_linux::seccomp::Listener as KernelListener;
 use afield_linux::{Errno, Pid, lock, pidfd};
-use afield_mount::fs::connections::{self, ConnectionSet};
-use afield_mount::fs::home::PROBE_OFFSET;
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};

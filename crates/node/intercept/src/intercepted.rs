@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
+use afield_fuse_server::facts::CacheEffect;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
-use afield_mount::facts::CacheEffect;
 use tracing::warn;
 
 use crate::forwarded::{Call, ReplyAction, Unsent};

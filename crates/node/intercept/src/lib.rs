@@ -13,7 +13,7 @@
 //! * [`installer`]: gives guests descriptors for files and sockets that are open at home.
 //! * [`segments`]: System V shared memory ids.
 //! * [`SupervisorState`]: owns the parts. `mounted` and `traced` expose it to the FUSE server
-//!   ([`afield_mount`]) and the tracer ([`afield_trace`]).
+//!   ([`afield_fuse_server`]) and the tracer ([`afield_trace`]).
 //!
 //! The parts are [`Calls`], [`Descriptors`] and [`sockets::Sockets`]. None refers to another. A callback gets only
 //! `Calls`, and captures whatever else it needs.

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, nr};
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 use afield_trace::{CallAnswer, Order};
 
 use super::calls::write_outputs;

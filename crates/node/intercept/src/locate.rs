@@ -8,14 +8,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::fs::RESERVED_BITS;
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::MagicLink;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::memory;
 use afield_link::identity::Anchor;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::RESERVED_BITS;
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::MagicLink;
-use afield_mount::session::Shared;
 
 use crate::Descriptors;
 use crate::node_directories::{self, Route};

@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{self, Contained, Handler, nr};
+use afield_fuse_server::fs::mapped;
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::UncertainName;
 use afield_guests::contained::{Job, Member, MemberCall, ToInit};
 use afield_guests::descriptors::is_directory;
 use afield_guests::sys::inodes::fuse_inode;
@@ -14,9 +17,6 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid, proc, ptrace, routes, seccomp};
-use afield_mount::fs::mapped;
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::UncertainName;
 use afield_trace::Session;
 
 use crate::forward::Forwarder;
@@ -45,7 +45,7 @@ impl MemberCalls {
     /// Starts the thread, which ends with the last member.
     pub fn start(self) -> io::Result<()> {
         let calls = Arc::new(self);
-        afield_mount::session::start("members", move || {
+        afield_fuse_server::session::start("members", move || {
             if let Err(error) = calls.serve() {
                 tracing::warn!("the calls of a contained job cannot be received: {error}");
                 calls.job.kill();
@@ -112,7 +112,7 @@ impl MemberCalls {
         }
 
         let calls = Arc::clone(self);
-        let started = afield_mount::session::start("held call", move || {
+        let started = afield_fuse_server::session::start("held call", move || {
             let serve = || calls.handle(&mut Forwarder::new(&calls.supervisor), notification);
             let held = calls.held.hold(&calls.listener, &notification, serve, || {
                 _ = calls.check_pending()

@@ -1,12 +1,12 @@
 //! Connects the FUSE server to the node's system call interception, by implementing
-//! [`afield_mount::session`].
+//! [`afield_fuse_server::session`].
 
 use std::io;
 use std::sync::{Arc, Weak};
 
+use afield_fuse_server::fs::connections::ConnectionSet;
+use afield_fuse_server::session::{MemoryTask, Session, TracerCommand as FileOrder};
 use afield_linux::Pid;
-use afield_mount::fs::connections::ConnectionSet;
-use afield_mount::session::{MemoryTask, Session, TracerCommand as FileOrder};
 
 use crate::{Calls, SupervisorState};
 

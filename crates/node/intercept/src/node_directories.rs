@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::MagicLink;
+use afield_fuse_server::session::Shared;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::MagicLink;
-use afield_mount::session::Shared;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use tracing::debug;
 

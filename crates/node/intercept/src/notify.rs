@@ -18,14 +18,14 @@ use std::sync::{Arc, Mutex};
 use afield_abi::syscalls::{
     self, CLONE3_AT_HOME, Handler, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
 };
+use afield_fuse_server::fs::mapped;
+use afield_fuse_server::session::start as start_thread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
 use afield_linux::arch::{AUDIT_ARCH, Call};
 use afield_linux::{Errno, lock};
 use afield_meter::LockTime;
-use afield_mount::fs::mapped;
-use afield_mount::session::start as start_thread;
 use afield_trace::BlockedThread;
 use tracing::{debug, warn};
 

@@ -6,17 +6,17 @@ use std::sync::{Arc, LazyLock};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::fs::handles::{self, HIDDEN_PROC};
+use afield_fuse_server::fs::home::{self, ACCESS_ACL};
+use afield_fuse_server::fs::path_walk::{GuestPath, inode_of};
+use afield_fuse_server::fs::proc::{MagicLink, UncertainName, file_link, unnamed_target};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles::{self, HIDDEN_PROC};
-use afield_mount::fs::home::{self, ACCESS_ACL};
-use afield_mount::fs::path_walk::{GuestPath, inode_of};
-use afield_mount::fs::proc::{MagicLink, UncertainName, file_link, unnamed_target};
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Watch};
 
 use crate::forward::Forwarder;

@@ -2,11 +2,11 @@
 //! `PR_SET_NAME`.
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::facts::FactQuery;
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
-use afield_mount::facts::FactQuery;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use super::{calls, filters, threads, waits};

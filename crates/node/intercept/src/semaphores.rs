@@ -4,11 +4,11 @@ use std::io;
 
 use afield_abi::semaphore::BYTES;
 use afield_abi::syscalls::Restart;
+use afield_fuse_server::fs::{self, handles, mapped};
 use afield_image::Clocks;
 use afield_link::wire::HandleOp;
 use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Errno, Pid, lock, memory};
-use afield_mount::fs::{self, handles, mapped};
 use afield_trace::{Order, SemaphoreAccess, semaphore_at};
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;

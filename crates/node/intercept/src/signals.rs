@@ -1,13 +1,13 @@
 //! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::session::Shared;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::control::Setting;
 use afield_linux::proc::Stat;
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order};
 
 use super::{threads, waits};

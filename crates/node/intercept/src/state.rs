@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Weak};
 
-use afield_mount::session::{Session, Shared};
+use afield_fuse_server::session::{Session, Shared};
 use afield_trace::{Handle, Orders};
 
 use crate::mounted::SessionRef;

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::fs::home::{self, StatCall};
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::fs::proc::MagicLink;
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
-use afield_mount::fs::home::{self, StatCall};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::fs::proc::MagicLink;
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order, encode_status};
 
 use crate::intercepted::{InterceptedCall, Verdict};

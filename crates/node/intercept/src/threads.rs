@@ -2,9 +2,9 @@
 //! additional threads, because the deputy represents only the main thread.
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::signals;
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 
 use crate::forwarded::ReplyAction;
 

@@ -1,7 +1,7 @@
 //! `splice`, `sendfile` and `copy_file_range`, which the node's kernel executes on proxy files.
 //!
 //! It would read the source through its page cache, at its own position and up to the size that it last saw. With
-//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_mount::fs::handles::offsets`]).
+//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_fuse_server::fs::handles::offsets`]).
 //!
 //! That kernel does not take a proxy file for a pipe, so `tee` and `vmsplice` on one move the process home. A `splice` that
 //! depends on one fails instead, if the program [`falls_back`].
@@ -10,13 +10,13 @@ use std::fs::File;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::fs::handles::offsets::Transfer;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_link::wire::{CallHeader, HandleOp};
 use afield_linux::proc::{Census, FileClass, Holders};
 use afield_linux::{Errno, Pid, proc};
-use afield_mount::fs::handles::offsets::Transfer;
-use afield_mount::session::Shared;
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;

@@ -216,14 +216,16 @@ pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
     let ended = calls.families.lock().ended(pid, status, usage);
     let mount = &calls.mount;
     mount.writer.holding(|| {
-        afield_mount::fs::home::report_opened(mount);
-        afield_mount::fs::home::cached_opens::note_exit(mount);
+        afield_fuse_server::fs::home::report_opened(mount);
+        afield_fuse_server::fs::home::cached_opens::note_exit(mount);
     });
     if ended.parent.is_none() {
         // Otherwise a session that ends with its job would keep writes that have arrived.
-        mount.writer.holding(|| afield_mount::fs::receipts::ask(mount));
+        mount
+            .writer
+            .holding(|| afield_fuse_server::fs::receipts::ask(mount));
     }
-    let report = || afield_mount::fs::exits::report(mount, pid, || mount.home.exit(pid, status, usage));
+    let report = || afield_fuse_server::fs::exits::report(mount, pid, || mount.home.exit(pid, status, usage));
     let reported = match ended.parent {
         Some(_) => mount.writer.holding(report),
         None => report(),

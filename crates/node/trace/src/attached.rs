@@ -9,11 +9,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_linux::{Errno, Pid, ptrace};
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::Session;

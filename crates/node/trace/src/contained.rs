@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::usage::Usage;
+use afield_fuse_server::session::Shared;
 use afield_guests::contained::{Hold, ToInit};
 use afield_linux::Pid;
 use afield_linux::ptrace::WaitEvent;
-use afield_mount::session::Shared;
 
 use crate::Tracees;
 

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::native_flags;
+use afield_fuse_server::session::Shared;
 use afield_image::{IllegalInstruction, Origin};
 use afield_link::control::CpuNeed;
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 
 use crate::log_send_error;
 use crate::tracees::{Keep, Resume, Tracees};

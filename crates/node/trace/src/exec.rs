@@ -6,11 +6,11 @@
 use std::io;
 
 use afield_abi::rendezvous::EXECUTE_AT_HOME;
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::session::Shared;
 use afield_guests::status::{arguments_of, digest, name_of};
 use afield_linux::arch::{Registers, nr};
 use afield_linux::{Errno, Pid, ptrace};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::log_send_error;

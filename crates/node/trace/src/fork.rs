@@ -16,6 +16,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_fuse_server::facts::Inheritance;
+use afield_fuse_server::fs::proc::record_child;
+use afield_fuse_server::session::Shared;
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::read_inner;
 use afield_guests::sys::{process, signals};
@@ -25,9 +28,6 @@ use afield_linux::clone::CloneArguments;
 use afield_linux::inject::Detour;
 use afield_linux::ptrace::{self, WaitEvent};
 use afield_linux::{Errno, Pid};
-use afield_mount::facts::Inheritance;
-use afield_mount::fs::proc::record_child;
-use afield_mount::session::Shared;
 
 use crate::clone_arguments::{self, has_flag};
 use crate::replacement::replace_pidfd;

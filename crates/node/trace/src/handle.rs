@@ -7,9 +7,9 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use afield_fuse_server::session::Shared;
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 
 use super::Tracer;
 use super::orders::{Order, Orders, Task};

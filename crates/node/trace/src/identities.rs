@@ -18,11 +18,11 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;
 use afield_linux::Pid;
 use afield_linux::proc::mountinfo;
-use afield_mount::session::Shared;
 
 /// Translates `home`, a device number at home, into the `st_dev` that guest `pid` must see. A migrated
 /// process must keep seeing the same device numbers. Returns `None` if the process uses the node's

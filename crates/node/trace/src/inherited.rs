@@ -5,10 +5,10 @@
 use std::io;
 
 use afield_abi::syscalls::{SHARED_AT_HOME, nr};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{DescriptorKind, descriptor_kind, directory_handle};
 use afield_linux::arch::Registers;
 use afield_linux::{Pid, ptrace};
-use afield_mount::session::Shared;
 
 pub fn is_inherited_directory(tid: Pid, number: u32) -> bool {
     directory_handle(tid, number).is_some()

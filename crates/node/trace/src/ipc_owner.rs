@@ -6,12 +6,12 @@
 
 use std::io;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::credentials::{CAPABILITY_HEADER_BYTES, without_ipc};
 use afield_guests::sys::memory;
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::Injector;
 use afield_linux::{Pid, ptrace};
-use afield_mount::session::Shared;
 use zerocopy::IntoBytes;
 
 /// Makes a stopped thread drop `CAP_IPC_OWNER` if its last system call has succeeded. A call that restarts is

@@ -10,17 +10,17 @@
 //! each write to an exempt descriptor. A hard limit on the node would prevent that, so the guest's hard limit
 //! is set only at home.
 //!
-//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`mount::fs::handles::whole_writes`).
+//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`fuse_server::fs::handles::whole_writes`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::credentials::{self, UNLIMITED};
 use afield_guests::sys::process;
 use afield_linux::Pid;
 use afield_linux::arch::Call;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use crate::filters::Watch;

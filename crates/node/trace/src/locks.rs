@@ -7,11 +7,11 @@ use std::io;
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
 use afield_abi::syscalls::SHARED_AT_HOME;
+use afield_fuse_server::fs::path_walk::inode_of;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::is_directory;
 use afield_linux::arch::{Call, Registers, nr};
 use afield_linux::{Pid, ptrace};
-use afield_mount::fs::path_walk::inode_of;
-use afield_mount::session::Shared;
 
 use crate::inherited::is_inherited_directory;
 use crate::tracees::Operation;

@@ -13,10 +13,10 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use afield_fuse_server::session::{self, Shared};
 use afield_guests::sys::process;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid, lock, ptrace};
-use afield_mount::session::{self, Shared};
 
 use crate::orders::answer_call;
 use crate::result_fixup::Fixup;

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use afield_abi::state::process as rows;
+use afield_fuse_server::session::Shared;
 use afield_guests::quota::QuotaPermit;
 use afield_guests::read_inner;
 use afield_guests::sys::signals::INFO_BYTES;
@@ -19,7 +20,6 @@ use afield_link::migration::Refusal;
 use afield_linux::inject::{Injection, succeeded};
 use afield_linux::proc::{Call, FileClass, call_now, links};
 use afield_linux::{Pid, ptrace};
-use afield_mount::session::Shared;
 
 use crate::filters::Watch;
 use crate::inherited::{is_inherited_directory, is_inherited_epoll};

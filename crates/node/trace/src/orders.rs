@@ -6,12 +6,12 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use afield_fuse_server::session::{Correction, TracerCommand as FileOrder};
 use afield_guests::quota::QuotaPermit;
 use afield_guests::sys::seccomp::Listener;
 use afield_link::control::Statistics;
 use afield_linux::arch::Registers;
 use afield_linux::{Errno, Pid, seccomp};
-use afield_mount::session::{Correction, TracerCommand as FileOrder};
 use afield_rpc::Answer;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 

@@ -11,9 +11,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use afield_fuse_server::session::Shared;
 use afield_linux::proc::Stat;
 use afield_linux::{Pid, ptrace};
-use afield_mount::session::Shared;
 
 use crate::tracees::{Resume, Tracees, interrupt};
 use crate::{log_failure, log_send_error};

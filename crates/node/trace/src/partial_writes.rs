@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{DescriptorKind, descriptor_kind, has_queued_descriptors};
 use afield_guests::sys::memory;
 use afield_image::transfers::{Remainder, Transfer};
@@ -12,7 +13,6 @@ use afield_linux::arch::{Call, Registers, is_restart_code, nr};
 use afield_linux::inject::Detour;
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 
 use crate::filters::Filters;
 use crate::injection::{Injection, Purpose, Script};

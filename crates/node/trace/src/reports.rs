@@ -6,8 +6,8 @@
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use afield_fuse_server::session;
 use afield_linux::lock;
-use afield_mount::session;
 use tracing::warn;
 
 type Report = Box<dyn FnOnce() + Send>;

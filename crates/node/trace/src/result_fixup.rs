@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
+use afield_fuse_server::fs::home::renames;
+use afield_fuse_server::session::{Correction, Shared};
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::Injector;
 use afield_linux::{Errno, Pid, ptrace};
-use afield_mount::fs::home::renames;
-use afield_mount::session::{Correction, Shared};
 
 use crate::filters::Filters;
 use crate::injection::{Injection, Purpose};

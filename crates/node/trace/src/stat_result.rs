@@ -4,12 +4,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use afield_abi::fuse::Statx;
+use afield_fuse_server::fs::OWN_DEVICES;
+use afield_fuse_server::session::{STAT_BYTES, Shared};
 use afield_guests::sys::memory;
 use afield_link::identity::{STAT_MOUNT, merged_inode};
 use afield_linux::Pid;
 use afield_linux::arch::{Registers, nr};
-use afield_mount::fs::OWN_DEVICES;
-use afield_mount::session::{STAT_BYTES, Shared};
 use zerocopy::IntoBytes;
 
 use crate::identities;

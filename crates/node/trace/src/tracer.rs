@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use afield_abi::syscalls::CLONE3_AT_HOME;
 use afield_abi::usage::Usage;
+use afield_fuse_server::session::{Correction, Shared};
 use afield_guests::contained::{Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit};
 use afield_guests::sys::seccomp::Answer;
@@ -22,7 +23,6 @@ use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::ptrace::{self, WaitEvent};
-use afield_mount::session::{Correction, Shared};
 use afield_rpc::stages::{ServerTimings, Stage, mark};
 use tracing::{debug, warn};
 
@@ -741,7 +741,7 @@ impl Tracer {
             Some(Effect::ReportExit) => {
                 let (mount, session) = (Arc::clone(&self.mount), Arc::clone(&self.session));
                 let (status, usage) = outcome.unwrap_or((event.status, usage_of(&event.usage)));
-                afield_mount::fs::receipts::note_exit(&mount, pid, status);
+                afield_fuse_server::fs::receipts::note_exit(&mount, pid, status);
                 self.reports.add(move || {
                     flush_closes(&mount);
                     session.ended(pid, status, usage);
@@ -765,7 +765,7 @@ impl Tracer {
 /// reports closes asynchronously. Without this call, home could learn of a guest's exit while the guest's
 /// files still appear open.
 fn flush_closes(mount: &Arc<Shared>) {
-    if let Err(error) = afield_mount::fs::drain_requests(mount) {
+    if let Err(error) = afield_fuse_server::fs::drain_requests(mount) {
         debug!("the FUSE server: {error}");
     }
 }

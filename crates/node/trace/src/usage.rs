@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::{RUSAGE_BYTES, Usage};
+use afield_fuse_server::session::{Correction, Shared};
 use afield_guests::sys::memory;
 use afield_guests::sys::process::processor_time_ns;
 use afield_guests::sys::signals::{self, INFO_BYTES, info};
@@ -18,7 +19,6 @@ use afield_life::node::Stage;
 use afield_linux::Pid;
 use afield_linux::arch::{Registers, nr};
 use afield_linux::proc::limits_of;
-use afield_mount::session::{Correction, Shared};
 use rustix::process::{Resource, Rlimit, prlimit};
 use tracing::debug;
 

@@ -16,12 +16,12 @@ use std::io;
 use afield_abi::syscalls::{
     CLONE3_AT_HOME, MARKED_SEEK, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, shared_call,
 };
+use afield_fuse_server::fs::proc::{MagicLink, file_link};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
 use afield_linux::{Pid, ptrace};
-use afield_mount::fs::proc::{MagicLink, file_link};
-use afield_mount::session::Shared;
 
 use crate::inherited::is_inherited_directory;
 use crate::tracees::{Operation, Tracees};

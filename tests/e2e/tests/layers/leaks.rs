@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use afield_abi::fuse::{EntryReply, Opcode, ROOT_INODE, ReplyHeader, RequestHeader};
 use afield_e2e::{Arena, Mode};
-use afield_export::coherence::Coherence;
-use afield_export::files::FileService;
+use afield_file_service::coherence::Coherence;
+use afield_file_service::files::FileService;
 use afield_link::piggyback::PiggybackFrames;
 use afield_view::{Access, Guard, Rules, View};
 use zerocopy::{FromBytes, IntoBytes};

@@ -16,8 +16,8 @@ use afield_abi::fuse::{
     Attributes, AttributesReply, EntryReply, ForgetOne, GET_HANDLE, GetAttributesRequest, Opcode, ROOT_INODE,
     ReplyHeader, RequestHeader, Statx,
 };
-use afield_files::request::encode;
-use afield_files::{CallKind, StatCall, Status, basic_status};
+use afield_file_client::request::encode;
+use afield_file_client::{CallKind, StatCall, Status, basic_status};
 use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Pid};
 use zerocopy::{FromBytes, IntoBytes};

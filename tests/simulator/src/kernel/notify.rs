@@ -1,7 +1,7 @@
-//! The kernel's side of invalidations, called in the same order as by `afield_fuse::notifier`.
+//! The kernel's side of invalidations, called in the same order as by `afield_fuse_device::notifier`.
 
 use afield_abi::fuse::ReplyHeader;
-use afield_fuse::kernel_cache::Invalidation;
+use afield_fuse_device::kernel_cache::Invalidation;
 
 use super::{Kernel, record};
 use crate::tasks::preempt;

@@ -21,7 +21,7 @@ use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, NodeError};
 use afield_dial::pending_sessions::PendingSessions;
-use afield_export::coherence::Coherence;
+use afield_file_service::coherence::Coherence;
 use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::secure::Identity;

@@ -1,4 +1,4 @@
-//! Per-process state about files. [`afield_export`] holds the rest.
+//! Per-process state about files. [`afield_file_service`] holds the rest.
 
 pub(crate) mod program;
 pub(crate) mod unlocks;

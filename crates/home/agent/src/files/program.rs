@@ -1,6 +1,6 @@
 //! Infers which program a guest runs from its file requests.
 
-use afield_export::files::prefetch::Program;
+use afield_file_service::files::prefetch::Program;
 
 /// Maximum number of files (scripts and interpreters) opened for one `execve`.
 const OPENED_MAX: usize = 16;

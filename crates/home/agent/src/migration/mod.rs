@@ -14,7 +14,7 @@
 //! | state | how it is carried |
 //! |---|---|
 //! | objects at home | Their handles are unique across sessions, and stay valid. |
-//! | files | They are reopened by a path to the same inode, or by a temporary alias if a group maps an unlinked file (`export::files::aliases`). |
+//! | files | They are reopened by a path to the same inode, or by a temporary alias if a group maps an unlinked file (`file_service::files::aliases`). |
 //! | node-local pipes, socket pairs, eventfds, timers and `epoll` instances | They are recreated with their contents. The restored process itself sets up state that the kernel binds to its creator: `/proc/self` files, signal owners, signalfds in `epoll`. |
 //! | pipes and offsets shared with other guests; unlinked files | They are first converted to objects at home (`daemon::migration::common`), so guests can move one by one. |
 //! | shared memory | Its users move as a group (`agent::migration::group`, `sharing`). All are stopped before any is created, and all are restored before any runs. |

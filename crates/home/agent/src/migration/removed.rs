@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::sharing::ALIAS_PREFIX;

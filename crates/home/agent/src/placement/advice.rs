@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use afield_export::files::allows_write_behind;
+use afield_file_service::files::allows_write_behind;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};

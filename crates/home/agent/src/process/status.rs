@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use afield_export::files::WorkingDirectoryPin;
-use afield_export::files::prefetch::Program;
+use afield_file_service::files::WorkingDirectoryPin;
+use afield_file_service::files::prefetch::Program;
 use afield_jobs::SwapFile;
 use afield_link::wire::Usage;
 use afield_linux::Pid;

@@ -10,7 +10,7 @@ use afield_confine::files::{Files, stored_path};
 use afield_confine::processes::Job;
 use afield_confine::requests::{Filter, Verdict, allows_procedure};
 use afield_confine::targets;
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::{Frame, Kind};

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
-use afield_export::files::Occupancy;
+use afield_file_service::files::Occupancy;
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_programs::Role;

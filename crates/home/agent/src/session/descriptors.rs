@@ -1,6 +1,6 @@
 //! Refuses new files and processes before the agent runs out of descriptors, so that existing ones keep working.
 
-use afield_export::files::DescriptorUsage;
+use afield_file_service::files::DescriptorUsage;
 use afield_linux::Pid;
 use afield_streams::table::Streams;
 

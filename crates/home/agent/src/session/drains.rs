@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_life::drain::{Check, STALL_TIME_MAX, Step};
 use afield_link::stream::Writer;

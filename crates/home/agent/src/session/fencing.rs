@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Opcode;
 use afield_coordination::events::Kind;
-use afield_export::chain::{Chain, Level};
-use afield_export::files::{DescriptorUsage, Outcome, status_reply};
+use afield_file_service::chain::{Chain, Level};
+use afield_file_service::files::{DescriptorUsage, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use afield_life::home::DEBT_TIME_MAX;
 use afield_link::wire::{HandleHeader, HandleOp};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use afield_abi::filter::IPC_CALLS;
 use afield_abi::rendezvous::Mapped;
 use afield_abi::syscalls::{self, Class, nr};
-use afield_export::files::rights::Rights;
+use afield_file_service::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
 use afield_home_sys::thread::lock;

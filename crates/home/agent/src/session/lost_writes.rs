@@ -19,7 +19,7 @@ use afield_abi::fuse::{
     Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
 };
 use afield_coordination::events::Kind;
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};

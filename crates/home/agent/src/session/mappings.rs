@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::MappedFiles;
-use afield_export::files::lock_memory::MappedFile;
+use afield_file_service::files::lock_memory::MappedFile;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{CallContext, CallHeader};
 use afield_linux::{Errno, Pid};

@@ -102,9 +102,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use afield_dial::nodes::Connection;
-use afield_export::coherence::Coherence;
-use afield_export::files::FileService;
-use afield_export::files::prefetch::{PrefetchBudget, Prefetcher};
+use afield_file_service::coherence::Coherence;
+use afield_file_service::files::FileService;
+use afield_file_service::files::prefetch::{PrefetchBudget, Prefetcher};
 use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
@@ -370,7 +370,7 @@ impl Session {
         // File contents travel in frames, whose buffers are worth reusing.
         afield_linux::process::keep_freed_memory();
         // The embedded node's files are local, and its round trips are cheap.
-        let options = afield_export::files::Options {
+        let options = afield_file_service::files::Options {
             content_cache: welcome.caches_contents && embedded_pid.is_none(),
             is_cache_warm: welcome.is_cache_warm,
             direct: welcome.direct.clone(),

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use afield_export::files::FileService;
-use afield_export::mounts::MountSnapshot;
+use afield_file_service::files::FileService;
+use afield_file_service::mounts::MountSnapshot;
 use afield_home_sys::thread::lock;
 
 use super::{NodeCalls, SessionError};

@@ -10,7 +10,7 @@ use afield_abi::syscalls::nr;
 use afield_confine::files::stored_path;
 use afield_confine::paths::enters;
 use afield_confine::targets;
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;

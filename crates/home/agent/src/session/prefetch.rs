@@ -5,7 +5,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use afield_export::files::prefetch::{PrefetchBatch, Prefetcher};
+use afield_file_service::files::prefetch::{PrefetchBatch, Prefetcher};
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::piggyback::ReplyContext;

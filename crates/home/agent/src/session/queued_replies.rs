@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use afield_export::files::{FileService, Validity};
+use afield_file_service::files::{FileService, Validity};
 use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;

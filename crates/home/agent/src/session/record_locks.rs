@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_abi::fuse::ReplyHeader;
-use afield_export::files::{
+use afield_file_service::files::{
     FileService, LockKind, LockWait, Outcome, Validity, get_lock_reply, status_reply,
 };
 use afield_home_sys::interrupt::Flag;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use afield_export::files::{FileService, Validity, status_reply};
+use afield_file_service::files::{FileService, Validity, status_reply};
 use afield_link::frame::{Frame, Kind};
 use afield_link::piggyback::ReplyContext;
 use afield_link::stream::Writer;

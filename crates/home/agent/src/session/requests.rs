@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
-use afield_export::files::{FileService, Outcome, is_record_lock};
+use afield_file_service::files::{FileService, Outcome, is_record_lock};
 use afield_home_sys::thread::lock;
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};

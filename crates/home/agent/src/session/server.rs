@@ -47,7 +47,7 @@ impl Home for Server<'_> {
         if descriptors::lacks_descriptors(
             self.session,
             pid,
-            afield_export::files::DescriptorUsage::NoProcesses,
+            afield_file_service::files::DescriptorUsage::NoProcesses,
         ) {
             return Ok(answer.send(&Err(Errno::EAGAIN))?);
         }

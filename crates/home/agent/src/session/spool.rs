@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader, WriteReply, WriteRequest, write_flag};
 use afield_coordination::events::Kind;
-use afield_export::files::status_reply;
+use afield_file_service::files::status_reply;
 use afield_home_sys::thread::lock;
 use afield_link::outage::{WaitingCall, format_duration, uptime};
 use afield_link::wire::{HandleHeader, presentable};

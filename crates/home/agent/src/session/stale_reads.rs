@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use afield_coordination::events::Kind;
-use afield_export::files::stale_reads::find;
+use afield_file_service::files::stale_reads::find;
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens};
 use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;

@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use afield_export::files::DescriptorUsage;
+use afield_file_service::files::DescriptorUsage;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{DESCRIPTORS_MAX, Inherited, SpawnError, plain_error};
 use afield_linux::Errno;

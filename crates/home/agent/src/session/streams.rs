@@ -90,7 +90,8 @@ impl Buffering {
         handle: u64,
         message: &ToDeputy,
     ) -> Result<(), SessionError> {
-        if descriptors::reclaim(&self.streams, &self.peers) > afield_export::files::DescriptorUsage::Low {
+        if descriptors::reclaim(&self.streams, &self.peers) > afield_file_service::files::DescriptorUsage::Low
+        {
             return Ok(());
         }
 

@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
-use afield_export::files::lock_memory::open_unleased;
-use afield_export::files::{FileService, Tree};
+use afield_file_service::files::lock_memory::open_unleased;
+use afield_file_service::files::{FileService, Tree};
 use afield_home_sys::proc::shown_path;
 use afield_home_sys::thread::{lock, spawn};
 use afield_link::undelivered::Receipt;

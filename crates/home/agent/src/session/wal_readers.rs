@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
 use afield_abi::fuse::{Opcode, ReadRequest, ReplyHeader, RequestHeader};
-use afield_export::files::{LockKind, Outcome};
+use afield_file_service::files::{LockKind, Outcome};
 use afield_linux::{Pid, lock};
 use zerocopy::FromBytes;
 

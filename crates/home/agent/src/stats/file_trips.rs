@@ -5,7 +5,7 @@ use afield_abi::fuse::{
     LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
     WriteRequest, set_flag, write_flag,
 };
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_link::deferred::is_deferred;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
 use afield_dial::nodes::Connection;
-use afield_export::coherence::Coherence;
-use afield_export::files::prefetch::PrefetchBudget;
-use afield_export::mounts::MountSnapshot;
+use afield_file_service::coherence::Coherence;
+use afield_file_service::files::prefetch::PrefetchBudget;
+use afield_file_service::mounts::MountSnapshot;
 use afield_home_sys::thread::{lock, spawn};
 use afield_hub::Journal;
 use afield_link::control::{

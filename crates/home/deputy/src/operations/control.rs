@@ -1,7 +1,7 @@
 //! `ioctl`, polling, locks and attribute changes on open files.
 
 use afield_abi::fuse::{LOCK_FLOCK, LockRequest, SetAttributesRequest, set_flag};
-use afield_export::files::locks;
+use afield_file_service::files::locks;
 use afield_home_sys::object::{self, Operand};
 use afield_link::wire::Variant;
 use afield_linux::Errno;

@@ -3,7 +3,7 @@
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use afield_export::files::file_system_of;
+use afield_file_service::files::file_system_of;
 use afield_home_sys::signals::{self, Set};
 use afield_home_sys::{message, object, proc};
 use afield_link::frame::PAYLOAD_BYTES_MAX;

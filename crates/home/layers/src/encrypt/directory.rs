@@ -4,7 +4,7 @@ use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use afield_export::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
+use afield_file_service::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
 use afield_gocryptfs::contents::Storage;
 use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, is_metadata, new_iv, sidecar_of};
 use afield_linux::{Limit, lock};

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-use afield_export::chain::{Contents, Handle, Intent, Next, Result};
+use afield_file_service::chain::{Contents, Handle, Intent, Next, Result};
 use afield_gocryptfs::contents::{Plaintext, Storage, stored_range};
 use rustix::fs::{Access, FallocateFlags, OFlags};
 use rustix::io::{Errno, pread, pwrite, retry_on_intr};

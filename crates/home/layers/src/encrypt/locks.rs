@@ -9,8 +9,8 @@ use std::os::fd::AsFd;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use afield_export::chain::Result;
-use afield_export::files::ofd_lock;
+use afield_file_service::chain::Result;
+use afield_file_service::files::ofd_lock;
 use afield_linux::lock;
 use rustix::io::Errno;
 

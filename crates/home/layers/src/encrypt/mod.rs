@@ -25,7 +25,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Attribute, Chain, Contents, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, NameMap,
     NewFile, Next, Object, Result, TRANSLATED_MOUNT, host_file,
 };

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
-use afield_export::chain::{File, Handle, Next, Result, host_file};
+use afield_file_service::chain::{File, Handle, Next, Result, host_file};
 use afield_gocryptfs::names::IV_FILE;
 use afield_linux::lock;
 use afield_scratch::files::{self, optional};

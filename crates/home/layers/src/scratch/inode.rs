@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use afield_export::chain::{Entry, File, Listed, Next, Object, Result, host_file};
+use afield_file_service::chain::{Entry, File, Listed, Next, Object, Result, host_file};
 use afield_linux::lock;
 use afield_scratch::files::{file_type, optional};
 use afield_scratch::journal::{FileId, Snapshot, time};

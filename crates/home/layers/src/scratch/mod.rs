@@ -27,7 +27,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
-use afield_export::chain::{
+use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Result, host_file,
 };
 use afield_scratch::Store;

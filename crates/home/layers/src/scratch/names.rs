@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use afield_export::chain::{Attribute, Entry, Next, Result};
+use afield_file_service::chain::{Attribute, Entry, Next, Result};
 use afield_linux::lock;
 use afield_scratch::files::optional;
 use rustix::fs::{AtFlags, RenameFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};

@@ -3,7 +3,7 @@
 //! Without privilege, the copy of another user's file belongs to the user who runs afield, who could do
 //! anything with it. A copy is also not protected by the original's read-only mount or immutable flag.
 
-use afield_export::chain::{Next, Result};
+use afield_file_service::chain::{Next, Result};
 use afield_linux::proc;
 use rustix::fs::{Access, Mode, StatxAttributes};
 use rustix::io::Errno;

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{SetAttributesRequest, set_flag};
-use afield_export::chain::Extent;
+use afield_file_service::chain::Extent;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp, Variant};

@@ -5,7 +5,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use afield_export::chain::{Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result};
+use afield_file_service::chain::{
+    Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result,
+};
 use afield_linux::Pid;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;

@@ -23,7 +23,7 @@ pub(super) fn link(file: impl AsFd, path: &Path) -> rustix::io::Result<()> {
 /// Opens the regular file behind a descriptor of any access mode.
 pub(super) fn reopen(file: impl AsFd, flags: OFlags) -> io::Result<File> {
     // An open would wait for the lease, whose end waits for the write that is being logged.
-    if let Some(description) = afield_export::files::lock_memory::leased(&file) {
+    if let Some(description) = afield_file_service::files::lock_memory::leased(&file) {
         return description.as_fd().try_clone_to_owned().map(File::from);
     }
 

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_export::chain::Extent;
+use afield_file_service::chain::Extent;
 use afield_home_sys::thread::lock;
 use rustix::fs::{FileType, OFlags};
 use rustix::time::{ClockId, clock_gettime};

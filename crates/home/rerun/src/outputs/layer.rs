@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use afield_export::chain::{Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result};
+use afield_file_service::chain::{
+    Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result,
+};
 use afield_linux::Pid;
 use afield_programs::files::{is_build_product, is_temporary, is_used_early};
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags};

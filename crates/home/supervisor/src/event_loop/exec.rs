@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
-use afield_export::files::alignment;
+use afield_file_service::files::alignment;
 use afield_linux::arch::nr;
 use afield_linux::arch::portable;
 use afield_linux::ptrace::{self, Resume};

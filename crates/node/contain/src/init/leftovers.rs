@@ -9,9 +9,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use afield_content_cache::space::Amount;
 use afield_guests::contained::FromInit;
 use afield_link::wire::plain_error;
-use afield_store::space::Amount;
 
 use super::Init;
 use super::mounts::{KEPT, SHARED_MEMORY, temporary_directory};

@@ -8,8 +8,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use afield_store::space::{Amount, Reserve, Space};
-use afield_store::tree::{self, entries};
+use afield_content_cache::space::{Amount, Reserve, Space};
+use afield_content_cache::tree::{self, entries};
 use tracing::debug;
 
 use super::{Storage, existing, is_older, lock, name_of, remove_if_empty};

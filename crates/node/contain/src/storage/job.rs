@@ -8,9 +8,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use afield_content_cache::space::Amount;
+use afield_content_cache::tree;
 use afield_link::contain::Containment;
-use afield_store::space::Amount;
-use afield_store::tree;
 
 use super::copies::{CONFINED, KEPT};
 use super::{JOBS, PATH, Storage, lock};

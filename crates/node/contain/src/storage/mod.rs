@@ -24,9 +24,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use afield_content_cache::space::Amount;
+use afield_content_cache::tree::{self, entries};
 use afield_linux::{Pid, clone, process};
-use afield_store::space::Amount;
-use afield_store::tree::{self, entries};
 use afield_undelivered::origin::OURS;
 
 pub use self::copies::restore_reserve;

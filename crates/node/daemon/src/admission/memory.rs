@@ -11,13 +11,13 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_contain::storage::Storage;
+use afield_fuse_server::session::Shared;
 use afield_guests::Guests;
 use afield_guests::contained::MountScope;
 use afield_guests::sys::signals;
 use afield_link::wire::presentable;
 pub use afield_linux::proc::resident_bytes;
 use afield_linux::{Pid, machine, proc};
-use afield_mount::session::Shared;
 use afield_sched::memory::reserve_bytes;
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, warn};

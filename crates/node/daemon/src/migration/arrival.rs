@@ -6,6 +6,7 @@ use std::io;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use afield_fuse_server::session::Shared;
 use afield_guests::SigchldDisposition;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
@@ -15,7 +16,6 @@ use afield_intercept::Calls;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Spawn};
 use afield_linux::{Pid, lock};
-use afield_mount::session::Shared;
 use afield_rpc::Answer;
 use afield_trace::Order;
 use tracing::debug;
@@ -236,7 +236,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
     let program = files.get(image.executable as usize).copied();
-    afield_mount::fs::programs::adopt(&supervisor.mount, pid, program, || {
+    afield_fuse_server::fs::programs::adopt(&supervisor.mount, pid, program, || {
         start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))
     })?;
     sharing::note_mapped(&supervisor.mount, pid, &mapped)?;

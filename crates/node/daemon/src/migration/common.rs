@@ -9,6 +9,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use afield_descriptors::open_files;
+use afield_fuse_server::fs::proc::UncertainName;
+use afield_fuse_server::fs::{HANDLE, RESERVED_BITS};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, is_directory, look_up};
 use afield_guests::sys::seccomp::Answer;
 use afield_intercept::Calls;
@@ -19,9 +22,6 @@ use afield_intercept::sockets::promotion::{
 use afield_link::migration::{Refusal, Tie};
 use afield_linux::proc::{Census, Doubt, FileClass, Holders, Reference};
 use afield_linux::{Pid, proc};
-use afield_mount::fs::proc::UncertainName;
-use afield_mount::fs::{HANDLE, RESERVED_BITS};
-use afield_mount::session::Shared;
 use afield_trace::{BlockedThread, Handle, InjectedCall, Order, Task};
 
 use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, pause_guest};
@@ -305,6 +305,6 @@ pub(super) fn descriptors_of(leader: Pid) -> std::io::Result<impl Iterator<Item 
 
 /// Returns the FUSE inode ID of a descriptor if it refers to one of home's files.
 pub(super) fn inode_of(mount: &Shared, leader: Pid, number: u32) -> Option<u64> {
-    afield_mount::fs::path_walk::inode_of(mount, leader, &format!("fd/{number}"))
+    afield_fuse_server::fs::path_walk::inode_of(mount, leader, &format!("fd/{number}"))
         .filter(|inode| inode & RESERVED_BITS == 0)
 }

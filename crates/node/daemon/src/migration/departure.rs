@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use afield_fuse_server::fs::{self, mapped};
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::credentials;
 use afield_image::{Image, Pages, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
@@ -14,8 +16,6 @@ use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::wire::{DeviceNumbers, Spawn};
 use afield_linux::Pid;
 use afield_linux::proc::{Status, limits_of};
-use afield_mount::fs::{self, mapped};
-use afield_mount::session::Shared;
 use afield_rpc::Answer;
 use afield_trace::{CaptureError, Handle};
 use tracing::debug;

@@ -10,6 +10,8 @@ use std::os::fd::AsFd;
 
 use afield_abi::state::descriptors as rows;
 use afield_descriptors::open_files::{self, refuse};
+use afield_fuse_server::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Binding, Image};
@@ -22,8 +24,6 @@ use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::{self, FileClass};
-use afield_mount::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
-use afield_mount::session::Shared;
 
 use super::common::{OtherGuests, descriptors_of, is_promotable, leaves_behind};
 use crate::open_files::device;

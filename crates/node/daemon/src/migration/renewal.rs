@@ -114,7 +114,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         channel: its.into(),
     };
     let program = files.get(image.executable as usize).copied();
-    afield_mount::fs::programs::adopt(&supervisor.mount, pid, program, || {
+    afield_fuse_server::fs::programs::adopt(&supervisor.mount, pid, program, || {
         arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))
     })?;
     sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
@@ -150,7 +150,7 @@ fn prepare_forked<'a>(
 
     let files = (3..).zip(mapped.iter().cloned());
     let files = files.map(|(number, object)| Descriptor { number, object });
-    let restore = afield_mount::fs::programs::adopt(&moves.supervisor.mount, pid, program, || {
+    let restore = afield_fuse_server::fs::programs::adopt(&moves.supervisor.mount, pid, program, || {
         send_descriptors(moves, pid, files.collect(), channel.try_clone()?)?;
         sharing::note_mapped(&moves.supervisor.mount, pid, mapped)?;
         tracer.run(move |tracer| {

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use afield_fuse_server::fs::{HANDLE, mapped};
+use afield_fuse_server::session::Shared;
 use afield_guests::{Guests, descriptors};
 use afield_image::{Image, MappedFile, Pages};
 use afield_link::migration::Refusal;
 use afield_link::sharing::{ObjectId, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::{Pid, memory, ptrace};
-use afield_mount::fs::{HANDLE, mapped};
-use afield_mount::session::Shared;
 use afield_sharing::{OpenFile, Process, Survey, may_share};
 
 use super::Moves;

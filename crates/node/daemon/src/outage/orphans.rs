@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use afield_abi::syscalls;
+use afield_fuse_server::fs::spool::{self, Subject};
+use afield_fuse_server::session::Shared;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, CurrentCall, Stat, Status, call_now};
-use afield_mount::fs::spool::{self, Subject};
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use super::{Thread, sleep_count, threads};

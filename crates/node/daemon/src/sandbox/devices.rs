@@ -9,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use afield_devices::{InstallError, Sources};
+use afield_fuse_server::fs::Files;
+use afield_fuse_server::fs::grafts::Graft;
+use afield_fuse_server::fs::handles::HIDDEN_ROOTS;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire;
-use afield_mount::fs::Files;
-use afield_mount::fs::grafts::Graft;
-use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 

@@ -19,6 +19,7 @@ use std::os::unix::net::UnixStream;
 use afield_abi::filter::{self, FilterOptions};
 use afield_descriptors::open_files;
 use afield_descriptors::recreate::{self, RecreatedObjects};
+use afield_fuse_server::fs::handles::HIDDEN_PROC;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::{credentials, namespaces, process, sockets};
@@ -27,7 +28,6 @@ use afield_link::wire::{
 };
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles::HIDDEN_PROC;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use afield_contain::storage::Sweeper;
 use afield_devices::{Loan, Sources};
+use afield_fuse_server::fs::revalidator;
 use afield_guests::contained::translator;
 use afield_guests::sys::process;
 use afield_guests::sys::{namespaces, signals, sockets};
@@ -16,7 +17,6 @@ use afield_link::wire::{Hello, SpawnError};
 use afield_linux::clone;
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::revalidator;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{WaitId, WaitIdOptions};
 

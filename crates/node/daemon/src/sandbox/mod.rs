@@ -31,16 +31,16 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use afield_devices::{Loan, SHIFTED_IDS};
+use afield_fuse_server::fs::Files;
+use afield_fuse_server::fs::mount_points::MountIds;
+use afield_fuse_server::fs::notifier::NotifierDescriptors;
+pub use afield_fuse_server::fs::owners::Ids;
 use afield_guests::sys::{credentials, process, sockets};
 use afield_intercept::segments::Segments;
 use afield_link::wire::{Descriptor, Hello, MountPoint, Spawn};
 use afield_linux::clone;
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::Files;
-use afield_mount::fs::mount_points::MountIds;
-use afield_mount::fs::notifier::NotifierDescriptors;
-pub use afield_mount::fs::owners::Ids;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -378,7 +378,7 @@ enum Command {
     /// Tells the sandbox's init process to start handling requests to install descriptors in guests. The
     /// requests arrive on the socket sent with this command; see [`afield_intercept::installer`].
     StartInstaller,
-    /// Tells the sandbox's init process to start the revalidation helper ([`afield_mount::fs::revalidator`]).
+    /// Tells the sandbox's init process to start the revalidation helper ([`afield_fuse_server::fs::revalidator`]).
     /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
     /// sent with this command.
     StartRevalidator,

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
+use afield_fuse_server::fs::handles;
 use afield_guests::descriptors::has_free_descriptors;
 use afield_link::promotion::{Contents, MakeRequest, Object, Pair};
 use afield_link::wire::{self, HandleOp};
 use afield_linux::Errno;
-use afield_mount::fs::handles;
 use zerocopy::IntoBytes;
 
 use super::layout::{read_bytes, write_bytes};

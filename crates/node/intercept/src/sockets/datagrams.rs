@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::session::Shared;
 use afield_linux::{Pid, lock};
-use afield_mount::session::Shared;
 
 use super::send::{fail_unsent, query, query_socket};
 use super::{add_record, read_address};

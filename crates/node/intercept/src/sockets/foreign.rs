@@ -7,12 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
+use afield_fuse_server::fs::handles;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::proc::Status;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles;
-use afield_mount::session::Shared;
 use tracing::debug;
 
 use super::Sockets;

@@ -25,6 +25,8 @@ use std::sync::Mutex;
 
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
+use afield_fuse_server::fs::handles;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::has_free_descriptor;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::message::NAME_BYTES_MAX;
@@ -32,8 +34,6 @@ use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::Errno;
 use afield_linux::proc::FileClass;
 use afield_linux::socket_options::SO_INQ;
-use afield_mount::fs::handles;
-use afield_mount::session::Shared;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
+use afield_fuse_server::fs::handles;
+use afield_fuse_server::fs::handles::streams::{self, BlockedRead, Completion, Read};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -13,9 +16,6 @@ use afield_link::message::{
 };
 use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, Inherited};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::handles;
-use afield_mount::fs::handles::streams::{self, BlockedRead, Completion, Read};
-use afield_mount::session::Shared;
 use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{CallAnswer, Handle, Order};
 use tracing::debug;

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::fs::{RESERVED_BITS, handles, pacing};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{directory_handle, is_directory, look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::Answer;
@@ -15,8 +17,6 @@ use afield_link::wire::{self, Buffer, CallContext, CallHeader, HandleOp, Inherit
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::{RESERVED_BITS, handles, pacing};
-use afield_mount::session::Shared;
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;

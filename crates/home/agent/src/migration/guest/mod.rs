@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use afield_abi::state::descriptors::REMOVED_DIRECTORY;
 use afield_descriptors::open_files::refuse;
-use afield_export::files::Offer;
+use afield_file_service::files::Offer;
 use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::migration::{MovedGuest, Refusal};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use afield_export::files::rights::Rights;
+use afield_file_service::files::rights::Rights;
 use afield_image::{Clocks, Image};
 use afield_linux::Pid;
 

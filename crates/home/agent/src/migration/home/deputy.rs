@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use afield_deputy::restore::first_mapped;
-use afield_export::files::FileService;
-use afield_export::files::lock_memory::Transit;
-use afield_export::files::rights::Rights;
+use afield_file_service::files::FileService;
+use afield_file_service::files::lock_memory::Transit;
+use afield_file_service::files::rights::Rights;
 use afield_home_sys::thread::lock;
 use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
 use afield_link::migration::Refusal;

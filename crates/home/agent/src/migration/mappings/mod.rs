@@ -1,4 +1,4 @@
-//! Keeps the users of [lock memory](afield_export::files::lock_memory) on one machine, and notices other files that two machines map.
+//! Keeps the users of [lock memory](afield_file_service::files::lock_memory) on one machine, and notices other files that two machines map.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
-use afield_export::files::lock_memory::{Claim, Description, MappedFile};
+use afield_file_service::files::lock_memory::{Claim, Description, MappedFile};
 use afield_home_sys::thread::{lock, spawn};
 use afield_linux::{Errno, Pid};
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use afield_abi::mapped_files::Use;
 use afield_abi::semaphore;
-use afield_export::files::lock_memory::{Claim, MappedFile, Tenure, Transit, descriptions};
+use afield_file_service::files::lock_memory::{Claim, MappedFile, Tenure, Transit, descriptions};
 use afield_image::{Content, Image, Mapping};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Inherited, presentable};

@@ -12,8 +12,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_export::files::lock_memory::{Description, Tenure};
-use afield_export::files::ofd_lock;
+use afield_file_service::files::lock_memory::{Description, Tenure};
+use afield_file_service::files::ofd_lock;
 use afield_home_sys::thread::{lock, spawn};
 use afield_life::home::Phase;
 use afield_link::migration::FRAME_BYTES_MAX;

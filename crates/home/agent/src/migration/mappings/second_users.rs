@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use afield_export::files::lock_memory::Tenure;
+use afield_file_service::files::lock_memory::Tenure;
 use afield_home_sys::thread::lock;
 use afield_life::home::Phase;
 use afield_linux::Pid;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::Builder;
 use std::time::Duration;
 
-use afield_export::files::lock_memory::{Description, MappedFile};
+use afield_file_service::files::lock_memory::{Description, MappedFile};
 use afield_home_sys::thread::lock;
 use afield_link::sharing::MappedInode;
 use afield_link::wire::presentable;

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 
 use afield_deputy::run::LIMITS;
 use afield_deputy::run::descriptors::Inventory;
-use afield_export::files::rights::Rights;
+use afield_file_service::files::rights::Rights;
 use afield_home_sys::proc::Status;
 use afield_home_sys::process::limit_of;
 use afield_image::Image;

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_deputy::run::stand_in::DeputyHandoff;
-use afield_export::files::Offer;
+use afield_file_service::files::Offer;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_image::{Image, Pages, StoppedProcess, Throttle, Tracking};

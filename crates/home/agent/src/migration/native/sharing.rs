@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirEntryExt, MetadataExt};
 
 use afield_abi::rendezvous;
 use afield_checkpoint::tree;
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::proc;
 use afield_image::{Image, Pages};
 use afield_link::migration::Refusal;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, ReadRequest, RequestHeader};
-use afield_export::files::FileService;
+use afield_file_service::files::FileService;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;

@@ -49,7 +49,7 @@ pub(super) fn begin(
             own.complete(call, &result.map_or_else(Errno::negated, |()| 0).into());
         }
     };
-    let start = |id| afield_mount::session::start("connect", move || run(id)).map_err(Errno::from);
+    let start = |id| afield_fuse_server::session::start("connect", move || run(id)).map_err(Errno::from);
     later(calls.begin(pending, true, start))
 }
 

@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_linux::{Errno, Pid, routes, socket_options};
-use afield_mount::session::Shared;
 
 use super::{Network, addresses, connect, is_ip, tell_user};
 use crate::Calls;

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_linux::{Errno, Pid, lock, proc, routes, socket_options};
-use afield_mount::session::Shared;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tracing::debug;
 

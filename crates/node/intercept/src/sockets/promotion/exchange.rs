@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::seccomp::{Listener, Pinned};
 use afield_linux::Pid;
-use afield_mount::session::Shared;
 use afield_trace::{InjectedCall, Order};
 use tracing::debug;
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 use afield_trace::{Handle, Order, Task, Watch};
 
 use super::survey::{DescriptorRef, Object};

@@ -3,12 +3,12 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::promotion::{Contents, MakeRequest, Object};
 use afield_link::wire::{self, HandleOp};
 use afield_linux::Errno;
 use afield_linux::pidfd::descriptor_of;
-use afield_mount::session::Shared;
 
 use super::contents::{self, Memory};
 use super::{Refusal, ask};

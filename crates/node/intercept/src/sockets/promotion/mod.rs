@@ -27,7 +27,7 @@
 //! - A file that a guest opened through FUSE is reopened at home by the same steps, so that all its holders
 //!   share one offset.
 //! - A signalfd or `epoll` instance is refused, because guests could not use one at home.
-//! - A memfd becomes a file at home, which guests map in its place. [`afield_mount::fs::handles`]
+//! - A memfd becomes a file at home, which guests map in its place. [`afield_fuse_server::fs::handles`]
 //!   explains how that memory stays coherent.
 //!
 //! The same steps, except the third, substitute a socket of the node for one at home.
@@ -71,14 +71,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
+use afield_fuse_server::fs::{HANDLE, handles};
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
 use afield_link::promotion::MakeRequest;
 use afield_link::wire::{self, HandleOp, Variant};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::{HANDLE, handles};
-use afield_mount::session::Shared;
 use tracing::debug;
 
 pub(super) use self::files::{SharedFile, begin_files};

@@ -5,11 +5,11 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, nr};
+use afield_fuse_server::session::Shared;
 use afield_guests::sys::memory;
 use afield_link::wire::HandleOp;
 use afield_linux::owner::{self, Owner};
 use afield_linux::{Pid, proc};
-use afield_mount::session::Shared;
 use zerocopy::IntoBytes;
 
 use super::{LocalObject, Promoted, Promotion, Promotions, Refusal, ask, begin, refuse};

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
+use afield_fuse_server::fs::HANDLE;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit, try_look_up};
 use afield_linux::kcmp::{self, other_open_file, same_open_file};
 use afield_linux::proc::{Census, FdInfo, FileClass, MapsEntry, empty_if_gone};
 use afield_linux::{Errno, Pid};
-use afield_mount::fs::HANDLE;
-use afield_mount::session::Shared;
 
 use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;

@@ -3,12 +3,12 @@
 use std::os::fd::AsFd;
 
 use afield_descriptors::capture;
+use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::has_queued_descriptors;
 use afield_link::promotion::{Contents, Object};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
-use afield_mount::session::Shared;
 
 use super::peers::SockDiag;
 use super::{Refusal, pairs};

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use afield_abi::state::{Row, descriptors as rows};
 use afield_descriptors::{capture, open_files};
-use afield_export::files::Offer;
+use afield_file_service::files::Offer;
 use afield_home_sys::stream::has_unread;
 use afield_image::{Binding, Image};
 use afield_link::migration::{Refusal, Tie};

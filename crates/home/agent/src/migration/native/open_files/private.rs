@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use afield_export::files::Offer;
-use afield_export::files::rights::Rights;
+use afield_file_service::files::Offer;
+use afield_file_service::files::rights::Rights;
 use afield_image::Image;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::kcmp::same_open_file;

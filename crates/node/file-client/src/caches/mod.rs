@@ -1,0 +1,400 @@
+//! Caches of home's replies about names and inodes, and records of guests' later changes.
+//!
+//! Home sends a node no invalidation for that node's own changes. A logical clock therefore detects the replies that a
+//! guest's concurrent change has made stale.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`opens`] | open files |
+//! | [`query_cache`] | access checks and absent extended attributes |
+//! | [`mount_paths`] | the paths to the node's own directories |
+//! | [`fixed_entries`] | the paths to mount points in `/proc` and `/sys` |
+//! | [`attributes`], [`births`] | attributes and birth times |
+//! | [`written`] | the data that guests have written |
+//! | [`prefetch`], [`listing`] | prefetched replies and listings |
+//! | [`holdings`] | the files and directories that jobs hold |
+//! | [`touched`], [`effects`] | what a request modifies, and what its reply tells |
+
+pub mod attributes;
+pub mod births;
+pub mod effects;
+mod eviction;
+pub mod fixed_entries;
+pub mod holdings;
+pub mod listing;
+pub mod mount_paths;
+pub mod opens;
+pub mod prefetch;
+pub mod query_cache;
+pub mod touched;
+pub mod written;
+
+use std::ops::Range;
+use std::time::Instant;
+
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, ReadRequest, edit_entries};
+use afield_fuse_device::TRANSFER_BYTES_MAX;
+use afield_fuse_device::kernel_cache::KernelCache;
+use afield_fuse_device::tables::{HashMap, HashSet};
+use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_link::post_op::{EMPTY, NO_CAPABILITIES, PostOpAttributes};
+use afield_linux::{Errno, Limit};
+use zerocopy::IntoBytes;
+
+use self::attributes::AttributeCache;
+use self::births::BirthTimes;
+use self::effects::note_entry;
+use self::fixed_entries::FixedEntries;
+use self::holdings::Holdings;
+use self::listing::Listing;
+use self::opens::{HandleToClose, OpenFileCache};
+use self::prefetch::{HomeResource, PrefetchCache};
+use self::query_cache::{InodeQuery, QueryCache};
+use self::touched::{DataChange, Modifications};
+use self::written::WrittenData;
+use crate::attribute_changes::AcceptedOwners;
+
+/// Maximum total size of cached symbolic link targets.
+const LINKS_BYTES_MAX: Limit = Limit::new(8 << 20, 4);
+
+/// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
+/// are treated as just changed or read.
+const CHANGED_MAX: Limit = Limit::new(1 << 14, 2);
+
+/// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
+pub const CAPABILITIES: &[u8] = b"security.capability";
+
+/// Records when guests last accessed each inode, in logical time ([`Caches::changes`]). Attributes requested
+/// from home before that time may be stale. One instance tracks modifications and another tracks reads.
+#[derive(Debug, Default)]
+struct LastEvents {
+    by_inode: HashMap<u64, u64>,
+    /// The logical time at which `by_inode` was last cleared. An inode missing from that table is
+    /// conservatively assumed to have been used at this time.
+    others: u64,
+}
+
+impl LastEvents {
+    fn note(&mut self, inode: u64, now: u64) {
+        self.by_inode.insert(inode, now);
+        if self.by_inode.len() > CHANGED_MAX.get() {
+            self.note_all(now);
+        }
+    }
+
+    /// Like [`note`](Self::note) for an event that is not the latest, and that concerns all inodes if `inode` is `None`.
+    fn note_late(&mut self, inode: Option<u64>, then: u64, now: u64) {
+        match inode {
+            Some(inode) if self.is_after(inode, then) => {}
+            Some(inode) if self.by_inode.len() < CHANGED_MAX.get() => self.note(inode, then),
+            _ => self.note_all(now),
+        }
+    }
+
+    fn note_all(&mut self, now: u64) {
+        self.by_inode.clear();
+        self.others = now;
+    }
+
+    fn is_after(&self, inode: u64, then: u64) -> bool {
+        self.by_inode.get(&inode).copied().unwrap_or(self.others) > then
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Caches {
+    pub kernel_cache: KernelCache,
+    pub fixed_entries: FixedEntries,
+    pub mount_paths: mount_paths::MountPaths,
+    pub opens: OpenFileCache,
+    /// The cached files of `/sys` and `/proc`. Their sizes are meaningless, so their reads must bypass the page cache.
+    pub generated: HashSet<u64>,
+    pub answers: QueryCache,
+    pub prefetched: PrefetchCache,
+    pub attributes: AttributeCache,
+    pub written: WrittenData,
+    pub births: BirthTimes,
+    pub holdings: Holdings,
+    /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
+    pub confirmed: Vec<u64>,
+    pub accepted_owners: AcceptedOwners,
+    /// A logical clock for detecting stale file attributes in home's replies. It advances when a guest's file
+    /// modification or read is sent to home, and again when home replies.
+    pub changes: u64,
+    /// When guests last modified each inode, according to the logical clock `changes`. Attributes requested
+    /// from home before that time may be stale.
+    changed: LastEvents,
+    /// The inodes that home has invalidated with the previous frame and with the latest, and when.
+    reported: [Vec<(Option<u64>, u64)>; 2],
+    /// The logical time, as a value of `changes`, at which each inode was last read.
+    read: LastEvents,
+    /// Cached symbolic link targets by inode; `links_bytes` is their total length.
+    pub links: HashMap<u64, Box<[u8]>>,
+    links_bytes: usize,
+    /// Whether the node derives entries of `prefetched` from guests' changes.
+    pub ignores_own_changes: bool,
+}
+
+impl Caches {
+    /// Invalidates the cache entries for the names and inodes in `touched`. A guest's FUSE request is
+    /// modifying them. Call both when the request is sent and when home replies.
+    ///
+    /// Returns the inode references and file handles to release at home.
+    pub fn touch(&mut self, touched: &Modifications) -> Vec<HomeResource> {
+        if !touched.modifies_anything() {
+            return Vec::new();
+        }
+        self.changes += 1;
+        for inode in touched.inodes() {
+            self.changed.note(inode, self.changes);
+            match touched.data_change(inode) {
+                DataChange::None => {}
+                DataChange::Size(size) => self.written.resize(inode, size),
+                DataChange::Unknown => self.written.forget(inode),
+            }
+        }
+        if touched.is_all() {
+            self.written.forget_all();
+            self.changed.note_all(self.changes);
+        }
+        self.fixed_entries.touch(touched);
+        touched.invalidate(&mut self.prefetched, &mut self.attributes)
+    }
+
+    /// Records that another frame from home is about to be handled.
+    ///
+    /// A reply can be older than an invalidation that precedes it, and home then repeats that after the reply. This is too
+    /// late if a frame between the two has revealed the change to guests, so such a reply must not be cached at all.
+    pub fn begin_frame(&mut self) {
+        for (inode, then) in self.reported[0].drain(..) {
+            self.changed.note_late(inode, then, self.changes);
+        }
+        self.reported.swap(0, 1);
+    }
+
+    /// Returns whether guests have left `inode` unmodified since logical time `changes`. A modification
+    /// counts both when its request is sent to home and when home replies.
+    pub fn is_fresh(&self, inode: u64, changes: u64) -> bool {
+        !self.changed.is_after(inode, changes)
+    }
+
+    /// Records that a guest reads `inode`, which may change the inode's access time. Call both when the
+    /// FUSE request is sent and when home replies.
+    pub fn read(&mut self, inode: u64) {
+        self.changes += 1;
+        self.read.note(inode, self.changes);
+        self.attributes.read(inode);
+    }
+
+    /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
+    /// logical time at which the attributes were requested from home.
+    pub fn is_read(&self, inode: u64, attributes: &Attributes, changes: u64) -> bool {
+        attributes.flags & ATTRIBUTES_ATIME_STABLE == 0 && self.read.is_after(inode, changes)
+    }
+
+    /// Caches the attributes in a reply from home. `changes` is the logical time at which the request was
+    /// sent, used to detect a stale reply.
+    pub fn learn(
+        &mut self,
+        inode: u64,
+        attributes: &mut Attributes,
+        lasting: bool,
+        (changes, now): (u64, Instant),
+    ) {
+        // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
+        // session's own changes.
+        let lasting = lasting && self.is_fresh(inode, changes);
+        self.settle(inode, attributes, lasting, (changes, now));
+        attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+    }
+
+    fn settle(&mut self, inode: u64, attributes: &Attributes, lasting: bool, (changes, now): (u64, Instant)) {
+        match lasting && self.is_read(inode, attributes, changes) {
+            true => self.attributes.set(inode, attributes, now),
+            false => self.attributes.learn(inode, attributes, lasting, now),
+        }
+    }
+
+    /// Caches the file attributes that home attached to a FUSE reply. They stay valid until home invalidates
+    /// them. `changes` is the logical time at which the request was sent, and is used to detect stale
+    /// attributes.
+    pub fn cache_post_op(&mut self, after: &PostOpAttributes, (changes, now): (u64, Instant)) {
+        if !self.kernel_cache.is_known(after.inode) {
+            return;
+        }
+        self.settle(after.inode, &after.attributes, true, (changes, now));
+        self.kernel_cache.set_watched(after.inode, true);
+        self.births.learn_after(after);
+        if after.flags & EMPTY != 0 && self.may_derive() {
+            // Nothing was cached for this directory before, so there is nothing to release.
+            let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
+        }
+        if after.flags & NO_CAPABILITIES != 0 {
+            let asked = self.answers.now();
+            let question = InodeQuery::Extended(CAPABILITIES.into());
+            self.answers.learn(after.inode, question, Errno::ENODATA, asked);
+        }
+    }
+
+    /// Replaces the placeholder for a new file's inode number, whatever guests have done to the file since.
+    pub fn identify(&mut self, after: &PostOpAttributes, now: Instant) {
+        let (inode, number) = (after.inode, after.attributes.inode);
+        self.holdings.edit(inode, |attributes| attributes.inode = number);
+        if let Some(predicted) = self
+            .attributes
+            .for_page_cache(inode, now)
+            .filter(|it| it.inode != number)
+        {
+            self.attributes.set(
+                inode,
+                &Attributes {
+                    inode: number,
+                    ..predicted
+                },
+                now,
+            );
+        }
+        if self.kernel_cache.is_known(inode) {
+            self.births.learn_after(after);
+        }
+    }
+
+    /// Returns the range that a `READ` of `inode` returns, if guests have written all of it.
+    pub fn written_range(&self, inode: u64, read: &ReadRequest, now: Instant) -> Option<Range<u64>> {
+        let end = read
+            .offset
+            .checked_add(u64::from(read.size).min(TRANSFER_BYTES_MAX as u64))?;
+        let size = self
+            .attributes
+            .for_page_cache(inode, now)
+            .map(|attributes| attributes.size);
+        self.written.known_part(inode, read.offset..end, size)
+    }
+
+    /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be
+    /// watching the directory for changes.
+    pub fn cache_negative_entry(&mut self, directory: u64, name: Box<[u8]>) {
+        let nothing = EntryReply {
+            entry_valid: FOREVER_SECONDS,
+            ..EntryReply::default()
+        };
+        let question = prefetch::PrefetchKey::Name(directory, name);
+        let answer = Ok(nothing.as_bytes().to_vec());
+        if self.may_derive() {
+            // The name has already been invalidated, so no entry is replaced.
+            let _ = self.prefetched.hold(question, answer, HomeResource::Nothing);
+        }
+    }
+
+    fn may_derive(&self) -> bool {
+        !self.ignores_own_changes && self.prefetched.has_capacity()
+    }
+
+    /// Caches the entries and attributes in home's reply to `READDIRPLUS`.
+    pub fn learn_listing(
+        &mut self,
+        (directory, connection): (u64, usize),
+        body: &mut [u8],
+        passing: bool,
+        times: (u64, Instant),
+    ) {
+        edit_entries(body, |entry, name| {
+            let (inode, lasts) = (entry.inode, !passing && entry.attributes_valid > 0);
+            self.learn(inode, &mut entry.attributes, lasts, times);
+            note_entry(&mut self.kernel_cache, directory, Some(name), entry, passing);
+            self.kernel_cache.add_connection(inode, connection);
+            self.expire_if_stale(entry, times.0);
+        });
+    }
+
+    /// Keeps the kernel from caching attributes that a guest has changed since they were requested at logical time
+    /// `changes`. Before Linux 6.13, the kernel misses that if it has evicted the inode meanwhile.
+    pub fn expire_if_stale(&self, entry: &mut EntryReply, changes: u64) {
+        if !self.is_fresh(entry.inode, changes) {
+            (entry.attributes_valid, entry.attributes_valid_nanoseconds) = (0, 0);
+        }
+    }
+
+    pub fn learn_link(&mut self, inode: u64, target: &[u8]) {
+        if self.kernel_cache.is_watched(inode) {
+            self.insert_link(inode, target);
+        }
+    }
+
+    pub fn insert_link(&mut self, inode: u64, target: &[u8]) {
+        if self.links_bytes + target.len() <= LINKS_BYTES_MAX.get() {
+            self.forget_link(inode);
+            self.links_bytes += target.len();
+            self.links.insert(inode, target.into());
+        }
+    }
+
+    fn forget_link(&mut self, inode: u64) {
+        if let Some(target) = self.links.remove(&inode) {
+            self.links_bytes -= target.len();
+        }
+    }
+
+    /// Drops what another process's `change` makes stale, except prefetched replies. Returns the handles to close.
+    pub fn invalidate(&mut self, change: Change<'_>) -> Vec<HandleToClose> {
+        self.holdings.changed(&change, &self.kernel_cache);
+        self.fixed_entries.changed(&change);
+        let inode = match change {
+            Change::Everything => None,
+            Change::Name { directory: inode, .. }
+            | Change::Attributes { inode }
+            | Change::Contents { inode } => Some(inode),
+        };
+        self.changes += 1;
+        self.reported[1].push((inode, self.changes));
+
+        match change {
+            Change::Everything => {
+                self.answers.forget_all();
+                self.attributes.forget_all();
+                self.written.forget_all();
+                self.links.clear();
+                self.links_bytes = 0;
+                self.opens.invalidate_all()
+            }
+            Change::Name { directory, .. } => {
+                self.attributes.forget(directory);
+                self.opens.invalidate(directory)
+            }
+            Change::Attributes { inode } | Change::Contents { inode } => self.drop_inode(inode),
+        }
+    }
+
+    /// Drops everything about an inode that the kernel has forgotten. Returns the handles to close.
+    pub fn forget(&mut self, inode: u64) -> Vec<HandleToClose> {
+        self.prefetched.forgotten(inode);
+        self.births.forget(inode);
+        self.generated.remove(&inode);
+        self.holdings.remove(inode);
+        self.fixed_entries.forget(inode);
+        self.drop_inode(inode)
+    }
+
+    fn drop_inode(&mut self, inode: u64) -> Vec<HandleToClose> {
+        self.forget_link(inode);
+        self.answers.forget(inode);
+        self.forget_data(inode);
+        self.opens.invalidate(inode)
+    }
+
+    /// Drops a file's attributes, and the data that guests have written to it.
+    pub fn forget_data(&mut self, inode: u64) {
+        self.attributes.forget(inode);
+        self.written.forget(inode);
+    }
+
+    /// Call for each reply from home. `passing` is true if it has overtaken an invalidation.
+    pub fn note_order(&mut self, passing: bool) {
+        self.holdings.is_out_of_order = passing;
+        if !passing {
+            for inode in self.confirmed.drain(..) {
+                self.prefetched.end_change(inode);
+            }
+        }
+    }
+}

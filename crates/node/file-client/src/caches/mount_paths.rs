@@ -1,0 +1,43 @@
+//! The directories and devices that init has looked up while it built the sandbox.
+
+use afield_abi::fuse::EntryReply;
+use afield_fuse_device::tables::HashMap;
+
+type Entries = HashMap<u64, HashMap<Box<[u8]>, EntryReply>>;
+
+#[derive(Debug, Default)]
+pub struct MountPaths {
+    seen: Entries,
+    /// The entries that lead to one of the node's own directories.
+    pinned: Entries,
+}
+
+impl MountPaths {
+    pub fn learn(&mut self, directory: u64, name: &[u8], entry: &EntryReply) {
+        if entry.inode != 0
+            && matches!(
+                entry.attributes.mode & libc::S_IFMT,
+                libc::S_IFDIR | libc::S_IFCHR
+            )
+        {
+            self.seen
+                .entry(directory)
+                .or_default()
+                .insert(name.into(), *entry);
+        }
+    }
+
+    /// Returns the entry's inode, or `None` if home has not provided it.
+    pub fn pin(&mut self, directory: u64, name: &[u8]) -> Option<u64> {
+        let entry = *self.seen.get(&directory)?.get(name)?;
+        self.pinned
+            .entry(directory)
+            .or_default()
+            .insert(name.into(), entry);
+        Some(entry.inode)
+    }
+
+    pub fn pinned(&self, directory: u64, name: &[u8]) -> Option<EntryReply> {
+        self.pinned.get(&directory)?.get(name).copied()
+    }
+}

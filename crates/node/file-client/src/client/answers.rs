@@ -1,0 +1,214 @@
+//! The stages that answer questions about names and inodes from the caches.
+
+use afield_abi::fuse::{
+    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, Attributes, AttributesReply, EntryReply, GET_HANDLE,
+    GetAttributesRequest, ROOT_INODE, ReplyHeader, RequestHeader,
+};
+use afield_fuse_device::connections::connection_of;
+use afield_link::deferred::ASSIGNED;
+use afield_link::invalidation::FOREVER_SECONDS;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::outbox::for_home;
+use super::stages::{Exchange, Step};
+use super::{CallKind, Client, Question, proc_sizes};
+use crate::attribute_changes::is_idle_truncation;
+use crate::caches::births;
+use crate::caches::effects::note_entry;
+use crate::caches::holdings::{Record, is_ordinary};
+use crate::caches::query_cache::InodeQuery;
+use crate::request::data_reply;
+
+/// A directory that is never a lock. pytest tries to make it for each module.
+const BYTECODE_CACHE: &[u8] = b"__pycache__";
+
+fn is_directory(attributes: &Attributes) -> bool {
+    attributes.mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+impl Client {
+    /// Lets a new job's first `chdir` succeed, since the deputy is in that directory already. Home does not reply.
+    pub(super) fn enter_first_directory(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let caller = exchange.context.caller.filter(|caller| !caller.has_started)?;
+        let access = exchange.request.edit::<AccessRequest>();
+        access.filter(|access| access.mask & ACCESS_CHDIR != 0)?.mask |= ACCESS_JOB_START;
+
+        self.outbox.push_back(for_home(&exchange.request, caller.pid));
+        exchange.answer(&[])
+    }
+
+    /// Answers a lookup of a file that a job holds, or in a directory whose changes may be deferred.
+    ///
+    /// A new file has a placeholder for its inode number until home reports the real one. That may be used if the
+    /// guest's system call neither reports the number nor opens the file.
+    pub(super) fn look_up_new(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        exchange.context.caller?;
+        let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
+        if !is_ordinary(name) || !self.has_service_credentials(&exchange.request.header) {
+            return None;
+        }
+
+        let (caches, now) = (&mut self.caches, self.now);
+        let mut entry = EntryReply {
+            entry_valid: FOREVER_SECONDS,
+            ..EntryReply::default()
+        };
+        let (parent, known) = (
+            caches.holdings.recent(directory, now),
+            caches.kernel_cache.lasting_entry(directory, name),
+        );
+        if parent.is_some_and(|parent| parent.lacks(name) || known == Some(0)) {
+            note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
+            return exchange.answer(entry.as_bytes());
+        }
+
+        // This may be the check with which an exclusive creation fails, which is for home to decide.
+        entry.inode = known?;
+        let is_held = |record: Option<&Record>| record.is_some_and(Record::is_held);
+        if !is_held(parent) && !is_held(caches.holdings.recent(entry.inode, now)) {
+            return None;
+        }
+        entry.attributes = caches
+            .attributes
+            .for_page_cache(entry.inode, now)
+            .filter(|it| !is_directory(it))?;
+        if entry.attributes.inode & ASSIGNED != 0 {
+            match exchange.context.call {
+                None => return Some(Step::Ask(Question::Call)),
+                Some(CallKind::ChangesByPath) => entry.entry_valid = 0,
+                Some(_) => {
+                    self.spares.missed();
+                    return None;
+                }
+            }
+        }
+        self.entry_reply(&exchange.request.header, &entry)
+            .map(Step::Reply)
+    }
+
+    /// Answers the lookup with which the kernel rechecks a cached directory before it fails a `mkdir` of that name, as
+    /// in `mkdir -p`. Other callers wait for home: the directory may be a lock, whose holder must see their earlier writes.
+    pub(super) fn look_up_existing(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (directory, name) = (exchange.inode(), exchange.request.name().ok()?);
+        let is_lasting = || self.caches.kernel_cache.lasting_entry(directory, name).is_some();
+        if name != BYTECODE_CACHE || !is_lasting() {
+            self.holder(exchange)?;
+        }
+
+        let (caches, now) = (&mut self.caches, self.now);
+        let inode = caches.kernel_cache.cached_entry(directory, name)?;
+        let cached = caches.attributes.for_page_cache(inode, now);
+        let attributes = cached.or_else(|| Some(caches.holdings.recent(inode, now)?.attributes))?;
+        if !is_directory(&attributes) || self.is_anchored(directory, name) {
+            return None;
+        }
+
+        let entry = EntryReply {
+            inode,
+            entry_valid: FOREVER_SECONDS,
+            attributes,
+            ..EntryReply::default()
+        };
+        match exchange.context.call {
+            None => Some(Step::Ask(Question::Call)),
+            Some(CallKind::MakesDirectory) => self
+                .entry_reply(&exchange.request.header, &entry)
+                .map(Step::Reply),
+            Some(_) => None,
+        }
+    }
+
+    pub(super) fn look_up_fixed(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let entry = self
+            .caches
+            .fixed_entries
+            .get(exchange.inode(), exchange.request.name().ok()?);
+        let entry = entry.filter(|_| !exchange.context.is_mounter)?;
+        let mut reply = self.repeat_lookup(&exchange.request.header, &entry)?;
+
+        // Every path through `/proc/self` begins with this lookup, so the kernel may keep it for a second.
+        let names = &mut self.caches.kernel_cache;
+        if (exchange.inode(), exchange.request.name()) == (ROOT_INODE, Ok(b"proc"))
+            && let Ok((entry, _)) = EntryReply::mut_from_prefix(&mut reply[size_of::<ReplyHeader>()..])
+            && names.cache_entry(ROOT_INODE, b"proc", entry.inode)
+        {
+            entry.entry_valid = 1;
+        }
+        Some(Step::Reply(reply))
+    }
+
+    /// Builds an uncacheable reply to a lookup from `entry`, an earlier reply by home. Returns `None` if the kernel has
+    /// forgotten the inode since.
+    pub fn repeat_lookup(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {
+        let uncacheable = EntryReply {
+            inode: entry.inode,
+            attributes: Attributes {
+                flags: 0,
+                ..entry.attributes
+            },
+            ..EntryReply::default()
+        };
+        self.entry_reply(lookup, &uncacheable)
+    }
+
+    fn entry_reply(&mut self, lookup: &RequestHeader, entry: &EntryReply) -> Option<Vec<u8>> {
+        let is_known = self
+            .caches
+            .kernel_cache
+            .count_own(entry.inode, connection_of(lookup.unique));
+        is_known.then(|| data_reply(lookup.unique, &[entry.as_bytes()]))
+    }
+
+    pub(super) fn get_attributes(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let record: GetAttributesRequest = exchange.request.record().ok()?;
+        let (cache, inode) = (&self.caches.attributes, exchange.inode());
+        let (valid, attributes) = match cache.get(inode, self.now) {
+            Some(attributes) => (FOREVER_SECONDS, attributes),
+            // The kernel passes a file handle only when it validates its pages or needs the file size.
+            None if record.flags & GET_HANDLE != 0 => (0, cache.for_page_cache(inode, self.now)?),
+            None => return None,
+        };
+        match proc_sizes::applies(&attributes) {
+            true if record.flags & GET_HANDLE != 0 => None,
+            true => answer_attributes(exchange, attributes, 0),
+            false => answer_attributes(exchange, attributes, valid),
+        }
+    }
+
+    pub(super) fn statx(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let attributes = self.caches.attributes.get(exchange.inode(), self.now);
+        let attributes = attributes.filter(|_| births::is_plain(&exchange.request))?;
+        let mut reply = self.caches.births.reply(exchange.inode(), &attributes)?;
+        if proc_sizes::applies(&attributes) {
+            reply.valid = 0;
+        }
+        exchange.answer(reply.as_bytes())
+    }
+
+    /// The kernel itself caches the targets of links only on the root file system.
+    pub(super) fn read_link(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        exchange.answer(self.caches.links.get(&exchange.inode())?)
+    }
+
+    pub(super) fn answer_query(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let query = InodeQuery::of(&exchange.request);
+        let query = query.filter(|_| self.has_service_credentials(&exchange.request.header))?;
+        exchange.fail(self.caches.answers.get(exchange.inode(), &query)?)
+    }
+
+    pub(super) fn skip_idle_truncation(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let attributes = self.caches.attributes.get(exchange.inode(), self.now)?;
+        let is_idle = is_idle_truncation(&attributes, &exchange.request.record().ok()?);
+        is_idle.then(|| answer_attributes(exchange, attributes, FOREVER_SECONDS))?
+    }
+}
+
+/// Answers with attributes that the kernel may cache for `valid` seconds.
+pub fn answer_attributes(exchange: &Exchange<'_, '_>, attributes: Attributes, valid: u64) -> Option<Step> {
+    let reply = AttributesReply {
+        valid,
+        attributes,
+        ..AttributesReply::default()
+    };
+    exchange.answer(reply.as_bytes())
+}

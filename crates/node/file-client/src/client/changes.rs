@@ -1,0 +1,88 @@
+//! Applies the changes that home reports.
+
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, RequestHeader};
+use afield_fuse_device::kernel_cache::Invalidation;
+use afield_link::deferred::Delegation;
+use afield_link::invalidation::{Change, FreshAttributes, Invalidations};
+
+use super::Client;
+
+impl Client {
+    /// Handles an [`Invalidate`](afield_link::frame::Kind::Invalidate) frame.
+    pub fn handle_changes(&mut self, news: Invalidations<'_>) {
+        let mut current = news.fresh_attributes;
+        for FreshAttributes { inode, attributes } in &mut current {
+            if self.own_sizes.get(*inode).is_some() && self.has_executed_all(*inode) {
+                self.own_sizes.forget(*inode);
+            }
+            attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
+            self.owners
+                .iter_mut()
+                .for_each(|owners| owners.hide_in(attributes));
+        }
+
+        let (mut invalidations, mut handles, mut resources) = (Vec::new(), Vec::new(), Vec::new());
+        for change in news.changes {
+            match (change, &mut self.contents) {
+                (Change::Everything, Some(contents)) => contents.all_changed(),
+                (Change::Contents { inode }, Some(contents)) => contents.changed(inode),
+                _ => {}
+            }
+            self.table.note_change(change);
+            resources.extend(self.caches.prefetched.changed(&change));
+            handles.extend(self.caches.invalidate(change));
+            self.caches.kernel_cache.changed(change, &mut invalidations);
+        }
+        self.close(handles);
+        self.release(resources);
+
+        let (before, after) = self.caches.kernel_cache.revalidations(current);
+        if self.can_revalidate {
+            invalidations.splice(..0, before);
+            invalidations.extend(after);
+        }
+        self.gate.invalidate(invalidations);
+
+        // No delegation is used until the kernel has applied these invalidations.
+        let views = news
+            .recalls
+            .into_iter()
+            .filter(|it| matches!(it, Delegation::View(_)));
+        views.for_each(|view| self.give_back(view));
+    }
+
+    /// Returns whether the current frame reflects all that guests have done to `inode`.
+    fn has_executed_all(&self, inode: u64) -> bool {
+        !self.gate.is_behind()
+            && self.write_behind.is_confirmed(inode)
+            && !self.table.has_deferred(inode)
+            && self.table.in_flight().all(|request| request.inode != inode)
+    }
+
+    /// Builds the reply to the `lookup` that applies an [`Invalidation::Revalidate`]. Returns `None` if the kernel has
+    /// forgotten the inode.
+    pub fn revalidate(
+        &mut self,
+        lookup: &RequestHeader,
+        inode: u64,
+        mut attributes: Attributes,
+    ) -> Option<Vec<u8>> {
+        attributes.size = attributes.size.max(self.own_sizes.get(inode).unwrap_or(0));
+        let entry = EntryReply {
+            inode,
+            attributes,
+            ..EntryReply::default()
+        };
+        self.repeat_lookup(lookup, &entry)
+    }
+
+    /// Makes the kernel drop its pages of the given files before the next frame is handled.
+    pub fn invalidate_pages(&mut self, inodes: impl IntoIterator<Item = u64>) {
+        let parents = Vec::new;
+        self.gate
+            .invalidate(inodes.into_iter().map(|inode| Invalidation::Contents {
+                inode,
+                parents: parents(),
+            }));
+    }
+}

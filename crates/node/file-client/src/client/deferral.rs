@@ -1,0 +1,619 @@
+//! Answers a job's changes to files without waiting for home ([`afield_link::deferred`]), and updates the caches as if home
+//! had replied.
+//!
+//! | request | deferred for a build step | deferred for a job in a named tree |
+//! |---|---|---|
+//! | create with `O_TRUNC` | yes | if it holds the directory |
+//! | any other creation | no | the same |
+//! | mode, owner, times | if it has created the file | if it holds the file |
+//! | `open` for writing, `ftruncate` | no | the same |
+//! | `unlink`, `rmdir` | if it has created the file | if it holds the directory |
+//! | `rename` | the same, for a file and a free name | if it holds both directories |
+//!
+//! The node's replies contain uncacheable placeholders for inode numbers and times, so `stat` waits. Without a
+//! [spare inode](crate::spares), a new file's dentry is not
+//! cached either: a guest could open and map the file without a lookup, and `/proc` would show the placeholder.
+//!
+//! The node does not choose times: a file would appear at home with a time from before it was visible, and
+//! make would miss it. Nor does it grant locks: that needs a lease at home, which makes an `open` by another
+//! process wait or fail. The node does not make up listings, whose order and offsets are those of home's file
+//! system, nor the offset of an append.
+//!
+//! Nothing is deferred if
+//!
+//! * the file system is not local, has quotas, or has less than 1 GiB or 32,768 inodes free;
+//! * the directory has a default ACL or the set-group-ID bit, is in a private `/tmp`, or is above a hidden or
+//!   read-only path;
+//! * the job has `--audit`, `--scratch`, `--encrypt`, or devices without `--own`, or
+//!   `files.ahead_answers_max` is 0;
+//! * the process has moved to the node, or is a build step that runs again.
+
+use std::time::Instant;
+
+use afield_abi::fuse::{
+    Attributes, AttributesReply, CREATE_SPARES, CreateRequest, EntryReply, LinkRequest, MakeDirectoryRequest,
+    OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, Rename2Request, RequestHeader, SetAttributesRequest,
+    open_reply_flag, set_flag,
+};
+use afield_abi::repositories::is_marker;
+use afield_fuse_device::connections::connection_of;
+use afield_fuse_device::kernel_cache::Contents;
+use afield_link::deferred::{ASSIGNED, DEFERRED, HOLDS, assigned_id};
+use afield_link::invalidation::FOREVER_SECONDS;
+use afield_link::post_op::{EMPTY, PostOpAttributes};
+use afield_link::shortcuts::Shortcut;
+use afield_linux::{Errno, Limit};
+use zerocopy::IntoBytes;
+
+use super::stages::{Exchange, Step};
+use super::{Client, HomeReply};
+use crate::attribute_changes::attributes_after;
+use crate::caches::effects::{ReplyEffect, note_entry, reply_effect};
+use crate::caches::holdings::{Holder, Record, is_ordinary, is_usable};
+use crate::caches::query_cache::InodeQuery;
+use crate::caches::touched::Modifications;
+use crate::caches::{CAPABILITIES, Caches};
+use crate::request::{Request, encode};
+use crate::spares::Order;
+use crate::table::{Entry, PendingOpen, Table, Unconfirmed};
+
+/// Maximum number of deferred requests that home has not confirmed yet. At this limit, guests wait for home's reply.
+const UNCONFIRMED_MAX: Limit = Limit::new(4096, 3);
+
+/// Maximum number of files that are open without home having been asked. Each takes descriptors at home,
+/// and a program that keeps all its files open must be able to get `EMFILE`.
+const OPEN_MAX: Limit = Limit::new(32, 1);
+
+/// The limits that every supported file system allows: a file's size, its links, and the length of a link's target.
+const SIZE_MAX: u64 = 1 << 40;
+const LINKS_MAX: u32 = 1000;
+const TARGET_BYTES_MAX: usize = 1000;
+
+/// Returns whether a file that is opened with these flags can have write-behind.
+fn writes_behind(flags: i32) -> bool {
+    flags & libc::O_ACCMODE != libc::O_RDONLY && flags & (libc::O_DIRECT | libc::O_SYNC) == 0
+}
+
+/// One request, and what is needed to answer it before home has executed it.
+///
+/// The methods for the opcodes return the body of the reply, or `None`, having done nothing, if the guest must wait.
+struct Deferral<'a, 'b> {
+    client: &'a mut Client,
+    request: &'a Request<'b>,
+    holder: Holder,
+    /// The names and inodes that the request modifies.
+    touched: Modifications,
+    /// The request as home gets it.
+    header: RequestHeader,
+    body: Vec<u8>,
+    order: Order,
+    now: Instant,
+}
+
+impl Deferral<'_, '_> {
+    fn is_delegated(&self) -> bool {
+        matches!(self.holder, Holder::Job(_))
+    }
+
+    fn held(&self, inode: u64) -> Option<&Record> {
+        self.client.caches.holdings.own(inode, self.holder, self.now)
+    }
+
+    fn known(&self, inode: u64) -> Option<Attributes> {
+        self.client.caches.attributes.for_page_cache(inode, self.now)
+    }
+
+    /// Returns the record of `directory`, if home will accept `name` in it.
+    fn accepts(&self, directory: u64, name: &[u8]) -> Option<&Record> {
+        let caches = &self.client.caches;
+        // Home can report the removal of a directory only while the node has cached its name.
+        let is_named = !caches.kernel_cache.parents(directory).is_empty();
+        // A restricted node may not make a repository.
+        let is_allowed = is_ordinary(name) && (self.is_delegated() || !is_marker(name));
+        caches
+            .holdings
+            .leased(directory, self.now)
+            .filter(|_| is_named && is_allowed)
+    }
+
+    /// Returns the record of the request's directory if the job holds that, and `name` is free there.
+    fn owns_name(&self, name: &[u8]) -> Option<&Record> {
+        let directory = self.header.inode;
+        let is_absent = self.client.caches.kernel_cache.lasting_entry(directory, name) == Some(0);
+        let record = self.held(directory).and(self.accepts(directory, name))?;
+        (self.is_delegated() && (is_absent || record.lacks(name))).then_some(record)
+    }
+
+    /// Returns the attributes of a new inode with this mode in the directory `parent`.
+    fn new_attributes(&self, parent: &Record, mode: u32) -> Attributes {
+        Attributes {
+            inode: assigned_id(&self.header),
+            mode,
+            size: 0,
+            blocks: 0,
+            links: if mode & libc::S_IFMT == libc::S_IFDIR {
+                2
+            } else {
+                1
+            },
+            uid: self.header.uid,
+            gid: self.header.gid,
+            ..parent.attributes
+        }
+    }
+
+    /// Records the inode that the request has created as `name`.
+    fn enter(&mut self, name: &[u8], attributes: Attributes) -> EntryReply {
+        let (directory, inode) = (self.header.inode, assigned_id(&self.header));
+        let caches = &mut self.client.caches;
+        caches.holdings.set_name(directory, name, true);
+        caches
+            .holdings
+            .insert_new((directory, inode), self.holder, attributes);
+        caches.attributes.set(inode, &attributes, self.now);
+
+        let mut entry = EntryReply {
+            inode,
+            entry_valid: FOREVER_SECONDS,
+            attributes,
+            ..EntryReply::default()
+        };
+        note_entry(&mut caches.kernel_cache, directory, Some(name), &mut entry, false);
+        caches
+            .kernel_cache
+            .add_connection(inode, connection_of(self.request.header.unique));
+        entry
+    }
+
+    fn create(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let (mut create, directory) = (self.request.record::<CreateRequest>().ok()?, self.header.inode);
+        let (flags, mode) = (create.flags as i32, libc::S_IFREG | create.mode & !create.umask);
+        let is_open_to_owner = mode & 0o600 == 0o600;
+        // With these, the result is the same if another process creates the file first.
+        let is_idempotent =
+            flags & (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) == libc::O_TRUNC && is_open_to_owner;
+
+        let owns_name = self.owns_name(name).is_some();
+        let parent = self.accepts(directory, name)?;
+        if !(owns_name || is_idempotent) || !writes_behind(flags) || mode & 0o7000 != 0 {
+            return None;
+        }
+        let (mut attributes, origin) = (self.new_attributes(parent, mode), parent.origin);
+        self.check_unread()?;
+
+        let mut spare = None;
+        if owns_name
+            && is_open_to_owner
+            && self.header.extension_length == 0
+            && self.client.uses(Shortcut::SpareInodes)
+        {
+            let record;
+            (record, spare, self.order) = self.client.spares.take(origin, self.now);
+            create.open_flags |= CREATE_SPARES;
+            self.body.extend_from_slice(record.as_bytes());
+        }
+        if spare.is_some() || !is_idempotent {
+            create.flags |= libc::O_EXCL as u32;
+        }
+        self.body[..size_of::<CreateRequest>()].copy_from_slice(create.as_bytes());
+
+        let inode = assigned_id(&self.header);
+        self.commit(Some(inode))?;
+        spare.inspect(|spare| {
+            attributes = Attributes {
+                mode,
+                links: 1,
+                flags: 0,
+                ..spare.attributes
+            }
+        });
+        let mut entry = self.enter(name, attributes);
+        let caches = &mut self.client.caches;
+        match spare {
+            Some(spare) => {
+                caches.attributes.set_provisional(inode, &attributes, self.now);
+                caches.births.learn_after(&PostOpAttributes { inode, ..spare });
+            }
+            None => entry.entry_valid = 0,
+        }
+
+        let (query, generation) = (InodeQuery::Extended(CAPABILITIES.into()), caches.answers.now());
+        caches.answers.learn(inode, query, Errno::ENODATA, generation);
+        Some([entry.as_bytes(), self.open_reply(inode, flags, true).as_bytes()].concat())
+    }
+
+    fn open(&mut self) -> Option<Vec<u8>> {
+        let (inode, flags) = (
+            self.header.inode,
+            self.request.record::<OpenRequest>().ok()?.flags,
+        );
+        let (is_executed, flags) = (flags & OPEN_FOR_EXECUTION != 0, flags as i32);
+        let Attributes { mode, uid, .. } = self
+            .held(inode)
+            .and(self.client.caches.holdings.leased(inode, self.now))?
+            .attributes;
+        // A process at home may be executing a program, which makes this fail.
+        let is_allowed = mode & (libc::S_IFMT | 0o7711) == libc::S_IFREG | 0o600 && uid == self.header.uid;
+        if !self.is_delegated() || !is_allowed || is_executed || !writes_behind(flags) {
+            return None;
+        }
+
+        let (mut known, truncates) = (self.known(inode), flags & libc::O_TRUNC != 0);
+        self.commit(None)?;
+        if let Some(attributes) = &mut known {
+            attributes.size = if truncates { 0 } else { attributes.size };
+            self.client.caches.attributes.set(inode, attributes, self.now);
+        }
+        Some(self.open_reply(inode, flags, truncates).as_bytes().to_vec())
+    }
+
+    fn open_reply(&mut self, inode: u64, flags: i32, is_empty: bool) -> OpenReply {
+        let caches = &mut self.client.caches;
+        caches.kernel_cache.opened(inode, Contents::Pages);
+        let caching = if flags & libc::O_APPEND == 0 {
+            caches.written.begin(inode, is_empty);
+            open_reply_flag::KEEP_CACHE
+        } else if flags & libc::O_ACCMODE == libc::O_WRONLY {
+            open_reply_flag::DIRECT_IO
+        } else {
+            0
+        };
+
+        OpenReply {
+            handle: assigned_id(&self.header),
+            open_flags: open_reply_flag::BEHIND | caching,
+            backing: 0,
+        }
+    }
+
+    fn make_directory(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let MakeDirectoryRequest { mode, umask } = self.request.record().ok()?;
+        let mode = Some(mode & !umask & 0o7777).filter(|mode| mode & 0o7700 == 0o700)?;
+        let attributes = self.new_attributes(self.owns_name(name)?, libc::S_IFDIR | mode);
+
+        self.commit(Some(attributes.inode))?;
+        Some(self.enter(name, attributes).as_bytes().to_vec())
+    }
+
+    fn make_symlink(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let target = self.request.body().get(name.len() + 1..)?.strip_suffix(&[0])?;
+        let attributes = Attributes {
+            size: Some(target.len()).filter(|length| *length <= TARGET_BYTES_MAX)? as u64,
+            ..self.new_attributes(self.owns_name(name)?, libc::S_IFLNK | 0o777)
+        };
+
+        self.commit(Some(attributes.inode))?;
+        let entry = self.enter(name, attributes);
+        self.client.caches.insert_link(entry.inode, target);
+        Some(entry.as_bytes().to_vec())
+    }
+
+    fn link(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let (directory, LinkRequest { old_inode: inode }) = (self.header.inode, self.request.record().ok()?);
+        let mut attributes = self
+            .known(inode)
+            .filter(|it| (1..LINKS_MAX).contains(&it.links))?;
+        self.owns_name(name).and(self.held(inode))?;
+        if !self.client.caches.holdings.is_one_mount([inode, directory]) || attributes.uid != self.header.uid
+        {
+            return None;
+        }
+
+        self.commit(None)?;
+        let (caches, connection) = (&mut self.client.caches, connection_of(self.request.header.unique));
+        attributes.links += 1;
+        caches.attributes.set(inode, &attributes, self.now);
+        caches.holdings.set_name(directory, name, true);
+        let is_cached = caches.kernel_cache.linked((directory, name), inode, connection);
+        let entry = EntryReply {
+            inode,
+            entry_valid: if is_cached && attributes.inode & ASSIGNED == 0 {
+                FOREVER_SECONDS
+            } else {
+                0
+            },
+            attributes,
+            ..EntryReply::default()
+        };
+        Some(entry.as_bytes().to_vec())
+    }
+
+    /// Returns the inode of the entry `name` in `directory`, and whether it is a directory, if the job may take its name away.
+    fn own_entry(&self, directory: u64, name: &[u8]) -> Option<(u64, bool)> {
+        let caches = &self.client.caches;
+        let inode = caches.kernel_cache.lasting_entry(directory, name)?;
+        let holds_directory = caches.holdings.recent(directory, self.now)?.holder == Some(self.holder);
+        let mode = match self.held(inode) {
+            Some(record) => record.attributes.mode,
+            None => {
+                self.known(inode)
+                    .filter(|_| holds_directory && self.is_delegated())?
+                    .mode
+            }
+        };
+        (!self.client.is_anchored(directory, name)).then_some((inode, mode & libc::S_IFMT == libc::S_IFDIR))
+    }
+
+    /// Like [`own_entry`](Self::own_entry), if the inode may also lose that link.
+    fn removable(&self, directory: u64, name: &[u8]) -> Option<u64> {
+        let (inode, is_directory) = self.own_entry(directory, name)?;
+        let is_empty = !is_directory || self.held(inode)?.is_empty();
+        // Home's reply may allow the node to keep the data of a file that is about to be mapped.
+        (is_empty && !self.client.write_behind.is_mappable(inode)).then_some(inode)
+    }
+
+    /// Records that `inode`, which had the attributes `before`, has lost a link.
+    fn unlinked(&mut self, inode: u64, before: Option<Attributes>) {
+        self.client.drop_handles(inode);
+        let caches = &mut self.client.caches;
+        match before.filter(|it| it.links > 1 && it.mode & libc::S_IFMT != libc::S_IFDIR) {
+            Some(before) => {
+                let links = before.links - 1;
+                caches
+                    .attributes
+                    .set(inode, &Attributes { links, ..before }, self.now);
+            }
+            None => caches.holdings.remove(inode),
+        }
+    }
+
+    fn set_absent(&mut self, directory: u64, name: &[u8]) {
+        let caches = &mut self.client.caches;
+        caches.holdings.set_name(directory, name, false);
+        if !caches.kernel_cache.cache_entry(directory, name, 0) {
+            caches.kernel_cache.removed(directory, name);
+        }
+    }
+
+    fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        let directory = self.header.inode;
+        let inode = self.removable(directory, name)?;
+        let before = self.known(inode);
+
+        self.commit(None)?;
+        self.unlinked(inode, before);
+        self.set_absent(directory, name);
+        Some(Vec::new())
+    }
+
+    fn rename(&mut self, old: &[u8], (to, new): (u64, &[u8])) -> Option<Vec<u8>> {
+        let (from, caches) = (self.header.inode, &self.client.caches);
+        let flags = match self.request.opcode {
+            Opcode::Rename2 => self.request.record::<Rename2Request>().ok()?.flags,
+            _ => 0,
+        };
+        let (inode, is_directory) = self.own_entry(from, old)?;
+        let replaced = match caches.kernel_cache.lasting_entry(to, new)? {
+            0 => None,
+            _ => Some(
+                self.removable(to, new)
+                    .filter(|other| *other != inode && self.is_delegated())?,
+            ),
+        };
+
+        let is_certain = match self.is_delegated() {
+            true => flags & !libc::RENAME_NOREPLACE == 0 && self.held(to).is_some(),
+            // A directory or a flag makes the result depend on whether another process takes the name first.
+            false => flags == 0 && !is_directory,
+        };
+        let is_same_mount = self.accepts(to, new).is_some() && caches.holdings.is_one_mount([from, to]);
+        // Any other directory may lack write permission, or be in a lower layer of overlayfs.
+        let may_move = !is_directory || self.held(inode).is_some_and(|record| record.origin != inode);
+        if !is_certain || !is_same_mount || !may_move {
+            return None;
+        }
+
+        let (moved, before) = (self.known(inode), replaced.and_then(|other| self.known(other)));
+        self.commit(None)?;
+        replaced.inspect(|other| self.unlinked(*other, before));
+        let caches = &mut self.client.caches;
+        caches.kernel_cache.moved((from, old), (to, new), false);
+        caches.holdings.set_name(to, new, true);
+        moved.inspect(|attributes| caches.attributes.set(inode, attributes, self.now));
+        self.set_absent(from, old);
+        Some(Vec::new())
+    }
+
+    fn set_attributes(&mut self) -> Option<Vec<u8>> {
+        let (inode, mut set) = (
+            self.header.inode,
+            self.request.record::<SetAttributesRequest>().ok()?,
+        );
+        let (record, has) = (self.held(inode)?, |flag: u32| set.valid & flag != 0);
+        let resizes =
+            has(set_flag::SIZE) && has(set_flag::HANDLE) && self.is_delegated() && set.size <= SIZE_MAX;
+        let mut before = match record.kind() {
+            libc::S_IFREG if resizes => self.known(inode).filter(|it| it.mode & 0o7000 == 0)?,
+            // Other changes to an open file are sent like its writes, which need no reply.
+            _ if has(set_flag::HANDLE) || self.client.write_behind.knows(inode, inode) => return None,
+            // The owner must remain able to create files as before.
+            libc::S_IFDIR if has(set_flag::MODE) && set.mode & 0o7700 != 0o700 => return None,
+            libc::S_IFDIR => record.attributes,
+            libc::S_IFLNK if has(set_flag::MODE) => return None,
+            _ => self.known(inode)?,
+        };
+        if resizes {
+            before.size = set.size;
+            set.valid &= !(set_flag::SIZE | set_flag::LOCK_OWNER);
+        }
+        let attributes = attributes_after(&self.header, &before, &set, &self.client.caches.accepted_owners)?;
+
+        self.commit(None)?;
+        self.client.drop_handles(inode);
+        let caches = &mut self.client.caches;
+        caches.holdings.edit(inode, |held| *held = attributes);
+        caches.answers.invalidate_for(Opcode::SetAttributes, inode);
+        if attributes.mode & libc::S_IFMT != libc::S_IFDIR {
+            caches.attributes.set(inode, &attributes, self.now);
+        }
+
+        let reply = AttributesReply {
+            attributes,
+            ..AttributesReply::default()
+        };
+        Some(reply.as_bytes().to_vec())
+    }
+
+    fn check_unread(&self) -> Option<()> {
+        let Client { table, caches, .. } = &*self.client;
+        (!self.request.opcode.changes_names() || !is_being_read(table, caches, &self.touched)).then_some(())
+    }
+
+    /// Sends the request home, and drops the cached state of the names and inodes that it modifies. Returns `None`, having
+    /// done nothing, if the request must wait for home after all.
+    fn commit(&mut self, created: Option<u64>) -> Option<()> {
+        self.check_unread()?;
+        let (client, touched) = (&mut *self.client, &self.touched);
+        let changes_names = self.request.opcode.changes_names();
+
+        client.touch(touched);
+        // Prefetched replies that are on their way do not reflect this request.
+        for inode in touched.inodes() {
+            match changes_names {
+                true => client.caches.prefetched.begin_change(inode),
+                false => {
+                    let resources = client.caches.prefetched.mark_modified(inode);
+                    client.release(resources);
+                }
+            }
+        }
+
+        let adds_name = created.is_some() || self.request.opcode == Opcode::Link;
+        let unconfirmed = Unconfirmed {
+            changed: touched.inodes().collect(),
+            changes_names,
+            created,
+            parent: adds_name.then_some(self.header.inode),
+            order: self.order,
+            changes: client.caches.changes,
+        };
+        client
+            .table
+            .insert(self.header.unique, Entry::Deferred(unconfirmed));
+        client.outbox.push_back(encode(self.header, &[&self.body]));
+        // A new name can serve as a lock.
+        adds_name.then(|| client.handle_synchronization());
+        Some(())
+    }
+}
+
+/// Returns whether home has yet to reply to a request for names or attributes that `touched` changes. The kernel would
+/// cache the old state if it arrived after the change.
+fn is_being_read(table: &Table, caches: &Caches, touched: &Modifications) -> bool {
+    let is_above = |inode: u64| {
+        let mut directories = touched.names().iter().map(|(directory, _)| *directory);
+        directories.any(|directory| caches.kernel_cache.parents(directory).contains(&inode))
+    };
+    table.in_flight().any(|sent| match sent.opcode {
+        Opcode::GetAttributes | Opcode::Statx => touched.inodes().any(|inode| inode == sent.inode),
+        Opcode::Lookup => is_above(sent.inode) || sent.looks_up(touched),
+        Opcode::ReadDirectoryPlus => is_above(sent.inode),
+        _ => false,
+    })
+}
+
+impl Client {
+    /// Answers a change, and sends it home without waiting.
+    pub(super) fn defer(&mut self, exchange: &mut Exchange<'_, '_>) -> Option<Step> {
+        let (holder, request) = (self.holder(exchange)?, &exchange.request);
+        let is_delegated = matches!(holder, Holder::Job(_));
+        let opens = matches!(request.opcode, Opcode::Create | Opcode::Open);
+        let effect = reply_effect(request);
+        let touched = Modifications::by(request, &effect, &self.caches.kernel_cache);
+        let must_wait = exchange.context.is_retained
+            || !touched.modifies_anything()
+            || touched.is_all()
+            || self.caches.holdings.is_out_of_order
+            || is_delegated && self.gate.is_invalidating()
+            || self.table.deferred_count() >= UNCONFIRMED_MAX.get()
+            || opens && self.write_behind.deferred_count() >= OPEN_MAX.get();
+        if must_wait {
+            return None;
+        }
+
+        let header = RequestHeader {
+            unique: self.table.new_id(),
+            pid: exchange.pid(),
+            padding: DEFERRED | if is_delegated { HOLDS } else { 0 },
+            ..request.header
+        };
+        let mut deferral = Deferral {
+            now: self.now,
+            client: self,
+            request,
+            holder,
+            touched,
+            header,
+            body: request.body().to_vec(),
+            order: Order::default(),
+        };
+        let mut body = match (request.opcode, effect) {
+            (Opcode::Create, ReplyEffect::Entry(Some(name))) => deferral.create(&name),
+            (Opcode::MakeDirectory, ReplyEffect::Entry(Some(name))) => deferral.make_directory(&name),
+            (Opcode::SymbolicLink, ReplyEffect::Entry(Some(name))) => deferral.make_symlink(&name),
+            (Opcode::Link, ReplyEffect::Entry(Some(name))) => deferral.link(&name),
+            (Opcode::Open, _) => deferral.open(),
+            (Opcode::SetAttributes, _) => deferral.set_attributes(),
+            (_, ReplyEffect::Removed(name)) => deferral.remove(&name),
+            (_, ReplyEffect::Moved { old, to, new, .. }) => deferral.rename(&old, (to, &new)),
+            _ => None,
+        }?;
+
+        // Both records begin with the flags.
+        if let (true, Ok(flags)) = (opens, request.record()) {
+            let how = PendingOpen::new(request.opcode, flags, self.now);
+            self.opened((request.opcode, exchange.inode()), &how, &mut body);
+        }
+        exchange.answer(&body)
+    }
+
+    /// Handles home's reply to a deferred request, which has the real attributes. Home sends invalidations for failures
+    /// and unexpected results.
+    pub(super) fn confirm_deferred(&mut self, request: &Unconfirmed, reply: &HomeReply, passing: bool) {
+        self.spares.received(request.order, &reply.after.spares, self.now);
+        if reply.error != 0 {
+            self.has_rejection = true;
+            request
+                .changed
+                .iter()
+                .for_each(|inode| self.caches.forget_data(*inode));
+        }
+        if request.changes_names {
+            self.caches.confirmed.extend(&request.changed);
+            self.caches.note_order(passing);
+        } else if !passing {
+            for &inode in &request.changed {
+                self.resume_prefetch(inode, request.changes);
+            }
+        }
+
+        let (caches, now) = (&mut self.caches, self.now);
+        for after in &reply.after.inodes {
+            let (inode, mut after) = (after.inode, *after);
+            if request.created == Some(inode) {
+                caches.identify(&after, now);
+                if after.attributes.mode & libc::S_IFMT == libc::S_IFDIR && !is_usable(&after) {
+                    caches.holdings.remove(inode);
+                }
+                // Guests may have filled it since.
+                after.flags &= !EMPTY;
+            } else if request.parent == Some(inode) {
+                caches.holdings.update_lease(&after, now);
+            }
+            if !passing && caches.is_fresh(inode, request.changes) {
+                caches.cache_post_op(&after, (request.changes, now));
+            }
+        }
+    }
+
+    /// Accepts prefetched replies about `inode` again, now that home has confirmed a request that was sent at the
+    /// logical time `sent_at`. The confirmation must have arrived in order, or stale replies may still be queued.
+    pub(super) fn resume_prefetch(&mut self, inode: u64, sent_at: u64) {
+        if self.caches.is_fresh(inode, sent_at) {
+            self.caches.prefetched.forgotten(inode);
+            self.contents
+                .iter_mut()
+                .for_each(|contents| contents.confirm_written(inode));
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The node's file client: a state machine that decides what guests see of home's tree.
+//!
+//! [`Client`] takes the kernel's FUSE requests, home's frames and the time. It returns replies to the kernel, requests
+//! to home and invalidations. It does no I/O of its own, takes no lock and reads no clock. `afield_fuse_server` connects it to the FUSE
+//! devices and the link, and the simulator in `tests/simulator` to a model of the kernel.
+//!
+//! The kernel caches names, attributes, contents and listings until home invalidates them. Home sends an invalidation
+//! before any frame that could reveal the change to a guest ([`afield_link::invalidation`]), and those frames wait
+//! until the kernel has applied it.
+//!
+//! Each module uses only those in the rows above its own.
+//!
+//! | modules | purpose |
+//! |---|---|
+//! | [`request`] | FUSE requests and replies |
+//! | `attribute_changes`, `locks`, `own_sizes`, `read_ahead`, `spares`, [`page_snapshots`], `write_behind` | the state of one mechanism each |
+//! | `caches` | what home has said about names and inodes, and what guests have changed since |
+//! | [`contents`] | which chunks make up a file, and which of them are on their way |
+//! | `gate` | the frames that wait for an invalidation |
+//! | `table` | the requests that are not complete |
+//! | `client` | the ordered list of shortcuts, and the handling of home's frames |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+mod attribute_changes;
+mod caches;
+mod client;
+pub mod contents;
+mod gate;
+mod locks;
+mod own_sizes;
+pub mod page_snapshots;
+mod read_ahead;
+pub mod request;
+mod spares;
+mod table;
+mod write_behind;
+
+pub use caches::births::basic_status;
+pub use caches::holdings::ACCESS_ACL;
+pub use caches::written::Excerpt;
+pub use client::{
+    Awaited, CallKind, Caller, Client, Context, Event, HomeReply, LocalReply, Question, StatCall, Status,
+    Treatment,
+};
+pub use locks::{Locks, PROBE_OFFSET};
+pub use table::Note;

@@ -1,0 +1,245 @@
+//! Runs the [content cache's tasks](afield_file_client::contents) on the node's disk.
+//!
+//! | thread | task |
+//! |---|---|
+//! | `contents` (several) | load chunks from the disk cache, or data from identical files that the node has installed or mounted |
+//! | `cache writer` | hashes received data |
+//! | `written data` | hashes what guests have written |
+//! | `disk` | writes chunks to the disk cache |
+
+mod queue;
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_content_cache::Store;
+use afield_file_client::Excerpt;
+use afield_file_client::contents::{Chunks, Digest, Found, Load};
+use afield_link::contents::Hash;
+use afield_linux::{Limit, Pid};
+use tracing::warn;
+
+use self::queue::Queue;
+use super::home::{Sending, step};
+use super::lock;
+use crate::session::{self, Shared};
+
+/// Number of threads that load chunks if they also read from a shared file system, whose latency is high.
+const DIRECT_READERS: usize = 16;
+
+/// Maximum number of bytes that wait to be written to the disk cache. Data that does not fit is not cached.
+const UNSAVED_BYTES_MAX: Limit = Limit::new(64 << 20, 256 << 10);
+
+/// Maximum time for which a load waits until written chunks are hashed. It then asks home.
+const HASHING_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum time to wait at exit for writes to the disk cache. A working disk finishes much sooner.
+const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The disk cache of home's file contents, and the queues of the threads that use it.
+#[derive(Debug)]
+pub struct DiskCache {
+    pub store: Store,
+    /// The file client bounds these two.
+    loads: Queue<Load>,
+    digests: Queue<Digest>,
+    written: Queue<Vec<Excerpt>>,
+    writes: Queue<Chunks>,
+    /// The chunks in `writes`. Loads find them here until they are on disk.
+    unsaved: Mutex<HashMap<Hash, Arc<[u8]>>>,
+    /// A write has failed, so no more are tried.
+    is_full: AtomicBool,
+}
+
+impl DiskCache {
+    pub fn new(store: Store) -> Self {
+        Self {
+            store,
+            loads: Queue::default(),
+            digests: Queue::default(),
+            written: Queue::default(),
+            writes: Queue::default(),
+            unsaved: Mutex::default(),
+            is_full: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn load(&self, load: Load) {
+        self.loads.push(load, 0);
+    }
+
+    pub(super) fn digest(&self, digest: Digest) {
+        self.digests.push(digest, 0);
+    }
+
+    /// Queues chunks for the disk. If too many wait, they are fetched from home again when needed.
+    pub(super) fn save(&self, chunks: Chunks) {
+        let bytes: usize = chunks.iter().map(|(_, data)| data.len()).sum();
+        let mut unsaved = lock(&self.unsaved);
+        if !self.is_full.load(Ordering::Acquire) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX.get() {
+            unsaved.extend(chunks.iter().cloned());
+            self.writes.push(chunks, bytes);
+        }
+    }
+
+    /// Queues written chunks for hashing, unless too many wait.
+    pub(super) fn save_written(&self, chunks: Vec<Excerpt>) {
+        if self.written.weight() < UNSAVED_BYTES_MAX.get() {
+            let bytes = chunks.iter().map(Excerpt::size).sum();
+            self.written.push(chunks, bytes);
+        }
+    }
+
+    pub(super) fn report_too_large(&self, shared: &Shared, pid: Pid, bytes: u64) {
+        let text = format!(
+            "a file of {} MiB exceeds its cache of {} MiB, and will be sent again; raise its `cache=`, or copy the file to a --node-volume",
+            bytes.div_ceil(1 << 20),
+            self.store.bytes_max() >> 20
+        );
+        shared.with_memory(Box::new(move |shared| {
+            if let Err(error) = shared.home.notice(pid, text) {
+                tracing::debug!("notifying home: {error}");
+            }
+        }));
+    }
+
+    fn hash_written(&self, chunks: &[Excerpt]) {
+        self.save(chunks.iter().map(Excerpt::to_chunk).collect());
+    }
+
+    /// Looks for the chunks of `load`, also among those that guests have just written.
+    fn load_chunks(&self, load: &mut Load) {
+        let is_hashing = self.written.is_busy();
+        self.find(load);
+
+        if is_hashing
+            && load
+                .chunks
+                .iter()
+                .any(|chunk| matches!(chunk.found, Found::Nothing))
+        {
+            let until = Instant::now() + HASHING_TIME_MAX;
+            self.written.finish(until, |chunks| self.hash_written(&chunks));
+            self.find(load);
+        }
+    }
+
+    /// Tries every chunk even after a miss, so that corrupt ones are removed now and replaced by the fetch.
+    fn find(&self, load: &mut Load) {
+        if let Some(read) = &mut load.direct {
+            read.data = self.store.direct.read(&read.file, read.offset, read.size);
+        }
+
+        let wants_data = load.wants_data();
+        for chunk in load
+            .chunks
+            .iter_mut()
+            .filter(|chunk| matches!(chunk.found, Found::Nothing))
+        {
+            if let Some(data) = lock(&self.unsaved).get(&chunk.hash) {
+                chunk.found = if wants_data {
+                    Found::Data(Arc::clone(data))
+                } else {
+                    Found::Stored
+                };
+                continue;
+            }
+            if !wants_data && load.installed.is_none() {
+                chunk.found = if self.store.has(&chunk.hash) {
+                    Found::Stored
+                } else {
+                    Found::Nothing
+                };
+                continue;
+            }
+
+            let installed = load
+                .installed
+                .as_ref()
+                .and_then(|file| file.read(chunk.index, &chunk.hash, &self.store.direct));
+            load.is_installed = installed.is_some();
+            load.installed.take_if(|_| installed.is_none());
+            if let Some(data) = installed.or_else(|| self.store.read(&chunk.hash)) {
+                chunk.found = Found::Data(data.into());
+            }
+        }
+    }
+
+    /// Writes chunks to the disk. The first error disables further writes.
+    fn write(&self, shared: &Shared, chunks: &Chunks) {
+        if !self.is_full.load(Ordering::Acquire)
+            && let Err(error) = self
+                .store
+                .add(chunks.iter().map(|(hash, data)| (*hash, &data[..])))
+        {
+            warn!("content caching is disabled for the rest of this session: {error}");
+            self.is_full.store(true, Ordering::Release);
+            shared.files.home.client().handle_disk_full();
+        }
+
+        let mut unsaved = lock(&self.unsaved);
+        for (hash, _) in chunks {
+            unsaved.remove(hash);
+        }
+    }
+
+    /// Returns whether any file data has yet to reach the disk.
+    pub fn is_busy(&self) -> bool {
+        self.digests.is_busy() || self.written.is_busy() || self.writes.is_busy()
+    }
+
+    /// Writes all queued chunks to the disk. Gives up after `FINISH_TIME_MAX`. Call before exiting.
+    pub fn finish(&self, shared: &Arc<Shared>) {
+        let until = Instant::now() + FINISH_TIME_MAX;
+        self.digests.finish(until, |digest| run_digest(shared, digest));
+        self.written.finish(until, |chunks| self.hash_written(&chunks));
+        self.writes.finish(until, |chunks| self.write(shared, &chunks));
+    }
+}
+
+fn run_digest(shared: &Arc<Shared>, mut digest: Digest) {
+    digest.run();
+    step(shared, Sending::Later, |client| client.handle_digested(digest));
+}
+
+/// Starts the content cache's threads, if the cache is enabled.
+pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
+    let Some(disk) = &shared.files.contents else {
+        return Ok(());
+    };
+    shared.files.home.client().set_cache_size(disk.store.bytes_max());
+
+    let readers = if disk.store.direct.is_enabled() {
+        DIRECT_READERS
+    } else {
+        super::readers::count()
+    };
+    let start = |name: &str, body: fn(&Arc<Shared>, &DiskCache)| {
+        let shared = Arc::clone(shared);
+        session::start(name, move || {
+            shared.files.contents.iter().for_each(|disk| body(&shared, disk))
+        })
+    };
+
+    for index in 1..=readers {
+        start(&format!("contents {index}"), |shared, disk| {
+            disk.loads.serve(|mut load| {
+                disk.load_chunks(&mut load);
+                step(shared, Sending::Now, |client| client.handle_loaded(&load));
+            })
+        })?;
+    }
+    start("cache writer", |shared, disk| {
+        disk.digests.serve(|digest| run_digest(shared, digest))
+    })?;
+    start("written data", |_, disk| {
+        disk.written.serve(|chunks| disk.hash_written(&chunks))
+    })?;
+    // At a low priority, this thread would starve during a build, and its queue would overflow.
+    start("disk", |shared, disk| {
+        disk.writes.serve(|chunks| disk.write(shared, &chunks))
+    })
+}

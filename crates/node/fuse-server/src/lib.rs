@@ -1,0 +1,94 @@
+//! The node's side of file access: serves the root file system that guests see.
+//!
+//! This crate never depends on the tracer, the syscall supervisor or the sandbox; it reaches them through a
+//! trait in `fuse_server::session`.
+//!
+//! * [`fs`]: the FUSE server, which drives the [file client](afield_file_client).
+//! * [`facts`]: cached results of queries to home about guests and the machine.
+//! * [`session`]: state shared by the server's threads, and their connection to home.
+//! * [`afield_content_cache`]: the persistent disk cache of homes' file contents.
+//!
+//! # Differences from Linux
+//!
+//! `docs/compatibility.md` and `docs/guarantees.md` list those that programs commonly meet or that can cost
+//! data. These are the rarer ones.
+//!
+//! Files:
+//!
+//! | case | difference |
+//! |---|---|
+//! | `DIRECTORY/.` without search permission for the directory | resolves instead of failing with `EACCES` |
+//! | home rejects a deferred `fchmod`, `fchown` or `futimens` of a file being written | treated as a failed write |
+//! | the creator's `fdinfo` and `maps`, or `statx` with `AT_STATX_DONT_SYNC`, after a deferred creation | the inode number and times may be placeholders until the first `stat` |
+//! | a store through a shared mapping of a set-user-ID file | clears that bit, as `write` does |
+//! | `ftruncate` to size 0 of a removed file that is already empty | may leave its times unchanged |
+//! | a record lock on another user's file that the guest cannot write | is released when the last duplicate of its descriptor is closed, rather than when any descriptor of the file is |
+//! | `read` into invalid memory past the end of a file | `EFAULT` if the file is not cached |
+//! | opening a small file that guests have just written, while home has no free descriptor | succeeds; operations that need home fail |
+//! | a file in a lower layer of overlayfs has several hard links | A node caches only the first name that it uses, and reads the others from home each time. |
+//! | `fdinfo` of a descriptor held at home | does not show file locks. A pidfd's process, `inotify` watches, and the state of an eventfd or timer appear only if a guest opens its own `fdinfo/N` by an absolute path. They are those at the time of `open`, which fails with `EOVERFLOW` beyond 256 KiB. |
+//! | a guest closes an unlinked file | its blocks are freed within a few seconds |
+//! | mount ids | `statx` returns home's id for `STATX_MNT_ID`; a bind mount within one file system reports the enclosing mount. `STATX_MNT_ID_UNIQUE` and `fdinfo` return the node's ids. |
+//! | removing or renaming a mount point in a directory without write permission | `EBUSY` (from `unlink`, `EISDIR`) instead of `EACCES` |
+//! | root's `chattr` on an unlinked open file | `EPERM` |
+//! | `STATX_ATTR_*` | not reported; `lsattr` works |
+//! | a `file_setattr` that needs privileges | `EPERM`; `chattr` works |
+//! | `st_ctime` after `chattr` at home | may be stale on the node until the next change |
+//! | a guest renames a directory that was moved at home since the guest last looked it up | may fail with `ESTALE` |
+//! | `/proc/PID/maps` after a change to the attributes of a mapped file's directory, or to home's mounts | The name may end in ` (deleted)` if the node is older than Linux 6.2, if a lookup of it was a thread's latest file request, or if a later lookup is denied. `exe` and `fd/N` are right until the file is renamed. |
+//! | `copy_file_range` between file systems; `O_DIRECT` with an unaligned buffer | They succeed. |
+//! | `lseek` to the end of a directory | It returns the directory's size. |
+//! | a mapped file that another machine keeps writing | An access can stall until the writer pauses. `read` does not. |
+//! | `F_SETLEASE`, `F_NOTIFY`, `RENAME_WHITEOUT` | `EINVAL` |
+//! | `FALLOC_FL_COLLAPSE_RANGE`, `FALLOC_FL_INSERT_RANGE`, `RWF_DONTCACHE` | `EOPNOTSUPP` |
+//! | a working directory below two consecutive directories that you may not search | `afield run` refuses to start. |
+//! | a call that fails for two reasons | It may report the other error. |
+//!
+//! Guests may see the daily update of an access time under `relatime` 50 minutes late. Several small writes
+//! may cause a single `IN_MODIFY`. With `files.cache` off, a mapping shows home's changes only when the guest
+//! queries the file's attributes.
+//!
+//! Descriptors that are held at home:
+//!
+//! | case | difference |
+//! |---|---|
+//! | a pipe with high throughput, on a remote node | Home increases its capacity, up to 1 MiB. |
+//! | reopening another user's pipe through `/dev/fd/N`, as after `su` | It succeeds instead of failing with `EACCES`. |
+//! | `fstat` of a terminal, pipe, FIFO or socket | Other processes' changes to its times, mode or owner show only after the guest's next operation on it that waits for home. |
+//! | a record lock that begins before `SEEK_CUR` or `SEEK_END` | may fail with `EINVAL` |
+//! | `fadvise`, `readahead` or `sync_file_range` on a pipe, socket or terminal | They may succeed without effect. |
+//! | `truncate` (not `ftruncate`) of `/dev/fd/N`, if N is read-only | `EINVAL` |
+//! | a directory that is not reachable by a searchable path | Files cannot be opened relative to it. |
+//! | an `O_PATH` descriptor of a FIFO, device or socket | It appears to be open for reading. A process with only one free descriptor slot gets a socket instead. |
+//! | `open` of a socket through `/proc/self/fd` | succeeds instead of failing with `ENXIO` |
+//! | `mmap` of a stream | A one-byte mapping, which programs use as a probe, fails with `ENODEV`. A longer one succeeds, and accessing it raises `SIGBUS`. |
+//! | reopening a pipe or terminal that came from home | It keeps its access mode: a read end does not become a write end. |
+//! | `/proc/PID/fd/N` of a guest on another node | It shows the deputy's descriptors, which follow the guest's about a second late. |
+//! | `lseek` on a device, eventfd, timerfd or `inotify` instance | It fails with `ESPIPE`. |
+//! | `fadvise` on a pipe; a transfer of no bytes; `sendfile` or `splice` to an eventfd, or to a file on which another holder has since set `O_APPEND` | They may succeed instead of failing. A `splice` to a timerfd fails only once it has data. |
+//! | `pwrite` to a file on which another holder has since cleared `O_APPEND` | `ESPIPE`. Clear the flag in the job too. |
+//! | a mapped file that grows | The new part is accessible once the guest has queried the size or made a shared mapping. |
+//! | a terminal or pipe that is blocked when a signal ends the job | Up to 32 KiB of output may appear after the exit. |
+//!
+//! If a write fails after the job's first process has exited, the message also goes to the job's standard
+//! error, provided that the writer still has that open.
+//!
+//! A file system reports the device number of the enclosing one if it was mounted during the job, or is
+//! beyond the first 63. So do btrfs subvolumes that are not mount points, and all file systems on nodes
+//! before Linux 6.2.
+//!
+//! # Lock order
+//!
+//! Nested locks must be taken in this order. Module names are relative to `fs`.
+//!
+//! - The `lanes` of FUSE requests or the lock for delivering frames, then any lock needed for that.
+//! - The lock for sending file requests, then the retained files' state, then the file client. No other lock is taken
+//!   while the client is locked.
+//! - `order`, `closed_at`, then `state`, all in `handles::streams::flow`. `order` stays locked during a send, so that
+//!   home receives a stream's operations in order.
+//! - The lock for merging consecutive writes, then the lock for sending to home.
+//! - The table of guests, then `points` in `mount_points`, then `made` in the same module.
+
+pub mod facts;
+pub mod fs;
+pub mod session;
