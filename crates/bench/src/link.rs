@@ -212,13 +212,11 @@ fn link_echo(listener: &TcpListener, way: Transport) -> io::Result<()> {
 
 fn over_link(name: Name, address: SocketAddr, way: Transport) -> io::Result<f64> {
     // The current connection, saved so that the benchmark can break it.
-    let last = Arc::new(std::sync::Mutex::new(None));
+    let last = Arc::new(<afield_sync::Mutex<_>>::new(None));
     let note = Arc::clone(&last);
     let open = move || {
         let socket = TcpStream::connect(address)?;
-        if let Ok(mut last) = note.lock() {
-            *last = Some(socket.try_clone()?);
-        }
+        *note.lock() = Some(socket.try_clone()?);
         stream_of(socket, way, false)
     };
     let stream = open()?;
@@ -254,7 +252,7 @@ fn over_link(name: Name, address: SocketAddr, way: Transport) -> io::Result<f64>
             for _ in 0..DISCONNECTS {
                 send(0, &message)?;
                 take()?;
-                let socket = last.lock().ok().and_then(|mut last| last.take());
+                let socket = last.lock().take();
                 let start = Instant::now();
                 if let Some(socket) = socket {
                     socket.shutdown(std::net::Shutdown::Both)?;

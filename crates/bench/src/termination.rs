@@ -8,11 +8,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use afield_linux::Pid;
 use afield_linux::proc::{self, ProcessTree};
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -75,14 +75,14 @@ fn record_descendants() {
 }
 
 fn record(roots: &[Pid]) {
-    let mut recorded = lock(&RECORDED);
+    let mut recorded = RECORDED.lock();
     let family = ProcessTree::LIVE.descendants(roots, |_| true);
     let open = |pid: Pid| pidfd_open(pid.to_rustix()?, PidfdFlags::empty()).ok();
     recorded.extend(family.into_iter().filter_map(open));
 }
 
 fn kill_recorded() {
-    for process in lock(&RECORDED).drain(..) {
+    for process in RECORDED.lock().drain(..) {
         match pidfd_send_signal(process, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => {}
             Err(errno) => eprintln!("afield: cannot end a process of the benchmark: {errno}"),

@@ -1,17 +1,17 @@
 //! The `afield agent` command.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_agent::{KnownNodes, Options as AgentOptions};
 use afield_dial::trust::TrustedNodes;
 use afield_file_service::files::prefetch::PrefetchBudget;
-use afield_home_sys::thread::lock;
 use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Stopped};
 use afield_proto::place::Place;
 use afield_proto::reports::Status;
+use afield_sync::Mutex;
 use afield_text::{counted, printable};
 use serde_json::json;
 use tracing::debug;
@@ -90,7 +90,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
 /// reloads the configuration on each call.
 fn grants(options: &Options) -> afield_agent::Grants {
     let options = options.clone();
-    let were_restricted = Mutex::new(HashSet::new());
+    let were_restricted = <Mutex<_>>::new(HashSet::new());
     afield_agent::Grants(Arc::new(move |place, environment| {
         let settings = environment.map_or_else(
             || Settings::load(&options),
@@ -102,9 +102,11 @@ fn grants(options: &Options) -> afield_agent::Grants {
                 .is_ok_and(|nodes| nodes.iter().any(|(known, _)| known == place))
         };
         let grant = settings.grant(place);
-        lock(&were_restricted).extend(grant.is_some().then(|| place.clone()));
+        were_restricted
+            .lock()
+            .extend(grant.is_some().then(|| place.clone()));
         // Listing all nodes is too slow to do for each of hundreds.
-        let was_restricted = lock(&were_restricted).contains(place);
+        let was_restricted = were_restricted.lock().contains(place);
         match grant {
             // Removing a node must not lift its restriction for commands that are still using it.
             None if was_restricted && !is_known() => {
@@ -122,7 +124,7 @@ fn grants(options: &Options) -> afield_agent::Grants {
 /// loaded.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
-    let last_valid = Mutex::new(Vec::new());
+    let last_valid = <Mutex<_>>::new(Vec::new());
     move || {
         let loaded = Settings::load(&options)
             .map_err(Failure::from)
@@ -130,12 +132,12 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
                 let nodes = places(&mut settings, &[])?;
                 // A node's restrictions could not be read from the damaged file either.
                 let unrestricted = nodes.iter().filter(|(place, _)| settings.grant(place).is_none());
-                *lock(&last_valid) = unrestricted.cloned().collect();
+                *last_valid.lock() = unrestricted.cloned().collect();
                 Ok(nodes)
             });
         loaded.unwrap_or_else(|failure| {
             debug!("{failure}");
-            lock(&last_valid).clone()
+            last_valid.lock().clone()
         })
     }
 }

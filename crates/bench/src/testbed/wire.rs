@@ -6,10 +6,10 @@
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter};
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
 
 use super::sys::{self, PACKET_HEADER_BYTES};
@@ -84,12 +84,12 @@ impl Wire {
     }
 
     pub fn set_conditions(&self, conditions: Conditions) {
-        lock(&self.state).conditions = conditions;
+        self.state.lock().conditions = conditions;
     }
 
     /// Returns the number of bytes that the simulated link has carried from each of its two TUN devices.
     pub fn bytes(&self) -> [u64; 2] {
-        lock(&self.state).bytes
+        self.state.lock().bytes
     }
 }
 
@@ -121,7 +121,7 @@ fn forward(devices: &[File; 2], state: &Mutex<State>, ended: &PipeReader) {
             if polls[from].revents().contains(PollFlags::IN)
                 && let Ok(length) = rustix::io::read(&devices[from], &mut packet[..])
             {
-                let mut state = lock(state);
+                let mut state = state.lock();
                 let now = Instant::now();
                 let line = state.conditions.line(from, (now - began).as_secs());
                 if direction.has_room(line, BACKLOG_MAX, now) && fastrand::f64() >= state.conditions.loss {

@@ -65,7 +65,7 @@ use std::time::{Duration, Instant};
 
 use afield_dial::incarnation::Incarnation;
 use afield_dial::login;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_home_sys::{daemon, interrupt, signals};
 use afield_hub::Service;
 use afield_jobs::{Freezer, JobQueue};
@@ -352,7 +352,7 @@ impl Agent {
         for path in runtime.ssh_connections() {
             login::ssh::close_master(&path);
         }
-        lock(&self.listener.stop_clients).clear();
+        self.listener.stop_clients.lock().clear();
         runtime.remove_if_nested();
     }
 

@@ -8,15 +8,15 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::process::{self, Forked, Title};
 use afield_home_sys::signals::{self, INFO_BYTES, only};
 use afield_home_sys::witness::Witness;
 use afield_link::contain::SI_GROUP;
-use afield_linux::{Errno, Pid, lock, proc};
+use afield_linux::{Errno, Pid, proc};
 use afield_proto::messages::FromDeputy;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 
@@ -53,13 +53,13 @@ pub(crate) fn watch() -> io::Result<()> {
         }
     };
     let witness = Witness::start(rename, move_to_high_fd)?;
-    *lock(&ROLE) = Role::First(witness);
+    *ROLE.lock() = Role::First(witness);
     Ok(())
 }
 
 /// Reaps the witness before the deputy exits. A container's init might not.
 pub(crate) fn end() {
-    if let Role::First(witness) = std::mem::replace(&mut *lock(&ROLE), Role::None) {
+    if let Role::First(witness) = std::mem::replace(&mut *ROLE.lock(), Role::None) {
         witness.shutdown();
     }
 }
@@ -67,7 +67,7 @@ pub(crate) fn end() {
 /// Marks a signal that the deputy has just dequeued, if it was sent to the group.
 pub(crate) fn mark(info: &mut [u8; INFO_BYTES]) {
     let [signal, _, code, _, sender, ..]: [i32; 32] = zerocopy::transmute!(*info);
-    let is_for_group = match &mut *lock(&ROLE) {
+    let is_for_group = match &mut *ROLE.lock() {
         _ if signal == libc::SIGCHLD => false,
         Role::First(witness) => {
             await_repetition(witness, signal, Pid::from_raw(sender));
@@ -122,7 +122,7 @@ pub(crate) fn signal_others(signal: Signal) -> Result<(), Errno> {
     rustix::process::kill_current_process_group(signal)?;
 
     signals::take_pending(only(signal.as_raw()));
-    if let Role::First(witness) = &mut *lock(&ROLE) {
+    if let Role::First(witness) = &mut *ROLE.lock() {
         take(witness, signal.as_raw());
     }
     Ok(())
@@ -131,7 +131,7 @@ pub(crate) fn signal_others(signal: Signal) -> Result<(), Errno> {
 /// Passes the witness to the heir, which is the only child that a contained job's deputy forks. Both call this. `channel` is the
 /// agent's end of the heir's.
 pub(crate) fn hand_over(forked: Forked, channel: BorrowedFd<'_>) {
-    let mut role = lock(&ROLE);
+    let mut role = ROLE.lock();
     *role = match (std::mem::replace(&mut *role, Role::None), forked) {
         (Role::First(_), Forked::Parent(heir)) => {
             // Its first message shows that it is ready for signals, before any process learns its pid.
@@ -157,7 +157,7 @@ pub(crate) fn hand_over(forked: Forked, channel: BorrowedFd<'_>) {
 
 /// Returns the descriptor that is readable when [`forward_report`] is due. Only the main thread closes it.
 pub(crate) fn reports() -> Option<RawFd> {
-    match &*lock(&ROLE) {
+    match &*ROLE.lock() {
         Role::Heir(witness) => Some(witness.as_fd().as_raw_fd()),
         _ => None,
     }
@@ -165,7 +165,7 @@ pub(crate) fn reports() -> Option<RawFd> {
 
 /// Sends the node a signal that an heir's witness has got.
 pub(crate) fn forward_report(channel: &Channel) {
-    let mut role = lock(&ROLE);
+    let mut role = ROLE.lock();
     let Role::Heir(witness) = &mut *role else {
         return;
     };

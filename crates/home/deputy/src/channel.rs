@@ -6,17 +6,17 @@
 use std::borrow::Borrow;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use afield_file_service::files::DescriptorUsage;
 use afield_home_sys::call::Prepared;
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::{CallReply, HandleReply};
 use afield_linux::{Errno, Pid};
 use afield_proto::channel::{self, ChannelError};
 use afield_proto::messages::FromDeputy;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use zerocopy::IntoBytes;
 
@@ -87,7 +87,7 @@ impl Channel {
     pub fn lock(&self) -> Sending<'_> {
         Sending {
             channel: self,
-            _guard: lock(&self.send_lock),
+            _guard: self.send_lock.lock(),
         }
     }
 

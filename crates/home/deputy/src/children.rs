@@ -1,14 +1,13 @@
 //! The records of a deputy's child deputies, and of their guests' resource usage.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::signals::INFO_BYTES;
-use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
 use afield_linux::{Pid, pidfd};
 use afield_proto::messages::FromDeputy;
+use afield_sync::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::channel::Channel;
@@ -46,7 +45,7 @@ struct ChildTable {
 impl Children {
     /// Registers a new child process, clearing any state left by an earlier child with the same pid.
     pub fn register(&self, pid: Pid) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         known.hidden.remove(&pid);
         known.signalled.remove(&pid);
         known.usages.insert(pid, None);
@@ -59,7 +58,7 @@ impl Children {
         let Some((pid, code)) = parse_sigchld(info) else {
             return true;
         };
-        lock(&self.table).signalled.insert(pid, (code, false)) != Some((code, true))
+        self.table.lock().signalled.insert(pid, (code, false)) != Some((code, true))
     }
 
     /// Returns whether the deputy must generate the `SIGCHLD` in `info` for its guest. The kernel drops a
@@ -69,7 +68,7 @@ impl Children {
         let Some((pid, code)) = parse_sigchld(info) else {
             return false;
         };
-        let signalled = &mut lock(&self.table).signalled;
+        let signalled = &mut self.table.lock().signalled;
         let is_reported = signalled.get(&pid).is_some_and(|(reported, _)| *reported == code);
         if !is_reported {
             signalled.insert(pid, (code, true));
@@ -79,12 +78,12 @@ impl Children {
 
     /// Returns the pids of all children not yet reaped.
     pub fn pids(&self) -> Vec<Pid> {
-        lock(&self.table).usages.keys().copied().collect()
+        self.table.lock().usages.keys().copied().collect()
     }
 
     /// Records the resource usage of a child that is about to exit.
     pub fn ended(&self, pid: Pid, usage: Usage) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         if let Some(slot) = known.usages.get_mut(&pid) {
             *slot = Some(usage);
         }
@@ -95,13 +94,13 @@ impl Children {
     /// Records that child `pid` has migrated home. A node normally reports a child's resource usage at exit,
     /// but the deputy must no longer wait for that report.
     pub fn mark_migrated_home(&self, pid: Pid) {
-        lock(&self.table).usages.remove(&pid);
+        self.table.lock().usages.remove(&pid);
         self.changed.notify_all();
     }
 
     /// Hides child `pid` from the guest's wait calls. Returns `false` if it is not a child.
     pub fn hide(&self, pid: Pid) -> bool {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let is_child = known.usages.remove(&pid).is_some();
         if is_child {
             known.hidden.insert(pid);
@@ -110,12 +109,12 @@ impl Children {
     }
 
     pub(crate) fn is_hidden(&self, pid: Pid) -> bool {
-        lock(&self.table).hidden.contains(&pid)
+        self.table.lock().hidden.contains(&pid)
     }
 
     /// Returns whether the deputy has yet to receive the resource usage of child `pid` from the child's node.
     pub(crate) fn is_usage_pending(&self, pid: Pid) -> bool {
-        matches!(lock(&self.table).usages.get(&pid), Some(None))
+        matches!(self.table.lock().usages.get(&pid), Some(None))
     }
 
     /// Waits until a node reports the resource usage of child `pid`, the agent rules that out, or the session ends.
@@ -127,7 +126,7 @@ impl Children {
             worker.wait(|_| {
                 drop(
                     self.changed
-                        .wait_timeout_while(lock(&self.table), USAGE_QUERY_INTERVAL, is_pending),
+                        .wait_timeout_while(self.table.lock(), USAGE_QUERY_INTERVAL, is_pending),
                 )
             });
             if self.is_usage_pending(pid) {
@@ -149,7 +148,7 @@ impl Children {
 
     /// Stops tracking the reaped child `pid`. Returns its guest's resource usage, if a node has reported it.
     pub(crate) fn reap(&self, pid: Pid) -> Option<Usage> {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         known.signalled.remove(&pid);
         let usage = known.usages.remove(&pid).flatten()?;
         known.reaped.add(&usage);
@@ -159,7 +158,7 @@ impl Children {
     /// Stops tracking child `pid`, and adds its resource usage to the total for reaped children. Used when
     /// the guest has already waited for the child on the node. Returns `false` if `pid` is not a child.
     pub(crate) fn take(&self, pid: Pid) -> bool {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         known.signalled.remove(&pid);
         let Some(usage) = known.usages.remove(&pid) else {
             return false;
@@ -189,12 +188,12 @@ impl Children {
 
     /// Writes the total usage of reaped children into a `struct rusage`.
     pub fn add_reaped_usage(&self, bytes: &mut [u8]) {
-        put_usage(bytes, &lock(&self.table).reaped);
+        put_usage(bytes, &self.table.lock().reaped);
     }
 
     /// Writes the total CPU times of reaped children into a `struct tms`.
     pub fn put_reaped_times(&self, bytes: &mut [u8]) {
-        let reaped = lock(&self.table).reaped;
+        let reaped = self.table.lock().reaped;
         // Ticks are 1/100 s.
         for (offset, micros) in [(16, reaped.user_us), (24, reaped.system_us)] {
             if let Some(place) = bytes.get_mut(offset..offset + 8) {

@@ -8,18 +8,17 @@ use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{SetAttributesRequest, set_flag};
 use afield_confine::targets::{self, Purpose, Target, UNIX_FAMILY};
 use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
-use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
+use afield_sync::Mutex;
 use afield_view::View;
 use rustix::fs::{self, FileType, OFlags};
 use zerocopy::FromBytes;
@@ -63,7 +62,7 @@ pub fn is_confined() -> bool {
 /// settings of its earlier run, so that the access limits of its earlier nodes still apply. The assigned
 /// devices always come from `requested`.
 pub(crate) fn effective_view(requested: &View) -> View {
-    let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
+    let earlier = STATE.lock().as_ref().map(|state| state.view.clone());
     View {
         // A job that has queued again may have been assigned other devices.
         devices: requested.devices.clone(),
@@ -74,13 +73,13 @@ pub(crate) fn effective_view(requested: &View) -> View {
 /// Saves the job's access rules (`view`) in the deputy, for use if the job restarts. Also forbids this deputy
 /// to execute the job's program natively at home.
 pub(crate) fn remember(view: View) {
-    lock(&STATE).get_or_insert_default().view = view;
+    STATE.lock().get_or_insert_default().view = view;
     IS_CONFINED.store(true, Ordering::Relaxed);
 }
 
 /// Permanently applies the job's access rules in `view` to this deputy, using Landlock if available.
 pub(crate) fn confine(channel: &Channel, open_files: &OpenFiles, dump_directory: &Path, view: View) {
-    let mut state = lock(&STATE);
+    let mut state = STATE.lock();
     let state = state.get_or_insert_default();
     IS_CONFINED.store(true, Ordering::Relaxed);
     if state.enforced != view && view.confines() {
@@ -99,7 +98,7 @@ pub(crate) fn confine(channel: &Channel, open_files: &OpenFiles, dump_directory:
 /// already checked each path and sent the deputy a descriptor for it. If a descriptor is missing, fails
 /// the call and returns `false`.
 pub(crate) fn substitute_paths(channel: &Channel, open_files: &OpenFiles, frame: &mut Frame) -> bool {
-    let result = match (&mut *lock(&STATE), frame.kind) {
+    let result = match (&mut *STATE.lock(), frame.kind) {
         (Some(state), Kind::Call | Kind::Handle) => channel.resolved.with(frame.id, |paths| {
             let mut paths = paths.iter();
             targets::rewrite(frame.kind, &frame.payload, &mut |target| {
@@ -188,7 +187,7 @@ pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     let (result, socket, state) = (
         call.execute(&Flag::default()),
         call.file().and_then(inode),
-        lock(&STATE),
+        STATE.lock(),
     );
     let bound = state
         .iter()

@@ -6,14 +6,14 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_home_sys::interrupt::Flag;
-use afield_home_sys::thread::lock;
 use afield_home_sys::{object, process};
 use afield_linux::Errno;
 use afield_linux::proc::FdInfo;
 use afield_proto::messages::{FromDeputy, LockRecord, LockRequest};
+use afield_sync::Mutex;
 
 use crate::channel::Channel;
 use crate::open_files::OpenFiles;
@@ -30,12 +30,13 @@ impl RecordLocks {
     /// Releases the guest's record locks on inode `node`, by closing the descriptors through which the deputy
     /// took them. Called when the guest closes a descriptor of that file.
     pub fn remove(&self, node: u64) {
-        lock(&self.files).retain(|&(of, _), _| of != node);
+        self.files.lock().retain(|&(of, _), _| of != node);
     }
 
     /// Returns the access mode and descriptor of each file on which the guest holds or held locks.
     pub fn open(&self) -> Vec<(u32, Arc<OwnedFd>)> {
-        lock(&self.files)
+        self.files
+            .lock()
             .iter()
             .map(|((_, access), file)| (*access, Arc::clone(file)))
             .collect()
@@ -47,7 +48,7 @@ impl RecordLocks {
     /// Removes and returns the descriptors that get no new ID. The guest now uses those files through the
     /// deputy instead of FUSE, or no longer uses them.
     pub fn renumber(&self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
-        let (mut files, mut unknown) = (lock(&self.files), Vec::new());
+        let (mut files, mut unknown) = (self.files.lock(), Vec::new());
         for ((node, access), file) in std::mem::take(&mut *files) {
             match nodes.iter().find(|(former, _)| *former == node) {
                 Some(&(_, now)) => unknown.extend(files.insert((now, access), file)),
@@ -73,7 +74,7 @@ impl RecordLocks {
             .as_ref()
             .is_some_and(|file| open_files.lock().has_file(file.as_fd()));
         let file = {
-            let mut files = lock(&self.files);
+            let mut files = self.files.lock();
             match file {
                 Some(file) => {
                     // Relocating a descriptor closes its old number, which would release locks acquired

@@ -1,11 +1,10 @@
 //! The files that a deputy holds open for its guest, and their readiness.
 
 use std::os::fd::AsFd;
-use std::sync::{Mutex, MutexGuard};
 
-use afield_home_sys::thread::lock;
 use afield_link::wire::NODE_HANDLE;
 use afield_proto::messages::FromDeputy;
+use afield_sync::{Mutex, MutexGuard};
 
 use crate::handles::{Handle, Handles};
 use crate::readiness::Readiness;
@@ -26,7 +25,7 @@ impl OpenFiles {
 
     /// Locks the table. The holder must not send to the agent.
     pub fn lock(&self) -> MutexGuard<'_, Handles> {
-        lock(&self.handles)
+        self.handles.lock()
     }
 
     pub fn get(&self, handle: u64) -> Option<Handle> {

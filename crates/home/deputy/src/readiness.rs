@@ -10,12 +10,12 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 
 use afield_home_sys::stream::{ready_for, watched_events};
-use afield_home_sys::thread::lock;
 use afield_link::wire::{NODE_HANDLE, reply_flags};
 use afield_proto::messages::FromDeputy;
+use afield_sync::Mutex;
 use rustix::event::{PollFlags, Timespec, epoll};
 
 use crate::move_to_high_fd;
@@ -103,17 +103,17 @@ impl Readiness {
         edge: bool,
     ) -> (PollFlags, ReadinessSample) {
         if edge {
-            self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
+            self.arm(&mut self.watched.lock(), handle, file, watched_events(), true);
         }
         if !self.is_pushed(handle) {
             let ready = ready_for(file, events);
             if notify && !ready.intersects(events | broken()) {
-                self.arm(&mut lock(&self.watched), handle, file, events, false);
+                self.arm(&mut self.watched.lock(), handle, file, events, false);
             }
             return (ready, ReadinessSample::default());
         }
 
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         let ready = ready_for(file, events | watched_events());
         let known = if notify || watched.objects.contains_key(&handle) {
             self.arm_missing(&mut watched, handle, file, ready)
@@ -129,7 +129,7 @@ impl Readiness {
         if !self.is_pushed(handle) {
             return ReadinessSample::default();
         }
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         if !watched.objects.contains_key(&handle) {
             return ReadinessSample::default();
         }
@@ -204,37 +204,37 @@ impl Readiness {
     /// Returns whether the deputy reports poll events on the file `handle` without being asked. This applies
     /// to files that a guest opened, except those that the agent polls.
     fn is_pushed(&self, handle: u64) -> bool {
-        handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
+        handle & NODE_HANDLE != 0 && !self.delegated.lock().contains(&handle)
     }
 
     /// Returns the ids of the guest's sockets that the agent polls instead of the deputy. A forked child
     /// deputy inherits this set.
     pub fn delegated(&self) -> HashSet<u64> {
-        lock(&self.delegated).clone()
+        self.delegated.lock().clone()
     }
 
     /// Tells a new child deputy which inherited sockets the agent already polls. `left` holds their ids.
     pub fn inherit(&self, left: HashSet<u64>) {
-        *lock(&self.delegated) = left;
+        *self.delegated.lock() = left;
     }
 
     /// Stops watching a connected socket, because the agent now reports its poll events to the node. From
     /// then on, the deputy reports only the events that the node explicitly asks for.
     pub fn delegate(&self, handle: u64, file: BorrowedFd<'_>) {
         self.forget(handle, file);
-        lock(&self.delegated).insert(handle);
+        self.delegated.lock().insert(handle);
     }
 
     /// Undoes [`delegate`](Self::delegate). Reports every event from now on, since the guest may already be waiting.
     pub fn take_back(&self, handle: u64, file: BorrowedFd<'_>) {
-        lock(&self.delegated).remove(&handle);
-        self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
+        self.delegated.lock().remove(&handle);
+        self.arm(&mut self.watched.lock(), handle, file, watched_events(), true);
     }
 
     /// Removes a guest's file from the deputy's epoll set. Call before closing the file.
     pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
-        lock(&self.delegated).remove(&handle);
-        if lock(&self.watched).objects.remove(&handle).is_some()
+        self.delegated.lock().remove(&handle);
+        if self.watched.lock().objects.remove(&handle).is_some()
             && let Some(epoll) = self.epoll.get()
         {
             // Closing alone does not remove the epoll entry while others share the open file description.
@@ -244,7 +244,9 @@ impl Readiness {
 
     /// Returns whether the open file `handle` is watched in edge-triggered mode and has unread input.
     pub fn has_input_edge(&self, handle: u64, file: BorrowedFd<'_>) -> bool {
-        let is_edge = lock(&self.watched)
+        let is_edge = self
+            .watched
+            .lock()
             .objects
             .get(&handle)
             .is_some_and(|watch| watch.edge);
@@ -254,7 +256,7 @@ impl Readiness {
     /// Updates the deputy's epoll set after its open file `handle` has moved from descriptor `from` to `to`,
     /// since epoll entries are keyed by descriptor number.
     pub fn moved(&self, handle: u64, from: BorrowedFd<'_>, to: BorrowedFd<'_>) {
-        let watched = lock(&self.watched);
+        let watched = self.watched.lock();
         if let (Some(epoll), Some(watch)) = (self.epoll.get(), watched.objects.get(&handle)) {
             let data = epoll::EventData::new_u64(handle);
             // On failure the old entry continues to report events.
@@ -286,7 +288,7 @@ impl Readiness {
                 continue;
             };
 
-            let mut watched = lock(&self.watched);
+            let mut watched = self.watched.lock();
             let Watched {
                 objects,
                 sequence: looks,

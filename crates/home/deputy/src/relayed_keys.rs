@@ -4,11 +4,11 @@
 //! key with `TIOCSIG`, whose argument is the caller's signal or 0. A key without an answer has come too late for the job.
 
 use std::os::fd::OwnedFd;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::{process, signals};
-use afield_linux::{Errno, Pid, lock, proc};
+use afield_linux::{Errno, Pid, proc};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use rustix::termios::{LocalModes, SpecialCodeIndex, Termios, tcgetattr};
@@ -50,7 +50,7 @@ impl Keyboard {
 
     /// Waits for keys. Fails with `EIO` in the background.
     pub fn read(&self, worker: &mut Worker<'_>, keys: &mut [u8]) -> Result<usize, Errno> {
-        *lock(&UNANSWERED) = None;
+        *UNANSWERED.lock() = None;
         while !worker.cancelled() {
             match self.read_now(keys) {
                 Err(Errno::EAGAIN) => {}
@@ -72,7 +72,7 @@ impl Keyboard {
     }
 
     fn read_now(&self, keys: &mut [u8]) -> Result<usize, Errno> {
-        let mut unanswered = lock(&UNANSWERED);
+        let mut unanswered = UNANSWERED.lock();
         let count = rustix::io::read(&self.terminal, &mut *keys)?;
         for (index, signal) in KEYS {
             let key = self.original.special_codes[index];
@@ -95,7 +95,7 @@ fn key_signal(number: i64) -> Option<Signal> {
 
 /// Handles the relay's `TIOCSIG`.
 pub(crate) fn answer(worker: &mut Worker<'_>, channel: &Channel, number: i64) -> Result<(), Errno> {
-    *lock(&UNANSWERED) = None;
+    *UNANSWERED.lock() = None;
     let Some(signal) = key_signal(number).filter(|_| relayed_terminal::is_in_foreground()) else {
         return Ok(());
     };
@@ -139,7 +139,7 @@ pub(crate) fn release(channel: &Channel) -> Option<i32> {
         // This fails if the raw terminal has left no key.
         let _ = keyboard.read_now(&mut [0; 4096]);
     }
-    let signal = lock(&UNANSWERED).take()?;
+    let signal = UNANSWERED.lock().take()?;
 
     let _sending = channel.lock();
     caller_group::signal_others(signal).ok()?;

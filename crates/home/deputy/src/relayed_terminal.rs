@@ -5,12 +5,12 @@
 
 use std::fs::File;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::Mutex;
 
 use afield_home_sys::process;
 use afield_link::contain::{Containment, TerminalSettings};
 use afield_link::wire::{Descriptor, Inherited};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::stdio::{dup2_stdin, stdin, stdout};
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 
@@ -78,7 +78,7 @@ fn settings(saved: &Terminal) -> Option<TerminalSettings> {
     let (terminal, modes) = open_if_free()?;
     let size = termios::tcgetwinsize(&terminal).ok()?;
 
-    *lock(&TAKEN) = Some((Pid::current(), modes));
+    *TAKEN.lock() = Some((Pid::current(), modes));
     Some(TerminalSettings {
         modes: saved.modes().to_vec(),
         size: [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel],
@@ -100,7 +100,7 @@ pub(crate) fn is_taken() -> bool {
 
 /// Returns the modes that this deputy has found, if it has taken the terminal.
 pub(crate) fn original_modes() -> Option<Termios> {
-    let (deputy, modes) = lock(&TAKEN).clone()?;
+    let (deputy, modes) = TAKEN.lock().clone()?;
     (deputy == Pid::current()).then_some(modes)
 }
 

@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
-use std::sync::Mutex;
 
-use afield_home_sys::thread::lock;
+use afield_sync::Mutex;
 
 use crate::high_fds::move_to_high_fd;
 
@@ -19,7 +18,8 @@ pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
 
 impl ResolvedPaths {
     pub(crate) fn add(&self, id: u64, file: OwnedFd, name: Option<Vec<u8>>) {
-        lock(&self.0)
+        self.0
+            .lock()
             .entry(id)
             .or_default()
             .push((move_to_high_fd(file), name));
@@ -27,10 +27,10 @@ impl ResolvedPaths {
 
     /// Calls `inspect` with the paths of request `id`, in the order in which they were added.
     pub(crate) fn with<T>(&self, id: u64, inspect: impl FnOnce(&[ResolvedPath]) -> T) -> T {
-        inspect(lock(&self.0).get(&id).map_or(&[][..], Vec::as_slice))
+        inspect(self.0.lock().get(&id).map_or(&[][..], Vec::as_slice))
     }
 
     pub(crate) fn release(&self, id: u64) {
-        lock(&self.0).remove(&id);
+        self.0.lock().remove(&id);
     }
 }

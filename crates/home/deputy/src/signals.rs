@@ -15,12 +15,12 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use afield_abi::siginfo;
 use afield_home_sys::signals::{self, Disposition, INFO_BYTES, Set, only};
-use afield_home_sys::thread::lock;
 use afield_linux::Errno;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::move_to_high_fd;
@@ -78,7 +78,7 @@ impl Signals {
     }
 
     pub fn dispositions(&self) -> MutexGuard<'_, Dispositions> {
-        lock(&self.dispositions)
+        self.dispositions.lock()
     }
 
     /// Returns the `signalfd`, for polling.
@@ -161,13 +161,13 @@ impl Signals {
     /// Records that the guest knows `file` as descriptor `number`. `O_ASYNC` signals must carry this number
     /// in `si_fd`, not the deputy's.
     pub fn register_async_fd(&self, file: BorrowedFd<'_>, number: i32) {
-        lock(&self.guest_fds).insert(file.as_raw_fd(), number);
+        self.guest_fds.lock().insert(file.as_raw_fd(), number);
     }
 
     /// Returns whether `file` is registered as a source of `O_ASYNC` signals. The deputy must not renumber
     /// such a descriptor, because the kernel would still report the old number in `si_fd`.
     pub fn is_async_fd(&self, file: BorrowedFd<'_>) -> bool {
-        lock(&self.guest_fds).contains_key(&file.as_raw_fd())
+        self.guest_fds.lock().contains_key(&file.as_raw_fd())
     }
 
     fn translate_si_fd(&self, info: &mut [u8; INFO_BYTES]) {
@@ -175,7 +175,7 @@ impl Signals {
         if !READY_CODES.contains(&word(8)) || NON_IO_SIGNALS & only(word(0)) != 0 {
             return;
         }
-        if let Some(number) = lock(&self.guest_fds).get(&word(DESCRIPTOR)) {
+        if let Some(number) = self.guest_fds.lock().get(&word(DESCRIPTOR)) {
             info[DESCRIPTOR..DESCRIPTOR + 4].copy_from_slice(&number.to_le_bytes());
         }
     }
@@ -202,7 +202,7 @@ impl Signals {
     /// count of each signal in `catch`. While a signal's count is non-zero, the signal goes to a handler
     /// instead of the `signalfd`.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
-        let mut users = lock(&self.job_control);
+        let mut users = self.job_control.lock();
         let mut caught = 0;
         for (signal, users) in [libc::SIGTTIN, libc::SIGTTOU].into_iter().zip(users.iter_mut()) {
             let before = *users > 0;

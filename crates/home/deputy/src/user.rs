@@ -1,12 +1,12 @@
 //! Output for the job's user: messages on standard error, and a usable terminal after a failure.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_rerun::Journal;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::children::Children;
@@ -77,14 +77,14 @@ impl User {
     }
 
     pub(crate) fn set_stderr_linger(&self, time: Duration) {
-        *lock(&self.stderr_linger) = time;
+        *self.stderr_linger.lock() = time;
     }
 
     /// Delays closing the guest's standard error; other files are not delayed. If the
     /// guest has died, the deputy can then still print the cause.
     pub(crate) fn keep_if_stderr(&self, handle: u64, file: &Arc<OwnedFd>) {
         if self.stderr() == Some(handle) {
-            *lock(&self.closed_stderr) = Some((Instant::now(), Arc::clone(file)));
+            *self.closed_stderr.lock() = Some((Instant::now(), Arc::clone(file)));
         }
     }
 
@@ -92,8 +92,11 @@ impl User {
     /// deputy keeps standard error open briefly after the guest closes it, so that it can still print why a
     /// guest died.
     pub(crate) fn stderr_linger_remaining(&self) -> Option<Duration> {
-        let mut closed = lock(&self.closed_stderr);
-        let left = lock(&self.stderr_linger).saturating_sub(closed.as_ref()?.0.elapsed());
+        let mut closed = self.closed_stderr.lock();
+        let left = self
+            .stderr_linger
+            .lock()
+            .saturating_sub(closed.as_ref()?.0.elapsed());
         if left.is_zero() {
             *closed = None;
         }
@@ -118,7 +121,9 @@ impl User {
         let Some((file, line)) = self.format(handle, text) else {
             return;
         };
-        let previous = lock(&self.delayed_notice)
+        let previous = self
+            .delayed_notice
+            .lock()
             .clone()
             .filter(|printed| printed.get().is_none());
         if previous.is_none() && is_writable(&file) {
@@ -137,14 +142,14 @@ impl User {
             });
         };
         match workers.submit(0, Box::new(work)) {
-            Ok(()) => *lock(&self.delayed_notice) = Some(latest),
+            Ok(()) => *self.delayed_notice.lock() = Some(latest),
             Err(_) => self.print_to(handle, text),
         }
     }
 
     /// Waits until all notices are printed. Call before the worker threads end.
     pub(crate) fn await_notices(&self) {
-        let latest = lock(&self.delayed_notice).take();
+        let latest = self.delayed_notice.lock().take();
         if let Some(printed) = latest {
             printed.wait();
         }
@@ -156,7 +161,7 @@ impl User {
             .open_files
             .get(handle.or_else(|| self.stderr())?)
             .map(|handle| handle.file);
-        let file = open.or_else(|| lock(&self.closed_stderr).clone().map(|(_, file)| file))?;
+        let file = open.or_else(|| self.closed_stderr.lock().clone().map(|(_, file)| file))?;
         let is_raw = crate::relayed_terminal::is_taken() && rustix::termios::isatty(&*file);
         Some((
             file,

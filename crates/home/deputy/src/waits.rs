@@ -4,7 +4,7 @@
 //! deputy, not of its guest. The agent therefore sends the guest's usage to the parent deputy before it lets
 //! the child deputy exit.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
@@ -12,9 +12,9 @@ use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
 use afield_home_sys::signals::INFO_BYTES;
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::FromDeputy;
+use afield_sync::Mutex;
 
 use crate::channel::Channel;
 use crate::children::{Children, put_usage};
@@ -155,17 +155,17 @@ pub(crate) fn begin_wait(
         WaitOutcome::Result(result) => return channel.answer_call(id, result, &wait.call),
         WaitOutcome::Ended(result, pid) if children.is_usage_pending(pid) => {
             // The main thread receives the usage report, so it must not block waiting for it.
-            let wait = Arc::new(Mutex::new(wait));
+            let wait = Arc::new(<Mutex<_>>::new(wait));
             let own = Arc::clone(&wait);
             let work = {
                 let (channel, children) = (Arc::clone(channel), Arc::clone(children));
                 move |worker: &mut Worker<'_>| {
                     children.await_usage(&channel, worker, pid);
-                    lock(&wait).answer_end(&channel, &children, id, (result, pid));
+                    wait.lock().answer_end(&channel, &children, id, (result, pid));
                 }
             };
             if workers.submit(id, Box::new(work)).is_err() {
-                lock(&own).answer_end(channel, children, id, (result, pid));
+                own.lock().answer_end(channel, children, id, (result, pid));
             }
             return;
         }

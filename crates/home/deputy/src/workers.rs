@@ -1,14 +1,14 @@
 //! Worker threads for blocking calls, and cancellation of those calls.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
+use afield_sync::{Condvar, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Stack size of a worker thread. Its deepest call chain is sending a reply.
 const STACK_BYTES: usize = 64 << 10;
@@ -69,7 +69,7 @@ impl Worker<'_> {
     pub fn wait<T>(&mut self, call: impl FnOnce(&Flag) -> T) -> T {
         self.gate = None;
         let result = call(&self.flag);
-        self.gate = Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner));
+        self.gate = Some(self.quiesce_lock.read());
         result
     }
 
@@ -93,7 +93,7 @@ pub struct Quiesced<'a> {
 impl Workers {
     /// Queues `work` for a worker thread. Fails with `EAGAIN` if no worker can be provided.
     pub(crate) fn submit(self: &Arc<Self>, id: u64, work: Work) -> Result<(), Errno> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.tasks.len() >= TASKS_MAX {
             return Err(Errno::EAGAIN);
         }
@@ -119,7 +119,7 @@ impl Workers {
 
     /// Ensures that an idle worker exists, before a lower `RLIMIT_NPROC` can prevent creating threads.
     pub(crate) fn reserve_worker(self: &Arc<Self>) {
-        self.ensure_idle_worker(&mut lock(&self.queue));
+        self.ensure_idle_worker(&mut self.queue.lock());
     }
 
     /// Ensures that an idle worker exists, spawning one if needed. Returns `false` on failure.
@@ -143,7 +143,7 @@ impl Workers {
     /// Interrupts the guest's call `id`, which is queued for or blocked on a worker thread. An unknown id is
     /// ignored, since that call has already been answered.
     pub(crate) fn cancel(&self, id: u64) {
-        let queue = lock(&self.queue);
+        let queue = self.queue.lock();
         if let Some(task) = queue.tasks.iter().find(|task| task.id == id) {
             // The lock keeps `tid` valid: a worker removes its task from the list before starting another.
             task.flag.interrupt(task.tid);
@@ -162,12 +162,12 @@ impl Workers {
     /// The main loop of a worker thread.
     fn work(&self) {
         let tid = process::thread_id();
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         self.starting.fetch_sub(1, Ordering::SeqCst);
 
         loop {
             let Some((flag, work)) = queue.waiting.pop_front() else {
-                queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue = self.arrived.wait(queue);
                 continue;
             };
 
@@ -183,12 +183,12 @@ impl Workers {
                 let mut worker = Worker {
                     quiesce_lock: &self.quiesce_lock,
                     flag: Arc::clone(&flag),
-                    gate: Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner)),
+                    gate: Some(self.quiesce_lock.read()),
                 };
                 work(&mut worker);
             }
 
-            queue = lock(&self.queue);
+            queue = self.queue.lock();
             queue.tasks.retain(|task| !Arc::ptr_eq(&task.flag, &flag));
             queue.idle += 1;
             debug_assert!(
@@ -202,19 +202,19 @@ impl Workers {
     pub fn quiesce(&self) -> Quiesced<'_> {
         self.await_starting();
         Quiesced {
-            _workers: self.quiesce_lock.write().unwrap_or_else(PoisonError::into_inner),
-            _queue: lock(&self.queue),
+            _workers: self.quiesce_lock.write(),
+            _queue: self.queue.lock(),
         }
     }
 
     /// Interrupts all of the guest's calls that are queued or running on worker threads. Returns whether they
     /// all ended within `timeout`.
     pub fn cancel_all(&self, timeout: Duration) -> bool {
-        for task in &lock(&self.queue).tasks {
+        for task in &self.queue.lock().tasks {
             task.flag.interrupt(task.tid);
         }
         let deadline = Instant::now() + timeout;
-        while !lock(&self.queue).tasks.is_empty() {
+        while !self.queue.lock().tasks.is_empty() {
             if Instant::now() >= deadline {
                 return false;
             }

@@ -4,11 +4,11 @@
 //! for reconnecting.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
 use afield_link::carrier::Carrier;
-use afield_linux::lock;
+use afield_sync::{Condvar, Mutex, MutexGuard};
 
 /// The connections to remote nodes that home is still setting up.
 #[derive(Debug, Default)]
@@ -55,15 +55,15 @@ impl PendingSessions {
         };
         links.iter().for_each(Carrier::shutdown);
         let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self
-            .finished
-            .wait_timeout_while(self.lock(), left, |state| !state.links.is_empty());
-        drop(waited);
+        drop(
+            self.finished
+                .wait_timeout_while(self.lock(), left, |state| !state.links.is_empty()),
+        );
         links.iter().for_each(Carrier::finish);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 }
 

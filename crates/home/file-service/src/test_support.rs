@@ -6,14 +6,15 @@
 
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
+
+use afield_sync::{Mutex, MutexGuard};
 
 static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 /// Keeps tests from spawning programs until the guard is dropped.
 pub fn spawn_lock() -> MutexGuard<'static, ()> {
-    SPAWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+    SPAWN_LOCK.lock()
 }
 
 /// Spawns a program and returns once it has called `execve`.

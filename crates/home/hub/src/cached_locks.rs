@@ -3,13 +3,13 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_client::{Error, Hub};
 use afield_coordination::protocol::Line;
 use afield_dial::nodes;
-use afield_home_sys::thread::lock;
 use afield_link::secure::{Fingerprint, Identity};
+use afield_sync::Mutex;
 
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
@@ -50,7 +50,7 @@ impl CachedLocks {
             })
             .collect();
         let authorities = authorities?;
-        let mut asked = lock(&self.0);
+        let mut asked = self.0.lock();
         if let Some(count) = asked.get_mut(&here) {
             *count += 1;
             return Ok(());
@@ -63,7 +63,7 @@ impl CachedLocks {
             let mut connect = || connect(&authorities, &identity);
             if let Err(error) = travel.serve(runtime, (&there, &here), &mut connect) {
                 tracing::warn!("lock {here}: {error}");
-                lock(&travel.0).remove(&here);
+                travel.0.lock().remove(&here);
             }
         });
         keeping.map_err(|error| error.to_string())?;
@@ -80,10 +80,10 @@ impl CachedLocks {
     ) -> Result<(), Error> {
         let mut desk = Hub::connect_in(&runtime)?;
         loop {
-            let before = lock(&self.0).get(here).copied();
+            let before = self.0.lock().get(here).copied();
             afield_client::keep(&mut desk, (there, here), connect)?;
             // A client that requested the lock in the meantime relies on this thread.
-            let mut asked = lock(&self.0);
+            let mut asked = self.0.lock();
             if asked.get(here).copied() == before {
                 asked.remove(here);
                 return Ok(());

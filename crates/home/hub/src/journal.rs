@@ -2,11 +2,10 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Mutex;
 
 use afield_coordination::events::Kind;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 
 /// Maximum number of queued log events.
@@ -46,7 +45,7 @@ impl Journal {
 
     /// Queues a process event for the log, or drops it if the queue is full.
     pub fn record(&self, kind: Kind, pid: Pid, text: String) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.events.len() < EVENTS_MAX {
             queue.events.push((super::wall_ms(), kind, pid.get(), text));
         }
@@ -55,7 +54,7 @@ impl Journal {
 
     /// Sets whether each event wakes the thread.
     pub(super) fn set_awaited(&self, is_awaited: bool) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.is_awaited = is_awaited;
         self.wake_if_due(&mut queue);
     }
@@ -69,7 +68,7 @@ impl Journal {
 
     /// Removes and returns all queued events, oldest first.
     pub(super) fn take(&self) -> Vec<Event> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if std::mem::take(&mut queue.is_due) {
             let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         }

@@ -13,12 +13,13 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use afield_file_service::chain::{
     Attribute, Chain, Entry, File, Handle, Intent, Layer, Level, NewFile, Next, Result,
 };
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 use afield_view::View;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 use rustix::io::Errno;
@@ -177,7 +178,7 @@ struct Audit(Mutex<Log>);
 
 impl Audit {
     fn log(&self) -> MutexGuard<'_, Log> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Writes a successful or denied access to `path` to the audit log, and returns `result`. Fails with

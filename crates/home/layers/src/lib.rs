@@ -22,10 +22,11 @@ mod tree;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_file_service::chain::{Chain, Next, Result, WeakChain};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use afield_view::{Access, Guard, View};
 use rustix::io::Errno;
 
@@ -46,7 +47,7 @@ pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
 /// can use several nodes.
 fn shared_layers(view: &View) -> io::Result<Chain> {
     static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
-    let mut in_use = lock(&IN_USE);
+    let mut in_use = IN_USE.lock();
     in_use.retain(|(_, chain)| chain.upgrade().is_some());
     // Rules are added when a job moves to a restricted node.
     let key = View {

@@ -12,12 +12,13 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Object, Result,
     host_file,
 };
+use afield_sync::Mutex;
 use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
@@ -38,7 +39,7 @@ pub fn remove_private_files() {
 
 /// Removes the files of a job that has ended. Fails unless its `/tmp` is then as good as new.
 pub fn empty_private_tmp(settings: &PrivateTmp) -> io::Result<()> {
-    let stores = afield_linux::lock(&STORES);
+    let stores = STORES.lock();
     let (store, root) = stores
         .iter()
         .find(|(store, _)| *store == settings.store)
@@ -153,7 +154,7 @@ impl Redirect {
             OFlags::PATH | OFlags::CLOEXEC,
             Mode::empty(),
         )?);
-        afield_linux::lock(&STORES).push((settings.store.clone(), root.clone()));
+        STORES.lock().push((settings.store.clone(), root.clone()));
         Ok(Self {
             settings: settings.clone(),
             root,
@@ -191,7 +192,7 @@ impl Drop for Redirect {
 
 fn remove_stores(select: impl Fn(&Path) -> bool) {
     // Holding the lock keeps the process from exiting while another thread is still removing files.
-    let mut stores = afield_linux::lock(&STORES);
+    let mut stores = STORES.lock();
     for (store, root) in stores.extract_if(.., |(store, _)| select(store)) {
         remove_store(&store, &root);
     }

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_file_service::chain::{File, Object, Result};
-use afield_linux::lock;
 use afield_scratch::journal::FileId;
+use afield_sync::Mutex;
 use rustix::io::Errno;
 
 /// Identifies a file by its mount ID and its inode.
@@ -32,7 +32,7 @@ impl<T: Located> Location<T> {
     }
 
     pub fn get(&self) -> Option<(Arc<T>, CString)> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -40,9 +40,9 @@ impl<T: Located> Drop for Location<T> {
     /// Drops the chain of parent directories iteratively. A recursive drop could overflow the stack in a deep
     /// tree.
     fn drop(&mut self) {
-        let mut next = lock(&self.0).take();
+        let mut next = self.0.lock().take();
         while let Some(parent) = next.and_then(|(parent, _)| Arc::into_inner(parent)) {
-            next = lock(&parent.location().0).take();
+            next = parent.location().0.lock().take();
         }
     }
 }
@@ -60,7 +60,9 @@ pub(crate) trait Located: Object + Sized {
     /// Iterates over this file and the directories above it, from the bottom up.
     fn ancestors(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
         std::iter::successors(Some(Arc::clone(self)), |file| {
-            lock(&file.location().0)
+            file.location()
+                .0
+                .lock()
                 .as_ref()
                 .map(|(parent, _)| Arc::clone(parent))
         })
@@ -90,7 +92,7 @@ impl<T: Located> Table<T> {
     /// Returns the existing file object for the mount and inode in `key`. If none is in use, registers and
     /// returns `new`.
     pub fn share(&self, key: Key, new: T) -> Arc<T> {
-        let mut files = lock(&self.0);
+        let mut files = self.0.lock();
         if let Some(known) = files.get(&key).and_then(Weak::upgrade) {
             return known;
         }
@@ -109,11 +111,15 @@ impl<T: Located> Table<T> {
     /// Fails with `ESTALE` if `file` would become its own ancestor. That can happen when renames at home have
     /// made the recorded parents stale.
     pub fn locate(&self, file: &Arc<T>, parent: &Arc<T>, name: &CStr) -> Result<()> {
-        let _serialized = lock(&self.0);
+        let _serialized = self.0.lock();
         if parent.ancestors().any(|ancestor| Arc::ptr_eq(&ancestor, file)) {
             return Err(Errno::STALE);
         }
-        let _previous = lock(&file.location().0).replace((Arc::clone(parent), name.to_owned()));
+        let _previous = file
+            .location()
+            .0
+            .lock()
+            .replace((Arc::clone(parent), name.to_owned()));
         Ok(())
     }
 }

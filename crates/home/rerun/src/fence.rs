@@ -9,14 +9,13 @@
 //!   the guest acquires a lock again.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
 use afield_abi::fuse::{
     EntryReply, Opcode, OpenReply, ReleaseRequest, ReplyHeader, RequestHeader, release_flag,
 };
 use afield_file_service::files::{FileService, Outcome, status_reply};
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The guests on one node that are barred from changing home's files.
@@ -54,7 +53,7 @@ struct Change<'a>(&'a Fence, Pid);
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        let changing = &mut lock(&self.0.0).changing;
+        let changing = &mut self.0.0.lock().changing;
         if let Some(index) = changing.iter().position(|pid| *pid == self.1) {
             changing.swap_remove(index);
         }
@@ -64,7 +63,7 @@ impl Drop for Change<'_> {
 impl Fence {
     /// Returns whether a change by guest `pid` is being executed. Barring the guest does not stop that one.
     pub fn is_changing(&self, pid: Pid) -> bool {
-        lock(&self.0).changing.contains(&pid)
+        self.0.lock().changing.contains(&pid)
     }
 
     /// Bars guest `pid` from changing home's files, and closes its writable or locked files. Call when the
@@ -74,7 +73,7 @@ impl Fence {
     /// writing.
     pub fn evict(&self, pid: Pid, files: &FileService) {
         let handles: Vec<_> = {
-            let mut state = lock(&self.0);
+            let mut state = self.0.lock();
             state.evicted.insert(pid);
             state.handles.extract_if(|_, file| file.owner == pid).collect()
         };
@@ -100,13 +99,13 @@ impl Fence {
     /// running, for example on an unreachable node. The guest's files stay open, because other guests may
     /// share them.
     pub fn exclude(&self, pid: Pid) {
-        lock(&self.0).evicted.insert(pid);
+        self.0.lock().evicted.insert(pid);
     }
 
     /// Once a change by guest `pid` is refused, also refuses all stores to the files that it may have mapped. Its own may
     /// refer to that change, as the index of a write-ahead log does, and can arrive through another guest's handle.
     pub fn guard_mappings(&self, pid: Pid) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let files = state
             .handles
             .values()
@@ -116,7 +115,7 @@ impl Fence {
     }
 
     fn refuses_stores(&self, inode: u64) -> bool {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         state
             .guarded
             .values()
@@ -125,7 +124,9 @@ impl Fence {
 
     /// Assigns the files that stay open after guest `pid` has left to `heir`.
     pub fn reassign(&self, pid: Pid, heir: Pid) {
-        for file in lock(&self.0)
+        for file in self
+            .0
+            .lock()
             .handles
             .values_mut()
             .filter(|file| file.owner == pid)
@@ -136,7 +137,7 @@ impl Fence {
 
     /// Returns a guest of each job that may have a shared writable mapping of inode `node`.
     pub fn mappers(&self, inode: u64) -> Vec<Pid> {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let files = state
             .handles
             .values()
@@ -147,13 +148,13 @@ impl Fence {
     /// Returns the pids of the guests that have lost their deputies. They may still be running on the node,
     /// so they are barred from changing home's files.
     pub fn evicted(&self) -> HashSet<Pid> {
-        lock(&self.0).evicted.clone()
+        self.0.lock().evicted.clone()
     }
 
     /// Removes `pids` from the set of guests that have lost their deputies. Guests in that set must not
     /// change home's files, so call this only after the node confirms that they are gone.
     pub fn forget_evicted(&self, pids: &HashSet<Pid>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.evicted.retain(|pid| !pids.contains(pid));
         state.guarded.retain(|pid, _| !pids.contains(pid));
     }
@@ -161,7 +162,8 @@ impl Fence {
     /// Bars the guests `pids` from changing home's files. Call when a lock held by guest `holder` has
     /// expired, since these guests may still rely on that lock.
     pub fn expire(&self, holder: Pid, pids: impl IntoIterator<Item = Pid>) {
-        lock(&self.0)
+        self.0
+            .lock()
             .expired
             .extend(pids.into_iter().map(|pid| (pid, holder)));
     }
@@ -171,18 +173,18 @@ impl Fence {
     /// The guest's changes were refused because it might have believed that it still held the lock. Call this
     /// when the guest is granted a new lock, since it then knows about the loss.
     pub fn renew(&self, holder: Pid) {
-        lock(&self.0).expired.remove(&holder);
+        self.0.lock().expired.remove(&holder);
     }
 
     /// Returns true if guest `pid` is barred from changing home's files because a distributed lock that it
     /// held has expired. Returns false if `pid` is barred only because an ancestor's lock expired.
     pub fn has_lost_lock(&self, pid: Pid) -> bool {
-        lock(&self.0).expired.get(&pid) == Some(&pid)
+        self.0.lock().expired.get(&pid) == Some(&pid)
     }
 
     /// Registers a new guest. If its parent is barred from changing home's files, so is the guest.
     pub fn admit(&self, pid: Pid, parent: Option<Pid>) {
-        let expired = &mut lock(&self.0).expired;
+        let expired = &mut self.0.lock().expired;
         match parent.and_then(|parent| expired.get(&parent).copied()) {
             Some(holder) => expired.insert(pid, holder),
             None => expired.remove(&pid),
@@ -191,7 +193,7 @@ impl Fence {
 
     /// Returns whether the guest `pid` is barred from making changes at home.
     pub fn blocks(&self, pid: Pid, has_deputy: impl Fn(Pid) -> bool) -> bool {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let (has_expired, is_evicting) = (state.expired.contains_key(&pid), !state.evicted.is_empty());
         drop(state);
         has_expired || is_evicting && pid != Pid::NONE && !has_deputy(pid)
@@ -213,7 +215,9 @@ impl Fence {
         let changes = is_change(opcode, first as i32);
         let pid = match (opcode, header.pid) {
             // The kernel writes mapped pages back on behalf of no process.
-            (Opcode::Write, Pid::NONE) => lock(&self.0)
+            (Opcode::Write, Pid::NONE) => self
+                .0
+                .lock()
                 .handles
                 .get(&first)
                 .map_or(Pid::NONE, |file| file.owner),
@@ -221,12 +225,12 @@ impl Fence {
         };
         // Listed before the check, so that a thread that bars the guest either stops the change or finds it.
         let _change = changes.then(|| {
-            lock(&self.0).changing.push(pid);
+            self.0.lock().changing.push(pid);
             Change(self, pid)
         });
         let is_store = (opcode, header.pid) == (Opcode::Write, Pid::NONE);
         if changes && self.blocks(pid, has_deputy) || is_store && self.refuses_stores(header.inode) {
-            if let Some((_, has_lost)) = lock(&self.0).guarded.get_mut(&pid) {
+            if let Some((_, has_lost)) = self.0.lock().guarded.get_mut(&pid) {
                 *has_lost = true;
             }
             reply.extend_from_slice(&status_reply(header.unique, Errno::EIO));
@@ -250,7 +254,7 @@ impl Fence {
                 Some((first, header.inode))
             }
             Opcode::Release | Opcode::ReleaseDirectory if is_success => {
-                lock(&self.0).handles.remove(&first);
+                self.0.lock().handles.remove(&first);
                 None
             }
             _ => None,
@@ -264,7 +268,7 @@ impl Fence {
                 inode,
                 is_mappable,
             };
-            lock(&self.0).handles.entry(handle).or_insert(file);
+            self.0.lock().handles.entry(handle).or_insert(file);
         }
         outcome
     }

@@ -14,9 +14,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
+use afield_sync::{RwLock, RwLockReadGuard};
 use rustix::fs::{FallocateFlags, Mode, OFlags, Statx};
 use rustix::io::{self, Errno};
 
@@ -249,14 +249,14 @@ impl Store {
     /// Read-locks and returns the log of files that `--scratch` jobs have copied or removed. Drop the guard
     /// before calling another method on `self`.
     pub fn journal(&self) -> RwLockReadGuard<'_, Journal> {
-        self.journal.read().unwrap_or_else(PoisonError::into_inner)
+        self.journal.read()
     }
 
     /// Appends a record to the copy-on-write store's log file, overwriting any incomplete line that a crash
     /// or a full disk has left.
     pub(crate) fn record(&self, record: Record) -> io::Result<()> {
         let line = record.to_line();
-        let mut journal = self.journal.write().unwrap_or_else(PoisonError::into_inner);
+        let mut journal = self.journal.write();
         self.journal_file
             .write_all_at(line.as_bytes(), journal.bytes)
             .map_err(errno)?;
@@ -357,7 +357,7 @@ impl Store {
             original: Snapshot::of(&original.stat),
             initial: Initial::of(&copy.metadata()?),
         }))?;
-        let mut journal = self.journal.write().unwrap_or_else(PoisonError::into_inner);
+        let mut journal = self.journal.write();
         journal.inodes.insert(copy.stat.stx_ino, number);
         Ok(copy.fd)
     }

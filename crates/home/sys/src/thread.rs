@@ -2,8 +2,6 @@
 
 use std::io;
 
-pub use afield_linux::lock;
-
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     std::thread::Builder::new()
         .name(name.to_owned())

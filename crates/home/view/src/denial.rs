@@ -2,9 +2,8 @@
 //! allow them.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
-use afield_linux::lock;
+use afield_sync::Mutex;
 use afield_text::{printable, shell_word};
 
 use crate::{Access, Guard};
@@ -178,7 +177,7 @@ impl ShownDenials {
         if denial.is_harmless(guard) {
             return None;
         }
-        let (denial, mut shown) = (denial.widened(guard), lock(&self.0));
+        let (denial, mut shown) = (denial.widened(guard), self.0.lock());
         if shown.len() >= MESSAGES_MAX || shown.iter().any(|earlier| earlier.covers(&denial)) {
             return None;
         }

@@ -6,9 +6,8 @@
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
 
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard};
 
 /// Maximum total number of names that restricted nodes can reserve for their files in home's shared
 /// directories, such as `/tmp`.
@@ -65,7 +64,7 @@ impl TemporaryNames {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Claim>> {
-        lock(&self.0)
+        self.0.lock()
     }
 }
 

@@ -14,10 +14,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_link::contents::Version;
-use afield_linux::{Limit, lock};
+use afield_linux::Limit;
+use afield_sync::Mutex;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
 use thiserror::Error;
 use tracing::{debug, warn};
@@ -125,7 +126,7 @@ impl DirectAccess {
     }
 
     fn descriptor(&self, file: &Arc<DirectFile>) -> Result<Arc<File>, DirectError> {
-        let mut slot = lock(&file.file);
+        let mut slot = file.file.lock();
         if let Some(own) = &*slot {
             return Ok(Arc::clone(own));
         }
@@ -133,12 +134,12 @@ impl DirectAccess {
         *slot = Some(Arc::clone(&own));
         drop(slot);
 
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.push_back(Arc::downgrade(file));
         let oldest = (open.len() > OPEN_FILES_MAX.get()).then(|| open.pop_front()?.upgrade());
         drop(open);
         if let Some(oldest) = oldest.flatten() {
-            lock(&oldest.file).take();
+            oldest.file.lock().take();
         }
         Ok(own)
     }

@@ -11,10 +11,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::{FlockOperation, flock};
 use tracing::debug;
 
@@ -80,7 +79,7 @@ impl Quota {
 
     /// Blocks until the caller has exclusive access for adding data to the disk cache.
     pub fn lock(&self) -> io::Result<QuotaGuard<'_>> {
-        let turn = lock(&self.threads);
+        let turn = self.threads.lock();
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
         let mut bytes = [0; 8];
         let mut locked = QuotaGuard {

@@ -6,14 +6,15 @@
 //! A program that writes to its own `/proc/self/autogroup` has that weight until the next scan.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_guests::contained::Job;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_linux::cgroup::Groups;
-use afield_linux::{Pid, lock, proc};
+use afield_linux::{Pid, proc};
+use afield_sync::Mutex;
 use tracing::debug;
 
 use crate::priority::AUTOGROUP_INTERVAL;
@@ -41,7 +42,7 @@ pub(crate) fn start(job: Arc<Job>, listener: Arc<Listener>) -> io::Result<SyncSe
         let mut next: Result<Notification, _> = Err(RecvTimeoutError::Timeout);
         loop {
             for pid in job.processes().into_iter().filter(|pid| competes(*pid)) {
-                let _turn = lock(&TURN);
+                let _turn = TURN.lock();
                 lower(pid);
             }
 
@@ -61,7 +62,7 @@ fn execute(listener: &Listener, call: &Notification) -> io::Result<()> {
     // The call fails for the leader of a process group.
     let is_leader =
         proc::Status::of(call.tid).is_ok_and(|it| it.number::<Pid>("NSpgid") == it.number("Tgid"));
-    let _turn = lock(&TURN);
+    let _turn = TURN.lock();
     let before = group_of(call.tid);
     if !listener.answer(call.id, Answer::Continue)? || is_leader || before.is_none() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Finds the guests that use a mapped file, and freezes them before another machine gets its lock memory.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::mapped_files::Use;
@@ -12,8 +12,9 @@ use afield_image::MappedLocks;
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
 use afield_link::sharing::{FileUser, LOCK_MEMORY_PAUSE, MappedInode};
+use afield_linux::Pid;
 use afield_linux::proc::{self, Census, Holders, Reference, Status, empty_if_gone};
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 use afield_trace::{Order, Pause};
 
 /// Maximum time for the threads to stop, and the interval at which they are checked.
@@ -30,11 +31,11 @@ pub(crate) struct Ticket(Thaws, u64);
 impl Thaws {
     /// Call before ending the pause `id`.
     pub(crate) fn note(&self, id: u64) {
-        *lock(&self.0) += u64::from(id == LOCK_MEMORY_PAUSE);
+        *self.0.lock() += u64::from(id == LOCK_MEMORY_PAUSE);
     }
 
     pub(crate) fn ticket(&self) -> Ticket {
-        Ticket(self.clone(), *lock(&self.0))
+        Ticket(self.clone(), *self.0.lock())
     }
 }
 
@@ -106,7 +107,7 @@ pub(crate) fn freeze(
         }
 
         let pids = new.iter().map(|(pid, _)| *pid).collect();
-        let current = lock(&thaws.0);
+        let current = thaws.0.lock();
         if *current != *count {
             return Err("the request was cancelled".into());
         }

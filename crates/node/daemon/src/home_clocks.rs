@@ -3,13 +3,14 @@
 //! Readings that are behind the previous ones mean either that home has been suspended, or that the request has been delayed. The
 //! node cannot tell which, so it asks for new readings until they arrive promptly.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use afield_fuse_server::session::Shared;
 use afield_image::Clocks;
 use afield_link::wire::Hello;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 /// Maximum number of queries for one job. On some links, no reply is prompt.
 const QUERIES_MAX: u32 = 4;
@@ -38,7 +39,7 @@ impl HomeClocks {
         start: impl FnOnce(Clocks) + Send + 'static,
     ) -> std::io::Result<()> {
         let offsets = readings.minus(Clocks::of_kernel());
-        let mut latest = lock(&self.latest);
+        let mut latest = self.latest.lock();
         if offsets.lag_behind(*latest) <= Clocks::TOLERANCE {
             *latest = latest.later(offsets);
             start(offsets);
@@ -48,7 +49,7 @@ impl HomeClocks {
         let clocks = self.clone();
         crate::session::start("clocks", move || {
             let offsets = clocks.ask(pid, offsets);
-            *lock(&clocks.latest) = offsets;
+            *clocks.latest.lock() = offsets;
             start(offsets);
         })
     }

@@ -17,11 +17,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_linux::proc::{self, Stat};
-use afield_linux::{Pid, lock, pidfd};
+use afield_linux::{Pid, pidfd};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use rustix::process::{Signal, pidfd_send_signal};
@@ -48,14 +48,14 @@ static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
-    *lock(&JOURNAL) = Some((journal, "-".to_owned()));
+    *JOURNAL.lock() = Some((journal, "-".to_owned()));
     Ok(ended)
 }
 
 /// Sets the public key fingerprint that identifies the connected home in the node's crash-recovery records.
 /// The home must already be authenticated.
 pub fn set_home_key(key: &str) {
-    if let Some((_, known)) = &mut *lock(&JOURNAL) {
+    if let Some((_, known)) = &mut *JOURNAL.lock() {
         key.clone_into(known);
     }
 }
@@ -70,7 +70,7 @@ pub fn enter(
     epoch: u64,
     continues: impl Fn(Process) -> bool,
 ) -> Result<Option<Registration>, JournalError> {
-    let kept = lock(&JOURNAL);
+    let kept = JOURNAL.lock();
     let Some((journal, key)) = &*kept else {
         return Ok(None);
     };

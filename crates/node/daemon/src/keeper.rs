@@ -9,8 +9,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_fuse_server::fs::spool::SILENCE_MAX;
@@ -19,7 +19,8 @@ use afield_fuse_server::session::{Shared, start};
 use afield_guests::sys::signals;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
-use afield_linux::{Pid, lock, pidfd, proc};
+use afield_linux::{Pid, pidfd, proc};
+use afield_sync::Mutex;
 use afield_undelivered::directory::{Claim, Directory};
 use afield_undelivered::format::Header;
 use afield_undelivered::ledger::Batch;
@@ -185,7 +186,7 @@ impl Keeper {
         });
 
         if keeper.acts_alone {
-            keeper.advance(&mut lock(&keeper.state));
+            keeper.advance(&mut keeper.state.lock());
         }
 
         let (keeping, asking) = (Arc::clone(&keeper), Arc::clone(&keeper));
@@ -244,7 +245,7 @@ impl Keeper {
             tv_nsec: STEP.subsec_nanos().into(),
         };
         while rustix::event::poll(&mut [PollFd::new(requests, PollFlags::IN)], Some(&timeout)) != Ok(1) {
-            let state = &mut *lock(&self.state);
+            let state = &mut *self.state.lock();
             if state.is_finished {
                 return;
             }
@@ -474,7 +475,7 @@ impl Keeper {
         }
         self.mount.files.receipts.close();
 
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         if std::mem::replace(&mut state.is_finished, true) {
             return;
         }

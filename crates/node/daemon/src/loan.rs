@@ -1,13 +1,12 @@
 //! Releases and renews a session's devices and volumes between its jobs.
 
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use afield_devices::{Lender, Loan};
 use afield_link::secure::Fingerprint;
-use afield_linux::lock;
+use afield_sync::Mutex;
 use tracing::debug;
 
 use crate::admission::{AuthorizedHomes, Limits};
@@ -47,7 +46,7 @@ impl LoanState {
         let is_lent = self.lender.directories.is_some();
         let (path, key) = self.admission.as_ref().filter(|_| is_lent)?;
 
-        let mut granted = lock(&self.granted);
+        let mut granted = self.granted.lock();
         match AuthorizedHomes::load(path).map(|homes| homes.admit(*key)) {
             Ok(Ok(limits)) => *granted = Some(limits),
             Ok(Err(why)) => debug!("keeping the last valid limits: {why}"),

@@ -8,7 +8,7 @@ pub mod orphans;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ use afield_link::carrier::Status;
 use afield_link::outage::{LEASE_THREAD, SPOOL_BYTES_MAX, WaitingCall, uptime};
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, Stat, call_now};
-use afield_linux::{Pid, lock, machine};
+use afield_linux::{Pid, machine};
 use afield_rpc::CallError;
+use afield_sync::Mutex;
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, info};
 
@@ -55,7 +56,7 @@ pub struct LeaseHolders(Mutex<HashSet<Pid>>);
 
 impl LeaseHolders {
     pub fn add(&self, guests: &Guests, pid: Pid) {
-        let mut holders = lock(&self.0);
+        let mut holders = self.0.lock();
         holders.insert(pid);
         holders.retain(|pid| guests.process(*pid).is_some());
     }
@@ -178,7 +179,7 @@ impl Watcher {
     }
 
     fn pause_lease_holders(&self) {
-        let (threads, holders) = (threads(&self.mount), lock(&self.holders.0).clone());
+        let (threads, holders) = (threads(&self.mount), self.holders.0.lock().clone());
         let holds = |thread: &&Thread| {
             holders.contains(&thread.pid)
                 || name_of(thread.tid).is_some_and(|name| name == LEASE_THREAD.as_bytes())

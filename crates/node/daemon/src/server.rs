@@ -1,8 +1,8 @@
 //! Handles the RPCs that home sends to this node. The handlers run on the thread that reads from the
 //! connection to home, so they must neither block nor write to that connection.
 
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::MappedFiles;
 use afield_fuse_server::fs::handles::ReadinessSample;
@@ -17,8 +17,9 @@ use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors
 use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 use afield_trace::{Order, Pause, Session as _};
 use serde::Serialize;
 use tracing::debug;
@@ -110,7 +111,7 @@ impl Node for Server {
 
     fn mounts(&self, points: Vec<MountPoint>) -> Result<(), SessionError> {
         // Only the latest table matters, so at most one task is queued.
-        let mut waiting = lock(&self.mounts);
+        let mut waiting = self.mounts.lock();
         if waiting.replace(points).is_none() {
             let _ = self.spawner.send(Task::Mount(Arc::clone(&self.mounts)));
         }

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use afield_fuse_server::fs::handles::Handles;
 use afield_fuse_server::session;
@@ -14,8 +14,9 @@ use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
-use afield_linux::{Errno, Pid, lock, pidfd};
+use afield_linux::{Errno, Pid, pidfd};
 use afield_rpc::Answer;
+use afield_sync::{Condvar, Mutex};
 use afield_trace::{Order, died};
 use tracing::debug;
 
@@ -150,7 +151,7 @@ impl Spawner {
             }
             Task::ReturnLoan => {
                 let mount = &self.supervisor.mount;
-                let is_empty = || lock(&self.starting).is_empty() && mount.guests.leaders().is_empty();
+                let is_empty = || self.starting.lock().is_empty() && mount.guests.leaders().is_empty();
                 if !self.loan.release(&self.sandbox.loan, is_empty) {
                     mount.writer.shutdown();
                 }
@@ -161,7 +162,7 @@ impl Spawner {
                 }
             }
             Task::Mount(points) => {
-                let points = lock(&points).take();
+                let points = points.lock().take();
                 points.into_iter().for_each(|points| self.mount(points));
             }
         }
@@ -171,8 +172,9 @@ impl Spawner {
         // After a failed `execve`, home may start the same pid again.
         let is_full =
             |starting: &mut HashSet<Pid>| starting.len() >= STARTS_MAX || starting.contains(&spawn.pid);
-        let waited = self.started.wait_while(lock(&self.starting), is_full);
-        waited.unwrap_or_else(PoisonError::into_inner).insert(spawn.pid);
+        self.started
+            .wait_while(self.starting.lock(), is_full)
+            .insert(spawn.pid);
 
         let spawner = Arc::clone(self);
         let start = Arc::new(move || {
@@ -183,7 +185,7 @@ impl Spawner {
                 .files
                 .handles
                 .end_inheriting(&handles_of(&spawn.descriptors));
-            lock(&spawner.starting).remove(&spawn.pid);
+            spawner.starting.lock().remove(&spawn.pid);
             spawner.started.notify_one();
         });
         let in_thread = Arc::clone(&start);
@@ -432,7 +434,7 @@ impl Spawner {
             return Ok(());
         }
 
-        let _choosing = lock(&self.choosing_cpus);
+        let _choosing = self.choosing_cpus.lock();
         let guests = self.supervisor.mount.guests.leaders().into_iter();
         let occupied: Vec<u16> = guests
             .flat_map(|(_, leader)| affinity::restriction(leader))

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{
@@ -15,7 +14,8 @@ use afield_abi::fuse::{
     StatxReply, entry_bytes,
 };
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_linux::{Errno, lock};
+use afield_linux::Errno;
+use afield_sync::Mutex;
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -131,12 +131,12 @@ impl Grafts {
     /// replace one of home's. Until [`finish`](Self::finish) is called, the kernel is therefore not allowed
     /// to cache lookups of home's non-directories.
     pub fn begin(&self) {
-        lock(&self.table).is_growing = true;
+        self.table.lock().is_growing = true;
         self.is_active.store(true, Ordering::SeqCst);
     }
 
     pub fn add(&self, graft: Graft) {
-        let Table { grafts, names, .. } = &mut *lock(&self.table);
+        let Table { grafts, names, .. } = &mut *self.table.lock();
         names
             .entry(graft.parent)
             .or_default()
@@ -146,14 +146,14 @@ impl Grafts {
 
     /// Keeps guests from renaming or removing these entries of home.
     pub fn pin(&self, entries: Vec<(u64, Box<[u8]>)>) {
-        lock(&self.table).pinned.extend(entries);
+        self.table.lock().pinned.extend(entries);
     }
 
     /// Records that the node has finished overlaying its device and driver files on home's file tree. The
     /// kernel may cache lookups again from now on. Until now, a cached lookup of home's file could have
     /// hidden a later overlay.
     pub fn finish(&self) {
-        lock(&self.table).is_growing = false;
+        self.table.lock().is_growing = false;
     }
 
     /// Returns true if the node overlays device or driver entries on home's file tree in this sandbox.
@@ -166,7 +166,7 @@ impl Grafts {
     pub fn covers(&self, path: &Path) -> bool {
         self.is_active() && {
             let merged = Path::new("/usr").join(path.strip_prefix("/").unwrap_or(path));
-            let table = lock(&self.table);
+            let table = self.table.lock();
             table
                 .grafts
                 .iter()
@@ -186,7 +186,7 @@ impl Grafts {
             return None;
         }
 
-        let (mut table, inode) = (lock(&self.table), header.inode);
+        let (mut table, inode) = (self.table.lock(), header.inode);
         let name = |skipped: usize, index: usize| body.get(skipped..)?.split(|byte| *byte == 0).nth(index);
         let other_inode = || u64::read_from_prefix(body).ok().map(|(inode, _)| inode);
         let refusal = match opcode {
@@ -247,7 +247,7 @@ impl Grafts {
         }
 
         let (mut header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let body = match table
             .pending
             .remove(&header.unique)
@@ -460,7 +460,12 @@ mod tests {
                 kind: GraftKind::Absent,
             });
         }
-        let substitute = |count: usize| lock(&grafts.table).substitute(listing, &records[..count].concat());
+        let substitute = |count: usize| {
+            grafts
+                .table
+                .lock()
+                .substitute(listing, &records[..count].concat())
+        };
         assert_eq!(substitute(25), Some(listing.encode(b".", (7, libc::S_IFDIR), 25)));
         // A batch with space left is home's last.
         assert_eq!(substitute(2), Some(Vec::new()));

@@ -1,8 +1,6 @@
 //! Lets threads share a task such as a flush, which is good for all that have asked before it began.
 
-use std::sync::{Condvar, Mutex, PoisonError};
-
-use afield_linux::lock;
+use afield_sync::{Condvar, Mutex};
 
 /// The runs of one task. They never overlap.
 #[derive(Debug, Default)]
@@ -20,11 +18,10 @@ struct Counts {
 impl Rounds {
     /// Returns after a run that has begun during this call: that of `task`, or another thread's.
     pub fn join(&self, task: impl FnOnce()) {
-        let counts = lock(&self.counts);
+        let counts = self.counts.lock();
         let round = counts.begun + 1;
         let must_wait = |counts: &mut Counts| counts.finished < counts.begun.min(round);
-        let waited = self.finished.wait_while(counts, must_wait);
-        let mut counts = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.finished.wait_while(counts, must_wait);
         if counts.finished >= round {
             return;
         }
@@ -33,7 +30,7 @@ impl Rounds {
         drop(counts);
         task();
 
-        lock(&self.counts).finished = round;
+        self.counts.lock().finished = round;
         self.finished.notify_all();
     }
 }
@@ -47,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_run_covers_everything_before_the_call() {
-        let (rounds, running) = (Rounds::default(), Mutex::new(()));
+        let (rounds, running) = (Rounds::default(), <Mutex<_>>::new(()));
         let (stored, flushed) = (AtomicU64::new(0), AtomicU64::new(0));
         let flush = || {
             let (_alone, seen) = (running.try_lock().unwrap(), stored.load(SeqCst));

@@ -11,9 +11,7 @@
 //! No later request can depend on one for which its guest still waits. Such a request may therefore have a *lane*, and
 //! is then not ordered with those in other lanes.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-
-use afield_linux::lock;
+use afield_sync::{Condvar, Mutex, MutexGuard};
 
 use crate::connections::connection_of;
 
@@ -56,7 +54,7 @@ pub struct Ticket<'a> {
 impl Turns {
     /// Announces that the caller is about to read a request.
     pub fn begin(&self) -> Ticket<'_> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let number = state.next_ticket;
         state.next_ticket += 1;
         state.tickets.push((number, None));
@@ -65,7 +63,7 @@ impl Turns {
 
     /// Waits until all requests that have been read so far are served.
     pub fn settle(&self) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let end = state.next_ticket;
         self.wait_for(state, |(number, _)| number < end);
     }
@@ -73,14 +71,14 @@ impl Turns {
     /// Waits until no ticket `is_earlier`.
     fn wait_for(&self, mut state: MutexGuard<'_, State>, is_earlier: impl Fn((u64, Option<Place>)) -> bool) {
         state.waiters += 1;
-        let waited = self
+        let mut state = self
             .changed
             .wait_while(state, |state| state.tickets.iter().copied().any(&is_earlier));
-        waited.unwrap_or_else(PoisonError::into_inner).waiters -= 1;
+        state.waiters -= 1;
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         change(&mut state);
         if state.waiters > 0 {
             self.changed.notify_all();
@@ -134,11 +132,15 @@ mod tests {
     fn requests_are_served_in_the_order_of_the_queue() {
         const COUNT: u64 = 20_000;
         let needs_turn = |unique: &u64| !unique.is_multiple_of(3);
-        let (turns, queue, served) = (Turns::default(), Mutex::new(0..COUNT), Mutex::new(Vec::new()));
+        let (turns, queue, served) = (
+            Turns::default(),
+            <Mutex<_>>::new(0..COUNT),
+            <Mutex<_>>::new(Vec::new()),
+        );
         let read = || {
             loop {
                 let ticket = turns.begin();
-                let Some(unique) = lock(&queue).next() else {
+                let Some(unique) = queue.lock().next() else {
                     break;
                 };
                 if unique.is_multiple_of(1000) {
@@ -146,7 +148,7 @@ mod tests {
                 }
                 if needs_turn(&unique) {
                     ticket.wait(unique, unique.is_multiple_of(2).then_some(0));
-                    lock(&served).push(unique);
+                    served.lock().push(unique);
                 }
             }
         };
@@ -155,7 +157,7 @@ mod tests {
             (0..4).for_each(|_| drop(scope.spawn(read)));
             read();
             turns.settle();
-            assert_eq!(*lock(&served), Vec::from_iter((0..COUNT).filter(needs_turn)));
+            assert_eq!(*served.lock(), Vec::from_iter((0..COUNT).filter(needs_turn)));
         });
     }
 }

@@ -6,14 +6,13 @@
 //! A write is held back briefly instead of being sent ([`Writer::hold_frame`]), and writes that follow within
 //! `COALESCE_INTERVAL` are appended to it. No other frame can overtake the held write.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, RequestHeader, WriteRequest, write_flag};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::WireError;
-use afield_linux::lock;
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 /// Size of the headers that precede the data in a write request.
@@ -100,7 +99,7 @@ impl WriteCoalescer {
     /// Fails if sending to home fails.
     pub fn send(&self, writer: &Writer, bytes: &[u8], now: Instant) -> Result<bool, LinkError> {
         let head = Head::of(bytes).ok_or(WireError::Malformed("write"))?;
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         let goes_on = last.as_ref().is_some_and(|last| {
             last.head.is_followed_by(&head) && now.saturating_duration_since(last.when) < COALESCE_INTERVAL
         });
@@ -280,10 +279,7 @@ mod tests {
         let all = fixture.until(b"other").concat();
         assert_eq!(all, b"abcdefg");
         // The number of frames depends on timing.
-        assert_eq!(
-            fixture.joined.last.lock().unwrap().as_ref().unwrap().head.end(),
-            7
-        );
+        assert_eq!(fixture.joined.last.lock().as_ref().unwrap().head.end(), 7);
     }
 
     #[test]

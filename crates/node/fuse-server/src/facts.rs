@@ -13,13 +13,13 @@
 //! additional counter for each guest, and are not inherited.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use afield_abi::syscalls::{HOME_LIMITS, nr};
 use afield_abi::usage::RUSAGE_BYTES;
 use afield_link::invalidation::ANCESTORS_MAX;
 use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 
 /// Maximum number of system call results that the node caches per guest: one for each kind of call, such as
 /// `getpgrp` or `uname`, and one for each of its cgroups and capabilities.
@@ -229,7 +229,7 @@ pub struct Facts(Mutex<State>);
 
 impl Facts {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the cached result of the system call `question`, such as `getpgrp`, for guest `pid`.

@@ -6,10 +6,10 @@
 //! is also its leader's inner ID.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard};
 
 use afield_linux::proc::Status;
-use afield_linux::{Pid, lock, pidfd};
+use afield_linux::{Pid, pidfd};
+use afield_sync::{Mutex, MutexGuard};
 
 use crate::descriptors::Descriptor;
 
@@ -232,7 +232,7 @@ pub struct Guests {
 impl Guests {
     /// Locks the registry of guest processes and threads.
     pub fn lock(&self) -> MutexGuard<'_, Registry> {
-        lock(&self.register)
+        self.register.lock()
     }
 
     /// Returns the home pid of a thread's process.

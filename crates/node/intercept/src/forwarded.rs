@@ -5,9 +5,9 @@
 //! blocked threads for pending signals.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_abi::syscalls::{Restart, nr};
 use afield_fuse_server::facts::CacheEffect;
@@ -16,7 +16,8 @@ use afield_fuse_server::session::Shared;
 use afield_guests::sys::seccomp::Listener;
 use afield_guests::sys::signals::State;
 use afield_link::wire::HandleOp;
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::{Mutex, MutexGuard};
 use afield_trace::{Handle, Order};
 use tracing::debug;
 
@@ -176,7 +177,7 @@ impl Calls {
     }
 
     fn calls(&self) -> MutexGuard<'_, HashMap<u64, Call>> {
-        lock(&self.calls)
+        self.calls.lock()
     }
 
     /// Records a guest's system call as awaiting home's reply, then calls `send` with a new frame id to send

@@ -12,13 +12,13 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use afield_guests::sys::process;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_linux::proc::Status;
-use afield_linux::{Pid, lock, ptrace};
+use afield_linux::{Pid, ptrace};
+use afield_sync::Mutex;
 
 use crate::members::CHECK_INTERVAL;
 
@@ -36,7 +36,7 @@ impl HeldCalls {
     /// Returns whether `call` repeats one that has been served and left to the kernel.
     pub(crate) fn take_approval(&self, call: &Notification) -> bool {
         let identity = |call: &Notification| (call.number, call.instruction_pointer, call.arguments);
-        let mut approved = lock(&self.approved);
+        let mut approved = self.approved.lock();
 
         // A signal handler may make other calls first.
         approved.get(&call.tid).map(identity) == Some(identity(call)) && approved.remove(&call.tid).is_some()
@@ -89,7 +89,7 @@ impl HeldCalls {
             Answer::Result(result) => ptrace::set_registers(tid, &registers.with_result(result))?,
             Answer::Continue => {
                 ptrace::set_registers(tid, &registers.before_call())?;
-                let mut approved = lock(&self.approved);
+                let mut approved = self.approved.lock();
                 approved.retain(|tid, _| process::state(*tid).is_some());
                 approved.insert(tid, *call);
             }

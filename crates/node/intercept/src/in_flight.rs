@@ -13,10 +13,10 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard};
 
 use afield_guests::sys::seccomp::Listener;
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::{Mutex, MutexGuard};
 
 use crate::installer::{HeldDescriptor, Installer};
 
@@ -59,7 +59,7 @@ pub struct InstalledDescriptor {
 
 impl DescriptorsInFlight {
     fn waiting(&self) -> MutexGuard<'_, HeldDescriptors> {
-        lock(&self.waiting)
+        self.waiting.lock()
     }
 
     fn enter(&self, place: Holder) -> Result<u64, Errno> {

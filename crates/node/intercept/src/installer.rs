@@ -13,7 +13,6 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use afield_fuse_server::fs::connections::{self, ConnectionSet};
@@ -23,7 +22,8 @@ use afield_guests::sys::seccomp::{self, Answer, Listener};
 use afield_guests::sys::sockets;
 use afield_link::wire::{INHERITED_DIRECTORY, NODE_HANDLE};
 use afield_linux::seccomp::Listener as KernelListener;
-use afield_linux::{Errno, Pid, lock, pidfd};
+use afield_linux::{Errno, Pid, pidfd};
+use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -213,7 +213,7 @@ impl Default for Installer {
 impl Installer {
     /// Sets the socket for sending requests to the sandbox's init process.
     pub fn set_channel(&self, channel: UnixStream) {
-        *lock(&self.channel) = Some(channel);
+        *self.channel.lock() = Some(channel);
     }
 
     /// Allocates `count` consecutive handles (ids for files and sockets open at home) and returns the first.
@@ -230,7 +230,7 @@ impl Installer {
             listener: number,
             ..InitRequest::default()
         };
-        let channel = lock(&self.channel);
+        let channel = self.channel.lock();
         let channel = channel.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         sockets::send_with(channel, request.as_bytes(), listener.as_fd())?;
         Ok(number)
@@ -243,7 +243,7 @@ impl Installer {
             listener: number,
             ..InitRequest::default()
         };
-        if let Some(channel) = &mut *lock(&self.channel) {
+        if let Some(channel) = &mut *self.channel.lock() {
             // If init is gone, there is nothing to remove.
             let _ = channel.write_all(request.as_bytes());
         }
@@ -372,7 +372,7 @@ impl Installer {
             handle: promise,
             ..InitRequest::default()
         };
-        if let Some(channel) = &mut *lock(&self.channel) {
+        if let Some(channel) = &mut *self.channel.lock() {
             // If init is gone, so is the descriptor.
             let _ = channel.write_all(request.as_bytes());
         }
@@ -440,7 +440,7 @@ impl Installer {
             opcode: OPEN_SOCK_DIAG,
             ..InitRequest::default()
         };
-        let mut channel = lock(&self.channel);
+        let mut channel = self.channel.lock();
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         channel.write_all(request.as_bytes())?;
         let mut answer = [0; 4];
@@ -456,7 +456,7 @@ impl Installer {
     }
 
     fn ask_with(&self, request: InitRequest, path: &[u8]) -> io::Result<i32> {
-        let mut channel = lock(&self.channel);
+        let mut channel = self.channel.lock();
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         channel.write_all(request.as_bytes())?;
         channel.write_all(path)?;

@@ -4,14 +4,15 @@
 //! a job is on two machines. Other mappings of unknown files are only reported. Spread jobs have
 //! [stricter rules](crate::rendezvous).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_abi::mapped_files::{MappedFiles, Use};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::sys::memory;
 use afield_link::wire::CallContext;
-use afield_linux::{Errno, lock, proc};
+use afield_linux::{Errno, proc};
+use afield_sync::Mutex;
 
 use crate::forward::homecoming_header;
 use crate::forwarded::ReplyAction;
@@ -29,7 +30,7 @@ pub struct MappingRules {
 
 impl MappingRules {
     pub fn set_table(&self, table: MappedFiles) {
-        *lock(&self.table) = table;
+        *self.table.lock() = table;
     }
 
     pub fn set_split(&self, has_split_job: bool) {
@@ -37,7 +38,7 @@ impl MappingRules {
     }
 
     pub fn classify(&self, path: &[u8]) -> Use {
-        lock(&self.table).classify(path)
+        self.table.lock().classify(path)
     }
 }
 

@@ -13,7 +13,7 @@
 //! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::syscalls::{
     self, CLONE3_AT_HOME, Handler, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
@@ -23,9 +23,10 @@ use afield_fuse_server::session::start as start_thread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
+use afield_linux::Errno;
 use afield_linux::arch::{AUDIT_ARCH, Call};
-use afield_linux::{Errno, lock};
 use afield_meter::LockTime;
+use afield_sync::Mutex;
 use afield_trace::BlockedThread;
 use tracing::{debug, warn};
 
@@ -86,7 +87,7 @@ impl SyscallSupervisor {
                     }
                     None => {
                         self.flush_mappings(&notification);
-                        let (mut forwarder, _time) = (lock(&self.forwarder), HANDLING_TIME.held());
+                        let (mut forwarder, _time) = (self.forwarder.lock(), HANDLING_TIME.held());
                         self.notified(&notification, |call| {
                             decide(&self.supervisor, &mut forwarder, call)
                         });

@@ -17,10 +17,10 @@
 //! and a parent must not see its child die of the signal before receiving the signal itself.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard};
 
 use afield_link::wire::Usage;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 
 /// The parent-child relationships among the guests in one sandbox.
 #[derive(Debug, Default)]
@@ -35,13 +35,13 @@ pub struct SharedProcessTree {
 impl SharedProcessTree {
     /// Locks the guests' process tree. The caller must not send messages while it holds the lock.
     pub fn lock(&self) -> MutexGuard<'_, ProcessTree> {
-        lock(&self.register)
+        self.register.lock()
     }
 
     /// Takes the lock that makes guests' exits and `wait4` or `waitid` calls reach home in the order in which
     /// the node handled them.
     pub fn in_order(&self) -> MutexGuard<'_, ()> {
-        lock(&self.order)
+        self.order.lock()
     }
 }
 

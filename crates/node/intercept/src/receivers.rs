@@ -4,12 +4,11 @@
 //! listener, and the others sleep until they are called for. A job without a backlog therefore uses one thread, and wakes no other.
 
 use std::io;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use afield_guests::sys::seccomp::{Listener, Received};
-use afield_linux::lock;
 use afield_meter::LockTime;
+use afield_sync::{Condvar, Mutex};
 
 static RECEIVING_TIME: LockTime = LockTime::new("receiving calls");
 
@@ -55,7 +54,7 @@ impl Receivers {
             false => self.take_turn(limit, || listener.wait(limit)).transpose()?,
         };
 
-        let (_receiving, _time) = (lock(&self.receiving), RECEIVING_TIME.held());
+        let (_receiving, _time) = (self.receiving.lock(), RECEIVING_TIME.held());
         let received = listener.receive(left.unwrap_or(Some(Duration::ZERO)))?;
         *has_backlog = left.is_none() && matches!(received, Received::Call(_));
         Ok(received)
@@ -63,23 +62,25 @@ impl Receivers {
 
     /// Calls `wait`, unless another thread is waiting. Then sleeps for up to `limit` instead, and returns `None`.
     fn take_turn<T>(&self, limit: Option<Duration>, wait: impl FnOnce() -> T) -> Option<T> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if std::mem::replace(&mut state.is_waiting, true) {
             state.sleeping += 1;
-            let woken = self.wanted.wait_timeout(state, limit.unwrap_or(Duration::MAX));
-            woken.unwrap_or_else(PoisonError::into_inner).0.sleeping -= 1;
+            self.wanted
+                .wait_timeout(state, limit.unwrap_or(Duration::MAX))
+                .0
+                .sleeping -= 1;
             return None;
         }
         drop(state);
 
         let waited = wait();
-        lock(&self.state).is_waiting = false;
+        self.state.lock().is_waiting = false;
         Some(waited)
     }
 
     /// Wakes a sleeping thread. If there is none, may return the number of a new thread that the caller must start.
     pub fn call_for_help(&self) -> Option<usize> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.sleeping > 0 || state.threads >= self.threads_max {
             self.wanted.notify_one();
             return None;
@@ -90,7 +91,7 @@ impl Receivers {
 
     /// Removes a thread, and lets another one take over. Returns whether it was the last.
     pub fn leave(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.threads -= 1;
         self.wanted.notify_one();
         state.threads == 0

@@ -8,11 +8,10 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use afield_linux::lock;
+use afield_sync::Mutex;
 
 /// The sysctl that sets the id of the next System V shared memory segment. It applies to the IPC namespace of
 /// the process that opens the file.
@@ -62,7 +61,7 @@ impl Segments {
     /// match a segment at home. Then calls `go_on` to resume the guest's `shmget`.
     pub fn number(&self, go_on: impl FnOnce()) {
         // Serialize calls: the id goes to the next segment created by any process.
-        let next = lock(&self.next);
+        let next = self.next.lock();
         let Some(next) = next.as_ref() else {
             return go_on();
         };

@@ -8,7 +8,7 @@ use afield_fuse_server::fs::{self, handles, mapped};
 use afield_image::Clocks;
 use afield_link::wire::HandleOp;
 use afield_linux::arch::{Registers, page_bytes};
-use afield_linux::{Errno, Pid, lock, memory};
+use afield_linux::{Errno, Pid, memory};
 use afield_trace::{Order, SemaphoreAccess, semaphore_at};
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
@@ -28,7 +28,7 @@ impl Calls {
     /// Asks the deputy to execute the instruction at which a thread has faulted. The tracer gets the result.
     pub(crate) fn forward_access(&self, access: &SemaphoreAccess) {
         let id = self.new_id();
-        lock(&self.accesses).insert(id, access.tid);
+        self.accesses.lock().insert(id, access.tid);
 
         if let Err(error) = self.send_access(id, access) {
             debug!("a semaphore of {}: {error}", access.pid);
@@ -65,7 +65,7 @@ impl Calls {
 
     /// Passes the data of a reply to the tracer, if request `id` came from [`Self::forward_access`].
     pub(crate) fn finish_access(&self, id: u64, data: &[u8]) {
-        if let Some(tid) = lock(&self.accesses).remove(&id) {
+        if let Some(tid) = self.accesses.lock().remove(&id) {
             let registers = Registers::read_from_bytes(data).ok().map(Box::new);
             self.tracer.send(Order::Interpreted { tid, registers });
         }

@@ -2,14 +2,15 @@
 //! guests.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_fuse_server::session::Shared;
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::Tracer;
 use super::orders::{Order, Orders, Task};

@@ -2,10 +2,11 @@
 //! notification, through which afield can install descriptors in the guest.
 
 use std::collections::HashSet;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use afield_guests::sys::seccomp::Listener;
 use afield_linux::Pid;
+use afield_sync::MutexGuard;
 
 use super::{Handle, Task};
 
@@ -36,7 +37,7 @@ pub type OnInjected = Box<dyn FnOnce(Vec<BlockedThread>) + Send>;
 
 impl Handle {
     fn injections(&self) -> MutexGuard<'_, Option<PendingInjections>> {
-        self.injections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.injections.lock()
     }
 
     /// Starts tracking the system calls that afield injects into the guest threads `tids`. The callback

@@ -10,13 +10,14 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_fuse_server::session::{self, Shared};
 use afield_guests::sys::process;
 use afield_guests::sys::seccomp::Answer;
-use afield_linux::{Errno, Pid, lock, ptrace};
+use afield_linux::{Errno, Pid, ptrace};
+use afield_sync::{Condvar, Mutex, MutexGuard};
 
 use crate::orders::answer_call;
 use crate::result_fixup::Fixup;
@@ -80,7 +81,7 @@ impl MemberStops {
 
         match order {
             Order::BeginInvalidation | Order::EndInvalidation if self.mount.guests.are_contained() => {
-                lock(&self.state).is_invalidating = matches!(order, Order::BeginInvalidation);
+                self.state.lock().is_invalidating = matches!(order, Order::BeginInvalidation);
                 self.invalidated.notify_all();
                 return Some(order);
             }
@@ -128,7 +129,7 @@ impl MemberStops {
     }
 
     fn stop(self: &Arc<Self>, tid: Pid, plan: impl FnOnce(&mut Fixup), release: Release) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let entry = state.stops.entry(tid);
         let is_new = matches!(entry, Entry::Vacant(_));
         let stop = entry.or_default();
@@ -170,13 +171,11 @@ impl MemberStops {
     }
 
     fn wait(&self, condition: &Condvar, waits: impl FnMut(&mut State) -> bool) -> MutexGuard<'_, State> {
-        condition
-            .wait_while(lock(&self.state), waits)
-            .unwrap_or_else(PoisonError::into_inner)
+        condition.wait_while(self.state.lock(), waits)
     }
 
     fn release(&self, tid: Pid, stops: bool) {
-        let releases = match (lock(&self.state), stops) {
+        let releases = match (self.state.lock(), stops) {
             (mut state, true) => state
                 .stops
                 .get_mut(&tid)
@@ -198,7 +197,9 @@ impl MemberStops {
 
             // With the lock held, a worker that sleeps is either attaching or has done so.
             let mut releases = Vec::new();
-            for stop in lock(&self.state)
+            for stop in self
+                .state
+                .lock()
                 .stops
                 .values_mut()
                 .filter(|stop| !stop.releases.is_empty())
@@ -233,7 +234,7 @@ impl MemberStops {
                 return self.release(tid, false);
             }
 
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.idle >= IDLE_MAX {
                 return;
             }
@@ -251,7 +252,9 @@ impl MemberStops {
             return Ok(());
         }
 
-        let fixup = lock(&self.state)
+        let fixup = self
+            .state
+            .lock()
             .stops
             .get_mut(&tid)
             .map(|stop| std::mem::take(&mut stop.fixup));

@@ -2,8 +2,8 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use afield_fuse_server::session::{Correction, TracerCommand as FileOrder};
@@ -13,6 +13,7 @@ use afield_link::control::Statistics;
 use afield_linux::arch::Registers;
 use afield_linux::{Errno, Pid, seccomp};
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
 use super::{InjectedCall, OnQuiesced, Pause, Received, Tracer, Watch};
@@ -300,11 +301,7 @@ impl Orders {
 
     /// Dequeues the next command without blocking.
     pub(super) fn next(&self) -> Option<Order> {
-        self.receiver
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .try_recv()
-            .ok()
+        self.receiver.lock().try_recv().ok()
     }
 
     /// Waits up to `limit` for a command or a ptrace stop.

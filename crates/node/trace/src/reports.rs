@@ -3,11 +3,11 @@
 //! A report reads `/proc` and writes to the link. That costs as much as all ptrace stops of a compiler, and unlike
 //! those is not tied to the tracer's thread.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use afield_fuse_server::session;
-use afield_linux::lock;
+use afield_sync::{Condvar, Mutex};
 use tracing::warn;
 
 type Report = Box<dyn FnOnce() + Send>;
@@ -34,10 +34,10 @@ impl Reports {
 
     pub fn add(&self, report: impl FnOnce() + Send + 'static) {
         let pending = Arc::clone(&self.pending);
-        *lock(&pending.0) += 1;
+        *pending.0.lock() += 1;
         let counted = move || {
             report();
-            *lock(&pending.0) -= 1;
+            *pending.0.lock() -= 1;
             pending.1.notify_one();
         };
 
@@ -49,7 +49,6 @@ impl Reports {
     /// Waits until all reports are complete. None of them waits for the tracer.
     pub fn settle(&self) {
         let (count, changed) = &*self.pending;
-        let settled = changed.wait_while(lock(count), |count| *count > 0);
-        drop(settled.unwrap_or_else(PoisonError::into_inner));
+        drop(changed.wait_while(count.lock(), |count| *count > 0));
     }
 }

@@ -7,10 +7,10 @@
 //! To intercept signalfd reads, the node adds a seccomp filter to each process that creates a signalfd.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_guests::sys::signals::{INFO_BYTES, info};
 use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 
 /// Tag in the upper half of `si_value` that identifies a signal relayed from home. The lower half is the key
 /// of its stored original siginfo.
@@ -62,7 +62,7 @@ struct SignalInfo {
 
 impl SignalInfos {
     fn lock(&self) -> MutexGuard<'_, Stored> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stored.lock()
     }
 
     /// Saves the siginfo of a signal that is about to be relayed to guest `pid`, and returns a lookup key.

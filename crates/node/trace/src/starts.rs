@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::mpsc::Sender;
-use std::sync::{MutexGuard, PoisonError};
 
 use afield_link::wire::SpawnError;
 use afield_linux::{Errno, Pid};
 use afield_rpc::Answer;
+use afield_sync::MutexGuard;
 use tracing::debug;
 
 use super::Handle;
@@ -24,7 +24,7 @@ pub(super) enum StartWaiter {
 
 impl Handle {
     fn starting(&self) -> MutexGuard<'_, HashMap<Pid, StartWaiter>> {
-        self.starting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.starting.lock()
     }
 
     /// Reports whether guest `pid` has started successfully. For a new job, the result goes to home. For a

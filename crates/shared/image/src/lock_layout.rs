@@ -9,13 +9,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::{fs, io};
 
 use afield_linux::arch::{Registers, nr};
 use afield_linux::proc::Maps;
 use afield_linux::ptrace::Resume;
-use afield_linux::{Pid, lock, memory, ptrace};
+use afield_linux::{Pid, memory, ptrace};
+use afield_sync::Mutex;
 use object::read::elf::ElfFile64;
 use object::{LittleEndian, Object, ObjectSymbol};
 use zerocopy::IntoBytes;
@@ -71,7 +71,7 @@ impl Image {
 fn is_known(linker: &Path, library: &Path) -> io::Result<bool> {
     let status = fs::metadata(library)?;
     let version = (status.dev(), status.ino(), status.ctime());
-    if let Some(known) = lock(&RESULTS).get(&version) {
+    if let Some(known) = RESULTS.lock().get(&version) {
         return Ok(*known);
     }
 
@@ -90,7 +90,7 @@ fn is_known(linker: &Path, library: &Path) -> io::Result<bool> {
 
     probe.start(library)?;
     let is_known = probe.take_locks()?;
-    lock(&RESULTS).insert(version, is_known);
+    RESULTS.lock().insert(version, is_known);
     Ok(is_known)
 }
 

@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::Mutex;
 
 use afield_linux::arch::PAGE_BYTES_MIN;
-use afield_linux::lock;
 use afield_linux::memory::Span;
+use afield_sync::Mutex;
 
 use crate::pages::{self, ChunkBuilder};
 use crate::restore::Filler;
@@ -94,9 +93,9 @@ impl Filler {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = cpus.min(THREADS_MAX).min(chunks.len() / BATCH_CHUNKS);
 
-        let chunks = Mutex::new(chunks.into_iter());
+        let chunks = <Mutex<_>>::new(chunks.into_iter());
         let work = || loop {
-            let mut rest = lock(&chunks);
+            let mut rest = chunks.lock();
             let batch: Vec<Vec<u8>> = rest.by_ref().take(BATCH_CHUNKS).collect();
             drop(rest);
             if batch.is_empty() {

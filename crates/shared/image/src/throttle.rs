@@ -8,12 +8,13 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use afield_linux::{Pid, lock, proc};
+use afield_linux::{Pid, proc};
+use afield_sync::Mutex;
 
 /// Time for which the process runs between two stops.
 const RUN_TIME: Duration = Duration::from_millis(50);
@@ -86,7 +87,7 @@ impl Throttle {
         dirty_bytes: impl Fn() -> io::Result<u64> + Send + 'static,
         mut stop: impl FnMut(Vec<Pid>, &dyn Fn()) + Send + 'static,
     ) -> Self {
-        let mut state = lock(&pacer);
+        let mut state = pacer.lock();
         (state.copied, state.dirty) = (0, 0);
         let yields = state.yields;
         drop(state);
@@ -104,7 +105,7 @@ impl Throttle {
             while lasts(RUN_TIME) {
                 let now = Instant::now();
                 ran += now - std::mem::replace(&mut resumed, now);
-                if now >= measure_at && lock(&shared).copied > 0 {
+                if now >= measure_at && shared.lock().copied > 0 {
                     let faults_now = page_faults(tid);
                     if faults_now.abs_diff(faults) >= FAULTS_MIN {
                         // The reader of the pages reports the end of the process.
@@ -112,7 +113,9 @@ impl Throttle {
                         (faults, dirty) = (faults_now, bytes);
                     }
                     measure_at = now + now.elapsed() * MEASUREMENT_INTERVAL_FACTOR;
-                    stop_time = lock(&shared).stop_time(dirty, begun.elapsed(), std::mem::take(&mut ran));
+                    stop_time = shared
+                        .lock()
+                        .stop_time(dirty, begun.elapsed(), std::mem::take(&mut ran));
                 }
 
                 let is_crowded = yields && {
@@ -143,7 +146,7 @@ impl Throttle {
 
     /// Records that more of the round's pages have been copied.
     pub fn record(&self, bytes: usize) {
-        lock(&self.pacer).copied += bytes as u64;
+        self.pacer.lock().copied += bytes as u64;
     }
 }
 

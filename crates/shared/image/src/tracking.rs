@@ -10,12 +10,13 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::{Caller, Injection, Injector, succeeded};
 use afield_linux::memory::Span;
-use afield_linux::{Pid, lock, pidfd, ptrace};
+use afield_linux::{Pid, pidfd, ptrace};
+use afield_sync::Mutex;
 
 use crate::error::{Error, Step};
 use crate::hold::StoppedProcess;
@@ -153,7 +154,7 @@ impl Tracking {
 
     /// Makes the [throttle](Self::throttle) also stop the process while it has to compete for a CPU.
     pub fn yield_cpu(&self) {
-        lock(&self.pacer).yields = true;
+        self.pacer.lock().yields = true;
     }
 
     /// Starts another pre-copy round and returns the pages written since the previous one.

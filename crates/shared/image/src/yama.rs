@@ -9,14 +9,14 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_linux::arch::{Call, Registers, nr};
 use afield_linux::inject::{Caller, Injection, Injector, call_instruction, succeeded, wait_for_stop};
 use afield_linux::proc::{self, Maps, Status};
 use afield_linux::ptrace::{self, EVENT_STOP, Resume, RseqArea};
-use afield_linux::{Pid, lock, memory};
+use afield_linux::{Pid, memory};
+use afield_sync::Mutex;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::error::{Error, Step};
@@ -62,7 +62,7 @@ pub(crate) fn permit(pid: Pid) -> Result<(), Error> {
         let Some(ancestor) = ancestors.find(|&ancestor| can_help(ancestor, pid)) else {
             break;
         };
-        let _busy = lock(&BUSY);
+        let _busy = BUSY.lock();
         result = permit_through(ancestor, pid);
     }
     result

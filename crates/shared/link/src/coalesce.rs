@@ -7,11 +7,11 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use afield_linux::lock;
 use afield_meter::LockTime;
+use afield_sync::Mutex;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
@@ -57,15 +57,15 @@ impl Coalescer {
             return;
         }
 
-        let sending = (lock(&self.sending), SENDING_TIME.held());
+        let sending = (self.sending.lock(), SENDING_TIME.held());
         let frames = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.held_bytes = 0;
             std::mem::take(&mut state.held)
         };
         send(&frames);
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.has_frames.store(!state.held.is_empty(), Ordering::SeqCst);
         drop(sending);
         if state.held.is_empty() && std::mem::take(&mut state.is_scheduled) && !state.is_ended {
@@ -75,7 +75,7 @@ impl Coalescer {
 
     /// Lets `extend` append data to the last held frame. Returns false if there is none, or if `extend` does.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let Some(frame) = state.held.last_mut() else {
             return false;
         };
@@ -88,7 +88,7 @@ impl Coalescer {
 
     /// Holds a frame until the next [`release`](Self::release). Returns it if the caller must send it.
     pub fn hold(&self, frame: Frame) -> Result<(), Frame> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let bytes = state.held_bytes + size_of::<Frame>() + frame.payload.len();
         if !state.has_flusher || state.is_ended || bytes > HELD_BYTES_MAX {
             return Err(frame);
@@ -101,12 +101,12 @@ impl Coalescer {
     }
 
     pub fn has_full_batch(&self) -> bool {
-        lock(&self.state).held_bytes >= BATCH_BYTES
+        self.state.lock().held_bytes >= BATCH_BYTES
     }
 
     /// Makes the background thread release the held frames shortly.
     pub fn schedule(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !state.held.is_empty() && !std::mem::replace(&mut state.is_scheduled, true) {
             self.set_timer(DELAY_MAX);
         }
@@ -140,19 +140,19 @@ impl Coalescer {
                     hold.release(&send);
                 }
             })?;
-        lock(&self.state).has_flusher = true;
+        self.state.lock().has_flusher = true;
         Ok(())
     }
 
     /// Refuses further frames, and stops the background thread.
     pub fn end(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_ended = true;
         self.set_timer(DELAY_MAX);
     }
 
     pub fn is_ended(&self) -> bool {
-        lock(&self.state).is_ended
+        self.state.lock().is_ended
     }
 
     /// Returns false once the coalescer has ended.
@@ -160,7 +160,7 @@ impl Coalescer {
         let expires = |timer| rustix::io::retry_on_intr(|| rustix::io::read(timer, &mut [0; 8])).is_ok();
         let has_expired = self.timer.get().is_some_and(expires);
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_scheduled = false;
         has_expired && !state.is_ended
     }
@@ -192,7 +192,7 @@ mod tests {
     /// Returns a `Coalescer` that accepts frames but has no flush thread.
     fn hold() -> Coalescer {
         let hold = Coalescer::default();
-        lock(&hold.state).has_flusher = true;
+        hold.state.lock().has_flusher = true;
         hold
     }
 

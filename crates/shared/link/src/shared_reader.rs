@@ -10,9 +10,9 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::sync::{Mutex, MutexGuard, TryLockError};
 
 use afield_meter::LockTime;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use rustix::io::Errno;
 
@@ -168,15 +168,10 @@ impl SharedReader {
     /// Tries to take the lock for reading the link. On failure, sets a flag that makes the lock's holder
     /// check for input once more.
     fn try_lock_reader(&self) -> Option<MutexGuard<'_, Reader>> {
-        let now = || match self.reader.try_lock() {
-            Ok(reader) => Some(reader),
-            Err(TryLockError::Poisoned(reader)) => Some(reader.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        };
-        now().or_else(|| {
+        self.reader.try_lock().or_else(|| {
             self.missed.store(true, Ordering::SeqCst);
             fence(Ordering::SeqCst);
-            now()
+            self.reader.try_lock()
         })
     }
 

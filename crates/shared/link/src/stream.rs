@@ -10,11 +10,11 @@ use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use afield_linux::lock;
 use afield_rpc::stages::{Stage, mark};
+use afield_sync::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -489,7 +489,7 @@ impl Writer {
             Socket::Carried(carrier) => carrier.try_flush_piggyback(&around).map_err(send_error),
             Socket::Unix(pair) => {
                 // The lock holder may be blocked on the peer.
-                let Ok(_turn) = self.shared.write_lock.try_lock() else {
+                let Some(_turn) = self.shared.write_lock.try_lock() else {
                     return Ok(false);
                 };
                 let has_room = is_writable(pair);
@@ -554,7 +554,7 @@ impl Writer {
     }
 
     fn lock_writes(&self) -> MutexGuard<'_, ()> {
-        lock(&self.shared.write_lock)
+        self.shared.write_lock.lock()
     }
 
     /// Closes the link in both directions. Readers on both sides see end of stream.
@@ -730,7 +730,7 @@ pub(crate) mod tests {
 
     impl Piggyback for TestPiggyback {
         fn piggyback(&self, _about: Option<u64>, news: &mut PiggybackFrames) {
-            news.changes.append(&mut self.0.lock().unwrap());
+            news.changes.append(&mut self.0.lock());
         }
     }
 
@@ -743,7 +743,7 @@ pub(crate) mod tests {
     pub(crate) fn check_piggyback_order(writer: &Writer, reader: &mut Reader) {
         let news = Arc::new(TestPiggyback::default());
         writer.set_piggyback(Arc::clone(&news) as Arc<dyn Piggyback>);
-        let say = |text: &[u8]| news.0.lock().unwrap().extend_from_slice(text);
+        let say = |text: &[u8]| news.0.lock().extend_from_slice(text);
         writer.try_flush_piggyback().unwrap();
         writer.write_frame(Kind::Call, 1, &[b"frame"]).unwrap();
         say(b"12");

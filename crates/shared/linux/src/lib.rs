@@ -14,13 +14,11 @@ pub mod pidfd;
 pub mod proc;
 pub mod routes;
 pub mod seccomp;
-mod sync;
 mod sys;
 
 pub use errno::Errno;
 pub use limit::Limit;
 pub use pid::Pid;
-pub use sync::{lock, reference_count};
 pub use sys::{
     clone, features, kcmp, lease, memory, owner, process, ptrace, quota, same_file, scatter, socket_options,
 };

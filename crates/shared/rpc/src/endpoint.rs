@@ -8,10 +8,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use afield_sync::{Condvar, Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -287,7 +288,7 @@ impl<C: Connection> Endpoint<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
@@ -432,7 +433,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
         let slot = Arc::new(Slot::default());
         let filling = Arc::clone(&slot);
         let then = Box::new(move |result| {
-            *filling.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+            *filling.result.lock() = Some(result);
             filling.filled.notify_all();
         });
         let call = caller.begin(operation, arguments, then)?;
@@ -447,12 +448,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
     /// Returns the result if it has arrived, without blocking.
     pub fn poll(&mut self) -> Option<Result<T, CallError>> {
         self.caller.tick();
-        let result = self
-            .slot
-            .result
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let result = self.slot.result.lock().take();
         result.map(|result| result.and_then(|bytes| stub::decode(&bytes)))
     }
 
@@ -463,7 +459,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
                 return result;
             }
             let limit = self.caller.tick();
-            let filled = self.slot.result.lock().unwrap_or_else(PoisonError::into_inner);
+            let filled = self.slot.result.lock();
             if filled.is_some() {
                 continue;
             }
@@ -490,7 +486,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
                 return Err(self);
             }
             let limit = self.caller.tick().map_or(left, |limit| limit.min(left));
-            let filled = self.slot.result.lock().unwrap_or_else(PoisonError::into_inner);
+            let filled = self.slot.result.lock();
             if filled.is_none() {
                 drop(
                     self.slot

@@ -2,12 +2,11 @@
 //! several nodes. This module assigns jobs to those nodes and shuts down idle nodes.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_proto::messages::RunRequest;
 use afield_proto::place::{Place, Shell};
+use afield_sync::Mutex;
 
 use crate::session::SessionError;
 use crate::session::table::Sessions;
@@ -53,7 +52,7 @@ impl Reservation<'_> {
         let (instances, shell) = (self.instances, self.shell.clone());
         drop(self);
         if let Some(since) = Instant::now().checked_sub(passed) {
-            lock(&instances.idle).insert(shell, since);
+            instances.idle.lock().insert(shell, since);
         }
     }
 }
@@ -61,12 +60,12 @@ impl Reservation<'_> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         if self.is_allocating {
-            let mut allocating = lock(&self.instances.allocating);
+            let mut allocating = self.instances.allocating.lock();
             if let Some(index) = allocating.iter().position(|shell| *shell == self.shell) {
                 allocating.swap_remove(index);
             }
         }
-        let mut starting = lock(&self.instances.reservations);
+        let mut starting = self.instances.reservations.lock();
         if let Some(count) = starting.get_mut(&self.shell) {
             *count -= 1;
             if *count == 0 {
@@ -86,7 +85,7 @@ impl Instances {
         };
 
         if request.instances > 1 {
-            let (busy, starting) = (processes(sessions), lock(&self.reservations));
+            let (busy, starting) = (processes(sessions), self.reservations.lock());
             let load = |instance: &u32| {
                 let candidate = Shell {
                     instance: *instance,
@@ -102,7 +101,7 @@ impl Instances {
         let mut reservation = self.hold(&request.place)?;
         if !request.view.devices.is_empty() {
             reservation.is_allocating = true;
-            lock(&self.allocating).push(reservation.shell.clone());
+            self.allocating.lock().push(reservation.shell.clone());
             self.release_allocations(sessions);
         }
         Some(reservation)
@@ -113,13 +112,15 @@ impl Instances {
     /// When nodes come from a batch system such as Slurm, each connection holds a resource allocation. The
     /// job needs a new allocation, which the batch system may not grant until the idle ones are released.
     fn release_allocations(&self, sessions: &Sessions) {
-        let allocating = lock(&self.allocating).clone();
-        let unused: Vec<_> = lock(&sessions.slots)
+        let allocating = self.allocating.lock().clone();
+        let unused: Vec<_> = sessions
+            .slots
+            .lock()
             .iter()
             .filter(|((place, _), _)| matches!(place, Place::Shell(shell) if allocating.contains(shell)))
             .filter_map(|(_, slot)| {
-                let _connecting = slot.connecting.try_lock().ok()?;
-                lock(&slot.session).take_if(|session| {
+                let _connecting = slot.connecting.try_lock()?;
+                slot.session.lock().take_if(|session| {
                     !session.confinement.is_borrowed(session) && session.guest_count() == 0
                 })
             })
@@ -136,7 +137,7 @@ impl Instances {
         let Place::Shell(shell) = place else {
             return None;
         };
-        *lock(&self.reservations).entry(shell.clone()).or_default() += 1;
+        *self.reservations.lock().entry(shell.clone()).or_default() += 1;
         Some(Reservation {
             instances: self,
             shell: shell.clone(),
@@ -146,12 +147,12 @@ impl Instances {
 
     /// Returns whether a job is starting on the node, or a spread job relies on it.
     pub fn is_held(&self, place: &Place) -> bool {
-        matches!(place, Place::Shell(shell) if lock(&self.reservations).contains_key(shell))
+        matches!(place, Place::Shell(shell) if self.reservations.lock().contains_key(shell))
     }
 
     /// Returns the environment with which the node was last launched.
     pub fn environment(&self, place: &Place) -> Vec<Vec<u8>> {
-        lock(&self.environments).get(place).cloned().unwrap_or_default()
+        self.environments.lock().get(place).cloned().unwrap_or_default()
     }
 
     /// Disconnects from nodes that have reached their idle timeout. This applies only to nodes that home
@@ -159,7 +160,7 @@ impl Instances {
     /// nodes remain.
     pub fn end_idle(&self, sessions: &Sessions) -> Option<Duration> {
         self.release_allocations(sessions);
-        let (starting, mut idle) = (lock(&self.reservations), lock(&self.idle));
+        let (starting, mut idle) = (self.reservations.lock(), self.idle.lock());
         let now = Instant::now();
         let busy = processes(sessions);
         idle.retain(|shell, _| busy.contains_key(shell));

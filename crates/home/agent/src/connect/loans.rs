@@ -5,12 +5,12 @@
 //! use a session one at a time, because each may get other GPUs.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
-use afield_home_sys::thread::lock;
 use afield_proto::messages::RunRequest;
+use afield_sync::Mutex;
 use afield_view::View;
 
 use super::views::is_single_use;
@@ -44,7 +44,7 @@ pub(crate) struct Start<'a>(&'a Loans, View);
 
 impl Drop for Start<'_> {
     fn drop(&mut self) {
-        let starting = &mut lock(&self.0.0).starting;
+        let starting = &mut self.0.0.lock().starting;
         if let Some(index) = starting.iter().position(|view| *view == self.1) {
             starting.swap_remove(index);
         }
@@ -59,7 +59,7 @@ impl Connections {
         }
 
         let sessions = self.sessions.connected();
-        let mut state = lock(&self.loans.0);
+        let mut state = self.loans.0.lock();
         let idle = sessions.iter().find(|(place, session)| {
             let view = View {
                 exclusive: request.view.exclusive,
@@ -94,7 +94,10 @@ impl Connections {
             request.place.clone(),
             self.views.session_index(view, request.sandbox),
         );
-        let earlier = lock(&self.sessions.slots)
+        let earlier = self
+            .sessions
+            .slots
+            .lock()
             .get(&key)
             .and_then(|slot| slot.session());
         let is_renewed = |session: &Session| self.usable(&key).is_some() && self.renew_loan(session);
@@ -111,7 +114,9 @@ impl Connections {
     }
 
     fn renew_loan(&self, session: &Session) -> bool {
-        lock(&self.loans.0)
+        self.loans
+            .0
+            .lock()
             .returned
             .retain(|number| *number != session.number);
         self.tell_main_thread(MainRequest::ViewInUse);
@@ -130,7 +135,7 @@ impl Connections {
         let numbers: HashSet<u64> = sessions.iter().map(|session| session.number).collect();
 
         // The lock keeps a renewal from overtaking the return.
-        let mut state = lock(&self.loans.0);
+        let mut state = self.loans.0.lock();
         state.returned.retain(|number| numbers.contains(number));
         for session in &sessions {
             if state.is_idle(session)

@@ -8,7 +8,7 @@ use std::io;
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_dial::login::messages::Messages;
@@ -16,10 +16,10 @@ use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
 use afield_dial::login::{Bootstrap, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
 use afield_dial::nodes::{Connector, GONE, NodeError};
-use afield_home_sys::thread::lock;
 use afield_link::secure::Fingerprint;
 use afield_linux::Pid;
 use afield_proto::place::Place;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 
@@ -67,7 +67,10 @@ impl Connections {
         let (place, name) = (place.clone(), name.to_owned());
         let environment = environment.to_vec();
         if let Place::Shell(_) = place {
-            lock(&self.instances.environments).insert(place.clone(), environment.clone());
+            self.instances
+                .environments
+                .lock()
+                .insert(place.clone(), environment.clone());
         }
         let kept = match &place {
             Place::Ssh(url, _) => self.options.runtime.ssh_connection(url),
@@ -85,10 +88,10 @@ impl Connections {
         };
 
         let rejections = Arc::clone(&self.rejections);
-        let first_waiters = Mutex::new(Some(waiters));
+        let first_waiters = <Mutex<_>>::new(Some(waiters));
         let (daemon, misses) = (OnceLock::<String>::new(), Mutex::<Misses>::default());
         Box::new(move |_| {
-            if let Some(refusal) = lock(&misses).pause() {
+            if let Some(refusal) = misses.lock().pause() {
                 return Err(NodeError::Login {
                     node: name.clone(),
                     refusal,
@@ -97,8 +100,8 @@ impl Connections {
 
             let task = Task::Bridge(home, daemon.get().map(String::as_str));
             // Clients wait for the first connection only.
-            let is_reconnect = lock(&first_waiters).is_none();
-            let waiters = lock(&first_waiters).take().and_then(|waiters| waiters.upgrade());
+            let is_reconnect = first_waiters.lock().is_none();
+            let waiters = first_waiters.lock().take().and_then(|waiters| waiters.upgrade());
             let connect = |login| running.connect(login, waiters.as_deref());
             let is_barred = is_reconnect && rejections.contains(&place);
             let outcome = match &place {
@@ -141,7 +144,7 @@ impl Connections {
                 false => refusal,
             });
 
-            lock(&misses).note(outcome.as_ref().err());
+            misses.lock().note(outcome.as_ref().err());
 
             // The daemon of an ssh node outlives sshd and any tunnel, so only a login can show that it is gone.
             if let (true, Place::Shell(_), Err(refusal)) = (is_reconnect, &place, &outcome)
@@ -257,12 +260,12 @@ impl Running {
         let began = Instant::now();
         let outcome = login.await_attended_shell(&|messages| {
             if began.elapsed() >= USUAL_SSH_TIME && messages.has_link() {
-                *lock(&self.prompt) = messages.since(0).0;
+                *self.prompt.lock() = messages.since(0).0;
             }
             Ok(())
         });
 
-        let mut prompt = lock(&self.prompt);
+        let mut prompt = self.prompt.lock();
         if outcome.is_ok() {
             prompt.clear();
         } else if prompt.is_empty() && login.messages.has_link() {
@@ -273,7 +276,7 @@ impl Running {
     }
 
     fn replace(&self, pid: Option<Pid>) {
-        if let Some(before) = std::mem::replace(&mut *lock(&self.pid), pid) {
+        if let Some(before) = std::mem::replace(&mut *self.pid.lock(), pid) {
             // An error means that the agent is exiting, which kills the command anyway.
             let _ = self.main_thread.send(MainRequest::EndLogin(before));
         }

@@ -2,12 +2,13 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_proto::agents::{Management, is_among};
 use afield_proto::place::{Place, is_ssh};
+use afield_sync::Mutex;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Connections, MainRequest};
@@ -36,14 +37,14 @@ impl Configuration {
     }
 
     pub(crate) fn current(&self) -> Arc<Options> {
-        Arc::clone(&lock(&self.current))
+        Arc::clone(&self.current.lock())
     }
 }
 
 impl Connections {
     /// Reads the configuration again. If it is invalid, logs the mistake and keeps the previous one.
     pub(crate) fn reload(&self) -> Result<(), ConfigError> {
-        let mut mistake = lock(&self.configuration.mistake);
+        let mut mistake = self.configuration.mistake.lock();
         let new = (self.configuration.load)().map(Arc::new).inspect_err(|why| {
             let why = why.to_string();
             if mistake.replace(why.clone()).as_ref() != Some(&why) {
@@ -51,7 +52,7 @@ impl Connections {
             }
         })?;
         *mistake = None;
-        let old = std::mem::replace(&mut *lock(&self.configuration.current), Arc::clone(&new));
+        let old = std::mem::replace(&mut *self.configuration.current.lock(), Arc::clone(&new));
         for session in self.sessions.all() {
             crate::session::mappings::set_table(&session, &new.mapped_files);
         }

@@ -15,19 +15,19 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::mpsc::{self, Sender, SyncSender};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, NodeError};
 use afield_dial::pending_sessions::PendingSessions;
 use afield_file_service::coherence::Coherence;
-use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
 use afield_proto::place::Place;
+use afield_sync::Mutex;
 use afield_undelivered::stale_reads::StaleReads;
 use afield_view::View;
 
@@ -180,9 +180,9 @@ impl Connections {
         let turn = matches!(place, Place::Ssh(..) | Place::Shell(_))
             .then(|| self.logins.take_turn(key.clone(), client));
         let turn = turn.transpose().map_err(abandoned)?;
-        let slot = Arc::clone(lock(&self.sessions.slots).entry(key.clone()).or_default());
+        let slot = Arc::clone(self.sessions.slots.lock().entry(key.clone()).or_default());
         // Hold the lock while connecting, so that other callers wait for the result.
-        let connecting = lock(&slot.connecting);
+        let connecting = slot.connecting.lock();
 
         if let Some(session) = &slot.session().filter(is_current).filter(is_live) {
             if is_worth_keeping(session) {
@@ -227,7 +227,7 @@ impl Connections {
         if let Some(old) = slot.session().filter(|old| !is_current(old)) {
             self.set_aside(place, old);
         }
-        *lock(&slot.session) = Some(Arc::clone(&session));
+        *slot.session.lock() = Some(Arc::clone(&session));
         // In this order, the session is always visible in either `sessions` or `pending_sessions`.
         drop(connecting);
         drop(pending);
@@ -236,7 +236,7 @@ impl Connections {
     }
 
     fn usable(&self, key: &(Place, u32)) -> Option<Arc<Session>> {
-        let session = lock(&self.sessions.slots).get(key)?.session();
+        let session = self.sessions.slots.lock().get(key)?.session();
         session.filter(is_live).filter(is_worth_keeping)
     }
 

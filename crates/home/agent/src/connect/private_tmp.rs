@@ -9,10 +9,10 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_proto::messages::RunRequest;
+use afield_sync::{Mutex, MutexGuard};
 use afield_view::View;
 
 use super::views::is_single_use;
@@ -43,7 +43,9 @@ pub(crate) struct Claim<'a> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        lock(self.all).insert(std::mem::take(&mut self.view), Phase::Used);
+        self.all
+            .lock()
+            .insert(std::mem::take(&mut self.view), Phase::Used);
     }
 }
 
@@ -106,7 +108,7 @@ impl Connections {
 
     /// Empties the directories of the jobs that have ended. No job claims one while the result is held.
     pub(super) fn empty_private_tmps(&self) -> MutexGuard<'_, Reusable> {
-        let mut all = lock(&self.private_tmps);
+        let mut all = self.private_tmps.lock();
         let mut empty_count = all.values().filter(|phase| **phase == Phase::Empty).count();
         let only_session = |view: &View| {
             let mut sessions = self.sessions.all();

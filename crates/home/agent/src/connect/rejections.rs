@@ -4,13 +4,12 @@
 use std::collections::HashSet;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::Mutex;
 
 use afield_dial::login::Refusal;
 use afield_dial::nodes::NodeError;
-use afield_home_sys::thread::lock;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
+use afield_sync::Mutex;
 
 pub(crate) struct Rejections {
     runtime: RuntimeDir,
@@ -30,18 +29,18 @@ impl Rejections {
         match outcome {
             Ok(_) => self.forget(place),
             Err(refusal) if refusal.needs_prompt || refusal.is_rejected => {
-                _ = lock(&self.places).insert(place.clone())
+                _ = self.places.lock().insert(place.clone())
             }
             Err(_) => {}
         }
     }
 
     pub(super) fn forget(&self, place: &Place) {
-        lock(&self.places).remove(place);
+        self.places.lock().remove(place);
     }
 
     pub(super) fn contains(&self, place: &Place) -> bool {
-        lock(&self.places).contains(place)
+        self.places.lock().contains(place)
     }
 
     /// Fails if the last login was rejected, and the user has not logged in since.

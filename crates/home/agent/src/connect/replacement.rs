@@ -3,12 +3,12 @@
 //! The successor takes over the old session's slot, so that new jobs and moves reach it. The old session continues in
 //! a slot that no job asks for.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_dial::login::waiters::Requester;
 use afield_dial::nodes::NodeError;
-use afield_home_sys::thread::lock;
 use afield_proto::place::Place;
+use afield_sync::Mutex;
 
 use super::Connections;
 use crate::session::Session;
@@ -38,7 +38,7 @@ impl Connections {
 
     /// Keeps a session in the table while it loses its slot, and forgets earlier ones that have ended.
     pub(super) fn set_aside(&self, place: &Place, old: Arc<Session>) {
-        let mut slots = lock(&self.sessions.slots);
+        let mut slots = self.sessions.slots.lock();
         let is_in_use = |session: Arc<Session>| !session.is_over() || session.deputies.count() > 0;
         slots.retain(|(_, index), slot| index & SET_ASIDE == 0 || slot.session().is_some_and(is_in_use));
 

@@ -10,14 +10,14 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_confine::grant::{Grant, Origin};
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_proto::messages::{RunRequest, SANDBOXES_MAX};
 use afield_proto::place::Place;
+use afield_sync::Mutex;
 use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
@@ -64,7 +64,7 @@ impl Views {
     /// Removes the directories created for jobs on untrusted nodes (`restrict = true`). A directory
     /// that still contains files is kept.
     pub(crate) fn remove_directories(&self) {
-        for directory in lock(&self.directories).drain() {
+        for directory in self.directories.lock().drain() {
             let _ = std::fs::remove_dir(directory);
         }
     }
@@ -77,7 +77,7 @@ impl Views {
         if view.is_plain() {
             return sandbox;
         }
-        let InUse { views, last_number } = &mut *lock(&self.in_use);
+        let InUse { views, last_number } = &mut *self.in_use.lock();
         let (number, used) = views.entry(view.clone()).or_insert_with(|| {
             *last_number += 1;
             (*last_number, Instant::now())
@@ -108,7 +108,7 @@ impl Connections {
             .flatten();
 
         let own = load(None);
-        let mut known = lock(&self.views.grants);
+        let mut known = self.views.grants.lock();
         match (clients, own) {
             (Some(Some(grant)), _) | (_, Some(Some(grant))) => _ = known.insert(place.clone(), grant),
             (Some(None), _) => _ = known.remove(place),
@@ -130,7 +130,7 @@ impl Connections {
         let mut view = view.clone();
         if let Some(grant) = self.grant(place, environment) {
             let origin = origin();
-            lock(&self.views.directories).extend(
+            self.views.directories.lock().extend(
                 origin
                     .iter()
                     .flat_map(|origin| [origin.own_temporary(), origin.own_cache()])
@@ -203,14 +203,14 @@ impl Connections {
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {
         self.views.temporary.prune();
         let has_loans = self.return_loans();
-        let restricted: Vec<Place> = lock(&self.views.grants).keys().cloned().collect();
+        let restricted: Vec<Place> = self.views.grants.lock().keys().cloned().collect();
         let (mut ended, mut holds_allocation) = (Vec::new(), false);
         let reusable = self.empty_private_tmps();
-        let mut in_use = lock(&self.views.in_use);
-        let mut slots = lock(&self.sessions.slots);
+        let mut in_use = self.views.in_use.lock();
+        let mut slots = self.sessions.slots.lock();
         slots.retain(|(place, _), slot| {
             // Another reference to the slot belongs to a thread that is connecting.
-            let Some(Ok(slot)) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
+            let Some(slot) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
                 return true;
             };
             let Some(session) = slot else {

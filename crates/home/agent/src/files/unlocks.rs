@@ -9,10 +9,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
+use afield_sync::{Condvar, Mutex};
 
 /// Tracks the POSIX record locks that guests have unlocked but their deputies have yet to release.
 #[derive(Debug, Default)]
@@ -30,7 +29,7 @@ pub(crate) struct Unlocks {
 impl Unlocks {
     /// Registers unlock request `id` as pending. Call this before sending the request to `deputy`.
     pub fn expect(&self, id: u64, deputy: Pid) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         pending.insert(id, deputy);
         self.count.store(pending.len(), Ordering::Release);
     }
@@ -61,14 +60,15 @@ impl Unlocks {
 
     /// Returns the deputy and the id of each pending request.
     pub fn owed(&self) -> Vec<(Pid, u64)> {
-        lock(&self.pending)
+        self.pending
+            .lock()
             .iter()
             .map(|(id, deputy)| (*deputy, *id))
             .collect()
     }
 
     fn update(&self, change: impl FnOnce(&mut HashMap<u64, Pid>)) {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         change(&mut pending);
         self.count.store(pending.len(), Ordering::Release);
         drop(pending);
@@ -90,10 +90,9 @@ impl Unlocks {
         }
 
         let asked = asked();
-        let waited = self.changed.wait_while(lock(&self.pending), |pending| {
+        drop(self.changed.wait_while(self.pending.lock(), |pending| {
             !self.is_closed.load(Ordering::Acquire) && pending.values().any(|deputy| Some(*deputy) != asked)
-        });
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        }));
     }
 }
 
@@ -109,16 +108,16 @@ mod tests {
         unlocks.settle(|| unreachable!("nothing is pending"));
         unlocks.expect(7, Pid::new(1));
         unlocks.settle(|| Some(Pid::new(1)));
-        assert_eq!(lock(&unlocks.pending).len(), 1);
+        assert_eq!(unlocks.pending.lock().len(), 1);
         let deputies = Arc::clone(&unlocks);
         let thread = std::thread::spawn(move || deputies.done(7));
         unlocks.settle(|| Some(Pid::new(2)));
-        assert!(lock(&unlocks.pending).is_empty());
+        assert!(unlocks.pending.lock().is_empty());
         thread.join().unwrap();
 
         unlocks.expect(8, Pid::new(3));
         unlocks.forget(Pid::new(3));
         unlocks.settle(|| None);
-        assert!(lock(&unlocks.pending).is_empty());
+        assert!(unlocks.pending.lock().is_empty());
     }
 }

@@ -9,11 +9,11 @@
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
-use afield_home_sys::thread::lock;
 use afield_home_sys::{process, signals};
 use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags};
 use tracing::warn;
 
@@ -73,7 +73,7 @@ impl ProtectedPrograms {
     /// possible.
     pub fn protect(&self, program: &OwnedFd) -> Option<Arc<WriteGuard>> {
         let status = rustix::fs::fstat(program).ok()?;
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if let Some(executed) = all.get(&(status.st_dev, status.st_ino)).and_then(Weak::upgrade) {
             return Some(executed);
         }

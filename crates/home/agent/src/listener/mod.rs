@@ -6,14 +6,14 @@ mod spread;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_confine::jail::Jail;
 use afield_dial::login::waiters::Client;
 use afield_dial::nodes::NodeError;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_hub::CoordinationUsage;
 use afield_jobs::{Freezer, JobQueue};
 use afield_link::wire;
@@ -22,6 +22,7 @@ use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeStatus, Status};
+use afield_sync::Mutex;
 use afield_view::View;
 
 use crate::connect::{Connections, MainRequest};
@@ -391,7 +392,7 @@ impl Listener {
         }
         reply(&socket, Answer::Ending)?;
         // Keep the connection open, so that the client sees EOF when the agent exits.
-        lock(&self.stop_clients).push(socket);
+        self.stop_clients.lock().push(socket);
         self.connections.tell_main_thread(MainRequest::Stop);
         Ok(())
     }

@@ -6,9 +6,9 @@
 //! invalid instruction thus raises `SIGILL` after a bounded number of migrations.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_image::monitor::{self, Fault};
 use afield_image::{Origin, local_cpu};
 use afield_link::control::CpuNeed;
@@ -18,6 +18,7 @@ use afield_linux::arch::cpu::{Cpu, Features};
 use afield_linux::arch::portable;
 use afield_proto::messages::ToSupervisor;
 use afield_sched::CpuMatch;
+use afield_sync::Mutex;
 
 use super::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
@@ -75,7 +76,7 @@ impl Faults {
     /// Records a `SIGILL` on a CPU with `features`. Returns the union of the features of all CPUs on which
     /// that instruction has failed.
     fn record(&self, fault: Fault, mut features: Features) -> Features {
-        let (mut faults, key) = (lock(&self.0), (fault.pid, fault.address));
+        let (mut faults, key) = (self.0.lock(), (fault.pid, fault.address));
         let known = faults.iter().position(|(other, _)| *other == key);
         if let Some((_, earlier)) = known.and_then(|index| faults.remove(index)) {
             features = features | earlier;
@@ -98,7 +99,7 @@ pub(crate) fn needs_cpu(
         return Ok(session.node.keep_cpu(pid)?);
     };
     // One thread per guest, whatever the node sends.
-    if lock(&guest.status).mobility.needs_cpu.replace(session.number) == Some(session.number) {
+    if guest.status.lock().mobility.needs_cpu.replace(session.number) == Some(session.number) {
         return Ok(());
     }
 
@@ -117,7 +118,9 @@ pub(crate) fn needs_cpu(
                 CpuNeed::Semaphore => use_semaphore_at_home(&session.notices, &migrator, pid),
                 CpuNeed::NativeFlag(flag) => compile_natively(&session, &migrator, &guest, &flag),
             };
-            lock(&guest.status)
+            guest
+                .status
+                .lock()
                 .mobility
                 .needs_cpu
                 .take_if(|number| *number == session.number);
@@ -127,7 +130,7 @@ pub(crate) fn needs_cpu(
 
     spawn("cpu mismatch", work).or_else(|error| {
         tracing::warn!(%pid, "it cannot change its CPU: {error}");
-        lock(&guest.status).mobility.needs_cpu = None;
+        guest.status.lock().mobility.needs_cpu = None;
         Ok(session.node.keep_cpu(pid)?)
     })
 }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use afield_abi::state::process as rows;
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_image::{CpuMismatch, Image};
 use afield_life::moves::{Move, Outcome, Step};
 use afield_link::migration::{MovedGuest, Refusal};
@@ -427,7 +426,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
 
             self.target.record(deputy.pid, &mut moved);
             event_log::moved(deputy, &moved);
-            lock(&deputy.status).mobility.record(&moved);
+            deputy.status.lock().mobility.record(&moved);
             named = named.or((deputy.pid == self.pid).then_some(moved));
         }
         named.ok_or_else(|| MoveError::Ended.into())

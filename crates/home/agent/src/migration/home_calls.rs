@@ -13,7 +13,6 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls;
-use afield_home_sys::thread::lock;
 use afield_image::ThreadId;
 use afield_linux::Pid;
 use afield_linux::arch::page_bytes;
@@ -130,14 +129,14 @@ pub(crate) fn handle_crash(
     let Some(guest) = guest.filter(|_| is_dumped(core) && session.confinement.view().is_plain()) else {
         return Ok(session.node.dies(pid)?);
     };
-    if std::mem::replace(&mut lock(&guest.status).mobility.crashes, true) {
+    if std::mem::replace(&mut guest.status.lock().mobility.crashes, true) {
         return Ok(());
     }
 
     let work = move || {
         if let Err(why) = migrator.bring_for(pid, "a core dump", true, None) {
             tracing::info!(%pid, "its memory is dumped on its node: {why}");
-            lock(&guest.status).mobility.crashes = false;
+            guest.status.lock().mobility.crashes = false;
             // The guest may have migrated to another node meanwhile.
             if let Some((_, session)) = migrator.sessions.find_guest(pid) {
                 session.end_on_error(session.node.dies(pid));

@@ -5,14 +5,15 @@
 
 use std::collections::HashMap;
 use std::io::Write;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 
 use afield_home_sys::process::EXIT_OWN_FAILURE;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_image::ExitWatch;
 use afield_linux::{Pid, pidfd, proc};
 use afield_proto::text::lost_workers;
 use afield_supervisor::parent;
+use afield_sync::Mutex;
 
 use super::Migrator;
 use crate::connect::Connections;
@@ -39,7 +40,7 @@ impl FirstProcesses {
             return;
         };
 
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|&pid, first| proc::start_time(pid) == Some(first.started));
             let count = all.len();
@@ -49,7 +50,7 @@ impl FirstProcesses {
     }
 
     fn get(&self, pid: Pid) -> Option<FirstProcess> {
-        let first = lock(&self.0).get(&pid).copied();
+        let first = self.0.lock().get(&pid).copied();
         first.filter(|first| proc::start_time(pid) == Some(first.started))
     }
 }

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX};
 use afield_linux::Pid;
@@ -30,7 +29,7 @@ pub(super) struct MemoryReader<'a> {
 
 impl<'a> MemoryReader<'a> {
     pub(super) fn new(session: &'a Session, pid: Pid) -> Self {
-        lock(&session.memory.0).insert(pid, VecDeque::new());
+        session.memory.0.lock().insert(pid, VecDeque::new());
         Self {
             session,
             pid,
@@ -59,7 +58,10 @@ impl<'a> MemoryReader<'a> {
             return Ok(None);
         }
 
-        let piece = lock(&session.memory.0)
+        let piece = session
+            .memory
+            .0
+            .lock()
             .get_mut(&pid)
             .and_then(VecDeque::pop_front);
         match piece {
@@ -71,7 +73,7 @@ impl<'a> MemoryReader<'a> {
 
 impl Drop for MemoryReader<'_> {
     fn drop(&mut self) {
-        lock(&self.session.memory.0).remove(&self.pid);
+        self.session.memory.0.lock().remove(&self.pid);
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_coordination::events;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_linux::Pid;
 use afield_rpc::Answer;
 
@@ -39,7 +39,7 @@ pub(crate) fn evict(
         return;
     };
     {
-        let swap = &mut lock(&deputy.status).mobility.swap;
+        let swap = &mut deputy.status.lock().mobility.swap;
         if std::mem::replace(&mut swap.is_evicted, true) {
             return;
         }
@@ -52,7 +52,7 @@ pub(crate) fn evict(
         let mut answer = Some(answer);
         let mut reply = |result: Result<(), MoveError>| {
             if let Some(answer) = answer.take() {
-                lock(&deputy.status).mobility.swap.is_evicted = false;
+                deputy.status.lock().mobility.swap.is_evicted = false;
                 let _ = answer.send(&result.map_err(|error| error.to_string()));
             }
         };
@@ -92,7 +92,7 @@ pub(crate) fn evict(
 
     if let Err(error) = started {
         tracing::warn!(%pid, "it cannot be evicted: {error}");
-        lock(&guest.status).mobility.swap.is_evicted = false;
+        guest.status.lock().mobility.swap.is_evicted = false;
     }
 }
 
@@ -102,7 +102,7 @@ fn await_memory(migrator: &Arc<Migrator>, deputies: &DeputyTable, deputy: &Arc<D
     for polls in POLLS_PER_SEARCH.chain(std::iter::repeat(POLLS_PER_SEARCH.end)) {
         let is_interrupted = (0..polls).any(|_| {
             std::thread::sleep(POLL_INTERVAL);
-            std::mem::take(&mut lock(&deputy.status).mobility.swap.is_interrupted)
+            std::mem::take(&mut deputy.status.lock().mobility.swap.is_interrupted)
         });
         if swap::file_of(deputy).is_none() || !deputies.contains(deputy) {
             return;

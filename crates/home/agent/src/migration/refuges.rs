@@ -1,15 +1,15 @@
 //! Chooses machines for guests that have to leave their node, because it drains or is short of memory.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_coordination::events::Kind;
-use afield_home_sys::thread::lock;
 use afield_link::control::{Availability, Load};
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_proto::reports::Progress;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
+use afield_sync::Mutex;
 use tracing::debug;
 
 use super::{BeforeResume, Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
@@ -89,7 +89,7 @@ impl<'a> Refuges<'a> {
         let mut tried = Vec::new();
         while tried.len() < ATTEMPTS_MAX {
             let (index, place, name) = {
-                let mut nodes = lock(&self.nodes);
+                let mut nodes = self.nodes.lock();
                 let (index, best) = (nodes.iter_mut().enumerate())
                     .filter(|(index, node)| !tried.contains(index) && node.free_bytes >= needed_bytes(bytes))
                     .max_by(|(_, one), (_, other)| one.free_cpus.total_cmp(&other.free_cpus))?;
@@ -105,7 +105,7 @@ impl<'a> Refuges<'a> {
                 Ok(to) => return Some(to),
                 Err(why) => debug!("cannot move process {pid} to {name}: {why}"),
             }
-            let node = &mut lock(&self.nodes)[index];
+            let node = &mut self.nodes.lock()[index];
             node.free_cpus += 1.0;
             node.free_bytes += bytes;
             tried.push(index);

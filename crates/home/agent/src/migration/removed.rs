@@ -7,13 +7,13 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_linux::{Pid, proc};
+use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags};
 
 use super::{MoveError, UnusableFile};
@@ -213,7 +213,7 @@ impl Aliases {
                 .aliases
                 .add_alias(file)
                 .map_err(|_| nameless())?;
-            lock(&self.ids).push(id);
+            self.ids.lock().push(id);
             path = directory.join(format!("{ALIAS_PREFIX}{id}"));
         }
         Ok(path.into_os_string().into_vec())
@@ -222,7 +222,7 @@ impl Aliases {
 
 impl Drop for Aliases {
     fn drop(&mut self) {
-        for id in lock(&self.ids).drain(..) {
+        for id in self.ids.lock().drain(..) {
             self.target.files.names.aliases.remove_alias(id);
         }
     }

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
 use afield_jobs::SwapFile;
 use afield_life::table::Activity;
 use afield_link::migration::{Refusal, SwapStep};
@@ -29,7 +28,7 @@ use crate::process::lives::{Claim, LifeEvent};
 /// Returns the file at home that holds a swapped-out guest's memory. Returns `None` if the guest is not
 /// swapped out.
 pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
-    lock(&deputy.status).mobility.swap.file.clone()
+    deputy.status.lock().mobility.swap.file.clone()
 }
 
 /// Stops guest `pid` and swaps its memory out to a file at home, unless the guest is already swapped out.
@@ -60,7 +59,7 @@ pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> 
     });
     let file = file.inspect_err(|_| source.resume())?;
     let bytes = file.bytes;
-    lock(&deputy.status).mobility.swap.file = Some(Arc::new(file));
+    deputy.status.lock().mobility.swap.file = Some(Arc::new(file));
     deputy.life.record(LifeEvent::OnDisk(true));
     step(SwapStep::Release).map(|()| bytes)
 }
@@ -100,7 +99,7 @@ pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Optio
     let mut writer = MemoryWriter::new(waiter, pid);
     file.read(&mut |chunk| writer.put(chunk))?;
     writer.finish()?;
-    lock(&deputy.status).mobility.swap.file = None;
+    deputy.status.lock().mobility.swap.file = None;
     deputy.life.record(LifeEvent::OnDisk(false));
     Migration {
         source: &session,

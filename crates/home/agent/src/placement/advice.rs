@@ -20,7 +20,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use afield_file_service::files::allows_write_behind;
-use afield_home_sys::thread::lock;
 use afield_link::deferred::NAMES_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_proto::messages::{Remedies, RunRequest};
@@ -55,12 +54,12 @@ pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, request: &RunRequest
             && job.supervisor.is_none()
             && allows_owning(session.confinement.view()),
     };
-    *lock(&job.waits) = Some(Waits::default());
+    *job.waits.lock() = Some(Waits::default());
 
     let work = move || {
         adviser.advise();
         if let Some(job) = adviser.job.upgrade() {
-            *lock(&job.waits) = None;
+            *job.waits.lock() = None;
         }
     };
     if let Err(error) = small_thread("advice").spawn(work) {
@@ -89,7 +88,7 @@ impl Adviser {
                 .deputy(job.pid)
                 .filter(|root| Arc::ptr_eq(&root.job_record, &job))?;
 
-            let waits = lock(&job.waits).replace(Waits::default())?.self_paced();
+            let waits = job.waits.lock().replace(Waits::default())?.self_paced();
             let time = std::mem::replace(&mut began, Instant::now()).elapsed();
             // Busy CPUs inflate every measurement but the lowest.
             let (_, round_trip) = session.writer.status()?.round_trip.unwrap_or_default();

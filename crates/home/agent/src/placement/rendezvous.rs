@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::iter;
 use std::sync::Arc;
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_linux::{Errno, Pid};
 
 use crate::migration::native::sharing::with_forks;
@@ -24,7 +24,7 @@ pub(super) fn gather(
     (session, pid): (&Session, Pid),
     reason: ReturnReason<'_>,
 ) -> Result<(), MoveError> {
-    let departed = lock(&supervisor.sharers).departed.clone();
+    let departed = supervisor.sharers.lock().departed.clone();
     // One deadline covers all, since each member of a group meets the same obstacle.
     let retry = RetryPolicy::for_one();
     let mut tried = BTreeSet::from([pid]);
@@ -46,7 +46,9 @@ pub(super) fn gather(
 
     let result = migrator.bring_home(pid, reason, RetryPolicy::for_one()).map(drop);
     let is_guest = |pid| migrator.sessions.find_guest(pid).is_some();
-    lock(&supervisor.sharers)
+    supervisor
+        .sharers
+        .lock()
         .departed
         .retain(|&process| with_forks(migrator, process).into_iter().any(is_guest));
     result
@@ -63,7 +65,7 @@ pub(crate) fn share_at_home(
     let (migrator, origin, owner) = (Arc::clone(migrator), Arc::clone(session), Arc::clone(supervisor));
     let work = move || {
         let is_pending = |call: &SharingCall| waiting_session(&origin.peers, call).is_some();
-        let later = iter::from_fn(|| lock(&owner.sharers).next_request(pid, is_pending));
+        let later = iter::from_fn(|| owner.sharers.lock().next_request(pid, is_pending));
         let later = later.filter_map(|call| Some((waiting_session(&origin.peers, &call)?, call)));
 
         for (session, call) in iter::once((Arc::clone(&origin), first)).chain(later) {
@@ -81,7 +83,7 @@ pub(crate) fn share_at_home(
     };
 
     if spawn("rendezvous", work).is_err() {
-        lock(&supervisor.sharers).arriving.remove(&pid);
+        supervisor.sharers.lock().arriving.remove(&pid);
         if session.pending.remove(id).is_some() {
             return session.replies.fail_call(id, Errno::ENOMEM);
         }

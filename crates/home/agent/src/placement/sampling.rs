@@ -5,11 +5,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use afield_dial::login::waiters::Requester;
-use afield_home_sys::thread::lock;
 use afield_link::stream::Writer;
 use afield_link::wire::Welcome;
 use afield_linux::machine;
@@ -17,6 +16,7 @@ use afield_proto::messages::{Capacity, RemoteProgress, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::{Cause, Count};
 use afield_sched::Sampler;
+use afield_sync::Mutex;
 
 use super::pool::{Pool, State};
 use crate::connect::Reservation;
@@ -38,12 +38,12 @@ struct NodeRequest {
 
 impl Requester for NodeRequest {
     fn is_waiting(&self) -> bool {
-        !self.supervisor.has_gone() && lock(&self.pool).state(self.index) != State::Withdrawn
+        !self.supervisor.has_gone() && self.pool.lock().state(self.index) != State::Withdrawn
     }
 
     fn show(&self, text: String) {
         self.supervisor.report_node(self.index, Err(text));
-        report_unallocated(&self.supervisor, &lock(&self.pool), self.index);
+        report_unallocated(&self.supervisor, &self.pool.lock(), self.index);
     }
 }
 
@@ -79,10 +79,10 @@ pub(crate) fn run(
             .filter(|index| pool.state(*index) != State::Pending)
             .for_each(|index| report_unallocated(supervisor, pool, index));
     };
-    let tried = Mutex::new(vec![false; nodes.len()]);
+    let tried = <Mutex<_>>::new(vec![false; nodes.len()]);
     let connect = &|index: usize| {
         let (place, name) = &nodes[index];
-        if std::mem::replace(&mut lock(&tried)[index], true) {
+        if std::mem::replace(&mut tried.lock()[index], true) {
             migrator.connections.rejections.check(place, name)?;
         }
 
@@ -100,7 +100,7 @@ pub(crate) fn run(
             Some(request),
         )?;
 
-        lock(&supervisor.indexes).insert(session.name.clone(), index);
+        supervisor.indexes.lock().insert(session.name.clone(), index);
         session.log.report_traffic(supervisor);
         // The node can take programs at once, while its load takes a moment to measure.
         let mut first = capacity(&session.welcome, &session.writer);
@@ -121,9 +121,9 @@ pub(crate) fn run(
     // These prevent the nodes' idle shutdown while the job needs them.
     let mut held: Vec<Option<Reservation<'_>>> = nodes.iter().map(|_| None).collect();
     (0..nodes.len())
-        .filter(|index| lock(pool).state(*index) == State::Unrequested)
+        .filter(|index| pool.lock().state(*index) == State::Unrequested)
         .for_each(|index| sampler.answered(index, NEVER));
-    report_all(&lock(pool));
+    report_all(&pool.lock());
 
     let (sender, results) = mpsc::sync_channel::<(usize, Result<Arc<Session>, ()>)>(nodes.len());
     std::thread::scope(|scope| {
@@ -147,7 +147,7 @@ pub(crate) fn run(
                 match result {
                     Ok(session) => {
                         sampler.answered(index, now);
-                        let mut pool = lock(pool);
+                        let mut pool = pool.lock();
                         let expected = pool.cpus(index);
                         if pool.granted(index, session.welcome.cpus, now) && pool.cpus(index) != expected {
                             report_all(&pool);
@@ -170,7 +170,7 @@ pub(crate) fn run(
                 }
             }
 
-            let mut state = lock(pool);
+            let mut state = pool.lock();
             for &index in &failures {
                 sampler.failed(index, now);
                 state.failed(index);
@@ -203,7 +203,7 @@ pub(crate) fn run(
                         .map_or_else(|| connect(index), Ok)
                         .inspect(|session| report(supervisor, index, session));
                     let complain = |why: NodeUnusable| {
-                        if lock(pool).state(index) != State::Withdrawn {
+                        if pool.lock().state(index) != State::Withdrawn {
                             supervisor.report_node(index, Err(why.to_string()));
                         }
                     };
@@ -290,7 +290,7 @@ fn report_progress(supervisor: &Supervisor, node: Option<usize>, session: &Sessi
         |trips: [Count; 4]| trips[Cause::Change as usize].trips + trips[Cause::HomeCall as usize].trips;
     let guests = its.iter().filter_map(|deputy| {
         let used = uses.get(&deputy.pid)?;
-        let trips = lock(&deputy.tally).by_cause();
+        let trips = deputy.tally.lock().by_cause();
         let (exited_trips, exited_cpu) = deputy.job_record.exited_totals();
         Some(RemoteProgress {
             pid: deputy.pid,
@@ -301,7 +301,7 @@ fn report_progress(supervisor: &Supervisor, node: Option<usize>, session: &Sessi
             trips: recurring(trips),
             exited: (recurring(exited_trips), exited_cpu),
             file_trips: trips[Cause::Change as usize].trips,
-            forks: lock(&deputy.status).program.fork_count,
+            forks: deputy.status.lock().program.fork_count,
             children: children.get(&Some(deputy.pid)).copied().unwrap_or(0),
         })
     });

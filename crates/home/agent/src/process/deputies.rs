@@ -6,11 +6,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_home_sys::proc::Status;
-use afield_home_sys::thread::lock;
 use afield_life::home::Phase;
 use afield_link::frame::Kind;
 use afield_link::wire;
@@ -20,6 +19,7 @@ use afield_proto::messages::ToDeputy;
 use afield_proto::reports::State;
 use afield_proto::trips::{Cause, Operation, Tally};
 use afield_streams::table::Deputy;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -150,12 +150,12 @@ impl DeputyEntry {
     }
 
     pub fn command(&self) -> String {
-        lock(&self.status).program.command.clone()
+        self.status.lock().program.command.clone()
     }
 
     /// Returns whether the guest must not move home automatically.
     pub fn stays(&self) -> bool {
-        lock(&self.status).mobility.stays
+        self.status.lock().mobility.stays
     }
 
     /// Returns the start or fork time, in milliseconds since the Unix epoch.
@@ -194,7 +194,7 @@ impl DeputyEntry {
             self.commands_sent.fetch_add(1, Ordering::AcqRel);
         }
 
-        let mut outgoing = lock(&self.outgoing);
+        let mut outgoing = self.outgoing.lock();
         match outgoing.send(self.channel.as_fd(), kind, id, payload, descriptor) {
             Ok(()) => {}
             // The event loop will notice the deputy's exit.
@@ -212,7 +212,7 @@ impl DeputyEntry {
     /// Queues a frame, which is sent with the next one or by [`flush`](Self::flush).
     pub fn queue(&self, kind: Kind, id: u64, payload: &[u8]) -> Result<(), SendError> {
         self.commands_sent.fetch_add((id == 0).into(), Ordering::AcqRel);
-        let mut outgoing = lock(&self.outgoing);
+        let mut outgoing = self.outgoing.lock();
         if outgoing.pending_bytes() > PENDING_BYTES_MAX {
             return Err(SendError::Flood);
         }
@@ -232,7 +232,7 @@ impl DeputyEntry {
     /// messages have no reply, so the agent requests a confirmation separately. Returns `true` if the caller
     /// must send that request, and `false` if it was already sent.
     pub fn request_confirmation(&self, order: u64) -> bool {
-        let mut asked = lock(&self.pending_confirmations);
+        let mut asked = self.pending_confirmations.lock();
         let is_new = asked.back() != Some(&order);
         if is_new {
             asked.push_back(order);
@@ -250,7 +250,7 @@ impl DeputyEntry {
     /// Records the deputy's confirmation that it has handled a one-way message and all earlier ones. Returns
     /// that message's sequence number. Confirmations arrive in the order in which the agent requested them.
     pub fn confirm(&self) -> Option<u64> {
-        let order = lock(&self.pending_confirmations).pop_front()?;
+        let order = self.pending_confirmations.lock().pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);
         Some(order)
     }
@@ -259,14 +259,17 @@ impl DeputyEntry {
     /// process that migrates away from home becomes a deputy only by executing afield, and cannot handle
     /// frames before then.
     pub fn hold(&self) {
-        lock(&self.outgoing).hold();
+        self.outgoing.lock().hold();
     }
 
     /// Sends the first message that a new deputy reads, ahead of any frames that were queued while it was
     /// starting.
     pub fn send_first_message<T: Serialize>(&self, message: &T) {
-        let send =
-            |payload: Vec<u8>| lock(&self.outgoing).send_first(self.channel(), Kind::Control, 0, &payload);
+        let send = |payload: Vec<u8>| {
+            self.outgoing
+                .lock()
+                .send_first(self.channel(), Kind::Control, 0, &payload)
+        };
         if let Err(error) = wire::encode(message).map_err(ChannelError::from).and_then(send) {
             tracing::warn!(%self.pid, "its deputy cannot start: {error}");
         }
@@ -349,17 +352,17 @@ impl DeputyEntry {
 
     /// Sends queued output to the deputy. Returns `true` if none remains.
     pub fn flush(&self) -> Result<bool, ChannelError> {
-        lock(&self.outgoing).flush(self.channel.as_fd())
+        self.outgoing.lock().flush(self.channel.as_fd())
     }
 
     /// Returns whether output is queued for the deputy.
     pub fn has_pending(&self) -> bool {
-        lock(&self.outgoing).pending_bytes() > 0
+        self.outgoing.lock().pending_bytes() > 0
     }
 
     /// Counts a round trip in which the guest waits for `operation` at home. `bytes` is the request size.
     pub fn count_home_call(&self, operation: Operation, bytes: usize) {
-        if let Some(waits) = &mut *lock(&self.job_record.waits) {
+        if let Some(waits) = &mut *self.job_record.waits.lock() {
             waits.add(Cause::HomeCall, operation, None);
         }
         tracing::trace!(
@@ -369,20 +372,20 @@ impl DeputyEntry {
             "waits: {}",
             operation.name()
         );
-        lock(&self.tally).add(Cause::HomeCall, operation, bytes);
+        self.tally.lock().add(Cause::HomeCall, operation, bytes);
     }
 
     /// Adds `bytes`, the size of home's reply to a forwarded call, to the guest's statistics for calls of the
     /// kind `operation`.
     pub fn count_answer(&self, operation: Operation, bytes: usize) {
-        lock(&self.tally).add_answer(Cause::HomeCall, operation, bytes);
+        self.tally.lock().add_answer(Cause::HomeCall, operation, bytes);
     }
 
     /// Reads from `/proc` whether the deputy is stopped, and its nice value.
     pub fn read_state(&self) -> Option<(bool, i8)> {
         // A process has to run in order to stop. Most deputies sleep, and `stat` costs far more than these calls.
         let cpu = afield_home_sys::process::cpu_time(self.pid);
-        let mut last_running = lock(&self.last_running);
+        let mut last_running = self.last_running.lock();
         if let Some((last_cpu, nice)) = *last_running
             && cpu == Some(last_cpu)
             && rustix::process::getpriority_process(self.pid.to_rustix()) == Ok(nice.into())

@@ -19,7 +19,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_home_sys::{proc, process, signals};
 use afield_linux::proc::Status;
 use afield_linux::ptrace::{self, Resume};
@@ -75,7 +75,7 @@ impl DeputyEntry {
     pub(crate) fn close_exit_gate(self: &Arc<Self>, tid: Pid, pipe: OwnedFd) {
         let is_own = self.has_other_thread(tid);
 
-        let mut status = lock(&self.status);
+        let mut status = self.status.lock();
         if is_own
             && !self.phase().is_ending()
             && status.exit_gate.is_none()
@@ -92,7 +92,7 @@ impl DeputyEntry {
 
     /// Lets the deputy's exit or `execve` complete.
     pub(crate) fn open_exit_gate(&self) {
-        lock(&self.status).exit_gate = None;
+        self.status.lock().exit_gate = None;
     }
 }
 

@@ -9,13 +9,12 @@
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, process};
 use afield_life::home::DEBT_TIME_MAX;
 use afield_linux::{Pid, pidfd};
+use afield_sync::{Condvar, Mutex};
 
 /// Polling interval while home waits for a deputy to exit. Home gives up if it finds the deputy
 /// stopped.
@@ -67,7 +66,7 @@ impl Exiting {
         let Ok(process) = pidfd::open(pid) else {
             return;
         };
-        let mut known = lock(&self.pending);
+        let mut known = self.pending.lock();
         known
             .ending
             .retain(|_, (_, process)| !process::ends_within(process, Duration::ZERO));
@@ -77,13 +76,13 @@ impl Exiting {
 
     /// Records that the agent is about to ask the deputy `parent` to reap its child `pid`.
     pub fn expect_reap(&self, parent: Pid, pid: Pid) {
-        lock(&self.pending).awaited.insert(pid, parent);
+        self.pending.lock().awaited.insert(pid, parent);
         self.any.store(true, Ordering::Release);
     }
 
     /// Records that the deputy `pid` has been reaped.
     pub fn reaped(&self, pid: Pid) {
-        if lock(&self.pending).awaited.remove(&pid).is_some() {
+        if self.pending.lock().awaited.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
@@ -96,7 +95,7 @@ impl Exiting {
     /// Records that deputy `pid` has exited. Wakes any thread that is waiting for that deputy to reap
     /// a child, since this will never happen.
     pub fn parent_is_gone(&self, pid: Pid) {
-        let mut known = lock(&self.pending);
+        let mut known = self.pending.lock();
         known.awaited.retain(|_, parent| *parent != pid);
         drop(known);
         self.changed.notify_all();
@@ -104,12 +103,12 @@ impl Exiting {
 
     /// Stops waiting for confirmations from deputies, because the connection to the node has ended.
     pub fn close(&self) {
-        lock(&self.pending).is_closed = true;
+        self.pending.lock().is_closed = true;
         self.changed.notify_all();
     }
 
     pub fn is_closed(&self) -> bool {
-        lock(&self.pending).is_closed
+        self.pending.lock().is_closed
     }
 
     /// Returns whether a change has been [published](Self::publish) since the last call.
@@ -125,14 +124,14 @@ impl Exiting {
     }
 
     fn settle_within(&self, limit: Duration) -> Vec<Overdue> {
-        let _waiter = lock(&self.waiter);
+        let _waiter = self.waiter.lock();
         if !self.any.swap(false, Ordering::Acquire) {
             return Vec::new();
         }
 
         // Polls are counted, so that a stop of the agent is not held against a deputy.
         let (mut waited, mut overdue) = (Duration::ZERO, Vec::new());
-        let ending = std::mem::take(&mut lock(&self.pending).ending);
+        let ending = std::mem::take(&mut self.pending.lock().ending);
         for (pid, (parent, process)) in ending {
             while !process::ends_within(&process, STOPPED_POLL_INTERVAL)
                 && !proc::is_stopped(pid)
@@ -146,12 +145,11 @@ impl Exiting {
             }
         }
 
-        let (mut known, mut waited) = (lock(&self.pending), Duration::ZERO);
+        let (mut known, mut waited) = (self.pending.lock(), Duration::ZERO);
         while known.is_unsettled() && waited < limit {
             let (after, result) = self
                 .changed
-                .wait_timeout_while(known, STOPPED_POLL_INTERVAL, |known| known.is_unsettled())
-                .unwrap_or_else(PoisonError::into_inner);
+                .wait_timeout_while(known, STOPPED_POLL_INTERVAL, |known| known.is_unsettled());
             known = after;
             if result.timed_out() {
                 waited += STOPPED_POLL_INTERVAL;
@@ -197,7 +195,7 @@ mod tests {
         exiting.expect_reap(Pid::new(1), Pid::new(2));
         exiting.parent_is_gone(Pid::new(1));
         assert_eq!(exiting.settle(), []);
-        assert!(lock(&exiting.pending).awaited.is_empty());
+        assert!(exiting.pending.lock().awaited.is_empty());
     }
 
     #[test]

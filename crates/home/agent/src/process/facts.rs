@@ -10,15 +10,14 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::syscalls::nr;
 use afield_home_sys::proc;
 use afield_home_sys::process::read_limit;
-use afield_home_sys::thread::lock;
 use afield_link::invalidation;
 use afield_linux::{Errno, Pid, pidfd};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Maximum number of entries in each of home's two watch lists: guests' parent processes and guests' resource
@@ -70,7 +69,7 @@ impl Facts {
             nr::PRLIMIT64 => Watched::limit,
             _ => return,
         };
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         if watch(&mut watched, pid, arguments[1] as u32).is_none() {
             watched.unwatchable = true;
         }
@@ -80,7 +79,7 @@ impl Facts {
     /// Starts watching a new child's resource limits, if those of `parent` are watched. The node caches
     /// `prlimit` results, so home must detect changes. Called before the node is notified of the fork.
     pub fn forked(&self, parent: Pid, child: Pid) {
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         watched.forks.insert(child, parent);
         if watched.forks.len() > FORKS_MAX {
             watched.unwatchable = true;
@@ -101,7 +100,7 @@ impl Facts {
         if !self.any.load(Ordering::Acquire) {
             return;
         }
-        let mut watched = lock(&self.watched);
+        let mut watched = self.watched.lock();
         // If the invalidation does not fit, it is sent with the next frame.
         if watched.has_changed() && invalidation::append_process_info_stale(changes).is_ok() {
             *watched = Watched::default();

@@ -2,10 +2,9 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
 use afield_proto::messages::Holdings;
@@ -15,6 +14,7 @@ use afield_rerun::Journal;
 use afield_rerun::files::DeputyFiles;
 use afield_rerun::outputs::Tracker;
 use afield_streams::table::Exit;
+use afield_sync::Mutex;
 use afield_view::ShownDenials;
 
 use super::refusals::Refusals;
@@ -112,7 +112,7 @@ impl Job {
 
     /// Returns whether the job may be on two machines without being spread.
     pub(crate) fn is_split(&self) -> bool {
-        self.homecomings.load(Ordering::SeqCst) > 0 || !lock(&self.departed).is_empty()
+        self.homecomings.load(Ordering::SeqCst) > 0 || !self.departed.lock().is_empty()
     }
 
     pub(crate) fn reports_stops(&self) -> bool {
@@ -136,20 +136,20 @@ impl Job {
     /// Adds the CPU time of an exiting process to the job's total.
     pub(crate) fn add_usage(&self, usage: &Usage) {
         let used = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
-        let cpu = &mut lock(&self.exited).cpu;
+        let cpu = &mut self.exited.lock().cpu;
         *cpu = cpu.saturating_add(used);
     }
 
     /// Returns the total round trips and CPU time of the job's exited processes. Round trips to home are
     /// counted separately for each cause.
     pub(crate) fn exited_totals(&self) -> ([Count; 4], Duration) {
-        let left = lock(&self.exited);
+        let left = self.exited.lock();
         (left.tally.by_cause(), left.cpu)
     }
 
     /// Returns the number of the job's processes that have exited.
     pub(crate) fn exited_count(&self) -> u32 {
-        lock(&self.exited).processes
+        self.exited.lock().processes
     }
 
     /// Returns whether the job is a build step that could start again now.

@@ -1,11 +1,10 @@
 //! Remembers killed deputies until the node reports their guests' final resource usage.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
-use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::deputies::DeputyEntry;
 
@@ -24,9 +23,9 @@ impl KilledDeputies {
     /// and the usage of the guest's reaped children. Does nothing if the deputy was asked to exit, or if its
     /// parent is not a deputy.
     pub fn record(&self, entry: &DeputyEntry) {
-        let status = lock(&entry.status);
+        let status = entry.status.lock();
         if let Some(parent) = entry.parent.filter(|_| !entry.phase().is_ending()) {
-            let mut killed = lock(&self.0);
+            let mut killed = self.0.lock();
             // Only the records of guests that never reached the node accumulate.
             if killed.len() >= KILLED_MAX {
                 killed.clear();
@@ -36,12 +35,12 @@ impl KilledDeputies {
     }
 
     pub fn contains(&self, pid: Pid) -> bool {
-        lock(&self.0).contains_key(&pid)
+        self.0.lock().contains_key(&pid)
     }
 
     /// Removes the record of the killed deputy `pid`. Returns its parent's pid and the resource usage of the
     /// children that it had reaped.
     pub fn take(&self, pid: Pid) -> Option<(Pid, Usage)> {
-        lock(&self.0).remove(&pid)
+        self.0.lock().remove(&pid)
     }
 }

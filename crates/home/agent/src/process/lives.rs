@@ -1,16 +1,15 @@
 //! The agent's table of [life cycles](afield_life). No other lock is taken while its lock is held.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
 use afield_life::drain::{Check, Step};
 use afield_life::home::{self, Rejection};
 use afield_life::table::{self, Activity, Key, Table};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_proto::messages::FromDeputy;
+use afield_sync::{Condvar, Mutex, MutexGuard};
 
 use super::runner::Runner;
 
@@ -35,21 +34,21 @@ pub(crate) struct LifeHandle {
 impl LifeHandle {
     pub fn new() -> Self {
         Self {
-            key: lock(&TABLE).new_key(),
+            key: TABLE.lock().new_key(),
             runner: Mutex::default(),
         }
     }
 
     pub fn get<T>(&self, query: impl FnOnce(&Life) -> T) -> T {
-        query(lock(&TABLE).life(self.key))
+        query(TABLE.lock().life(self.key))
     }
 
     pub fn handle(&self, event: LifeEvent) -> Result<Vec<Effect>, Rejection> {
-        lock(&TABLE).life(self.key).handle(event)
+        TABLE.lock().life(self.key).handle(event)
     }
 
     pub fn check_drain(&self, check: Check) -> Option<Step> {
-        lock(&TABLE).life(self.key).check_drain(check)
+        TABLE.lock().life(self.key).check_drain(check)
     }
 
     /// Handles an event that has no effects.
@@ -67,13 +66,13 @@ impl LifeHandle {
 
     /// Excludes other threads' effects. Lock this after the deputy's `incoming`, and before a session's deputies.
     pub fn lock_effects(&self) -> MutexGuard<'_, Option<Runner>> {
-        lock(&self.runner)
+        self.runner.lock()
     }
 }
 
 impl Drop for LifeHandle {
     fn drop(&mut self) {
-        lock(&TABLE).remove(self.key);
+        TABLE.lock().remove(self.key);
     }
 }
 
@@ -84,9 +83,8 @@ pub(crate) struct Claim(table::Claim);
 impl Claim {
     /// Waits up to `timeout` for an earlier claim to end.
     pub fn new(pid: Pid, activity: Activity, timeout: Duration) -> Result<Self, Refusal> {
-        let waited = CLAIM_ENDED
-            .wait_timeout_while(lock(&TABLE), timeout, |table| table.activity(pid.get()).is_some());
-        let (mut table, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (mut table, _) = CLAIM_ENDED
+            .wait_timeout_while(TABLE.lock(), timeout, |table| table.activity(pid.get()).is_some());
 
         let claim = table.claim(pid.get(), activity, thread::current().id());
         claim.map(Self).map_err(|other| {
@@ -100,14 +98,14 @@ impl Claim {
 
     /// Ends the claims of a thread that may still be waiting for a failed node.
     pub fn revoke_all(holder: ThreadId) {
-        lock(&TABLE).revoke(&holder);
+        TABLE.lock().revoke(&holder);
         CLAIM_ENDED.notify_all();
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        lock(&TABLE).release(&self.0);
+        TABLE.lock().release(&self.0);
         CLAIM_ENDED.notify_all();
     }
 }

@@ -8,7 +8,6 @@ use std::io;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Weak};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_linux::ptrace::{self, Resume};
 use rustix::net::{Shutdown, shutdown};
@@ -18,7 +17,7 @@ use crate::threads::small_thread;
 
 /// Makes a keeper of the deputy's thread `tid`.
 pub(crate) fn attach(deputy: &Arc<DeputyEntry>, tid: Pid) -> io::Result<()> {
-    if !deputy.has_other_thread(tid) || std::mem::replace(&mut lock(&deputy.status).has_lock_keeper, true) {
+    if !deputy.has_other_thread(tid) || std::mem::replace(&mut deputy.status.lock().has_lock_keeper, true) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
 
@@ -52,7 +51,7 @@ fn trace(deputy: &Weak<DeputyEntry>, tid: Pid) -> io::Result<()> {
         return Ok(());
     };
     let (closed, opened) = channel();
-    match &mut lock(&deputy.status).exit_gate {
+    match &mut deputy.status.lock().exit_gate {
         Some(gate) => gate.kept_locks = Some(closed),
         None => return Ok(()),
     }

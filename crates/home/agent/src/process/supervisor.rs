@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc;
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Usage};
 use afield_linux::Pid;
@@ -17,6 +16,7 @@ use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
 use afield_supervisor::parent;
+use afield_sync::Mutex;
 use afield_view::{ShownDenials, View};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -113,7 +113,7 @@ impl Supervisor {
 
     /// Sends the queued messages.
     pub(crate) fn flush(&self) {
-        match lock(&self.outgoing).flush(self.socket.as_fd()) {
+        match self.outgoing.lock().flush(self.socket.as_fd()) {
             Ok(_) | Err(ChannelError::Closed) => {}
             Err(error) => tracing::warn!("a supervisor misses a message: {error}"),
         }
@@ -121,7 +121,7 @@ impl Supervisor {
 
     /// Sends `message` with the next one, or when the nodes are next sampled.
     pub(crate) fn queue(&self, message: &ToSupervisor) {
-        let mut outgoing = lock(&self.outgoing);
+        let mut outgoing = self.outgoing.lock();
         if outgoing.pending_bytes() > PENDING_MAX {
             return tracing::debug!("a supervisor is not reading, and misses a message");
         }
@@ -136,7 +136,9 @@ impl Supervisor {
     pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage, children: &Usage) {
         let job = &deputy.job_record;
         let (of_descendants, _) = job.exited_totals();
-        let home = lock(&deputy.tally)
+        let home = deputy
+            .tally
+            .lock()
             .by_cause()
             .into_iter()
             .chain(of_descendants)
@@ -209,32 +211,32 @@ pub(crate) struct Supervisors {
 
 impl Supervisors {
     pub(crate) fn insert(&self, pid: Pid, supervisor: &Arc<Supervisor>) {
-        lock(&self.by_pid).insert(pid, Arc::clone(supervisor));
+        self.by_pid.lock().insert(pid, Arc::clone(supervisor));
     }
 
     /// Removes `supervisor`, unless a newer connection from `pid` has replaced it.
     pub(crate) fn remove(&self, pid: Pid, supervisor: &Arc<Supervisor>) {
-        let mut by_pid = lock(&self.by_pid);
+        let mut by_pid = self.by_pid.lock();
         if by_pid
             .get(&pid)
             .is_some_and(|other| Arc::ptr_eq(other, supervisor))
         {
             by_pid.remove(&pid);
-            lock(&self.adopted).retain(|_, supervisor| *supervisor != pid);
+            self.adopted.lock().retain(|_, supervisor| *supervisor != pid);
         }
     }
 
     pub(crate) fn get(&self, pid: Pid) -> Option<Arc<Supervisor>> {
-        lock(&self.by_pid).get(&pid).cloned()
+        self.by_pid.lock().get(&pid).cloned()
     }
 
     pub(crate) fn all(&self) -> HashMap<Pid, Arc<Supervisor>> {
-        lock(&self.by_pid).clone()
+        self.by_pid.lock().clone()
     }
 
     /// Assigns process `pid` and its descendants to `supervisor`.
     fn adopt(&self, pid: Pid, supervisor: Pid) {
-        let mut adopted = lock(&self.adopted);
+        let mut adopted = self.adopted.lock();
         adopted.retain(|(pid, started), _| proc::start_time(*pid) == Some(*started));
         if let Some(started) = proc::start_time(pid) {
             adopted.insert((pid, started), supervisor);
@@ -257,7 +259,7 @@ impl Supervisors {
     /// chooses a machine for each program that `pid` executes.
     pub(crate) fn above(&self, pid: Pid) -> Option<Arc<Supervisor>> {
         let supervisors = self.all();
-        let adopted = lock(&self.adopted).clone();
+        let adopted = self.adopted.lock().clone();
 
         let mut above = pid;
         for _ in 0..ANCESTORS_MAX {

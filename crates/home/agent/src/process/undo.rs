@@ -1,12 +1,12 @@
 //! Finds the undo log of a process whose job has periodic checkpoints.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_checkpoint::tree;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_rerun::files::{DeputyFiles, Recorder};
+use afield_sync::Mutex;
 
 use super::deputies::DeputyEntry;
 
@@ -20,18 +20,18 @@ static MEMBERS: Jobs = Mutex::new(BTreeMap::new());
 
 /// Assigns process `pid` and its descendants to `job`.
 pub(crate) fn begin(pid: Pid, job: &Arc<DeputyFiles>) {
-    lock(&MEMBERS).retain(|_, job| job.strong_count() > 0);
-    lock(&ROOTS).insert(pid, Arc::downgrade(job));
+    MEMBERS.lock().retain(|_, job| job.strong_count() > 0);
+    ROOTS.lock().insert(pid, Arc::downgrade(job));
 }
 
 /// Call when the job's first process has ended. Its remaining guests keep the log.
 pub(crate) fn end(job: &Arc<DeputyFiles>) {
-    lock(&ROOTS).retain(|_, other| other.as_ptr() != Arc::as_ptr(job));
+    ROOTS.lock().retain(|_, other| other.as_ptr() != Arc::as_ptr(job));
 }
 
 fn by_ancestry(pid: Pid) -> Option<Arc<DeputyFiles>> {
-    let first = (!lock(&ROOTS).is_empty()).then_some(pid);
-    std::iter::successors(first, |pid| tree::parent(*pid)).find_map(|pid| lock(&ROOTS).get(&pid)?.upgrade())
+    let first = (!ROOTS.lock().is_empty()).then_some(pid);
+    std::iter::successors(first, |pid| tree::parent(*pid)).find_map(|pid| ROOTS.lock().get(&pid)?.upgrade())
 }
 
 /// Registers a new guest, and returns its job's files if they are logged.
@@ -41,9 +41,11 @@ pub(crate) fn admit(deputy: &DeputyEntry) -> Option<&Arc<DeputyFiles>> {
         .recovery
         .checkpointed
         .get_or_init(|| by_ancestry(deputy.pid));
-    match job.is_none() && lock(&ROOTS).is_empty() {
-        true => lock(&MEMBERS).remove(&deputy.pid),
-        false => lock(&MEMBERS).insert(deputy.pid, job.as_ref().map(Arc::downgrade).unwrap_or_default()),
+    match job.is_none() && ROOTS.lock().is_empty() {
+        true => MEMBERS.lock().remove(&deputy.pid),
+        false => MEMBERS
+            .lock()
+            .insert(deputy.pid, job.as_ref().map(Arc::downgrade).unwrap_or_default()),
     };
     job.as_ref()
 }
@@ -53,7 +55,7 @@ pub(crate) fn files_of(deputy: &DeputyEntry) -> Option<&Arc<DeputyFiles>> {
 }
 
 pub(crate) fn recorder_of(pid: Pid) -> Option<Arc<Recorder>> {
-    let known = lock(&MEMBERS).get(&pid).map(Weak::upgrade);
+    let known = MEMBERS.lock().get(&pid).map(Weak::upgrade);
     // A process that leaves home reopens its files before it is registered.
     known
         .unwrap_or_else(|| by_ancestry(pid))

@@ -11,7 +11,6 @@ use afield_confine::processes::Job;
 use afield_confine::requests::{Filter, Verdict, allows_procedure};
 use afield_confine::targets;
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;
@@ -80,7 +79,7 @@ impl Admission {
     pub(super) fn confine(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         if self.is_filtered() {
             // The lock keeps another thread's request from overtaking the message.
-            let mut status = lock(&deputy.status);
+            let mut status = deputy.status.lock();
             if status.sent.confined_by.replace(self.number) != Some(self.number) {
                 self.channels
                     .tell(deputy, &ToDeputy::Confine(Box::new(self.guard.view().clone())))?;
@@ -129,7 +128,7 @@ impl Admission {
                 if resolved.len() == PATHS_MAX {
                     return Err(Errno::ETOOMANYREFS);
                 }
-                let directory = lock(&deputy.status).directory.entered.clone();
+                let directory = deputy.status.lock().directory.entered.clone();
                 resolved.push(self.files(deputy).resolve(target, directory.as_deref())?);
                 Ok(Vec::new())
             })?;
@@ -184,7 +183,7 @@ impl Admission {
             }
             _ => return Ok(false),
         };
-        let entered = lock(&deputy.status).directory.entered.clone();
+        let entered = deputy.status.lock().directory.entered.clone();
         let initial = || {
             Some(Arc::new(OwnedFd::from(
                 std::fs::File::open(format!("/proc/{}/cwd", deputy.pid)).ok()?,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, nr};
-use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::wire::{self, CallContext, CallHeader};
 use afield_linux::{Errno, Pid};
@@ -83,7 +82,7 @@ pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), Ses
             session.node.rights_differ()?;
         }
         if number == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
-            lock(&deputy.status).program.no_root = second & NO_ROOT != 0;
+            deputy.status.lock().program.no_root = second & NO_ROOT != 0;
         }
     }
 
@@ -94,7 +93,7 @@ pub(super) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), Ses
         deputy.job_record.set_reports_stops(false);
     }
     if matches!(number, nr::KILL | nr::PIDFD_SEND_SIGNAL) && second as i32 == libc::SIGSTOP {
-        lock(&deputy.status).has_sent_stop = true;
+        deputy.status.lock().has_sent_stop = true;
     }
     if number == nr::INOTIFY_ADD_WATCH {
         session.files.cache.watch(header.arguments[2].get() as u32);

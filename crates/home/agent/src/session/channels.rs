@@ -1,12 +1,12 @@
 //! Sends frames and control messages to deputies.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
+use afield_sync::Mutex;
 
 use super::SessionError;
 use super::deputy_table::DeputyTable;
@@ -55,7 +55,7 @@ impl Channels {
         payload: &[u8],
     ) -> Result<(), SessionError> {
         entry.queue(kind, id, payload)?;
-        lock(&self.queued).push(Arc::clone(entry));
+        self.queued.lock().push(Arc::clone(entry));
         Ok(())
     }
 
@@ -69,7 +69,7 @@ impl Channels {
     }
 
     pub(super) fn send_queued(&self) {
-        let queued = std::mem::take(&mut *lock(&self.queued));
+        let queued = std::mem::take(&mut *self.queued.lock());
         for entry in queued {
             // Errors surface as EOF on the channel.
             if matches!(entry.flush(), Ok(false)) {

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::files::Occupancy;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_programs::Role;
 use afield_view::{Denial, Guard, TemporaryNames, View};
@@ -80,7 +79,7 @@ impl Confinement {
     pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
         self.owner
             .get()
-            .is_none_or(|(_, idle)| afield_linux::reference_count(session) > *idle)
+            .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle)
     }
 }
 
@@ -106,7 +105,7 @@ impl Session {
         self.deputy(pid).is_some_and(|deputy| {
             deputy.job_record.supervisor.is_some()
                 && Role::CompilerDriver.includes(afield_proto::activity::program_name(
-                    &lock(&deputy.status).program.command,
+                    &deputy.status.lock().program.command,
                 ))
         })
     }

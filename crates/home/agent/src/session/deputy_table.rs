@@ -1,11 +1,11 @@
 //! The deputies of one node's guests, by pid.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 
 use crate::process::deputies::DeputyEntry;
 use crate::process::supervisor::Supervisor;
@@ -25,13 +25,13 @@ pub struct DeputyTable {
 impl DeputyTable {
     /// Keeps other threads from adding, removing or finding a deputy until the guard is dropped.
     pub fn lock(&self) -> LockedDeputies<'_> {
-        LockedDeputies(lock(&self.registered))
+        LockedDeputies(self.registered.lock())
     }
 
     /// Returns the deputy with this pid, whether its guest runs on this node or is still migrating to it.
     pub fn get(&self, pid: Pid) -> Option<Arc<DeputyEntry>> {
         let registered = self.lock().get(pid).cloned();
-        registered.or_else(|| lock(&self.arriving).get(&pid).cloned())
+        registered.or_else(|| self.arriving.lock().get(&pid).cloned())
     }
 
     /// Returns whether the deputy `entry` is in this table. A different deputy with the same pid does not
@@ -56,17 +56,17 @@ impl DeputyTable {
 
     /// Returns the number of deputies whose guests run on this node.
     pub fn count(&self) -> usize {
-        lock(&self.registered).len()
+        self.registered.lock().len()
     }
 
     /// Registers a deputy whose guest is still migrating to this node. [`Self::get`] then finds the deputy
     /// before the migration is committed.
     pub fn add_arriving(&self, entry: &Arc<DeputyEntry>) {
-        lock(&self.arriving).insert(entry.pid, Arc::clone(entry));
+        self.arriving.lock().insert(entry.pid, Arc::clone(entry));
     }
 
     pub fn has_arrivals(&self) -> bool {
-        !lock(&self.arriving).is_empty()
+        !self.arriving.lock().is_empty()
     }
 
     /// Makes moves to this node fail. One that is past its last check is among the [arrivals](Self::has_arrivals).
@@ -81,13 +81,13 @@ impl DeputyTable {
     /// Removes `pid` from the deputies whose guests are migrating to this node. Returns whether it was among
     /// them.
     pub fn remove_arriving(&self, pid: Pid) -> bool {
-        lock(&self.arriving).remove(&pid).is_some()
+        self.arriving.lock().remove(&pid).is_some()
     }
 
     /// Filters the set of deputies whose guests are still migrating to this node. A deputy stays in the set
     /// only if `keep` returns `true` for its pid. The whole update is atomic.
     pub fn retain_arriving(&self, keep: impl Fn(Pid) -> bool) {
-        lock(&self.arriving).retain(|&pid, _| keep(pid));
+        self.arriving.lock().retain(|&pid, _| keep(pid));
     }
 }
 

@@ -20,16 +20,16 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_life::drain::{Check, STALL_TIME_MAX, Step};
 use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_rerun::fence::Fence;
 use afield_streams::table::Streams;
+use afield_sync::{Condvar, Mutex};
 
 use super::deputy_table::DeputyTable;
 use super::{Session, fencing, leftovers, reachability};
@@ -72,8 +72,8 @@ struct State {
 pub(crate) fn start(session: &Session) -> io::Result<()> {
     let (recovery, files) = (Arc::clone(&session.recovery), Arc::downgrade(&session.files));
     let (number, writer) = (session.number, session.writer.clone());
-    lock(&recovery.drains.state).is_restricted = session.confinement.view().is_restricted();
-    lock(&recovery.drains.state).streams = Arc::downgrade(&session.streams);
+    recovery.drains.state.lock().is_restricted = session.confinement.view().is_restricted();
+    recovery.drains.state.lock().streams = Arc::downgrade(&session.streams);
 
     let watch = move || {
         let (drains, mut swept) = (&recovery.drains, Instant::now());
@@ -117,11 +117,11 @@ pub(super) fn confirm(session: &Arc<Session>) {
 /// Queries.
 impl Drains {
     pub fn count(&self) -> usize {
-        lock(&self.state).draining.len()
+        self.state.lock().draining.len()
     }
 
     fn all(&self) -> Vec<Arc<DeputyEntry>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state
             .draining
             .iter()
@@ -130,7 +130,7 @@ impl Drains {
     }
 
     fn get(&self, pid: Pid) -> Option<Arc<DeputyEntry>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let (deputy, _) = state.draining.iter().rfind(|(deputy, _)| deputy.pid == pid)?;
         Some(Arc::clone(deputy))
     }
@@ -161,7 +161,7 @@ impl Drains {
     fn is_dead_and(&self, pid: Pid, test: impl FnOnce(&EntryStatus) -> bool) -> bool {
         self.live_or_draining(pid).is_some_and(|deputy| {
             // A keeper must not report the death between the two tests.
-            let status = lock(&deputy.status);
+            let status = deputy.status.lock();
             test(&status) && deputy.is_dead()
         })
     }
@@ -204,9 +204,9 @@ impl Drains {
     /// requests and the exit report always find it.
     pub fn begin(&self, number: u64, deputy: &Arc<DeputyEntry>) {
         // Home acts on a signal itself only if the user is not to wait for the node.
-        let is_impatient = lock(&deputy.status).sent.fatal_signal.is_some();
+        let is_impatient = deputy.status.lock().sent.fatal_signal.is_some();
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !state.is_closed && deputy.life.try_record(LifeEvent::Killed(number)).is_ok() {
             if is_impatient {
                 deputy.life.record(LifeEvent::Abandoned);
@@ -223,7 +223,7 @@ impl Drains {
     /// Records that a change has arrived from guest `pid`.
     pub(super) fn note_change(&self, pid: Pid) {
         let Some(writer) = self.get(pid) else { return };
-        for (deputy, changes) in &mut lock(&self.state).draining {
+        for (deputy, changes) in &mut self.state.lock().draining {
             *changes += u64::from(deputy.job == writer.job);
         }
     }
@@ -251,7 +251,7 @@ impl Drains {
 
     /// Ends all drains, once the session has closed its files.
     pub(super) fn close(&self) {
-        lock(&self.state).is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_one();
         self.all().iter().for_each(|deputy| self.release(deputy));
     }
@@ -274,19 +274,22 @@ impl Drains {
 
     /// Returns false once the session has ended.
     fn await_check(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let count = state.draining.len();
         let period = if count == 0 { SWEEP_PERIOD } else { CHECK_PERIOD };
 
         let is_same = |state: &mut State| !state.is_closed && state.draining.len() <= count;
-        let waited = self.changed.wait_timeout_while(state, period, is_same);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.is_closed
+        !self
+            .changed
+            .wait_timeout_while(state, period, is_same)
+            .0
+            .is_closed
     }
 
     fn sweep(&self, number: u64) {
         for deputy in self.deputies.all() {
             // A deputy that becomes its process closes its channel too, but only after its gate has opened.
-            if deputy.is_dead() && lock(&deputy.status).exit_gate.is_some() {
+            if deputy.is_dead() && deputy.status.lock().exit_gate.is_some() {
                 self.begin(number, &deputy);
             }
         }
@@ -297,9 +300,9 @@ impl Drains {
             return;
         }
 
-        let _checking = lock(&self.checking);
+        let _checking = self.checking.lock();
         let link = writer.status();
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let (mut draining, is_restricted) = (state.draining.clone(), state.is_restricted);
         drop(state);
         draining.sort_by_key(|(deputy, _)| deputy.pid == deputy.job);
@@ -337,7 +340,7 @@ impl Drains {
                 if is_stalled {
                     tracing::warn!(%pid, "fencing a killed guest that has made no progress for {STALL_TIME_MAX:?}");
                 }
-                if !lock(&deputy.status).locks.is_empty() {
+                if !deputy.status.lock().locks.is_empty() {
                     self.fence.guard_mappings(pid);
                 }
                 self.fence.exclude(pid);
@@ -358,15 +361,16 @@ impl Drains {
     }
 
     fn release(&self, deputy: &Arc<DeputyEntry>) {
-        lock(&self.state)
+        self.state
+            .lock()
             .draining
             .retain(|(other, _)| !Arc::ptr_eq(other, deputy));
-        let streams = lock(&self.state).streams.upgrade();
+        let streams = self.state.lock().streams.upgrade();
         if let Some(streams) = streams {
             streams.end_drain(deputy.pid);
         }
 
-        lock(&deputy.status).program.write_guard = None;
+        deputy.status.lock().program.write_guard = None;
         deputy.open_exit_gate();
     }
 }

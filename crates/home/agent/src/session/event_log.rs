@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use afield_coordination::events::Kind;
-use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_life::home::Phase;
 use afield_link::stream::Writer;
@@ -46,7 +45,7 @@ impl EventLog {
             true => "selected by --on, AFIELD_ON or --queue",
             false => "the default node",
         };
-        let text = format!("{reason}: {}", lock(&deputy.status).program.command);
+        let text = format!("{reason}: {}", deputy.status.lock().program.command);
         self.log(Kind::Place, deputy, &text);
     }
 
@@ -57,7 +56,7 @@ impl EventLog {
             self.log(Kind::Start, deputy, &format!("forked by {parent}"));
             return notify(deputy, GuestEvent::Forked(parent));
         }
-        let mut status = lock(&deputy.status);
+        let mut status = deputy.status.lock();
         // A process that is already running arrives by a move, which is logged as such.
         if !deputy.phase().has_started() {
             status.program.awaits_first_exec = true;
@@ -70,7 +69,7 @@ impl EventLog {
     /// Reports a guest's `execve` to the event log, and to the job's supervisor if the job has one. The `execve`
     /// that starts a job is not reported. `deputy` must already hold the new command line.
     pub(crate) fn executed(&self, deputy: &DeputyEntry) {
-        let mut status = lock(&deputy.status);
+        let mut status = deputy.status.lock();
         if !std::mem::take(&mut status.program.awaits_first_exec) {
             let command = status.program.command.clone();
             drop(status);
@@ -87,7 +86,7 @@ impl EventLog {
 
     /// Logs that a guest has been restored from a checkpoint onto a node.
     pub(crate) fn restored(&self, deputy: &DeputyEntry) {
-        let text = format!("from a checkpoint: {}", lock(&deputy.status).program.command);
+        let text = format!("from a checkpoint: {}", deputy.status.lock().program.command);
         self.log(Kind::Start, deputy, &text);
     }
 
@@ -95,7 +94,7 @@ impl EventLog {
     pub(crate) fn exited(&self, deputy: &DeputyEntry, status: i32, usage: &Usage) {
         if let Some(supervisor) = &deputy.job_record.supervisor {
             let cpu = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
-            let causes = lock(&deputy.tally).by_cause();
+            let causes = deputy.tally.lock().by_cause();
             let trips = causes.into_iter().fold(Count::default(), Count::and);
             notify(deputy, GuestEvent::Exited { status, cpu, trips });
             self.report_traffic(supervisor);
@@ -120,7 +119,7 @@ impl EventLog {
             // Home removes the deputy of a lost guest before it tells it to exit.
             _ if is_lost && (phase.is_ending() || !deputy.is_dead()) => "node lost".to_owned(),
             // While the node is reachable, a deputy forwards every other fatal signal to its guest.
-            _ => outcome(lock(&deputy.status).sent.fatal_signal.unwrap_or(libc::SIGKILL)),
+            _ => outcome(deputy.status.lock().sent.fatal_signal.unwrap_or(libc::SIGKILL)),
         };
 
         let text = format!("{how}: {}", deputy.command());
@@ -162,7 +161,7 @@ pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
     let event = GuestEvent::Moved {
         to: moved.to.clone(),
         pause: moved.pause,
-        node: supervisor.and_then(|supervisor| lock(&supervisor.indexes).get(&moved.to).copied()),
+        node: supervisor.and_then(|supervisor| supervisor.indexes.lock().get(&moved.to).copied()),
     };
     notify(deputy, event);
 }

@@ -5,13 +5,13 @@
 //! deputy or the node must therefore start a thread.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
 use afield_link::control::CpuNeed;
 use afield_linux::Pid;
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 
 use super::SessionError;
 use super::home_calls::HomeCall;
@@ -70,7 +70,7 @@ impl Events {
     }
 
     pub(super) fn emit(&self, event: Event) -> Result<(), SessionError> {
-        let mut events = lock(&self.queue);
+        let mut events = self.queue.lock();
         if events.len() >= QUEUED_MAX {
             return Err(SessionError::Violation("too many requests at a time".to_owned()));
         }
@@ -81,10 +81,10 @@ impl Events {
     }
 
     pub(super) fn pop(&self) -> Option<Event> {
-        lock(&self.queue).pop_front()
+        self.queue.lock().pop_front()
     }
 
     pub(super) fn clear(&self) {
-        lock(&self.queue).clear();
+        self.queue.lock().clear();
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_life::home::Phase;
 use afield_link::wire::Usage;
 use afield_linux::{Errno, Pid};
@@ -63,7 +62,7 @@ pub(super) struct QueuedExit {
 
 /// Reports the queued exits to the supervisors, and then lets their deputies exit.
 pub(super) fn finish_queued(session: &Session) {
-    let queued = std::mem::take(&mut *lock(&session.queued_exits));
+    let queued = std::mem::take(&mut *session.queued_exits.lock());
     for exit in queued {
         if let Some(supervisor) = &exit.deputy.job_record.supervisor {
             supervisor.charge(exit.deputy.pid, exit.total, &exit.children);
@@ -95,7 +94,7 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
     }
 
     let (mut total, children) = {
-        let mut own = lock(&deputy.status);
+        let mut own = deputy.status.lock();
         own.program.write_guard = None;
         (own.usage.earlier, own.usage.children)
     };
@@ -151,7 +150,7 @@ pub(super) fn queue_exit(session: &Session, exit: Exit) -> Result<(), SessionErr
 
     // The session's end waits for this as for a file request.
     session.serving.begin();
-    lock(&session.queued_exits).push(QueuedExit {
+    session.queued_exits.lock().push(QueuedExit {
         deputy,
         status,
         total,
@@ -186,7 +185,7 @@ fn send_usage(
 ) -> Result<bool, SessionError> {
     usage.add(children);
     let tell = |session: &Session, parent: &Arc<DeputyEntry>| {
-        lock(&parent.status).usage.child_exited(pid, usage);
+        parent.status.lock().usage.child_exited(pid, usage);
         session
             .channels
             .queue_message(parent, 0, &ToDeputy::ChildUsage { pid, usage })
@@ -249,7 +248,7 @@ pub(crate) fn reap(
     let Some(deputy) = deputies.get(parent) else {
         return Ok(());
     };
-    lock(&deputy.status).usage.child_reaped(pid);
+    deputy.status.lock().usage.child_reaped(pid);
     guests.exiting.expect_reap(parent, pid);
     if !deputy.job_record.is_repeatable_step() {
         guests.exiting.publish();

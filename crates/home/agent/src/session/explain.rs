@@ -1,11 +1,11 @@
 //! Per-job round-trip statistics for `afield explain`.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_proto::reports::Explained;
+use afield_sync::Mutex;
 
 use super::Session;
 use crate::process::deputies::DeputyEntry;
@@ -33,10 +33,10 @@ impl EndedJobs {
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = Pid>) {
         let job = &entry.job_record;
         {
-            let mut left = lock(&job.exited);
-            left.tally.merge(&lock(&entry.tally));
-            let moves = lock(&entry.status).mobility.history.clone();
-            let status = lock(&entry.status);
+            let mut left = job.exited.lock();
+            left.tally.merge(&entry.tally.lock());
+            let moves = entry.status.lock().mobility.history.clone();
+            let status = entry.status.lock();
             left.processes += u32::from(!entry.phase().is_hidden());
             if entry.pid == job.pid {
                 left.command.clone_from(&status.program.command);
@@ -45,7 +45,7 @@ impl EndedJobs {
         }
 
         if others.all(|other| other != job.pid) {
-            let mut ended = lock(&self.0);
+            let mut ended = self.0.lock();
             // A retried job has the same pid as its first attempt.
             ended.retain(|other| other.job.pid != job.pid);
             if ended.len() >= ENDED_JOBS_MAX {
@@ -61,7 +61,7 @@ impl EndedJobs {
     /// Looks up a finished job by the pid of its first process. Returns the job and the time at which it
     /// ended.
     fn find(&self, pid: Pid) -> Option<(Arc<Job>, u64)> {
-        let jobs = lock(&self.0);
+        let jobs = self.0.lock();
         let ended = jobs.iter().find(|ended| ended.job.pid == pid)?;
         Some((Arc::clone(&ended.job), ended.ended_ms))
     }
@@ -84,11 +84,11 @@ pub(crate) fn in_session(session: &Session, pid: Pid) -> Option<Explained> {
         }
     };
 
-    let left = lock(&job.exited);
+    let left = job.exited.lock();
     let mut all = left.tally.clone();
     let mut processes = left.processes;
     for other in same_job(job.pid) {
-        all.merge(&lock(&other.tally));
+        all.merge(&other.tally.lock());
         processes += u32::from(!other.phase().is_hidden());
     }
 
@@ -107,10 +107,10 @@ pub(crate) fn in_session(session: &Session, pid: Pid) -> Option<Explained> {
             .map(|(smoothed, _)| smoothed),
         moves: entry.map_or_else(
             || left.moves.clone(),
-            |entry| lock(&entry.status).mobility.history.clone(),
+            |entry| entry.status.lock().mobility.history.clone(),
         ),
-        own: entry.map(|entry| lock(&entry.tally).lines()),
+        own: entry.map(|entry| entry.tally.lock().lines()),
         all: all.lines(),
-        paths: lock(&job.paths).clone(),
+        paths: job.paths.lock().clone(),
     })
 }

@@ -4,14 +4,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Opcode;
 use afield_coordination::events::Kind;
 use afield_file_service::chain::{Chain, Level};
 use afield_file_service::files::{DescriptorUsage, Outcome, status_reply};
-use afield_home_sys::thread::lock;
 use afield_life::home::DEBT_TIME_MAX;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_linux::{Errno, Pid};
@@ -22,6 +21,7 @@ use afield_rerun::fence::{self, Fence};
 use afield_rerun::files::RecordingLayer;
 use afield_rerun::outputs::{Tracker, TrackingLayer};
 use afield_streams::table::{Exit, Streams};
+use afield_sync::Mutex;
 use afield_view::View;
 
 use super::confinement::ends_with_job;
@@ -119,7 +119,7 @@ impl Recovery {
     /// job can be restarted, and let it return to a checkpoint.
     pub fn record(&self, mut chain: Chain) -> Chain {
         let trackers = Arc::clone(&self.trackers);
-        let find = move |pid: Pid| lock(&trackers).get(&pid).and_then(Weak::upgrade);
+        let find = move |pid: Pid| trackers.lock().get(&pid).and_then(Weak::upgrade);
         chain.register(Level::Journal, Arc::new(TrackingLayer(find)));
         chain.register(Level::Journal, Arc::new(RecordingLayer(undo::recorder_of)));
         chain
@@ -131,7 +131,7 @@ impl Recovery {
         self.fence.admit(deputy.pid, deputy.forked_by);
         undo::admit(deputy);
         let job = &deputy.job_record.recovery;
-        let mut trackers = lock(&self.trackers);
+        let mut trackers = self.trackers.lock();
         if trackers.len() == trackers.capacity() {
             trackers.retain(|_, tracker| tracker.strong_count() > 0);
         }
@@ -142,7 +142,7 @@ impl Recovery {
                 if view.scratch.is_some() || !view.encrypt.is_empty() {
                     journal.rule_out(Severity::Noticeable, "it has a scratch or encryption layer");
                 }
-                lock(&job.pids).insert(deputy.pid);
+                job.pids.lock().insert(deputy.pid);
                 trackers.insert(deputy.pid, Arc::downgrade(tracker))
             }
             None => trackers.remove(&deputy.pid),
@@ -175,7 +175,11 @@ impl Recovery {
         first.is_some_and(|first| {
             // The parent of a spread job's worker may ignore `SIGKILL`, so a loss must not pass for that.
             (first.job_record.supervisor.is_some() || self.is_recoverable(&first.job_record))
-                && lock(&first.job_record.recovery.killed)
+                && first
+                    .job_record
+                    .recovery
+                    .killed
+                    .lock()
                     .replace((exit, Instant::now() + KILL_TIME))
                     .is_none()
         })
@@ -309,7 +313,7 @@ pub(crate) fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>>
         return deputies;
     }
 
-    let mut pids = lock(&job.recovery.pids).clone();
+    let mut pids = job.recovery.pids.lock().clone();
     for deputy in &deputies {
         pids.insert(deputy.pid);
         session.recovery.fence.exclude(deputy.pid);
@@ -385,11 +389,14 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
         return;
     };
 
-    let is_due = lock(&job.recovery.closed)
+    let is_due = job
+        .recovery
+        .closed
+        .lock()
         .take_if(|since| since.elapsed() >= EXIT_TIME)
         .is_some();
     if journal.take_closed() {
-        lock(&job.recovery.closed).get_or_insert_with(Instant::now);
+        job.recovery.closed.lock().get_or_insert_with(Instant::now);
     }
 
     let shared = Arc::clone(journal);
@@ -408,7 +415,7 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
 /// this exit status at first, because the whole node may have died. In that case the job should restart
 /// instead.
 fn confirm_kill(session: &Arc<Session>, job: &Job) {
-    let exit = match &mut *lock(&job.recovery.killed) {
+    let exit = match &mut *job.recovery.killed.lock() {
         Some((exit, due)) if *due <= Instant::now() => {
             *due = Instant::now() + KILL_TIME;
             *exit

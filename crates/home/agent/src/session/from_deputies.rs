@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_abi::syscalls::nr;
-use afield_home_sys::thread::lock;
 use afield_jobs::THAWING_SIGNALS;
 use afield_life::home::MessageKind;
 use afield_link::frame::{Frame, Kind};
@@ -26,7 +25,7 @@ use crate::process::undo;
 
 /// Reads and handles pending messages from a deputy.
 pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-    let mut incoming = lock(&deputy.incoming);
+    let mut incoming = deputy.incoming.lock();
     if deputy.listener() != session.number {
         // The guest is migrating or has migrated.
         return Ok(());
@@ -128,7 +127,7 @@ fn pass_reply(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Re
     if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
         session.streams.recheck_outputs(deputy.pid);
     }
-    if matches!(operation, Operation::Call(nr::WAIT4 | nr::WAITID)) && lock(&deputy.status).has_sent_stop {
+    if matches!(operation, Operation::Call(nr::WAIT4 | nr::WAITID)) && deputy.status.lock().has_sent_stop {
         session.life_cycle().examine_children(deputy.pid)?;
     }
 
@@ -235,10 +234,10 @@ pub(crate) fn handle_message(
                 .send_message(deputy, 0, &ToDeputy::PathFd(way.is_some()), way)?;
         }
         FromDeputy::Reaped { pid } => {
-            lock(&deputy.status).usage.child_reaped(pid);
+            deputy.status.lock().usage.child_reaped(pid);
             session.guests.exiting.reaped(pid);
         }
-        FromDeputy::Prepared(answer) => lock(&deputy.status).mobility.prepared = Some((answer, descriptor)),
+        FromDeputy::Prepared(answer) => deputy.status.lock().mobility.prepared = Some((answer, descriptor)),
         FromDeputy::AwaitsUsage(child) => exits::check_usage(session, deputy, child)?,
         FromDeputy::Notice(text) => session.notices.notice_once(pid, text)?,
         FromDeputy::Log(text) => tracing::warn!(%pid, "{text}"),
@@ -256,7 +255,7 @@ fn pass_to_guest(
         FromDeputy::Signal(info) => {
             let signal = info.first_chunk().map_or(0, |number| i32::from_ne_bytes(*number));
             if THAWING_SIGNALS.contains(&signal) {
-                lock(&deputy.status).mobility.swap.is_interrupted = true;
+                deputy.status.lock().mobility.swap.is_interrupted = true;
                 session.events.emit(Event::Interrupted(deputy.pid))?;
             }
             match signal {

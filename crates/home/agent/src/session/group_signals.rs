@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 
 use super::deputy_table::DeputyTable;
@@ -48,14 +47,14 @@ pub(crate) fn forward(
     }
 
     // Already forwarded. The kernel also merges multiple pending instances of a signal.
-    if lock(&deputy.status).sent.early_signals.remove(&signal) {
+    if deputy.status.lock().sent.early_signals.remove(&signal) {
         return Ok(());
     }
 
     if code == BY_THE_KERNEL {
         for other in deputies_with_pending(&session.deputies, deputy, signal) {
             let is_reported = {
-                let mut status = lock(&other.status);
+                let mut status = other.status.lock();
                 // For a migrating guest, the signal is buffered when its deputy reports it.
                 !other.is_paused() && status.sent.early_signals.insert(signal)
             };

@@ -11,7 +11,6 @@ use afield_abi::syscalls::{self, Class, nr};
 use afield_file_service::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
-use afield_home_sys::thread::lock;
 use afield_link::wire::{CallContext, CallHeader, presentable};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
@@ -188,7 +187,7 @@ pub(crate) fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacl
     } else if !view.is_plain() {
         Some(Obstacle::Layers)
     } else {
-        let mobility = &lock(&guest.status).mobility;
+        let mobility = &guest.status.lock().mobility;
         let refusal = mobility.refusal.clone();
         mobility
             .stays
@@ -211,7 +210,7 @@ pub(crate) fn record_refusal(guest: &DeputyEntry, call: u32, errno: Errno, obsta
         errno,
         obstacle,
     };
-    lock(&guest.job_record.refusals).record(refusal);
+    guest.job_record.refusals.lock().record(refusal);
 }
 
 /// Remembers a call that the node has refused by itself, if the guest cannot come home.
@@ -232,14 +231,14 @@ pub(super) fn record_unsupported(session: &Session, pid: Pid, call: u32, errno: 
 pub(super) fn name_refusals(notices: &Notices, guest: &DeputyEntry, status: i32) -> Result<(), SessionError> {
     let refusals = &guest.job_record.refusals;
     if !is_failure(status) {
-        lock(refusals).forget_probes_of(guest.pid);
+        refusals.lock().forget_probes_of(guest.pid);
         return Ok(());
     }
     if guest.pid != guest.job {
         return Ok(());
     }
 
-    let refusals = lock(refusals).take();
+    let refusals = refusals.lock().take();
     refusals
         .iter()
         .try_for_each(|refusal| notices.notice_once(guest.pid, refusal.to_string()))
@@ -376,8 +375,10 @@ pub(super) fn share_at_home(
     session
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    let first =
-        lock(&supervisor.sharers).arrive(request, |call| waiting_session(&session.peers, call).is_some());
+    let first = supervisor
+        .sharers
+        .lock()
+        .arrive(request, |call| waiting_session(&session.peers, call).is_some());
     first.map_or(Ok(()), |call| {
         session
             .events

@@ -7,16 +7,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_coordination::events::Kind;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_link::undelivered::{Action, Detached, LISTED_MAX, Leftovers};
 use afield_link::wire::presentable;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_rpc::CallError;
+use afield_sync::Mutex;
 use afield_undelivered::origin;
 use afield_undelivered::store::{Contents, Store};
 use tracing::warn;
@@ -141,7 +142,7 @@ fn survey(session: &Session, repeats: bool) -> Result<Leftovers, FetchError> {
         all = act(session, new.into_iter().map(|it| Action::Orphan(it.id)).collect())?;
     }
 
-    lock(&session.fetcher.detached).clone_from(&all.sessions);
+    session.fetcher.detached.lock().clone_from(&all.sessions);
     if let Some(store) = session.fetcher.store.get()
         && let Err(error) = store.set_orphans(&session.name, &orphans(&all))
     {
@@ -153,8 +154,8 @@ fn survey(session: &Session, repeats: bool) -> Result<Leftovers, FetchError> {
 /// Moves the node's finished files for this machine into the store. If the user `has_asked`, moves those for others too.
 fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
     let (fetcher, name) = (&session.fetcher, &session.name);
-    let turn = Arc::clone(lock(&TURNS).entry(name.clone()).or_default());
-    let _turn = lock(&turn);
+    let turn = Arc::clone(TURNS.lock().entry(name.clone()).or_default());
+    let _turn = turn.lock();
     fetcher.is_queued.store(false, Ordering::SeqCst);
 
     let mut all = survey(session, has_asked)?;
@@ -169,7 +170,7 @@ fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
     {
         let read = |offset| {
             if offset > 0 {
-                *lock(&fetcher.delay) = Some("they are being fetched".to_owned());
+                *fetcher.delay.lock() = Some("they are being fetched".to_owned());
             }
             let chunk = session
                 .node
@@ -183,12 +184,12 @@ fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
             .fetch(name, kept, fetcher.is_restricted.load(Ordering::SeqCst), read)
             .and_then(|path| report(session, store, path))
             .map_err(failed_in(store));
-        *lock(&fetcher.delay) = saved.as_ref().err().map(ToString::to_string);
+        *fetcher.delay.lock() = saved.as_ref().err().map(ToString::to_string);
         saved?;
 
         all = act(session, vec![Action::Remove(kept.name.clone())])?;
     }
-    *lock(&fetcher.delay) = None;
+    *fetcher.delay.lock() = None;
     Ok(all)
 }
 
@@ -210,7 +211,8 @@ fn report(session: &Session, store: &Store, path: PathBuf) -> io::Result<()> {
 
     let mut is_news = false;
     for saved in contents.saved.values() {
-        is_news |= match lock(&KILLED)
+        is_news |= match KILLED
+            .lock()
             .iter_mut()
             .find(|(job, _)| *job == saved.description.job.pid)
         {
@@ -225,7 +227,7 @@ fn report(session: &Session, store: &Store, path: PathBuf) -> io::Result<()> {
 }
 
 pub(super) fn note_kill(job: Pid) {
-    let mut killed = lock(&KILLED);
+    let mut killed = KILLED.lock();
     killed.retain(|(other, _)| *other != job);
     killed.push_front((job, false));
     killed.truncate(LISTED_MAX);
@@ -275,7 +277,7 @@ pub(crate) fn recover(session: &Session, request: Recovery) -> Result<Leftovers,
 /// Returns what the user must know before a job starts in this session.
 pub(super) fn notices(session: &Arc<Session>) -> Vec<String> {
     let (fetcher, name) = (&session.fetcher, &session.name);
-    if lock(&fetcher.delay).is_some() {
+    if fetcher.delay.lock().is_some() {
         await_fetch(session);
     }
     let mut all = fetcher
@@ -283,14 +285,14 @@ pub(super) fn notices(session: &Arc<Session>) -> Vec<String> {
         .get()
         .map(Store::take_announcements)
         .unwrap_or_default();
-    all.extend(lock(&fetcher.delay).iter().map(|why| {
+    all.extend(fetcher.delay.lock().iter().map(|why| {
         format!(
             "node {name} has undelivered writes of earlier jobs ({why}): see `afield recover --on {name}`"
         )
     }));
 
     let ours = session.confinement.view().resources.writable_directories();
-    for other in lock(&fetcher.detached).iter() {
+    for other in fetcher.detached.lock().iter() {
         let overlaps = |ours: &&String| {
             other
                 .directories

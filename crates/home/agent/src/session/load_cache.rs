@@ -1,11 +1,10 @@
 //! Caches a node's load report.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_link::control::Load;
 use afield_rpc::CallError;
+use afield_sync::Mutex;
 
 /// How long a node's load report is reused before a new one is requested.
 const AGE_MAX: Duration = Duration::from_millis(500);
@@ -27,7 +26,7 @@ impl LoadCache {
     /// Returns the node's cached load report if it is recent; otherwise calls `fetch` and validates the new
     /// report. The cache stays locked during `fetch`, so that concurrent callers query the node only once.
     pub fn get_or_fetch(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, LoadError> {
-        let mut latest = lock(&self.0);
+        let mut latest = self.0.lock();
         if let Some((load, at)) = *latest
             && at.elapsed() < AGE_MAX
         {

@@ -11,8 +11,8 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_abi::fuse::{
@@ -20,12 +20,12 @@ use afield_abi::fuse::{
 };
 use afield_coordination::events::Kind;
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{Holdings, RunRequest, ToDeputy};
 use afield_proto::text::strip_os_error_codes;
 use afield_rerun::salvage::Salvage;
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 use super::confinement::Confinement;
@@ -92,7 +92,7 @@ impl LostWrites {
     /// Returns the errno with which a synchronous write or `fsync` must fail. An `fsync` also covers the writes of
     /// other processes.
     pub fn deliver(&self, pid: Pid, target: Target, is_fsync: bool) -> Option<Errno> {
-        let mut all = lock(&self.undelivered);
+        let mut all = self.undelivered.lock();
         let own = all.remove(&(pid, target)).map(|(errno, _)| errno);
         own.or_else(|| {
             all.iter()
@@ -102,7 +102,8 @@ impl LostWrites {
 
     /// Returns the message of an error that guest `pid` has yet to receive.
     pub fn undelivered(&self, pid: Pid) -> Option<String> {
-        lock(&self.undelivered)
+        self.undelivered
+            .lock()
             .iter()
             .find_map(|((writer, _), (_, text))| (*writer == pid).then(|| text.clone()))
     }
@@ -110,16 +111,16 @@ impl LostWrites {
     /// Returns the deputy and the id of each write-back in progress.
     pub(super) fn owed(&self) -> Vec<(Pid, u64)> {
         let owed = |&(_, id): &(Pid, u64)| Some((debtor(&self.pending, id)?, id));
-        lock(&self.writebacks).iter().filter_map(owed).collect()
+        self.writebacks.lock().iter().filter_map(owed).collect()
     }
 
     pub fn forget(&self, pid: Pid) {
-        lock(&self.undelivered).retain(|(writer, _), _| *writer != pid);
+        self.undelivered.lock().retain(|(writer, _), _| *writer != pid);
     }
 
     fn add_salvage(&self, job: Pid, salvage: Salvage) {
         let guests = self.deputies.all().into_iter().filter(|deputy| deputy.job == job);
-        let mut all = lock(&self.salvages);
+        let mut all = self.salvages.lock();
         all.truncate(SALVAGES_MAX - 1);
         all.push_front((guests.map(|deputy| deputy.pid).chain([job]).collect(), salvage));
     }
@@ -127,7 +128,7 @@ impl LostWrites {
     /// Saves the data in a request that home has not executed, if the writes of guest `pid` are being saved. Returns
     /// whether it has.
     fn salvage(&self, files: &FileService, pid: Pid, request: &[u8]) -> bool {
-        let mut all = lock(&self.salvages);
+        let mut all = self.salvages.lock();
         // A child that was forked after the failure is in no list.
         let is_late_child = || self.recovery.is_fenced(pid) && self.deputies.get(pid).is_none();
         let index = all.iter().position(|(guests, _)| guests.contains(&pid));
@@ -149,7 +150,7 @@ impl LostWrites {
 
     /// Records that request `id` makes a deputy of `job` write back mapped pages.
     pub(crate) fn expect_writeback(&self, job: Pid, id: u64) {
-        let mut all = lock(&self.writebacks);
+        let mut all = self.writebacks.lock();
         if all.len() == all.capacity() {
             all.retain(|&(_, id)| self.pending.contains(id));
         }
@@ -161,7 +162,7 @@ impl LostWrites {
     #[must_use]
     pub(crate) fn await_writebacks(&self, pid: Pid) -> bool {
         let job = self.deputies.get(pid).map(|deputy| deputy.job);
-        let mut owed = lock(&self.writebacks).clone();
+        let mut owed = self.writebacks.lock().clone();
         owed.retain(|&(of, _)| Some(of) == job);
 
         let is_owed = |&(_, id): &(Pid, u64)| {
@@ -333,7 +334,7 @@ pub(crate) fn record(
         return Ok(());
     }
 
-    let mut all = lock(&session.guests.lost_writes.undelivered);
+    let mut all = session.guests.lost_writes.undelivered.lock();
     // Home does not see the writer's exit in a contained job.
     let ends_job = all.len() >= UNDELIVERED_MAX || session.confinement.view().resources.is_contained;
     let is_new = !ends_job && all.insert((pid, target), (errno, text.clone())).is_none();
@@ -350,7 +351,12 @@ pub(crate) fn record(
 
 /// Ends the job if guest `pid` closes a file whose error it has not received.
 pub(crate) fn closed(session: &Session, pid: Pid, target: Target) {
-    let lost = lock(&session.guests.lost_writes.undelivered).remove(&(pid, target));
+    let lost = session
+        .guests
+        .lost_writes
+        .undelivered
+        .lock()
+        .remove(&(pid, target));
     if let Some((_, text)) = lost {
         end_job(session, pid, &text);
     }

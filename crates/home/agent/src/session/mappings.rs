@@ -1,13 +1,13 @@
 //! Receives a node's questions and reports about shared mappings and IPC objects, and sends it the rules for them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::mapped_files::MappedFiles;
 use afield_file_service::files::lock_memory::MappedFile;
-use afield_home_sys::thread::lock;
 use afield_link::wire::{CallContext, CallHeader};
 use afield_linux::{Errno, Pid};
 use afield_proto::trips::Operation;
+use afield_sync::Mutex;
 
 use super::events::Event;
 use super::{Outstanding, Session, SessionError};
@@ -47,7 +47,7 @@ pub(crate) fn set_table(session: &Session, table: &MappedFiles) {
 
 /// Tells the node whether any of its guests belongs to a job that is on two machines.
 pub(crate) fn announce_split(session: &Session) {
-    let mut announced = lock(&session.mappings.has_split_job);
+    let mut announced = session.mappings.has_split_job.lock();
     let is_split = session
         .all_deputies()
         .iter()

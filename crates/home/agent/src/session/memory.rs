@@ -1,11 +1,10 @@
 //! Queues the memory of guests that leave the node, until their migration reads it.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Mutex;
 
-use afield_home_sys::thread::lock;
 use afield_link::migration::CHUNKS_IN_FLIGHT_MAX;
 use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::SessionError;
 
@@ -17,7 +16,7 @@ impl ReceivedChunks {
     /// Queues a chunk of the memory of migrating process `pid`, received from its node. Discards the chunk if
     /// the migration was aborted.
     pub(crate) fn push(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
-        let mut memories = lock(&self.0);
+        let mut memories = self.0.lock();
         let wanted = u32::try_from(pid)
             .ok()
             .and_then(|pid| memories.get_mut(&Pid::new(pid)));

@@ -99,13 +99,12 @@ pub(crate) mod wall_clock;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::FileService;
 use afield_file_service::files::prefetch::{PrefetchBudget, Prefetcher};
-use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
 use afield_link::shared_reader::SharedReader;
@@ -119,6 +118,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
 use afield_rpc::{BindError, CallError, DispatchError};
 use afield_streams::table::Streams;
+use afield_sync::Mutex;
 use afield_undelivered::stale_reads::StaleReads;
 use thiserror::Error;
 
@@ -542,7 +542,7 @@ impl Session {
     pub(crate) fn register_running(&self, entry: &Arc<DeputyEntry>) -> Result<(), JoinError> {
         entry.job_record.set_reports_stops(false);
         let pins = self.files.names.starts.end_start(entry.pid);
-        lock(&entry.status).directory.pins = pins;
+        entry.status.lock().directory.pins = pins;
         entry.life.record(LifeEvent::Started);
         self.register(entry)?
             .map_or(Ok(()), |why| Err(JoinError::Over(self.gone(&why))))
@@ -636,7 +636,7 @@ impl Session {
         self.all_deputies()
             .iter()
             .filter_map(|entry| {
-                let status = lock(&entry.status);
+                let status = entry.status.lock();
                 (!entry.phase().is_hidden()).then(|| Process {
                     pid: entry.pid,
                     job: entry.job,
@@ -646,7 +646,7 @@ impl Session {
                         true => State::WithoutContact,
                         false => entry.state(),
                     },
-                    trips: lock(&entry.tally).by_cause(),
+                    trips: entry.tally.lock().by_cause(),
                     started_ms: entry.started_ms(),
                     transfer: self.transfers.of(entry),
                     is_contained: self.confinement.view().resources.is_contained,
@@ -705,8 +705,8 @@ impl Session {
         child: &Arc<DeputyEntry>,
     ) -> Result<(), SessionError> {
         {
-            let mut status = lock(&child.status);
-            lock(&parent.status).fork(&mut status);
+            let mut status = child.status.lock();
+            parent.status.lock().fork(&mut status);
         }
         child.life.record(LifeEvent::Started);
         self.files

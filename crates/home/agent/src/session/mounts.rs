@@ -1,10 +1,10 @@
 //! Keeps a node informed of home's mount points.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_file_service::files::FileService;
 use afield_file_service::mounts::MountSnapshot;
-use afield_home_sys::thread::lock;
+use afield_sync::Mutex;
 
 use super::{NodeCalls, SessionError};
 
@@ -33,7 +33,7 @@ impl Mounts {
     /// Sends home's mount points to the node if they have changed.
     pub(crate) fn announce(&self, node: &NodeCalls) -> Result<(), SessionError> {
         // The lock keeps updates in order, and keeps the start of a job from overtaking one.
-        let mut mounts = lock(&self.announced);
+        let mut mounts = self.announced.lock();
         if mounts.poll_changes() {
             self.files
                 .tree

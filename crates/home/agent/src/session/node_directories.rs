@@ -11,7 +11,6 @@ use afield_confine::files::stored_path;
 use afield_confine::paths::enters;
 use afield_confine::targets;
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::identity::Anchor;
 use afield_link::wire::{self, CallHeader, presentable};
@@ -116,7 +115,7 @@ fn new_link(frame: &Frame) -> Option<&[u8]> {
 /// Returns the agent's path for a deputy's, or `None` for a file that the deputy has open.
 fn absolute(files: &FileService, deputy: &DeputyEntry, path: &[u8]) -> Result<Option<PathBuf>, Errno> {
     let link = |name| PathBuf::from(format!("/proc/{}/{name}", deputy.pid));
-    let entered = lock(&deputy.status).directory.entered.clone();
+    let entered = deputy.status.lock().directory.entered.clone();
     let (start, rest) = match (Anchor::split(path), entered) {
         (Some((Anchor::Handle(_), _)), _) => return Ok(None),
         (Some((Anchor::Inode(inode), rest)), _) => (stored_path(files.tree.path_descriptor(inode)?)?, rest),

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_link::wire::{self};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{ToDeputy, ToSupervisor};
@@ -42,7 +41,7 @@ impl Notices {
             return Ok(());
         };
         let root = self.deputies.get(guest.job).unwrap_or(guest);
-        if !lock(&root.status).notices.admit_text(&text) {
+        if !root.status.lock().notices.admit_text(&text) {
             return Ok(());
         }
 
@@ -70,7 +69,7 @@ impl Notices {
         let Some(root) = self.verbose_root(pid) else {
             return Ok(());
         };
-        if !lock(&root.status).notices.admit_call(call) {
+        if !root.status.lock().notices.admit_call(call) {
             return Ok(());
         }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::message;
 use afield_link::wire::{self, HandleHeader, HandleOp, Inherited, Variant};
@@ -185,7 +184,7 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
             session
                 .all_deputies()
                 .iter()
-                .any(|deputy| lock(&deputy.status).locks.contains(inode))
+                .any(|deputy| deputy.status.lock().locks.contains(inode))
         };
         let open = match variant {
             Variant::LockedFile => {
@@ -230,11 +229,11 @@ pub(super) fn pass_operation(session: &Session, frame: &Frame) -> Result<(), Ses
     if !session.guests.shared.is_empty() {
         if op == Some(HandleOp::Close) {
             // Closing releases record locks, so the deputy needs a descriptor to close.
-            let has_locks = !lock(&deputy.status).locks.is_empty();
+            let has_locks = !deputy.status.lock().locks.is_empty();
             if has_locks {
                 session.guests.shared.lend(&deputy, header.handle.get())?;
             }
-            lock(&deputy.status).sent.lent.remove(&header.handle.get());
+            deputy.status.lock().sent.lent.remove(&header.handle.get());
         } else {
             session.guests.shared.lend(&deputy, header.handle.get())?;
         }

@@ -2,13 +2,13 @@
 //! them.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
 use afield_proto::trips::Operation;
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 
 use super::SessionError;
 use super::record_locks::PendingLock;
@@ -64,7 +64,7 @@ impl PendingRequests {
     /// Records a node's request as unanswered; call before forwarding it to a deputy. Fails with a protocol
     /// violation if too many requests are unanswered or `id` is already in use.
     pub fn insert(&self, id: u64, what: Outstanding) -> Result<(), SessionError> {
-        let mut outstanding = lock(&self.outstanding);
+        let mut outstanding = self.outstanding.lock();
         if outstanding.len() >= OUTSTANDING_MAX {
             return Err(SessionError::Violation("too many requests at a time".to_owned()));
         }
@@ -87,17 +87,17 @@ impl PendingRequests {
     /// Removes the node's request `id` from the table of unanswered requests, and returns it for the caller
     /// to answer.
     pub fn remove(&self, id: u64) -> Option<Outstanding> {
-        lock(&self.outstanding).remove(&id)
+        self.outstanding.lock().remove(&id)
     }
 
     pub fn contains(&self, id: u64) -> bool {
-        lock(&self.outstanding).contains_key(&id)
+        self.outstanding.lock().contains_key(&id)
     }
 
     /// Calls `inspect` on the node's unanswered request `id`, or on `None` if there is none. The table of
     /// unanswered requests stays locked during the call.
     pub fn with<T>(&self, id: u64, inspect: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
-        inspect(lock(&self.outstanding).get_mut(&id))
+        inspect(self.outstanding.lock().get_mut(&id))
     }
 
     /// Removes and returns all of the node's unanswered requests that depend on the deputy `entry`.
@@ -111,7 +111,8 @@ impl PendingRequests {
             | Outstanding::Fork { deputy, .. } => Arc::ptr_eq(deputy, entry),
             Outstanding::File(waiting) => waiting.deputy().is_some_and(|deputy| Arc::ptr_eq(deputy, entry)),
         };
-        lock(&self.outstanding)
+        self.outstanding
+            .lock()
             .extract_if(|_, what| of_this(what))
             .collect()
     }
@@ -145,7 +146,7 @@ impl PendingRequests {
 
     /// Interrupts home's threads that wait for file locks on behalf of guests.
     pub fn interrupt_lock_waits(&self) {
-        for request in lock(&self.outstanding).values() {
+        for request in self.outstanding.lock().values() {
             if let Outstanding::File(waiting) = request {
                 waiting.interrupt();
             }
@@ -155,7 +156,7 @@ impl PendingRequests {
     /// Discards all of the node's unanswered requests. They are dropped after the `outstanding` mutex is
     /// released.
     pub fn clear(&self) {
-        let requests = std::mem::take(&mut *lock(&self.outstanding));
+        let requests = std::mem::take(&mut *self.outstanding.lock());
         drop(requests);
     }
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_file_service::files::prefetch::{PrefetchBatch, Prefetcher};
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::piggyback::ReplyContext;
 use afield_link::stream::{LinkError, Writer};
@@ -48,7 +47,7 @@ impl Prefetch {
         let deputy = self.deputies.get(requester_pid(request));
         let program = self.prefetcher.executed(request, reply);
         let asking = deputy.and_then(|deputy| {
-            let mut status = lock(&deputy.status);
+            let mut status = deputy.status.lock();
             if let Some(program) = &program {
                 status.program.tracker.open(program);
                 self.transfers.set_starter(deputy.pid);

@@ -3,13 +3,13 @@
 //! They precede whichever frame is written next, so their order is kept. Those of one turn share a check for changed files
 //! and a write, for which the next turn does not wait.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_file_service::files::{FileService, Validity};
-use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::stream::{LinkError, Writer};
+use afield_sync::Mutex;
 
 /// Maximum size of a queued reply. Piggybacked frames do not wait for free space on the link.
 pub(super) const BYTES_MAX: usize = 1024;
@@ -31,12 +31,12 @@ impl QueuedReplies {
 
     pub(super) fn push(&self, id: u64, payload: Vec<u8>, validity: Option<Validity>) {
         let kind = Kind::FileReply;
-        lock(&self.replies).push((Frame { kind, id, payload }, validity));
+        self.replies.lock().push((Frame { kind, id, payload }, validity));
     }
 
     /// Writes the replies. Blocks while the link is full.
     pub(super) fn send(&self, writer: &Writer) -> Result<(), LinkError> {
-        let is_empty = lock(&self.replies).is_empty();
+        let is_empty = self.replies.lock().is_empty();
         if is_empty || writer.try_flush_piggyback()? {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl QueuedReplies {
         news: &mut PiggybackFrames,
         add_updates: impl FnOnce(&mut PiggybackFrames, bool),
     ) {
-        let replies = std::mem::take(&mut *lock(&self.replies));
+        let replies = std::mem::take(&mut *self.replies.lock());
         add_updates(news, !replies.is_empty());
 
         for (reply, validity) in replies {

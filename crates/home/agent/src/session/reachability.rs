@@ -7,11 +7,10 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
-use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::carrier::Status;
 use afield_link::outage::{format_duration, uptime};
@@ -19,6 +18,7 @@ use afield_link::stream::Writer;
 use afield_link::wire::Welcome;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
+use afield_sync::Mutex;
 
 use super::channels::Channels;
 use super::deputy_table::DeputyTable;
@@ -138,7 +138,7 @@ impl Reachability {
 
     /// Returns how long home has been awake, if the node has not been in contact since home's last sleep.
     pub fn time_awake(&self) -> Option<Duration> {
-        lock(&self.times).woke.map(|woke| uptime().saturating_sub(woke))
+        self.times.lock().woke.map(|woke| uptime().saturating_sub(woke))
     }
 
     /// Returns whether a lack of contact is probably due to home's own sleep.
@@ -177,9 +177,9 @@ impl Reachability {
             return Ok(None);
         };
         let is_lost = is_without_contact(&status);
-        let away = lock(&self.times).advance(uptime(), status.silent, is_lost);
+        let away = self.times.lock().advance(uptime(), status.silent, is_lost);
         if !is_catching_up {
-            lock(&self.interrupted).clear();
+            self.interrupted.lock().clear();
         }
 
         // The first report of an outage names the cause anyway.
@@ -225,14 +225,14 @@ impl Reachability {
             .prompt
             .get()
             .filter(|_| self.is_lost())
-            .map(|lines| lock(lines).clone());
+            .map(|lines| lines.lock().clone());
         let texts = Vec::from_iter(
             lines
                 .iter()
                 .flatten()
                 .map(|line| format!("node {}: reconnecting: {line}", self.name)),
         );
-        let shown = std::mem::replace(&mut *lock(&self.shown_prompt), texts.clone());
+        let shown = std::mem::replace(&mut *self.shown_prompt.lock(), texts.clone());
 
         for text in texts.iter().filter(|text| !shown.contains(text)) {
             self.notify_jobs(|_| ToDeputy::Outage(text.clone()))?;
@@ -243,7 +243,7 @@ impl Reachability {
 
     /// Returns the end of a sentence that explains the loss of a node, if home has slept beyond its grace period.
     pub(super) fn overslept(&self, welcome: &Welcome) -> Option<String> {
-        let times = lock(&self.times);
+        let times = self.times.lock();
         let (away, grace) = (times.woke?.saturating_sub(times.heard), welcome.outage.grace?);
         (away > grace).then(|| {
             let [away, grace] = [away, grace].map(format_duration);
@@ -280,7 +280,7 @@ impl Reachability {
                 };
                 self.channels.tell(deputy, &message)?;
 
-                let prompt = lock(&self.shown_prompt).clone();
+                let prompt = self.shown_prompt.lock().clone();
                 prompt
                     .into_iter()
                     .try_for_each(|text| self.channels.tell(deputy, &ToDeputy::Outage(text)))
@@ -322,7 +322,7 @@ pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
         return Ok(());
     };
 
-    let signals = std::mem::take(&mut *lock(&session.contact.signals));
+    let signals = std::mem::take(&mut *session.contact.signals.lock());
     for (sent, deputy, signal) in signals {
         if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
             act_on_signal(session, &deputy, signal)?;
@@ -365,7 +365,7 @@ pub(crate) fn handle_signal_if_unreachable(
 
     // The guest gets the signal at once, but its response is queued behind the spooled writes.
     if signal == libc::SIGINT && session.spool.is_arriving() {
-        if !lock(&session.contact.interrupted).insert(deputy.pid) {
+        if !session.contact.interrupted.lock().insert(deputy.pid) {
             act_on_signal(session, deputy, signal)?;
             return Ok(true);
         }
@@ -376,7 +376,7 @@ pub(crate) fn handle_signal_if_unreachable(
         }
     }
 
-    let mut signals = lock(&session.contact.signals);
+    let mut signals = session.contact.signals.lock();
     let now = Instant::now();
     signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
     if signals.len() < SIGNALS_MAX {
@@ -388,7 +388,7 @@ pub(crate) fn handle_signal_if_unreachable(
 /// Applies a signal's default action (terminate or stop) to a deputy.
 fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
     if signal != libc::SIGTSTP {
-        lock(&deputy.status).sent.fatal_signal.get_or_insert(signal);
+        deputy.status.lock().sent.fatal_signal.get_or_insert(signal);
         // The guest is killed when the node learns of the deputy's exit.
         return session.channels.tell(deputy, &ToDeputy::Exit { status: signal });
     }

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Mutex;
 
 use afield_home_sys::proc::shown_path;
-use afield_home_sys::thread::lock;
 use afield_link::undelivered::{Receipt, TARGETS_MAX, Target};
 use afield_link::wire::{Inherited, Spawn};
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use tracing::debug;
 
@@ -45,7 +44,7 @@ impl Receipts {
     }
 
     pub(super) fn note_loss(&self, inode: u64) {
-        let mut failed = lock(&self.failed);
+        let mut failed = self.failed.lock();
         if failed.len() < FILES_MAX {
             failed.insert(inode);
         }
@@ -54,13 +53,13 @@ impl Receipts {
 
 fn name(session: &Session, handle: u64, find: impl FnOnce() -> Option<Location>) {
     let receipts = &session.receipts;
-    let is_new = receipts.keeps_writes && !lock(&receipts.handles).contains_key(&handle);
+    let is_new = receipts.keeps_writes && !receipts.handles.lock().contains_key(&handle);
     let Some(location) = is_new.then(find).flatten() else {
         return;
     };
     let path = location.path.as_os_str().as_bytes().to_vec();
 
-    let mut handles = lock(&receipts.handles);
+    let mut handles = receipts.handles.lock();
     if handles.len() >= HANDLES_MAX {
         handles.pop_first();
     }
@@ -95,14 +94,14 @@ pub(super) fn note_file(session: &Session, handle: u64, file: &OwnedFd) {
 
 pub(super) fn note_reopened(session: &Session, old: u64, new: u64) {
     name(session, new, || {
-        lock(&session.receipts.handles).get(&old).cloned()
+        session.receipts.handles.lock().get(&old).cloned()
     });
 }
 
 fn of_inode(session: &Session, inode: u64) -> Receipt {
     let mut receipt = Receipt {
         pending_bytes: session.spool.executing_bytes(inode),
-        has_loss: lock(&session.receipts.failed).remove(&inode),
+        has_loss: session.receipts.failed.lock().remove(&inode),
         ..Receipt::default()
     };
     if let Some(file) = session.files.tree.cached_path_descriptor(inode) {
@@ -159,7 +158,7 @@ pub(super) fn issue(
 
 /// `path` is the file's current one, or empty.
 fn locate(session: &Session, handle: u64, path: &[u8]) -> Location {
-    let (mut handles, mut unknown) = (lock(&session.receipts.handles), Location::unknown());
+    let (mut handles, mut unknown) = (session.receipts.handles.lock(), Location::unknown());
     let location = handles.get_mut(&handle).unwrap_or(&mut unknown);
     if !path.is_empty() {
         location.path = OsStr::from_bytes(path).into();

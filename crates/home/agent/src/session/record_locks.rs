@@ -4,7 +4,7 @@
 //! agent. The agent itself holds `flock` and OFD locks, and uses one thread for each request that blocks.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::fuse::ReplyHeader;
@@ -13,9 +13,9 @@ use afield_file_service::files::{
 };
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LockRecord, LockRequest, ToDeputy};
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 use super::channels::Channels;
@@ -88,7 +88,7 @@ impl WaitingThread {
         let thread = Arc::clone(self);
         let insist = move || {
             loop {
-                match &*lock(&thread.tid) {
+                match &*thread.tid.lock() {
                     // Holding the mutex ensures that the thread still exists.
                     Some(tid) => thread.flag.interrupt(*tid),
                     None => break,
@@ -148,7 +148,7 @@ pub(crate) fn finish_file(
         Outcome::Flush { pid, inode, owner: _ } => {
             let Some(deputy) = session
                 .deputy(pid)
-                .filter(|it| lock(&it.status).locks.remove(inode))
+                .filter(|it| it.status.lock().locks.remove(inode))
             else {
                 return session
                     .replies
@@ -179,7 +179,7 @@ pub(crate) fn finish_file(
                         .replies
                         .reply_file(id, &status_reply(unique, Errno::EMFILE));
                 };
-                lock(&deputy.status).directory = WorkingDirectory {
+                deputy.status.lock().directory = WorkingDirectory {
                     pins: vec![occupied],
                     entered: entered.map(Arc::new),
                 };
@@ -195,7 +195,7 @@ pub(crate) fn finish_file(
         }
         Outcome::JobStart { pid, occupied } => {
             if let Some(deputy) = session.deputy(pid) {
-                lock(&deputy.status).directory.pins = vec![occupied];
+                deputy.status.lock().directory.pins = vec![occupied];
             }
             session.pending.remove(id);
             Ok(())
@@ -255,7 +255,7 @@ impl FileLocks {
 
         // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
         // on its descriptor nor by its own cancellation.
-        let mut status = lock(&deputy.status);
+        let mut status = deputy.status.lock();
         let waiting = match unlock {
             true => PendingLock::Unlock(Arc::clone(deputy)),
             false => PendingLock::Record {
@@ -318,14 +318,14 @@ impl FileLocks {
             let locks = self.clone();
             move || {
                 wait.yield_to_creator();
-                *lock(&thread.tid) = Some(process::thread_id());
+                *thread.tid.lock() = Some(process::thread_id());
                 let mut reply = Vec::new();
                 if thread.flag.is_set() {
                     reply.extend_from_slice(&status_reply(unique, Errno::EINTR));
                 } else {
                     wait.run(&mut reply);
                 }
-                *lock(&thread.tid) = None;
+                *thread.tid.lock() = None;
                 locks.ending.end_on_error(locks.grant(id, &reply));
             }
         };

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
 use afield_file_service::files::{FileService, Outcome, is_record_lock};
-use afield_home_sys::thread::lock;
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::shared_reader::Next;
@@ -96,7 +95,7 @@ fn serve_file(session: &Arc<Session>, request: Frame, reply: &mut Vec<u8>) -> Re
     let (id, asker) = (request.id, requester_pid(&request.payload));
     if let Some((program, why)) = session.files.open_files.unusable_program(&request.payload, reply) {
         let may_come = session.deputy(asker).is_some_and(|deputy| {
-            let status = lock(&deputy.status);
+            let status = deputy.status.lock();
             // A program of a spread job that cannot move may still start again at home.
             let is_spread = deputy.job_record.supervisor.is_some();
             deputy.phase().has_started()
@@ -206,7 +205,7 @@ fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, S
             let is_complete = match outcome {
                 Outcome::Flush { pid, .. } => session
                     .deputy(pid)
-                    .is_none_or(|deputy| lock(&deputy.status).locks.is_empty()),
+                    .is_none_or(|deputy| deputy.status.lock().locks.is_empty()),
                 _ => matches!(outcome, Outcome::Reply),
             };
             if is_complete && reply.len() <= queued_replies::BYTES_MAX {
@@ -255,11 +254,11 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
         let bytes = request.payload.len() + reply.len();
         let path = files.tree.path_of_request(&request.payload);
         tracing::trace!(pid = %deputy.pid, ?cause, ?path, bytes, "waits: {}", operation.name());
-        lock(&deputy.tally).add(cause, operation, bytes);
-        if let Some(waits) = &mut *lock(&deputy.job_record.waits) {
+        deputy.tally.lock().add(cause, operation, bytes);
+        if let Some(waits) = &mut *deputy.job_record.waits.lock() {
             waits.add(cause, operation, Some(&path));
         }
-        lock(&deputy.job_record.paths).add(path, operation, bytes);
+        deputy.job_record.paths.lock().add(path, operation, bytes);
     }
 }
 
@@ -302,7 +301,7 @@ pub(crate) fn cancel(session: &Session, id: u64) -> Result<(), SessionError> {
     let Some(deputy) = deputy else {
         return Ok(());
     };
-    let _sent = lock(&deputy.status);
+    let _sent = deputy.status.lock();
     session.channels.deliver(&deputy, Kind::Cancel, id, &[])
 }
 

@@ -1,12 +1,12 @@
 //! Home's side of a node's [store of memory pages](afield_link::page_cache).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::page_cache::{Batch, HashedChunk, PageIndex};
 use afield_link::stream::Writer;
+use afield_sync::Mutex;
 
 use super::SessionError;
 
@@ -37,7 +37,7 @@ impl PageSender {
     ) -> Result<bool, E> {
         let chunk = HashedChunk::new(chunk);
 
-        let mut sent = lock(&self.sent.0);
+        let mut sent = self.sent.0.lock();
         await_capacity()?;
         let (index, used) = sent.get_or_insert_with(|| (PageIndex::new(self.bytes_max), Instant::now()));
         *used = Instant::now();
@@ -71,7 +71,7 @@ impl SentPages {
 
     /// Clears the store if no move has used it lately.
     pub fn expire(&self, writer: &Writer) -> Result<(), SessionError> {
-        if let Ok(mut sent) = self.0.try_lock()
+        if let Some(mut sent) = self.0.try_lock()
             && Arc::strong_count(&self.0) == 1
             && sent
                 .take_if(|(_, used)| used.elapsed() >= IDLE_TIME_MAX)

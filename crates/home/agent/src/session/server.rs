@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, Home, NAME_BYTES_MAX,
     OPENED_REPORTED_MAX, PROGRAM, Setting,
@@ -97,7 +96,7 @@ impl Home for Server<'_> {
         deputy.job_record.executed(pid);
         let program = self.session.prefetch.prefetcher.program_of(program);
         let no_root = {
-            let mut status = lock(&deputy.status);
+            let mut status = deputy.status.lock();
             status.program.executed(join_arguments(&arguments), program);
             status.program.no_root
         };
@@ -149,7 +148,7 @@ impl Home for Server<'_> {
         let Some(deputy) = self.session.deputy(pid) else {
             return Ok(());
         };
-        lock(&deputy.status).program.command = join_arguments(&arguments);
+        deputy.status.lock().program.command = join_arguments(&arguments);
         self.session.channels.tell(&deputy, &ToDeputy::Title(arguments))
     }
 
@@ -322,7 +321,7 @@ impl Home for Server<'_> {
                 _ => None,
             };
             let executed = program.and_then(|program| self.session.guests.programs.protect(&program));
-            lock(&deputy.status).program.write_guard = executed;
+            deputy.status.lock().program.write_guard = executed;
         }
 
         let most = DESCRIPTORS_REPORTED_MAX as usize;

@@ -6,14 +6,14 @@
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Errno;
 use afield_proto::messages::ToDeputy;
 use afield_streams::table::{Holder, Streams};
+use afield_sync::Mutex;
 
 use super::channels::Channels;
 use super::notices::Notices;
@@ -73,19 +73,19 @@ impl SharedObjects {
     /// Returns whether the agent holds no descriptors that guests have passed to each other, which is the
     /// common case.
     pub fn is_empty(&self) -> bool {
-        lock(&self.objects).is_empty()
+        self.objects.lock().is_empty()
     }
 
     /// Closes the descriptor that the agent holds for a file passed between guests. Call this once no guest
     /// has the file open.
     pub fn remove(&self, handle: u64) {
-        lock(&self.objects).remove(&handle);
+        self.objects.lock().remove(&handle);
     }
 
     /// Asks a deputy for a duplicate of its descriptor `handle`, and waits for it.
     pub(crate) fn fetch(&self, deputy: &DeputyEntry, handle: u64) -> Option<OwnedFd> {
         let (id, (sender, fetched)) = (FETCH_ID | new_handles(1), channel());
-        lock(&self.fetches).insert(id, sender);
+        self.fetches.lock().insert(id, sender);
         let sent = self
             .channels
             .send_message(deputy, id, &ToDeputy::Share { handle }, None);
@@ -94,7 +94,7 @@ impl SharedObjects {
         while sent.is_ok() && answer.is_none() && !deputy.is_dead() && Instant::now() < deadline {
             answer = fetched.recv_timeout(LIFE_CHECK_PERIOD).ok();
         }
-        lock(&self.fetches).remove(&id);
+        self.fetches.lock().remove(&id);
         answer?
     }
 
@@ -102,7 +102,7 @@ impl SharedObjects {
     /// this file to another guest, whose deputy will need a descriptor too.
     pub(crate) fn share(&self, deputy: &Arc<DeputyEntry>, id: u64, handle: u64) -> Result<(), SessionError> {
         {
-            let objects = lock(&self.objects);
+            let objects = self.objects.lock();
             if objects.contains_key(&handle) {
                 drop(objects);
                 return self.replies.complete_operation(id);
@@ -130,7 +130,7 @@ impl SharedObjects {
         result: Result<(), Errno>,
         descriptor: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
-        if let Some(waiter) = lock(&self.fetches).remove(&id) {
+        if let Some(waiter) = self.fetches.lock().remove(&id) {
             // The waiter may just have timed out.
             let _ = waiter.send(descriptor);
             return Ok(());
@@ -158,8 +158,8 @@ impl SharedObjects {
 
         match (result, descriptor) {
             (Ok(()), Some(descriptor)) => {
-                lock(&self.objects).insert(handle, descriptor);
-                lock(&deputy.status).sent.lent.insert(handle);
+                self.objects.lock().insert(handle, descriptor);
+                deputy.status.lock().sent.lent.insert(handle);
                 self.replies.complete_operation(id)
             }
             (Ok(()), None) => self.replies.fail_operation(id, Errno::ETOOMANYREFS),
@@ -182,15 +182,15 @@ impl SharedObjects {
 
     /// Like [`Self::lend`], but fails if the descriptor cannot be duplicated. A guest that moved then would lose the file.
     pub(crate) fn try_lend(&self, deputy: &DeputyEntry, handle: u64) -> Result<(), SessionError> {
-        if lock(&deputy.status).sent.lent.contains(&handle) {
+        if deputy.status.lock().sent.lent.contains(&handle) {
             return Ok(());
         }
-        let copy = match lock(&self.objects).get(&handle) {
+        let copy = match self.objects.lock().get(&handle) {
             Some(file) => file.try_clone()?,
             None => return Ok(()),
         };
 
-        lock(&deputy.status).sent.lent.insert(handle);
+        deputy.status.lock().sent.lent.insert(handle);
         self.streams.hold(handle, Holder::Guest(deputy.pid));
         self.channels
             .send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))

@@ -5,18 +5,17 @@
 
 use std::collections::HashMap;
 use std::ffi::CString;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader, WriteReply, WriteRequest, write_flag};
 use afield_coordination::events::Kind;
 use afield_file_service::files::status_reply;
-use afield_home_sys::thread::lock;
 use afield_link::outage::{WaitingCall, format_duration, uptime};
 use afield_link::wire::{HandleHeader, presentable};
 use afield_linux::Errno;
 use afield_proto::messages::ToDeputy;
+use afield_sync::Mutex;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::failed_writes::{FailedWrites, Failure, Fate};
@@ -65,12 +64,15 @@ impl Spool {
     /// Records that a FUSE request is about to run concurrently with later ones.
     pub(super) fn begin(&self, request: &[u8]) {
         if let Some((header, write, _)) = parse_write(request) {
-            lock(&self.executing).insert(header.unique, (header.inode, write.size));
+            self.executing
+                .lock()
+                .insert(header.unique, (header.inode, write.size));
         }
     }
 
     pub(super) fn executing_bytes(&self, inode: u64) -> u64 {
-        lock(&self.executing)
+        self.executing
+            .lock()
             .values()
             .filter(|(of, _)| *of == inode)
             .map(|(_, size)| u64::from(*size))
@@ -98,14 +100,14 @@ impl Spool {
                 write_flags: write.write_flags | write_flag::BEHIND,
                 ..write
             };
-            lock(&self.failed).add(Failure {
+            self.failed.lock().add(Failure {
                 id: header.unique,
                 inode: header.inode,
                 errno,
                 rest: [header.as_bytes(), write.as_bytes(), rest].concat(),
             });
         }
-        lock(&self.executing).remove(&header.unique);
+        self.executing.lock().remove(&header.unique);
     }
 }
 
@@ -118,11 +120,11 @@ pub(super) fn settle_answered(session: &Session, request: &[u8]) -> Result<(), S
         }
         _ => return Ok(()),
     };
-    while lock(&session.spool.executing).contains_key(&unique) && !session.is_over() {
+    while session.spool.executing.lock().contains_key(&unique) && !session.is_over() {
         std::thread::sleep(POLL_PERIOD);
     }
 
-    let fate = lock(&session.spool.failed).fate(header.inode, unique);
+    let fate = session.spool.failed.lock().fate(header.inode, unique);
     match fate {
         Fate::Written => Ok(()),
         Fate::Failed(failure) => {

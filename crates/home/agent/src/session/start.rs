@@ -4,7 +4,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use afield_file_service::files::DescriptorUsage;
-use afield_home_sys::thread::lock;
 use afield_link::wire::{DESCRIPTORS_MAX, Inherited, SpawnError, plain_error};
 use afield_linux::Errno;
 use afield_proto::activity::GuestEvent;
@@ -44,7 +43,7 @@ pub(crate) fn started(
     }
     {
         let way = session.files.names.starts.end_start(pid);
-        let mut status = lock(&deputy.status);
+        let mut status = deputy.status.lock();
         status.directory.pins.extend(way);
         match result {
             Ok(()) => deputy.life.record(LifeEvent::Started),
@@ -79,8 +78,8 @@ pub fn start_job(
     let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
     entry.verbose = request.verbose;
     session.transfers.begin(&entry, request.wants_advice);
-    lock(&entry.status).mobility.stays = request.stay;
-    lock(&entry.status).program.command = join_arguments(&request.spawn.arguments.join(&b' '));
+    entry.status.lock().mobility.stays = request.stay;
+    entry.status.lock().program.command = join_arguments(&request.spawn.arguments.join(&b' '));
     session.log.placed(&entry, &request);
 
     let entry = Arc::new(entry);
@@ -158,7 +157,7 @@ pub fn start_job(
     }
 
     match session.prefetch.for_spawn(&request.spawn) {
-        Ok(program) => lock(&entry.status).program.tracker = program,
+        Ok(program) => entry.status.lock().program.tracker = program,
         // The job learns the reason like any other, during or after its registration.
         Err(error) => session.ending.end(&error),
     }

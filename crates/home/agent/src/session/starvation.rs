@@ -1,6 +1,5 @@
 //! Tells the user why a job makes no progress on a busy node.
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;
 use afield_proto::place::{Place, is_ssh};
@@ -21,7 +20,7 @@ pub(super) fn report(session: &Session, pid: Pid) -> Result<(), SessionError> {
     // The programs of a spread job have a job record each, and their standard error may be parsed.
     match &guest.job_record.supervisor {
         Some(supervisor) => {
-            if lock(&supervisor.notices).admit_text(&text) {
+            if supervisor.notices.lock().admit_text(&text) {
                 supervisor.send(&ToSupervisor::Notice(text));
             }
             Ok(())

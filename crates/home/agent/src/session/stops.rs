@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 
 use super::SessionError;
@@ -51,7 +50,7 @@ impl LifeCycle<'_> {
             return Ok(false);
         };
 
-        if !deputy.is_paused() && std::mem::replace(&mut lock(&deputy.status).sent.nice, nice) != nice {
+        if !deputy.is_paused() && std::mem::replace(&mut deputy.status.lock().sent.nice, nice) != nice {
             self.node.priority(deputy.pid, nice)?;
         }
         // The stop reaches the guest late, so it may have printed since the previous poll.

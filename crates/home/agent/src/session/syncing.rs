@@ -13,17 +13,18 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
 use afield_file_service::files::lock_memory::open_unleased;
 use afield_file_service::files::{FileService, Tree};
 use afield_home_sys::proc::shown_path;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_link::undelivered::Receipt;
 use afield_rerun::fence;
 use afield_rpc::Answer;
+use afield_sync::Mutex;
 use afield_view::View;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, fsync, makedev, open, statx, syncfs};
 use rustix::io::Errno;
@@ -212,7 +213,7 @@ impl Syncer {
         };
         self.locate(tree, directories[1], false);
 
-        let changes = &mut *lock(&self.changes);
+        let changes = &mut *self.changes.lock();
         if changes.directories.len() < FILES_MAX {
             changes.directories.extend(directories);
         }
@@ -220,12 +221,12 @@ impl Syncer {
 
     /// Records the location of an inode: if it `updates`, only of a known one, and otherwise only of a new one.
     fn locate(&self, tree: &Tree, inode: u64, updates: bool) {
-        if lock(&self.changes).locations.contains_key(&inode) != updates {
+        if self.changes.lock().locations.contains_key(&inode) != updates {
             return;
         }
         let location = tree.cached_path_descriptor(inode).and_then(Location::of);
 
-        let changes = &mut *lock(&self.changes);
+        let changes = &mut *self.changes.lock();
         if changes.locations.len() >= FILES_MAX {
             (changes.locations, changes.has_overflowed) = (HashMap::new(), true);
         }
@@ -295,7 +296,7 @@ impl Worker {
             .upgrade()
             .and_then(|files| files.tree.path_descriptor(inode).ok());
         file.and_then(Location::of).or_else(|| {
-            let changes = lock(&self.changes);
+            let changes = self.changes.lock();
             changes
                 .locations
                 .get(&inode)
@@ -306,7 +307,7 @@ impl Worker {
 
     /// This and the following functions return whether they have succeeded.
     fn sync_directories(&mut self) -> bool {
-        let directories = std::mem::take(&mut lock(&self.changes).directories);
+        let directories = std::mem::take(&mut self.changes.lock().directories);
         let has_failed = |inode: &u64| !self.sync_written(&Written::Inode(*inode), Self::sync);
         directories.into_iter().filter(has_failed).count() == 0
     }

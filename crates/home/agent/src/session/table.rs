@@ -1,11 +1,11 @@
 //! The table of all sessions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_proto::place::Place;
+use afield_sync::Mutex;
 
 use super::Session;
 use super::deputy_table::DeputyTable;
@@ -22,7 +22,7 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) fn session(&self) -> Option<Arc<Session>> {
-        lock(&self.session).clone()
+        self.session.lock().clone()
     }
 }
 
@@ -35,7 +35,9 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Returns the established sessions, including ended ones that still have deputies.
     pub(crate) fn all(&self) -> Vec<Arc<Session>> {
-        let mut all: Vec<_> = lock(&self.slots)
+        let mut all: Vec<_> = self
+            .slots
+            .lock()
             .values()
             .filter_map(|slot| slot.session())
             .collect();
@@ -44,7 +46,8 @@ impl Sessions {
     }
 
     pub(crate) fn connected(&self) -> Vec<(Place, Arc<Session>)> {
-        lock(&self.slots)
+        self.slots
+            .lock()
             .iter()
             .filter_map(|(key, slot)| Some((key.0.clone(), slot.session()?)))
             .filter(|(_, session)| !session.is_over())

@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
-use std::sync::Mutex;
 
 use afield_abi::fuse::{Opcode, ReadRequest, ReplyHeader, RequestHeader};
 use afield_file_service::files::{LockKind, Outcome};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 /// The bytes of the index whose locks protect the read marks.
@@ -79,7 +79,7 @@ impl WalReaders {
             return;
         };
 
-        let mut readers = lock(&self.0);
+        let mut readers = self.0.lock();
         if record.l_start == WRITE_LOCK {
             // The node changes the header itself.
             readers.retain(|((_, index), _)| *index != inode);
@@ -102,7 +102,7 @@ impl WalReaders {
             return None;
         }
 
-        let mut readers = lock(&self.0);
+        let mut readers = self.0.lock();
         for (_, reader) in readers.iter_mut().filter(|(key, _)| key.1 == request.inode) {
             reader.read(*header);
         }

@@ -2,14 +2,13 @@
 //!
 //! The clocks are compared when home connects, and whenever it asks for the node's load.
 
-use std::sync::Mutex;
 use std::time::Instant;
 
-use afield_home_sys::thread::lock;
 use afield_link::control::Load;
 use afield_link::wall_clock::{Skew, now_ms};
 use afield_linux::Pid;
 use afield_rpc::CallError;
+use afield_sync::Mutex;
 
 use super::Session;
 
@@ -29,12 +28,12 @@ impl WallClock {
     }
 
     pub(crate) fn skew(&self) -> Option<Skew> {
-        *lock(&self.skew)
+        *self.skew.lock()
     }
 
     pub(super) fn measure(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, CallError> {
         let sent_ms = now_ms();
-        fetch().inspect(|load| *lock(&self.skew) = Skew::of(load.wall_ms, sent_ms..=now_ms()))
+        fetch().inspect(|load| *self.skew.lock() = Skew::of(load.wall_ms, sent_ms..=now_ms()))
     }
 }
 
@@ -43,7 +42,7 @@ pub(crate) fn warning(session: &Session, began: Instant) -> Option<String> {
     let clock = &session.clock;
     clock.skew()?;
     {
-        let mut warned = lock(&clock.warned);
+        let mut warned = clock.warned.lock();
         if warned.is_some_and(|time| time > began) {
             return None;
         }

@@ -1,12 +1,11 @@
 //! Statistics of processes that have migrated home, for `afield explain`.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use afield_home_sys::proc::start_time;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_proto::reports::{Explained, Moved};
+use afield_sync::Mutex;
 
 /// Maximum number of processes whose statistics are kept after they have migrated home.
 const PROCESSES_MAX: usize = 256;
@@ -48,7 +47,7 @@ impl Returned {
     }
 
     fn insert(&self, explained: Explained, is_expected: bool) {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() >= PROCESSES_MAX {
             all.retain(|pid, process| process.is_there(*pid));
         }
@@ -66,14 +65,14 @@ impl Returned {
     /// Returns the `afield explain` statistics of process `pid`, if it has migrated home and still runs
     /// there.
     pub fn explain(&self, pid: Pid) -> Option<Explained> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let process = all.get(&pid).filter(|process| process.is_there(pid))?;
         Some(process.explained.clone())
     }
 
     /// Returns the pids of the processes that have migrated home and still exist.
     pub fn pids(&self) -> Vec<Pid> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let there = all.iter().filter(|(pid, process)| process.is_there(**pid));
         there.map(|(pid, _)| *pid).collect()
     }
@@ -82,7 +81,7 @@ impl Returned {
     /// the number of its migrations, and the most recent ones.
     pub fn take(&self, pid: Pid) -> (u32, Vec<Moved>) {
         let known = self.explain(pid);
-        lock(&self.0).remove(&pid);
+        self.0.lock().remove(&pid);
         known.map(|explained| explained.moves).unwrap_or_default()
     }
 }
@@ -97,7 +96,7 @@ pub struct Expected<'a> {
 
 impl Drop for Expected<'_> {
     fn drop(&mut self) {
-        let mut all = lock(&self.returned.0);
+        let mut all = self.returned.0.lock();
         all.retain(|pid, process| !process.is_expected || !self.pids.contains(pid));
     }
 }

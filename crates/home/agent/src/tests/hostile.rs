@@ -247,7 +247,7 @@ fn link_closure_is_reported() {
 fn guests_without_deputies_are_ended() {
     let mut node = Node::new();
     let mut deputy = node.start_job(Pid::new(4_000_070));
-    lock(&node.heard.1).extend([4_000_070, 4_000_071].map(Pid::new));
+    node.heard.1.lock().extend([4_000_070, 4_000_071].map(Pid::new));
     event_loop::kill_orphans(&node.session).unwrap();
     assert!(matches!(node.control(), RecordedCall::Kill(pid) if pid.get() == 4_000_071));
     node.ping();

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
@@ -15,7 +15,7 @@ use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_file_service::mounts::MountSnapshot;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_hub::Journal;
 use afield_link::control::{
     GuestUsage, HOME_INTERFACE, HomeClient, Load, NODE_INTERFACE, Node as Asked, Statistics, dispatch_node,
@@ -36,6 +36,7 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, Remote};
 use afield_rpc::{Answer, Pending};
+use afield_sync::Mutex;
 use afield_view::View;
 use zerocopy::IntoBytes;
 
@@ -72,7 +73,7 @@ enum RecordedCall {
 
 impl RecordedCalls {
     fn add(&self, call: RecordedCall) -> Result<(), String> {
-        lock(&self.0).push_back(call);
+        self.0.lock().push_back(call);
         Ok(())
     }
 }
@@ -117,7 +118,7 @@ impl Asked for RecordedCalls {
     }
 
     fn guests(&self, answer: Answer<Vec<Pid>>) -> Result<(), String> {
-        answer.send(&lock(&self.1)).map_err(|error| error.to_string())
+        answer.send(&self.1.lock()).map_err(|error| error.to_string())
     }
 
     fn shortcut_hits(&self) -> Result<Vec<u64>, String> {
@@ -343,7 +344,7 @@ impl Node {
     fn ping(&mut self) {
         let ping = self.home.begin_ping().unwrap();
         self.wait(ping);
-        assert!(lock(&self.heard.0).is_empty());
+        assert!(self.heard.0.lock().is_empty());
     }
 
     fn fork(&self, pid: Pid) -> Fork {
@@ -389,7 +390,7 @@ impl Node {
     /// Returns home's next call to the node.
     fn control(&mut self) -> RecordedCall {
         loop {
-            if let Some(call) = lock(&self.heard.0).pop_front() {
+            if let Some(call) = self.heard.0.lock().pop_front() {
                 return call;
             }
             let frame = self.frame();
@@ -594,7 +595,7 @@ fn forks_exits_and_usage() {
     node.ping();
     let total = |node: &Node| {
         let entry = node.session.deputy(Pid::new(4_000_003)).unwrap();
-        lock(&entry.status).usage.children.user_us
+        entry.status.lock().usage.children.user_us
     };
     let start = Instant::now();
     while total(&node) != 5 {
@@ -632,7 +633,7 @@ fn parent_is_asked_to_wait() {
     ));
     node.ping();
     let entry = node.session.deputy(parent.pid).unwrap();
-    assert_eq!(lock(&entry.status).usage.children, usage);
+    assert_eq!(entry.status.lock().usage.children, usage);
     parent.send_message(0, &FromDeputy::Reaped { pid: child.pid });
     node.call(1, parent.pid);
     assert_eq!(parent.frame().unwrap().kind, Kind::Call);

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_home_sys::signals::{self, Disposition, only};
-use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, process};
 use afield_link::wire::{DESCRIPTORS_MAX, Inherited, Spawn};
 use afield_rerun::Severity;
+use afield_sync::Mutex;
 use rustix::fs::{FileType, Mode, OFlags, SeekFrom};
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 
@@ -58,17 +58,17 @@ impl RetainedFiles {
     /// after a node failure. Their ids begin at `handle_first`.
     pub(crate) fn enable(&self, handle_first: u64) {
         HANDLE_FIRST.store(handle_first, Ordering::Relaxed);
-        *lock(&self.inherited) = handle_first..handle_first + DESCRIPTORS_MAX as u64;
+        *self.inherited.lock() = handle_first..handle_first + DESCRIPTORS_MAX as u64;
     }
 
     /// Keeps an inherited file open after the guest closes it, if the program could still be restarted after
     /// a node failure.
     pub(crate) fn retain(&self, handle: u64, file: &Arc<OwnedFd>) {
-        let Some(journal) = journal().filter(|_| lock(&self.inherited).contains(&handle)) else {
+        let Some(journal) = journal().filter(|_| self.inherited.lock().contains(&handle)) else {
             return;
         };
         if journal.obstacle().is_none() {
-            lock(&self.files).insert(handle, Arc::clone(file));
+            self.files.lock().insert(handle, Arc::clone(file));
             journal.note_closed();
         }
     }
@@ -80,7 +80,7 @@ impl RetainedFiles {
     /// With `--retry`, so do files without locks, and terminals. The next run would lose the input or output of any other.
     pub(crate) fn release(&self) {
         let Some(journal) = journal() else { return };
-        lock(&self.files).retain(|_, file| {
+        self.files.lock().retain(|_, file| {
             if is_job_server(file.as_fd()) {
                 return true;
             }
@@ -149,7 +149,7 @@ impl InitialState {
     fn held(&self, deputy: &Deputy, index: u64) -> Option<Arc<OwnedFd>> {
         let handle = self.handle_first + index;
         let held = deputy.open_files.get(handle).map(|held| held.file);
-        held.or_else(|| lock(&deputy.retained.files).get(&handle).cloned())
+        held.or_else(|| deputy.retained.files.lock().get(&handle).cloned())
     }
 
     /// Resets the offsets of inherited input files, unless that would undo another process's reads.

@@ -7,13 +7,14 @@ mod arch;
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_home_sys::semaphore::Semaphore;
 use afield_link::wire::HandleOp;
+use afield_linux::Errno;
 use afield_linux::arch::Registers;
-use afield_linux::{Errno, lock};
+use afield_sync::Mutex;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -32,14 +33,14 @@ static MAPPED: Mutex<BTreeMap<u64, Arc<Semaphore>>> = Mutex::new(BTreeMap::new()
 /// Maps a semaphore. If that fails, the guest comes home when it uses the semaphore.
 pub(crate) fn map_semaphore(channel: &Channel, handle: u64, file: BorrowedFd<'_>) {
     match Semaphore::map(file) {
-        Ok(semaphore) => drop(lock(&MAPPED).insert(handle, Arc::new(semaphore))),
+        Ok(semaphore) => drop(MAPPED.lock().insert(handle, Arc::new(semaphore))),
         Err(errno) => channel.log(format!("mapping a semaphore: {errno}")),
     }
 }
 
 /// Closes all semaphores, as the guest's `execve` has done.
 pub(crate) fn close_semaphores(open_files: &OpenFiles) {
-    for handle in std::mem::take(&mut *lock(&MAPPED)).into_keys() {
+    for handle in std::mem::take(&mut *MAPPED.lock()).into_keys() {
         open_files.lock().remove(handle);
     }
 }
@@ -49,7 +50,7 @@ pub(crate) fn close_semaphores(open_files: &OpenFiles) {
 pub(crate) fn abandon_locks(open_files: &OpenFiles, user: &User) {
     let handles = open_files.lock().all();
     for (handle, open) in handles {
-        let is_semaphore = lock(&MAPPED).contains_key(&handle);
+        let is_semaphore = MAPPED.lock().contains_key(&handle);
         if !is_semaphore && open.kind != FileKind::Stream {
             continue;
         }
@@ -66,7 +67,7 @@ pub(crate) fn abandon_locks(open_files: &OpenFiles, user: &User) {
 }
 
 pub(crate) fn begin_semaphore_operation(workers: &Arc<Workers>, operation: Operation) {
-    let Some(semaphore) = lock(&MAPPED).get(&operation.number()).cloned() else {
+    let Some(semaphore) = MAPPED.lock().get(&operation.number()).cloned() else {
         return operation.answer(Err(Errno::EBADF), &[]);
     };
     let word = operation.size as u64;

@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::ChildStderr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Maximum number of output lines kept from the command, such as ssh, that logs in to a node.
@@ -56,7 +57,8 @@ impl Read for Pausing {
 impl Messages {
     /// Returns whether the command has printed a link, which the user may have to visit.
     pub fn has_link(&self) -> bool {
-        lock(&self.0)
+        self.0
+            .lock()
             .lines
             .iter()
             .any(|line| line.contains("https://") || line.contains("http://"))
@@ -92,7 +94,7 @@ impl Messages {
         if line.is_empty() {
             return;
         }
-        let mut log = lock(&self.0);
+        let mut log = self.0.lock();
         if log.lines.len() == LINES_MAX {
             log.lines.pop_front();
         }
@@ -103,7 +105,7 @@ impl Messages {
     /// Returns a login command's output lines, except the first `seen` and any that were already discarded.
     /// Also returns the total line count, to pass as `seen` next time.
     pub fn since(&self, seen: u64) -> (Vec<String>, u64) {
-        let log = lock(&self.0);
+        let log = self.0.lock();
         let unseen = log.count.saturating_sub(seen) as usize;
         let lines = log.lines.iter().skip(log.lines.len().saturating_sub(unseen));
         (lines.cloned().collect(), log.count)
@@ -114,7 +116,7 @@ impl Messages {
     pub fn final_text(&self) -> String {
         let deadline = Instant::now() + DRAIN_TIME_MAX;
         // The reading thread holds a reference until the end of the stream.
-        while afield_linux::reference_count(&self.0) > 1 && Instant::now() < deadline {
+        while afield_sync::reference_count(&self.0) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.since(0).0.join("\n")

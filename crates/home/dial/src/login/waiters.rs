@@ -7,14 +7,14 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_proto::channel;
 use afield_proto::messages::{Answer, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::reports::Progress;
+use afield_sync::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::messages::Messages;
@@ -119,7 +119,7 @@ impl Logins {
         requester: Option<Arc<dyn Requester>>,
     ) -> Result<LoginGuard, String> {
         let waiters = {
-            let mut nodes = lock(&self.nodes);
+            let mut nodes = self.nodes.lock();
             let entry = nodes.entry(key).or_default();
             entry.upgrade().unwrap_or_else(|| {
                 let waiters = Arc::new(Waiters {
@@ -136,7 +136,7 @@ impl Logins {
     }
 
     fn all(&self) -> Vec<Arc<Waiters>> {
-        lock(&self.nodes).values().filter_map(Weak::upgrade).collect()
+        self.nodes.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     /// Whether any client is waiting for a login to a node.
@@ -151,7 +151,7 @@ impl Logins {
         let deadline = Instant::now() + 2 * POLL_PERIOD + TERMINATE_TIME_MAX;
         for waiters in self.all() {
             let left = deadline.saturating_duration_since(Instant::now());
-            let state = lock(&waiters.state);
+            let state = waiters.state.lock();
             drop(
                 waiters
                     .released
@@ -211,7 +211,7 @@ impl Waiters {
     /// client that needs the node, such as `afield run`. The client is first registered as a waiter, and its
     /// waiter ID is returned.
     fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.last_id += 1;
         let id = state.last_id;
         let waiter = Waiter {
@@ -221,8 +221,7 @@ impl Waiters {
         };
         state.waiters.insert(id, waiter);
         while state.is_taken {
-            let woken = self.released.wait_timeout(state, POLL_PERIOD);
-            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            state = self.released.wait_timeout(state, POLL_PERIOD).0;
             if let Err(why) = state.check_id(id) {
                 state.waiters.remove(&id);
                 return Err(why);
@@ -235,7 +234,7 @@ impl Waiters {
     /// Records whether the login command, such as ssh or `srun`, is running but has not yet started a shell
     /// on the node.
     pub fn set_pending(&self, is_pending: bool) {
-        lock(&self.state).is_pending = is_pending;
+        self.state.lock().is_pending = is_pending;
     }
 
     /// Returns an error if logging in to the node should be abandoned. That is the case if the agent is
@@ -244,7 +243,7 @@ impl Waiters {
         if self.stopping.load(Ordering::Acquire) {
             return Err("the agent was stopped".to_owned());
         }
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let checks = state.waiters.values().map(|waiter| state.check(waiter));
         checks.reduce(Result::or).unwrap_or(Ok(()))
     }
@@ -252,7 +251,7 @@ impl Waiters {
     /// Sends the new output lines of the login `command`, such as ssh, to each client that waits for the
     /// login to `node`.
     pub fn show_messages(&self, node: &str, command: &str, messages: &Messages) {
-        for waiter in lock(&self.state).waiters.values_mut() {
+        for waiter in self.state.lock().waiters.values_mut() {
             let waited = waiter.since.elapsed();
             let Some(requester) = waiter.requester.as_ref().filter(|_| waited >= QUIET_TIME) else {
                 continue;
@@ -271,7 +270,7 @@ impl Waiters {
     /// Reports how much of the afield executable has been uploaded to the node. The report goes to every
     /// client, such as `afield run`, that is waiting for the node.
     pub fn show_copy(&self, sent: u64, total: u64) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let requesters = state.waiters.values().flat_map(|waiter| &waiter.requester);
         requesters.for_each(|requester| requester.show_copy(sent, total));
     }
@@ -292,13 +291,13 @@ impl LoginGuard {
     /// Fails if the command that requested this login to a node, such as `afield run`, has stopped waiting
     /// for the login. The login itself may continue, because other commands may need the same node.
     pub fn check(&self) -> Result<(), String> {
-        lock(&self.waiters.state).check_id(self.id)
+        self.waiters.state.lock().check_id(self.id)
     }
 }
 
 impl Drop for LoginGuard {
     fn drop(&mut self) {
-        let mut state = lock(&self.waiters.state);
+        let mut state = self.waiters.state.lock();
         state.waiters.remove(&self.id);
         state.is_taken = false;
         state.is_pending = false;

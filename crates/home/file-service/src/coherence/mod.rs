@@ -67,12 +67,13 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Attributes;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard, RwLock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
@@ -366,7 +367,7 @@ impl Coherence {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues invalidations for all changes so far.
@@ -391,7 +392,7 @@ impl Coherence {
         }
 
         let mut authors = authors(state, true);
-        let mut remounts = self.remounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut remounts = self.remounts.lock();
         let mut polls = vec![remounts.poll_fd()];
         polls.extend(
             (state.digests.sockets.iter())
@@ -630,9 +631,9 @@ impl Coherence {
     }
 
     fn has_no_writers(&self, file: BorrowedFd<'_>, writable: bool) -> rustix::io::Result<bool> {
-        let _probing = self.probing.read().unwrap_or_else(PoisonError::into_inner);
+        let _probing = self.probing.read();
         // Concurrent probes on one descriptor would release each other's lease.
-        let _asking = self.probe_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _asking = self.probe_lock.lock();
         sys::has_no_writers(file, writable)
     }
 

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use afield_linux::lock;
 use afield_linux::proc::mountinfo::{Mount, parse};
+use afield_sync::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 
@@ -158,7 +157,7 @@ fn is_9p(file: BorrowedFd<'_>) -> Result<bool, Errno> {
         return Ok(false);
     }
     let key = [stat.stx_mnt_id, stat.stx_dev_minor.into()];
-    if let Some((is_9p, read)) = lock(&CACHED).get(&key)
+    if let Some((is_9p, read)) = CACHED.lock().get(&key)
         && read.elapsed() < LIFETIME
     {
         return Ok(*is_9p);
@@ -169,7 +168,7 @@ fn is_9p(file: BorrowedFd<'_>) -> Result<bool, Errno> {
         rustix::fs::makedev(0, stat.stx_dev_minor),
         &["9p"],
     );
-    let mut cached = lock(&CACHED);
+    let mut cached = CACHED.lock();
     cached.retain(|_, (_, read)| read.elapsed() < LIFETIME);
     cached.insert(key, (is_9p, Instant::now()));
     Ok(is_9p)

@@ -3,10 +3,10 @@
 //! A mark names the node that holds its inode. Before home changes that inode for another node, it recalls all files of the
 //! holder, and waits for their return. A process at home cannot be made to wait, so its changes are [recorded](super::unseen).
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use afield_linux::lock;
+use afield_sync::{Condvar, Mutex};
 
 use super::{Coherence, Mark};
 
@@ -49,13 +49,13 @@ impl Grant {
     pub(crate) fn is_held(&self) -> bool {
         self.holder
             .upgrade()
-            .is_some_and(|holder| lock(&holder.state).epoch == self.epoch)
+            .is_some_and(|holder| holder.state.lock().epoch == self.epoch)
     }
 
     /// Asks the node to return the delegation. Returns how long that may still take, or `None` if there is no need to wait.
     pub fn recall(&self) -> Option<Duration> {
         let holder = self.holder.upgrade()?;
-        let mut state = lock(&holder.state);
+        let mut state = holder.state.lock();
         if state.epoch != self.epoch {
             return None;
         }
@@ -72,11 +72,11 @@ impl Grant {
     pub fn await_return(&self) -> bool {
         while let (Some(left), Some(holder)) = (self.recall(), self.holder.upgrade()) {
             let is_held = |state: &mut State| state.epoch == self.epoch;
-            let waited =
+            drop(
                 holder
                     .returned
-                    .wait_timeout_while(lock(&holder.state), left.min(SEND_INTERVAL), is_held);
-            drop(waited.unwrap_or_else(PoisonError::into_inner));
+                    .wait_timeout_while(holder.state.lock(), left.min(SEND_INTERVAL), is_held),
+            );
         }
         !self.is_held()
     }
@@ -96,14 +96,14 @@ impl Holder {
     pub fn grant(self: &Arc<Self>) -> Grant {
         Grant {
             holder: Arc::downgrade(self),
-            epoch: lock(&self.state).epoch,
+            epoch: self.state.lock().epoch,
         }
     }
 
     /// Records that the node holds the file or directory with this mark. Returns false if another node does, or if events do
     /// not tell the node's changes from those of others.
     pub(crate) fn hold(self: &Arc<Self>, mark: &Mark) -> bool {
-        let mut grant = lock(&mark.grant);
+        let mut grant = mark.grant.lock();
         let is_taken = grant.as_ref().is_some_and(|it| !it.is_of(self) && it.is_held());
         if is_taken || mark.key.inotify_watch().is_some() {
             return false;
@@ -114,7 +114,7 @@ impl Holder {
 
     /// Records that the node has returned its files, or is gone.
     pub(crate) fn take_back(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.deadline = None;
         state.epoch += 1;
         self.returned.notify_all();

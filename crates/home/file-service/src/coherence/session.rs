@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use afield_link::deferred::Delegation;
@@ -469,11 +469,7 @@ impl Session {
     /// to learn whether a file is open for writing. The lease could make a non-blocking `open` in `work` fail
     /// with `EAGAIN`.
     pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _alone = self
-            .coherence
-            .probing
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.coherence.probing.write();
         work()
     }
 

@@ -21,7 +21,7 @@ struct TestInodes(Mutex<HashMap<u64, OwnedFd>>);
 
 impl InodeAccess for TestInodes {
     fn with_descriptor(&self, inode: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
-        let known = self.0.lock().unwrap();
+        let known = self.0.lock();
         known.get(&inode).map(|file| inspect(file.as_fd())).is_some()
     }
 
@@ -30,7 +30,7 @@ impl InodeAccess for TestInodes {
     }
 
     fn current_attributes(&self, inode: u64) -> Option<Attributes> {
-        let known = self.0.lock().unwrap();
+        let known = self.0.lock();
         let stat = rustix::fs::fstat(known.get(&inode)?).ok()?;
         (stat.st_mode & libc::S_IFMT == libc::S_IFREG).then_some(Attributes {
             size: stat.st_size as u64,
@@ -114,7 +114,7 @@ impl Home {
         } else if kind == libc::S_IFDIR {
             self.session.is_searchable_by_all(&mark, file.as_fd());
         }
-        self.known.0.lock().unwrap().insert(inode, file);
+        self.known.0.lock().insert(inode, file);
         mark
     }
 
@@ -200,7 +200,7 @@ fn touched_directory_stays_cacheable(home: &Home) {
     home.session.set_mixed_credentials();
     home.run_external("mkdir -m 755 d");
     home.watch(3, "d");
-    home.known.0.lock().unwrap().clear();
+    home.known.0.lock().clear();
 
     home.run_external("touch d");
     assert!(home.invalidations().contains(&OwnedChange::Attributes(3)));
@@ -499,7 +499,7 @@ fn unwatched_files_are_not_reported(home: &Home) {
     home.make("left", "");
     let mark = home.watch(2, "file");
     let left = home.watch(3, "left");
-    let file = home.known.0.lock().unwrap().remove(&2).unwrap();
+    let file = home.known.0.lock().remove(&2).unwrap();
     home.session.unwatch(2, &mark, Some(file.as_fd()));
     home.session.unwatch(3, &left, None);
     home.run_external("echo > file; echo > left");
@@ -518,7 +518,7 @@ fn removed_file_releases_its_mark(home: &Home) {
     home.run_external("rm file");
     assert!(home.invalidations().contains(&OwnedChange::Attributes(2)));
     assert!(mark.is_alive());
-    home.known.0.lock().unwrap().clear();
+    home.known.0.lock().clear();
     // Children forked by other tests briefly hold copies of our descriptors.
     let until = Instant::now() + Duration::from_secs(20);
     while mark.is_alive() && Instant::now() < until {
@@ -651,7 +651,7 @@ fn other_mounts_change_names() {
     home.watch(2, "file");
     home.watch(4, "one/inside");
     home.invalidations();
-    home.known.0.lock().unwrap().clear();
+    home.known.0.lock().clear();
     home.run_external("umount one");
     assert_eq!(home.invalidations(), [OwnedChange::Everything]);
     home.watch(3, ".");

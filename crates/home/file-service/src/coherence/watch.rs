@@ -1,8 +1,9 @@
 //! The state that home keeps for each file or directory that it watches with fanotify.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use afield_sync::Mutex;
 
 use super::event::Key;
 use super::{Grant, KernelFile};
@@ -92,7 +93,7 @@ impl Mark {
 
     /// Returns the delegation of the inode, if a node has it.
     pub(crate) fn file_grant(&self) -> Option<Grant> {
-        let grant = afield_linux::lock(&self.grant).clone();
+        let grant = self.grant.lock().clone();
         grant.filter(Grant::is_held)
     }
 
@@ -113,7 +114,7 @@ impl Mark {
 
     /// Counts one test of whether the file is open for writing. Returns false if the rate limit is exceeded.
     pub(super) fn may_probe(&self) -> bool {
-        let mut asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asked = self.probes.lock();
         if asked.1.is_none_or(|since| since.elapsed() > PROBE_WINDOW) {
             *asked = (0, Some(Instant::now()));
         }
@@ -124,7 +125,7 @@ impl Mark {
     /// Returns true if home has tested this file for writers too often recently. Further tests are skipped
     /// until the rate-limit period ends.
     pub(super) fn is_throttled(&self) -> bool {
-        let asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let asked = self.probes.lock();
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
     }
 

@@ -6,9 +6,10 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use afield_link::sharing::ALIAS_PREFIX;
+use afield_sync::{Mutex, MutexGuard};
 
 use super::inodes::{Identity, Inode, Pin};
 use super::{CachePolicy, Tree};
@@ -32,7 +33,7 @@ impl Aliases {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Pin>> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pins.lock()
     }
 
     pub(super) fn find(&self, name: &CStr) -> Option<Arc<Inode>> {

@@ -2,10 +2,11 @@
 //! prevents unmounting, so unused files may stay open only on permanent mounts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use afield_linux::proc::mountinfo::{self, Mount};
+use afield_sync::RwLock;
 use rustix::fs::Statx;
 
 use crate::chain::{SEPARATE_MOUNT, TRANSLATED_MOUNT};
@@ -88,7 +89,7 @@ impl Mounts {
     }
 
     fn table(&self, state: u64) -> Arc<HashMap<u64, Options>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         if known.0 == Some(state) {
             return Arc::clone(&known.1);
         }
@@ -106,7 +107,7 @@ impl Mounts {
                 return Arc::default();
             }
         };
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = (Some(state), Arc::clone(&table));
+        *self.0.write() = (Some(state), Arc::clone(&table));
         table
     }
 }

@@ -6,11 +6,12 @@ use std::ffi::{CStr, OsStr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use afield_abi::fuse::RequestHeader;
 use afield_linux::Pid;
 use afield_linux::cgroup::{Groups, LimitFile};
+use afield_sync::Mutex;
 use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
 use rustix::io::Errno;
 
@@ -58,7 +59,7 @@ pub(super) fn find_placeholder(
         return Err(Errno::NOENT);
     }
 
-    let mut placeholders = placeholders.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut placeholders = placeholders.0.lock();
     let placeholder = match placeholders.entry(file) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(slot) => {

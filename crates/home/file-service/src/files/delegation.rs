@@ -4,11 +4,12 @@
 use std::cell::Cell;
 use std::collections::HashSet;
 use std::ffi::CStr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::{LinkRequest, Opcode, Rename2Request, RenameRequest};
 use afield_link::deferred::NAMES_MAX;
-use afield_linux::{Limit, Pid, lock};
+use afield_linux::{Limit, Pid};
+use afield_sync::Mutex;
 use rustix::io::Errno;
 
 use super::decode::Request;
@@ -64,7 +65,7 @@ impl Delegations {
                 .stat(&directory.file)
                 .is_ok_and(|stat| stat.stx_uid == self.tree.credentials.own().0)
         };
-        if !is_named || lock(&self.too_large).contains(&inode) || !is_users() || !may_defer() {
+        if !is_named || self.too_large.lock().contains(&inode) || !is_users() || !may_defer() {
             return None;
         }
 
@@ -87,7 +88,7 @@ impl Delegations {
             .copied()
             .collect();
         if entries.len() > NAMES_MAX || names.len() > NAMES_BYTES_MAX.get() {
-            let mut too_large = lock(&self.too_large);
+            let mut too_large = self.too_large.lock();
             if too_large.len() >= TOO_LARGE_MAX.get() {
                 too_large.clear();
             }

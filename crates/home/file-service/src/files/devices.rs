@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::OnceLock;
 
 use afield_link::identity::merged_inode;
+use afield_sync::RwLock;
 
 use crate::coherence::FileSystem;
 
@@ -52,9 +53,9 @@ impl Devices {
     /// Sets the list of home's file systems that have their own device number on the node. Their inode
     /// numbers cannot collide with those of other file systems, so guests see them unchanged.
     pub fn set_separate(&self, devices: Vec<u64>) {
-        *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
+        *self.separate.write() = devices;
         // A new mount may reuse a device number.
-        self.table.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.table.write().clear();
     }
 
     /// Lets guests see the inode numbers of the file system `device` unchanged.
@@ -67,7 +68,7 @@ impl Devices {
 
     /// Returns the inode number shown to guests.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
-        let separate = self.separate.read().unwrap_or_else(PoisonError::into_inner);
+        let separate = self.separate.read();
         if device == self.root_device || separate.contains(&device) || self.namespaces.get() == Some(&device)
         {
             return inode;
@@ -85,7 +86,7 @@ impl Devices {
             return Class::Unknown;
         };
         let class = classify(figures.f_type as u32);
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         if let Some(entry) = table.get_mut(&device) {
             entry.class = Some(class);
         }
@@ -98,7 +99,7 @@ impl Devices {
             return Ok(known);
         }
         let file_system = FileSystem::of(file)?;
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         if let Some(entry) = table.get_mut(&device) {
             entry.file_system = Some(file_system);
         }
@@ -107,17 +108,17 @@ impl Devices {
 
     /// Takes the root file system for one of another kind.
     pub fn assume(&self, file_system: FileSystem) {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         table.entry(self.root_device).or_default().file_system = Some(file_system);
     }
 
     fn device(&self, device: u64) -> Device {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         if let Some(&found) = table.get(&device) {
             return found;
         }
         drop(table);
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         *table.entry(device).or_default()
     }
 }

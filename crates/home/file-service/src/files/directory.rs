@@ -9,10 +9,11 @@ use std::ffi::CStr;
 use std::hash::{DefaultHasher, Hasher};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, ReadRequest, entry_bytes};
+use afield_sync::Mutex;
 use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
@@ -69,7 +70,7 @@ impl OpenDirectory {
     /// Returns the position that home's log of file changes had reached when this directory was last read.
     /// Changes logged after that position may have made the buffered entries stale.
     pub fn filled(&self) -> Option<LogPosition> {
-        self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
+        self.listing.lock().filled
     }
 }
 
@@ -197,7 +198,7 @@ pub(super) fn read_directory(
     let record: ReadRequest = request.record()?;
     let directory = open_files.open_listing(record.handle, request.header.inode)?;
     let capacity = (record.size as usize).min(DATA_BYTES_MAX);
-    let mut listing = directory.listing.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut listing = directory.listing.lock();
     let file = tree.descriptor_of(&directory.inode.0)?;
 
     // Seeking to the start always rereads the directory, as `rewinddir` requires.

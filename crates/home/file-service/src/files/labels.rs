@@ -9,11 +9,11 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{Opcode, OpenRequest, ReadRequest, WriteReply, WriteRequest};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
@@ -73,18 +73,18 @@ impl Labels {
 
     pub fn inherit(&self, parent: Pid, child: Pid) {
         if let Some(label) = self.of(parent) {
-            lock(&self.chosen).insert(child, label);
+            self.chosen.lock().insert(child, label);
         }
     }
 
     /// Call when a guest executes a program or leaves.
     pub fn forget(&self, pid: Pid) {
-        lock(&self.chosen).remove(&pid);
+        self.chosen.lock().remove(&pid);
     }
 
     /// Returns the label that guest `pid` has chosen, if any.
     pub fn of(&self, pid: Pid) -> Option<Vec<u8>> {
-        self.has_selinux.then(|| lock(&self.chosen).get(&pid).cloned())?
+        self.has_selinux.then(|| self.chosen.lock().get(&pid).cloned())?
     }
 
     /// Adopts the label of guest `pid`, if `opcode` creates a file.
@@ -149,7 +149,7 @@ impl Labels {
                 let _checked = ThreadLabel::set(request.data(size)?)?;
                 match afield_linux::proc::bytes("thread-self/attr/fscreate") {
                     Ok(label) if label.is_empty() => self.forget(pid),
-                    Ok(label) => _ = lock(&self.chosen).insert(pid, label),
+                    Ok(label) => _ = self.chosen.lock().insert(pid, label),
                     Err(error) => return Err(Errno::from_io_error(&error).unwrap_or(Errno::IO)),
                 }
                 reply.record(&WriteReply {

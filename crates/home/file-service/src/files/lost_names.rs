@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 
 use afield_link::invalidation::Change;
-use afield_linux::lock;
 use rustix::io::Errno;
 
 use super::inodes::{Identity, Inode};
@@ -40,7 +39,7 @@ impl OtherNames {
 
 /// Invalidates the names that `inode` has lost, and returns how many it has lost so far. Call after finding it.
 pub(super) fn check(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> u64 {
-    let names = lock(&inode.other_names).names.clone();
+    let names = inode.other_names.lock().names.clone();
     for (age, (parent, name)) in names.iter().rev().enumerate() {
         let stat = (tree.descriptor(*parent)).and_then(|it| tree.layers().stat_entry(&it.entry(name)));
         let is_lost = match stat {
@@ -56,9 +55,9 @@ pub(super) fn check(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> u64 {
             let (directory, name) = (*parent, name.to_bytes());
             session.notify_other(&*tree.inodes, Change::Name { directory, name });
         }
-        let mut others = lock(&inode.other_names);
+        let mut others = inode.other_names.lock();
         others.remove((*parent, name));
         others.lost += u64::from(is_lost);
     }
-    lock(&inode.other_names).lost
+    inode.other_names.lock().lost
 }

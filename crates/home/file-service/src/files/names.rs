@@ -11,8 +11,8 @@ use afield_abi::fuse::{
     MakeDirectoryRequest, MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest, device_parts,
 };
 use afield_link::deferred::Spares;
+use afield_linux::Pid;
 use afield_linux::cgroup::LimitFile;
-use afield_linux::{Pid, lock};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
 
@@ -565,7 +565,7 @@ impl Names {
         for (named, to) in moves.into_iter().flatten() {
             if let Some(inode) = named.unwrap_or_else(|| self.tree.inode_at(to)) {
                 self.tree.renamed(&inode, to);
-                lock(&inode.other_names).remove(from);
+                inode.other_names.lock().remove(from);
             }
         }
         Ok(())

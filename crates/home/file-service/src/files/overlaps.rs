@@ -5,11 +5,12 @@
 //! [unseen](crate::coherence::ForeignChange) change to a name in the job's trees. A write counts only for the files that the
 //! request concerns, because the job's own output may be redirected into the tree.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::fuse::Opcode;
 use afield_link::deferred::{HOLDS, is_deferred};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::decode::Request;
 use super::delegation::{changed_by, is_owned};
@@ -44,7 +45,7 @@ impl Overlaps {
         let latest = unseen.iter().map(|(_, number)| *number).max()?;
 
         let targets = changed_by(&self.tree, opcode, request.clone()).unwrap_or_default();
-        let (pid, checked) = *lock(&self.checked);
+        let (pid, checked) = *self.checked.lock();
         let overlap = unseen.into_iter().find(|&(change, number)| match change {
             ForeignChange::Unknown => true,
             ForeignChange::Names(inode) | ForeignChange::Data(inode) if targets.contains(&inode) => true,
@@ -56,7 +57,7 @@ impl Overlaps {
         });
 
         if overlap.is_none() {
-            *lock(&self.checked) = (header.pid, latest);
+            *self.checked.lock() = (header.pid, latest);
         }
         overlap.map(|(change, _)| change)
     }

@@ -6,8 +6,8 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, PoisonError};
 
+use afield_sync::Mutex;
 use rustix::fs::Statx;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
@@ -46,7 +46,7 @@ pub(super) fn identify_link(
 pub(super) fn is_same_inode(first: BorrowedFd<'_>, second: BorrowedFd<'_>) -> Result<bool> {
     // Closing an instance takes milliseconds.
     static INSTANCE: Mutex<Option<OwnedFd>> = Mutex::new(None);
-    let mut slot = INSTANCE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut slot = INSTANCE.lock();
     let instance = slot
         .take()
         .map_or_else(|| inotify::init(CreateFlags::CLOEXEC), Ok)?;

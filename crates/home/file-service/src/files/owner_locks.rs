@@ -9,10 +9,11 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use afield_linux::Pid;
 use afield_linux::proc::FdInfo;
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
@@ -65,7 +66,7 @@ impl OwnerLocks {
 
     /// Returns the owner `id`, ready for any lock that `file` permits. Only a request that takes a lock has a `pid`.
     pub(super) fn owner(&self, file: &OpenFile, id: u64, pid: Pid) -> Result<Arc<Owner>> {
-        let (inode, mut owners) = (file.inode.0.id, lock(&self.owners));
+        let (inode, mut owners) = (file.inode.0.id, self.owners.lock());
         if owners.len() == owners.capacity() {
             owners.retain(|_, owner| owner.strong_count() > 0);
         }
@@ -81,7 +82,7 @@ impl OwnerLocks {
             }
         };
         owners.insert((inode, id), Arc::downgrade(&owner));
-        lock(&file.owners).insert(id, Arc::clone(&owner));
+        file.owners.lock().insert(id, Arc::clone(&owner));
 
         if pid != Pid::NONE {
             owner.pid.store(pid.as_raw(), Ordering::SeqCst);
@@ -98,13 +99,15 @@ impl OwnerLocks {
             return Ok(found);
         }
 
-        let others: Vec<_> = lock(&self.owners)
+        let others: Vec<_> = self
+            .owners
+            .lock()
             .iter()
             .filter(|(key, _)| key.0 == inode && key.1 != asker)
             .filter_map(|(_, owner)| owner.upgrade())
             .collect();
         for owner in others {
-            let held = FdInfo::own(&**lock(&owner.description)).map_err(|_| Errno::NOLCK)?;
+            let held = FdInfo::own(&**owner.description.lock()).map_err(|_| Errno::NOLCK)?;
             if held
                 .locks()
                 .any(|it| (it.start, it.length) == (found.l_start, found.l_len))
@@ -118,13 +121,13 @@ impl OwnerLocks {
 
     /// Releases the locks of an owner that has closed a descriptor of `inode`.
     pub(super) fn close(&self, inode: u64, id: u64, file: Option<&OpenFile>) -> Result<()> {
-        let Some(owner) = lock(&self.owners).get(&(inode, id)).and_then(Weak::upgrade) else {
+        let Some(owner) = self.owners.lock().get(&(inode, id)).and_then(Weak::upgrade) else {
             return Ok(());
         };
 
         // Another thread of the owner may be waiting for a lock through a duplicate of the descriptor.
-        if let Some(file) = file.filter(|_| afield_linux::reference_count(&owner) <= 2) {
-            lock(&file.owners).remove(&id);
+        if let Some(file) = file.filter(|_| afield_sync::reference_count(&owner) <= 2) {
+            file.owners.lock().remove(&id);
         }
         owner.set(range(libc::F_UNLCK, 0, 0))
     }
@@ -143,7 +146,7 @@ impl Owner {
         }
 
         let description = match &union {
-            Some(union) => reopen(lock(union).memfd.as_fd())?,
+            Some(union) => reopen(union.lock().memfd.as_fd())?,
             None => {
                 file.locks.store(true, Ordering::Release);
                 match reopen(real) {
@@ -164,7 +167,7 @@ impl Owner {
 
     /// Moves a reader's locks, which cannot conflict with their copies, to a description that has the access of `file`.
     fn allow_writing(&self, file: &OpenFile) -> Result<()> {
-        let (mut own, real) = (lock(&self.description), file.handle.lockable()?);
+        let (mut own, real) = (self.description.lock(), file.handle.lockable()?);
         if !is_read_only(own.as_fd())? || is_read_only(real)? {
             return Ok(());
         }
@@ -184,17 +187,17 @@ impl Owner {
 
     /// Like `F_GETLK`.
     pub fn test(&self, wanted: libc::flock) -> Result<libc::flock> {
-        let mut found = conflict(lock(&self.description).as_fd(), wanted)?;
+        let mut found = conflict(self.description.lock().as_fd(), wanted)?;
         if let (None, Some(union)) = (found, &self.union) {
-            found = conflict(lock(union).file.as_fd(), wanted)?;
+            found = conflict(union.lock().file.as_fd(), wanted)?;
         }
         Ok(found.unwrap_or(range(libc::F_UNLCK, 0, 0)))
     }
 
     /// Like `F_SETLK`.
     pub fn set(&self, mut wanted: libc::flock) -> Result<()> {
-        let own = lock(&self.description);
-        let union = self.union.as_ref().map(|union| lock(union));
+        let own = self.description.lock();
+        let union = self.union.as_ref().map(|union| union.lock());
         let unlocks = i32::from(wanted.l_type) == libc::F_UNLCK;
 
         if let Some(union) = union.as_ref().filter(|_| !unlocks) {
@@ -211,9 +214,9 @@ impl Owner {
     pub fn wait(&self, mut wanted: libc::flock) -> Result<()> {
         // Another thread of the owner may replace the description meanwhile.
         while self.union.is_none() {
-            let own = Arc::clone(&lock(&self.description));
+            let own = Arc::clone(&self.description.lock());
             ofd_lock(own.as_fd(), libc::F_OFD_SETLKW, &mut wanted)?;
-            if Arc::ptr_eq(&own, &lock(&self.description)) {
+            if Arc::ptr_eq(&own, &self.description.lock()) {
                 return Ok(());
             }
         }

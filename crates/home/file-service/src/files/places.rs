@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
-use afield_linux::lock;
+use afield_sync::Mutex;
 use rustix::io::Errno;
 
 use super::Tree;
@@ -84,7 +84,7 @@ impl Tree {
             return self.inodes.enter(identity, place);
         };
 
-        let previous = lock(&self.places.0).get(place);
+        let previous = self.places.0.lock().get(place);
         let previous_id = previous.as_ref().map(|inode| inode.id);
         let known = previous
             .filter(|inode| inode.identity == identity && !is_replaced(inode, file))
@@ -95,7 +95,7 @@ impl Tree {
             });
 
         // The comparisons may wait for a server, so a concurrent lookup can have entered the file meanwhile.
-        let mut table = lock(&self.places.0);
+        let mut table = self.places.0.lock();
         let concurrent = table
             .get(place)
             .filter(|inode| Some(inode.id) != previous_id && inode.identity == identity);
@@ -125,7 +125,7 @@ impl Tree {
             return self.inodes.find(&identity);
         }
 
-        let named = lock(&self.places.0).get(place);
+        let named = self.places.0.lock().get(place);
         named.filter(|inode| inode.identity == identity).or_else(|| {
             let (inode, file) = (self.inodes.find(&identity)?, self.layers().lookup(&entry).ok()?);
             self.is_other_name(&inode, file.as_fd()).then_some(inode)
@@ -140,7 +140,10 @@ impl Tree {
 
     /// Searches for `file` among all inodes that have its number.
     fn find_same(&self, identity: &Identity, file: BorrowedFd<'_>) -> Option<Arc<Inode>> {
-        let named: Vec<_> = lock(&self.places.0)
+        let named: Vec<_> = self
+            .places
+            .0
+            .lock()
             .inodes
             .values()
             .filter_map(Weak::upgrade)
@@ -156,7 +159,7 @@ impl Tree {
     pub(super) fn renamed(&self, inode: &Arc<Inode>, place: Place<'_>) {
         self.inodes.set_location(inode, Some(place));
         if self.has_ambiguous_numbers(place.0) {
-            lock(&self.places.0).insert(place, inode);
+            self.places.0.lock().insert(place, inode);
         }
     }
 }

@@ -9,9 +9,9 @@ use std::ffi::{CString, OsStr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use afield_linux::lock;
+use afield_sync::Mutex;
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat2, readlinkat, stat};
 use rustix::io::Errno;
 
@@ -63,7 +63,7 @@ fn reopen_in_copy(file: BorrowedFd<'_>) -> Option<OwnedFd> {
 }
 
 fn copy_of(directory: &Path) -> Option<Arc<OwnedFd>> {
-    let mut copies = lock(&COPIES);
+    let mut copies = COPIES.lock();
     if copies.len() < COPIES_MAX && !copies.contains_key(directory) {
         let copy = sys::read_only_copy(&CString::new(directory.as_os_str().as_bytes()).ok()?)
             .inspect_err(|errno| tracing::debug!(?directory, "no read-only copy for prefetching: {errno}"));

@@ -53,7 +53,7 @@ pub(super) fn offer(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> Option<R
     }
 
     let size = stat_descriptor(&file).ok()?.stx_size;
-    let is_mirrored = afield_linux::lock(&inode.is_mirrored);
+    let is_mirrored = inode.is_mirrored.lock();
     if *is_mirrored {
         return None;
     }

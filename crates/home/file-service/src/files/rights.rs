@@ -9,10 +9,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 use afield_linux::Pid;
 use afield_linux::proc::{self, Fields};
+use afield_sync::RwLock;
 
 use super::{Result, sys};
 
@@ -135,12 +135,12 @@ impl CapabilityOverrides {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
-        let guests = self.guests.read().unwrap_or_else(PoisonError::into_inner);
+        let guests = self.guests.read();
         guests.get(&pid).copied()
     }
 
-    fn lock(&self) -> std::sync::RwLockWriteGuard<'_, HashMap<Pid, u64>> {
-        self.guests.write().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> afield_sync::RwLockWriteGuard<'_, HashMap<Pid, u64>> {
+        self.guests.write()
     }
 }
 

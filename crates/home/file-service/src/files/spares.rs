@@ -1,10 +1,9 @@
 //! Makes [spare inodes](afield_link::deferred::Spares), so that a node knows the numbers of the files that it creates.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use afield_link::deferred::SPARES_MAX;
-use afield_linux::lock;
+use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags, Statx};
 use rustix::io::Errno;
 
@@ -19,7 +18,7 @@ impl SpareInodes {
     /// Makes a spare that inherits what a new file in `directory` would.
     pub(super) fn make(&self, tree: &Tree, directory: u64) -> Result<Statx> {
         // An eighth of the descriptors that cached inodes may use.
-        if lock(&self.0).len() >= SPARES_MAX.min(tree.inodes.budget.limit() / 8)
+        if self.0.lock().len() >= SPARES_MAX.min(tree.inodes.budget.limit() / 8)
             || tree.inodes.chain.redirects()
         {
             return Err(Errno::MFILE);
@@ -28,16 +27,16 @@ impl SpareInodes {
         let directory = &tree.descriptor(directory)?.file;
         let (file, _) = Next::HOST.create_unnamed(directory, OFlags::WRONLY, Mode::RUSR | Mode::WUSR)?;
         let stat = Next::HOST.stat(&file)?;
-        lock(&self.0).insert(tree.shown_inode(&stat), file);
+        self.0.lock().insert(tree.shown_inode(&stat), file);
         Ok(stat)
     }
 
     pub(super) fn take(&self, number: u64) -> Result<File> {
-        lock(&self.0).remove(&number).ok_or(Errno::STALE)
+        self.0.lock().remove(&number).ok_or(Errno::STALE)
     }
 
     pub(super) fn clear(&self) {
-        let unused = std::mem::take(&mut *lock(&self.0));
+        let unused = std::mem::take(&mut *self.0.lock());
         drop(unused);
     }
 }

@@ -5,11 +5,12 @@ use std::ffi::{CStr, OsStr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_link::deferred::ASSIGNED;
 use afield_linux::{Errno, Pid};
+use afield_sync::RwLock;
 use rustix::fs::{Mode, OFlags, Statx};
 
 use super::Result;
@@ -29,13 +30,13 @@ pub(crate) struct Peers(RwLock<Vec<Weak<InodeTable>>>);
 
 impl Peers {
     pub(super) fn add(&self, table: &Arc<InodeTable>) {
-        let mut tables = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.0.write();
         tables.retain(|table| table.strong_count() > 0);
         tables.push(Arc::downgrade(table));
     }
 
     pub(super) fn all(&self) -> Vec<Arc<InodeTable>> {
-        let tables = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let tables = self.0.read();
         tables.iter().filter_map(Weak::upgrade).collect()
     }
 }
@@ -97,7 +98,7 @@ impl Tree {
     /// guests see as separate devices. `names` holds the last path component of each mount point.
     pub fn update_mounts(&self, separate: Vec<u64>, names: &MountNames) {
         self.devices.set_separate(separate);
-        *self.mount_names.write().unwrap_or_else(PoisonError::into_inner) = names.clone();
+        *self.mount_names.write() = names.clone();
     }
 
     /// Translates a device and inode number at home to the inode number that guests see.
@@ -120,14 +121,14 @@ impl Tree {
     /// Returns true if `name` is the last path component of any mount point at home. Directory entries with
     /// such a name are not examined speculatively, because a mounted network or FUSE file system may hang.
     pub(super) fn is_mount_point(&self, name: &[u8]) -> bool {
-        let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
+        let mounts = self.mount_names.read();
         mounts.contains_key(name)
     }
 
     /// Returns true if a network or FUSE file system's mount point has the name `name`. Only the last path
     /// component is compared. Accessing such a mount point may hang.
     pub(super) fn may_hang(&self, name: &[u8]) -> bool {
-        let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
+        let mounts = self.mount_names.read();
         mounts.get(name).is_some_and(|may_hang| *may_hang)
     }
 
@@ -153,7 +154,7 @@ impl Tree {
     /// Returns the descriptor that a deputy shows in `/proc`. A file whose data may be on the node would read as zeros.
     pub fn mirrored_descriptor(&self, inode: u64) -> Option<OwnedFd> {
         let known = self.inodes.get(inode).ok()?;
-        *afield_linux::lock(&known.is_mirrored) = true;
+        *known.is_mirrored.lock() = true;
         if known.is_private() {
             return None;
         }

@@ -10,11 +10,12 @@
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_abi::fuse::{ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, ROOT_INODE};
 use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
@@ -68,7 +69,7 @@ impl StartPaths {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Pid, StartPath>> {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
+        self.paths.lock()
     }
 
     /// Looks up `name` in `parent` using the saved path to a job's working directory. A starting job must be

@@ -8,7 +8,6 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::proc::{self, ProcessTree};
-use afield_home_sys::thread::lock;
 use afield_linux::{Pid, ptrace};
 use afield_proto::freeze::Frozen;
 
@@ -79,7 +78,7 @@ pub(super) fn serve(freezer: &Freezer, root: Pid, id: u64, commands: &Receiver<C
             || proc::start_time(root) != started
             || job.natives.values().any(Native::is_interrupted);
         let thawed = if is_over { job.thaw() } else { Ok(()) };
-        if let Some(entry) = lock(&freezer.frozen.jobs).get_mut(&root).filter(|_| !is_over) {
+        if let Some(entry) = freezer.frozen.jobs.lock().get_mut(&root).filter(|_| !is_over) {
             entry.holders.clone_from(&job.holders);
         }
 
@@ -176,7 +175,7 @@ impl Job<'_> {
             true
         });
 
-        if let Some(entry) = lock(&self.freezer.frozen.jobs).get_mut(&self.root) {
+        if let Some(entry) = self.freezer.frozen.jobs.lock().get_mut(&self.root) {
             entry.members = members;
         }
         self.freezer.cluster.pause(self.id, &self.guests);
@@ -220,7 +219,7 @@ impl Job<'_> {
             result = result.and(process.resume().map_err(|why| self.blame(pid, why)));
         }
         cluster.unpause(self.id);
-        lock(&self.freezer.frozen.jobs).remove(&self.root);
+        self.freezer.frozen.jobs.lock().remove(&self.root);
         result
     }
 

@@ -12,13 +12,14 @@ mod native;
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_linux::Pid;
 use afield_proto::freeze::Frozen;
+use afield_sync::Mutex;
 
 pub use self::error::FreezeError;
 use crate::Cluster;
@@ -95,7 +96,7 @@ impl Freezer {
     /// be stopped, all of them continue.
     pub fn freeze(self: &Arc<Self>, pid: Pid, holder: Holder, to_disk: bool) -> Result<Frozen, FreezeError> {
         self.frozen.refuse_part(pid)?;
-        let mut jobs = lock(&self.frozen.jobs);
+        let mut jobs = self.frozen.jobs.lock();
         if let std::collections::hash_map::Entry::Vacant(vacant) = jobs.entry(pid) {
             let (freezer, (commands, received)) = (Arc::clone(self), sync_channel(COMMANDS_MAX));
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -130,7 +131,7 @@ impl FrozenJobs {
     /// Thaws every job. The agent calls this before exiting, because its exit would kill any process at home
     /// that is still frozen to disk.
     pub fn thaw_all(&self) {
-        let pids: Vec<Pid> = lock(&self.jobs).keys().copied().collect();
+        let pids: Vec<Pid> = self.jobs.lock().keys().copied().collect();
         for pid in pids {
             if let Err(error) = self.ask(pid, |reply| Command::Thaw(None, reply)) {
                 tracing::warn!("thawing job {pid}: {error}");
@@ -150,14 +151,16 @@ impl FrozenJobs {
 
     /// Returns whether `holder` (the user or the job queue) is keeping the process tree under `pid` frozen.
     pub fn holds(&self, pid: Pid, holder: Holder) -> bool {
-        lock(&self.jobs)
+        self.jobs
+            .lock()
             .get(&pid)
             .is_some_and(|job| job.holders.contains(&holder))
     }
 
     /// Returns the topmost process of the frozen job that contains `pid`.
     pub fn job_of(&self, pid: Pid) -> Option<Pid> {
-        lock(&self.jobs)
+        self.jobs
+            .lock()
             .iter()
             .find(|(_, job)| job.members.contains(&pid))
             .map(|(root, _)| *root)
@@ -165,7 +168,7 @@ impl FrozenJobs {
 
     /// Returns whether no job is frozen.
     pub fn is_empty(&self) -> bool {
-        lock(&self.jobs).is_empty()
+        self.jobs.lock().is_empty()
     }
 
     fn refuse_part(&self, pid: Pid) -> Result<(), FreezeError> {
@@ -176,7 +179,9 @@ impl FrozenJobs {
     }
 
     fn tell(&self, member: Pid, command: Command) {
-        if let Some(job) = lock(&self.jobs)
+        if let Some(job) = self
+            .jobs
+            .lock()
             .values()
             .find(|job| job.members.contains(&member))
         {
@@ -185,7 +190,7 @@ impl FrozenJobs {
     }
 
     fn ask(&self, pid: Pid, command: impl FnOnce(Reply) -> Command) -> Result<Frozen, FreezeError> {
-        let commands = lock(&self.jobs).get(&pid).map(|job| job.commands.clone());
+        let commands = self.jobs.lock().get(&pid).map(|job| job.commands.clone());
         let (reply, replied) = sync_channel(1);
         // If the job's thread has exited, the reply is dropped.
         let _ = commands.ok_or(FreezeError::NotFrozen)?.send(command(reply));

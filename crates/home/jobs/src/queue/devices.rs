@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use afield_home_sys::thread::lock;
 use afield_link::devices::{NAMES_MAX, Occupancy};
 use afield_linux::Pid;
 use afield_proto::place::Place;
@@ -65,7 +64,7 @@ impl Assignments {
                 }
             };
 
-            lock(&job.refusals).remove(place);
+            job.refusals.lock().remove(place);
             let is_free = chosen.iter().all(|device| device.occupancy == Occupancy::Free);
             let devices = chosen.iter().map(|device| device.name.clone()).collect();
             let units: Vec<String> = chosen.iter().flat_map(|device| device.units.clone()).collect();
@@ -91,7 +90,7 @@ impl Assignments {
 /// once all of its candidate nodes have refused. An unreachable node does not count as refusing, since it may
 /// come back.
 fn record_refusal(queue: &JobQueue, job: &Arc<Job>, place: &Place, why: String) {
-    let mut refusals = lock(&job.refusals);
+    let mut refusals = job.refusals.lock();
     refusals.insert(place.clone(), why);
     let reason = |(place, name): &(Place, String)| Some((name.clone(), refusals.get(place)?.clone()));
     let reasons: Option<Vec<_>> = job.nodes.iter().map(reason).collect();

@@ -6,7 +6,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_link::control::Availability;
 use afield_linux::machine::CpuTimes;
 use afield_proto::place::Place;
@@ -66,7 +65,7 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
             }
         });
         let loads = queue.cluster.loads(&nodes, &environment);
-        let (mut open, mut closed) = (Vec::new(), lock(&queue.closed).clone());
+        let (mut open, mut closed) = (Vec::new(), queue.closed.lock().clone());
         closed.retain(|place, _| wanted.contains_key(place));
 
         for ((place, name), load) in nodes.into_iter().zip(loads) {
@@ -109,7 +108,7 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
         }
 
         closed_since.retain(|place, _| closed.contains_key(place));
-        *lock(&queue.closed) = closed;
+        *queue.closed.lock() = closed;
         // Fill the fastest nodes first, but never hold a job back for them while others have capacity.
         open.sort_by(|(.., one), (.., other)| other.speed.total_cmp(&one.speed));
         let mut guests = queue.cluster.guests();

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use afield_home_sys::thread::lock;
 use afield_linux::{Pid, pidfd};
 use afield_proto::channel;
 use afield_proto::messages::Answer;
 use afield_proto::place::Place;
 use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_sched::QueueKind;
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Base interval between updates of a waiting job's queue position. With N jobs ahead, updates are at least N
@@ -116,7 +116,8 @@ impl Job {
     /// Sends the final status to the `afield run --queue` command that waits for this job's turn. Returns
     /// `false` if the command is no longer waiting.
     pub(super) fn finish(&self, status: QueueStatus) -> bool {
-        lock(&self.client)
+        self.client
+            .lock()
             .take()
             .is_some_and(|client| client.send(status))
     }
@@ -136,7 +137,7 @@ impl Job {
     /// Sends the job's queue position to the waiting `afield run` command, unless the position is unchanged
     /// or the last update is too recent. Returns `false` if the command has disconnected.
     pub(super) fn report(&self, position: Position) -> bool {
-        let mut client = lock(&self.client);
+        let mut client = self.client.lock();
         let Some(client) = client.as_mut() else {
             return true;
         };

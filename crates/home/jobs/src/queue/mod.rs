@@ -18,16 +18,17 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_home_sys::{daemon, process};
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_sched::{QueueKind, RunQueues};
+use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 
 use self::job::Job;
@@ -106,7 +107,7 @@ impl JobQueue {
     /// Queues the job of process `pid`. Through `socket`, the process learns its queue position and when it
     /// may start.
     pub fn submit(&self, pid: Pid, mut request: QueueRequest, socket: UnixStream) {
-        let (nodes, mut latest) = (std::mem::take(&mut request.nodes), lock(&self.latest_nodes));
+        let (nodes, mut latest) = (std::mem::take(&mut request.nodes), self.latest_nodes.lock());
         if latest[..] != nodes[..] {
             *latest = nodes.into();
         }
@@ -198,7 +199,7 @@ impl JobQueue {
     /// Sends each waiting job its position in the queue, and removes the jobs that have exited.
     fn report(&self) {
         let (closed, passed) = (
-            lock(&self.closed).clone(),
+            self.closed.lock().clone(),
             self.home.passed.load(Ordering::SeqCst),
         );
         for kind in [QueueKind::Home, QueueKind::Any] {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use afield_file_service::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
 use afield_gocryptfs::contents::Storage;
 use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, is_metadata, new_iv, sidecar_of};
-use afield_linux::{Limit, lock};
+use afield_linux::Limit;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -138,7 +138,7 @@ impl Inode {
     /// Encrypts the name of an entry of this directory.
     pub(super) fn stored_name(&self, next: Next<'_>, name: &CStr) -> Result<StoredName> {
         let stored = self.cipher.encrypt_name(name, self.iv(next)?)?;
-        let mut long_names = lock(&self.long_names);
+        let mut long_names = self.long_names.lock();
         if stored.sidecar.is_some() && long_names.len() < LONG_NAMES_MAX.get() {
             long_names.insert(stored.entry.as_bytes().to_vec(), name.to_owned());
         }
@@ -214,8 +214,8 @@ impl Inode {
         Ok(Arc::new(move |stored| {
             let plain = cipher
                 .decrypt_name(stored, &iv)
-                .or_else(|| lock(&long_names).get(stored).cloned());
-            if plain.is_none() && lock(&long_names).len() >= LONG_NAMES_MAX.get() {
+                .or_else(|| long_names.lock().get(stored).cloned());
+            if plain.is_none() && long_names.lock().len() >= LONG_NAMES_MAX.get() {
                 return Some(Vec::new());
             }
             // No node has cached an unknown long name, but any name invalidates the listing.

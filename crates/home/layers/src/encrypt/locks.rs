@@ -6,12 +6,11 @@
 
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use afield_file_service::chain::Result;
 use afield_file_service::files::ofd_lock;
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 const STRIPES: usize = 256;
@@ -57,7 +56,7 @@ impl Locks {
         let held = Held {
             locks: self,
             stripe,
-            _thread: lock(&self.threads[stripe]),
+            _thread: self.threads[stripe].lock(),
         };
         let (begun, mut backoff) = (Instant::now(), 50);
 

@@ -23,7 +23,7 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use afield_file_service::chain::{
     Attribute, Chain, Contents, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, NameMap,
@@ -34,6 +34,7 @@ use afield_gocryptfs::contents::plain_size;
 use afield_gocryptfs::names::{DirectoryIv, IV_FILE, plain_target_size};
 use afield_scratch::files::{file_type, optional};
 use afield_scratch::journal::FileId;
+use afield_sync::Mutex;
 use afield_view::{Encrypted, View};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 use rustix::io::Errno;

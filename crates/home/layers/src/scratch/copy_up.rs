@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::{File, Handle, Next, Result, host_file};
 use afield_gocryptfs::names::IV_FILE;
-use afield_linux::lock;
 use afield_scratch::files::{self, optional};
 use rustix::fs::{Access, FileType, OFlags};
 use rustix::io::Errno;
@@ -71,7 +70,7 @@ impl Scratch {
         inode: &Arc<Inode>,
         flags: OFlags,
     ) -> Result<Box<dyn Handle>> {
-        let mut readers = lock(&inode.readers);
+        let mut readers = inode.readers.lock();
         let lower = next.open(inode.current(), flags)?;
         if inode.upper.get().is_some() {
             return Ok(lower);
@@ -119,7 +118,7 @@ impl Scratch {
     /// Copies a non-directory into the copy-on-write store. Handles that are open on the original read from
     /// the copy afterwards. The copy is not yet linked at the original's path.
     fn copy_file(&self, inode: &Inode, with_data: bool) -> Result<File> {
-        let readers = lock(&inode.readers);
+        let readers = inode.readers.lock();
         if let Some(upper) = inode.upper.get() {
             return Ok(upper.clone());
         }
@@ -133,7 +132,9 @@ impl Scratch {
             .get()
             .is_some_and(|(parent, _)| parent.key.0 != inode.key.0)
         {
-            lock(&self.inherited).insert(files::stat(&copy)?.stx_ino, inode.key);
+            self.inherited
+                .lock()
+                .insert(files::stat(&copy)?.stx_ino, inode.key);
         }
         Ok(inode.upper.get_or_init(|| host_file(copy)).clone())
     }
@@ -214,7 +215,9 @@ impl Scratch {
                     return Err(Errno::BUSY);
                 }
             } else {
-                lock(&self.inherited).insert(next.stat(directory.current())?.stx_ino, directory.key);
+                self.inherited
+                    .lock()
+                    .insert(next.stat(directory.current())?.stx_ino, directory.key);
                 self.store.hide(&directory.path(), original)?;
                 directory.has_lower.store(false, Ordering::Release);
                 directories.pop();

@@ -6,12 +6,12 @@ use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::{Entry, File, Listed, Next, Object, Result, host_file};
-use afield_linux::lock;
 use afield_scratch::files::{file_type, optional};
 use afield_scratch::journal::{FileId, Snapshot, time};
+use afield_sync::Mutex;
 use rustix::fs::{FileType, Statx};
 use rustix::io::Errno;
 
@@ -146,7 +146,7 @@ impl Scratch {
                 // The file may have been copied through another hard link.
                 let copy = self.store.journal().copy_of(&inode.key.1).cloned();
                 if let Some(copy) = copy.filter(|_| inode.upper.get().is_none()) {
-                    let _copying = lock(&inode.readers);
+                    let _copying = inode.readers.lock();
                     let copy = next.as_service(|| self.store.open_copy(&copy))?;
                     inode.upper.get_or_init(|| host_file(copy));
                 }
@@ -204,7 +204,7 @@ impl Scratch {
     /// its original's identity. A new file appears to be on the file system of `parent`.
     fn upper_key(&self, parent: &Inode, stored: FileId) -> Key {
         let (mount, FileId { device, .. }) = parent.key;
-        if let Some(key) = lock(&self.inherited).get(&stored.inode) {
+        if let Some(key) = self.inherited.lock().get(&stored.inode) {
             return *key;
         }
         if let Some(copy) = self.store.journal().copy_with_inode(stored.inode) {

@@ -25,13 +25,14 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Result, host_file,
 };
 use afield_scratch::Store;
 use afield_scratch::files::optional;
+use afield_sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use afield_view::View;
 use rustix::fs::{Access, AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, UTIME_NOW};
 use rustix::io::Errno;
@@ -84,11 +85,11 @@ struct Scratch {
 
 impl Scratch {
     fn read_names(&self) -> RwLockReadGuard<'_, ()> {
-        self.names.read().unwrap_or_else(PoisonError::into_inner)
+        self.names.read()
     }
 
     fn write_names(&self) -> RwLockWriteGuard<'_, ()> {
-        self.names.write().unwrap_or_else(PoisonError::into_inner)
+        self.names.write()
     }
 
     /// Returns true if changes to `path` go into the copy-on-write store instead of modifying home's files.

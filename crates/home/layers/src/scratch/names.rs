@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_file_service::chain::{Attribute, Entry, Next, Result};
-use afield_linux::lock;
 use afield_scratch::files::optional;
 use rustix::fs::{AtFlags, RenameFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
@@ -134,7 +133,7 @@ impl Scratch {
         if inode.is_directory() {
             inode.has_lower.store(false, Ordering::Release);
             // The store's file system will reuse the inode number.
-            lock(&self.inherited).remove(&next.stat(inode.current())?.stx_ino);
+            self.inherited.lock().remove(&next.stat(inode.current())?.stx_ino);
         }
         Ok(())
     }

@@ -6,16 +6,16 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::fuse::{SetAttributesRequest, set_flag};
 use afield_file_service::chain::Extent;
 use afield_home_sys::proc;
-use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp, Variant};
 use afield_link::write_ranges;
 use afield_linux::Pid;
 use afield_linux::proc::{Census, FdInfo};
+use afield_sync::Mutex;
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
 use zerocopy::FromBytes;
 
@@ -39,15 +39,16 @@ impl DeputyFiles {
     pub fn insert(&self, handle: u64, file: impl AsFd) -> io::Result<()> {
         if Status::of(&file)?.kind().is_file() {
             let pinned = fs::open(proc_path(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-            lock(&self.by_handle).insert(handle, Arc::new(pinned));
+            self.by_handle.lock().insert(handle, Arc::new(pinned));
         }
         Ok(())
     }
 
     /// Forgets all other handles, and the operations of deputies that have died. The job must be stopped.
     pub fn retain(&self, handles: &[u64]) {
-        lock(&self.by_handle).retain(|handle, _| handles.contains(handle));
-        lock(&self.pending)
+        self.by_handle.lock().retain(|handle, _| handles.contains(handle));
+        self.pending
+            .lock()
             .drain()
             .flat_map(|(_, changes)| changes)
             .for_each(Changing::abandon);
@@ -55,7 +56,7 @@ impl DeputyFiles {
 
     /// Logs what an operation will replace. Call before passing it to the deputy.
     pub fn begin(&self, id: u64, header: &HandleHeader, data: &[u8]) {
-        let Some(file) = lock(&self.by_handle).get(&header.handle.get()).cloned() else {
+        let Some(file) = self.by_handle.lock().get(&header.handle.get()).cloned() else {
             return;
         };
         let extents = self
@@ -63,7 +64,8 @@ impl DeputyFiles {
             .write(&mut self.recorder.lock(), |_| extents(&file, header, data));
         for extent in extents.into_iter().flatten() {
             let change = self.recorder.changing(Arc::clone(&file), extent);
-            lock(&self.pending)
+            self.pending
+                .lock()
                 .entry((header.pid.get(), id))
                 .or_default()
                 .push(change);
@@ -72,7 +74,7 @@ impl DeputyFiles {
 
     /// Logs the result of an operation that the deputy has answered.
     pub fn end(&self, pid: Pid, id: u64) {
-        lock(&self.pending).remove(&(pid, id));
+        self.pending.lock().remove(&(pid, id));
     }
 }
 

@@ -5,10 +5,10 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use afield_file_service::chain::Extent;
-use afield_home_sys::thread::lock;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::{FileType, OFlags};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -310,7 +310,7 @@ impl Writer {
 impl Recorder {
     /// Continues in another log, or stops recording. The job must be stopped.
     pub fn switch_to(&self, log: Option<Log>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         *state = State {
             writer: log.map(Writer::new),
             interval: state.interval + 1,
@@ -339,7 +339,7 @@ impl Recorder {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Runs `step` if there is a log. An error ends that log.

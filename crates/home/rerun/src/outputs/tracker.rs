@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex};
 
-use afield_home_sys::thread::lock;
+use afield_sync::Mutex;
 
 use super::{Kind, Output};
 use crate::files::{Identity, Status, moved};
@@ -96,7 +96,7 @@ impl Tracker {
 
     /// Call before home closes the files of a lost run. The program has not finished those.
     pub fn note_loss(&self) {
-        lock(&self.state).is_lost = true;
+        self.state.lock().is_lost = true;
     }
 
     /// Returns whether the list can still matter. A build step's does even if it cannot run again, because its
@@ -110,7 +110,7 @@ impl Tracker {
 
     /// Runs `step` on the list, unless that no longer matters.
     pub(super) fn update<T>(&self, step: impl FnOnce(&mut List<'_>) -> io::Result<T>) -> Option<T> {
-        let (journal, state) = (&*self.journal, &mut *lock(&self.state));
+        let (journal, state) = (&*self.journal, &mut *self.state.lock());
         let result = self.is_active().then(|| step(&mut List { journal, state }))?;
 
         let fail = |error: &io::Error| {

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 
 use super::{StreamTable, Streams};
@@ -26,7 +25,7 @@ impl Streams {
         writer: Pid,
         last_unconfirmed: impl FnOnce() -> Option<u64>,
     ) -> Option<u64> {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let handle = known.queue_of(handle);
         let flow = known
             .entries
@@ -58,9 +57,10 @@ impl Streams {
             flow.is_some_and(|flow| flow.awaited.iter().any(|&(pid, _)| pid == writer))
         };
         // After a timeout, the output stays buffered until the confirmation arrives.
-        self.confirmed
-            .wait_timeout_while(lock(&self.table), timeout, is_delayed)
-            .is_ok_and(|(_, result)| !result.timed_out())
+        let (_table, result) = self
+            .confirmed
+            .wait_timeout_while(self.table.lock(), timeout, is_delayed);
+        !result.timed_out()
     }
 
     /// Records that `deputy` has executed its guest's requests up to sequence number `last`. Home delays a
@@ -82,7 +82,7 @@ impl Streams {
     /// receives a deputy's pid and a request's sequence number, and returns true if that request is still
     /// pending.
     fn retain_awaited(&self, is_left: impl Fn(&(Pid, u64)) -> bool) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         for (&handle, entry) in &mut known.entries {
             let Some(flow) = &mut entry.flow else { continue };

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use rustix::event::epoll;
 
@@ -17,7 +16,7 @@ impl Streams {
     /// local address if it uses TCP. `own` is true if the guest itself made or accepted the connection, or has
     /// opened the FIFO for writing.
     pub fn connected(&self, pid: Pid, handle: u64, local: Option<SocketAddr>, own: bool) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         let entry = known.entries.entry(handle).or_default();
         entry.holders.insert(Holder::Guest(pid));
@@ -50,7 +49,7 @@ impl Streams {
         if !self.buffers_inherited {
             return;
         }
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let entry = known.entries.entry(handle).or_default();
         entry.holders.insert(Holder::Guest(pid));
         // Start on first use, since programs rarely print or read just once.
@@ -65,7 +64,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        if let Some(entry) = lock(&self.table).entries.get_mut(&handle) {
+        if let Some(entry) = self.table.lock().entries.get_mut(&handle) {
             entry.holders.insert(holder);
         }
     }
@@ -76,7 +75,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         if let Some(entry) = known.entries.get_mut(&handle) {
             entry.holders.remove(&holder);
         }
@@ -86,14 +85,14 @@ impl Streams {
     /// Registers a guest's deputy, so that it can be checked for pending signals. Home makes that check
     /// before it sends socket, pipe or terminal data to the node.
     pub fn joined(&self, deputy: &Arc<impl Deputy + 'static>) {
-        let deputies = &mut lock(&self.table).deputies;
+        let deputies = &mut self.table.lock().deputies;
         deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
     }
 
     /// Releases the references that guest `pid` holds to sockets, pipes, terminals and files at home. Call
     /// when the guest has exited or migrated away.
     pub fn left(&self, pid: Pid) {
-        lock(&self.table).deputies.remove(&pid);
+        self.table.lock().deputies.remove(&pid);
         if self.is_empty() {
             return;
         }
@@ -103,7 +102,7 @@ impl Streams {
 
     /// Keeps the inherited outputs of guest `pid` open after it has [left](Self::left), until [`end_drain`](Self::end_drain).
     pub fn begin_drain(&self, pid: Pid) {
-        for entry in lock(&self.table).entries.values_mut() {
+        for entry in self.table.lock().entries.values_mut() {
             let is_output = entry.inherited && entry.flow.as_ref().is_some_and(|flow| flow.output.is_some());
             if is_output && entry.holders.contains(&Holder::Guest(pid)) {
                 entry.holders.insert(Holder::Drain(pid));
@@ -121,7 +120,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        for entry in lock(&self.table).entries.values_mut() {
+        for entry in self.table.lock().entries.values_mut() {
             if entry.holders.contains(&Holder::Guest(pid)) {
                 entry.holders.insert(Holder::Fork(id));
             }
@@ -138,7 +137,7 @@ impl Streams {
     }
 
     fn replace(&self, holder: Holder, by: Option<Holder>) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let mut had = Vec::new();
         for (&handle, entry) in &mut known.entries {
             if entry.holders.remove(&holder) {
@@ -203,7 +202,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         known.unpair(handle);
         if let Some(entry) = known.entries.get_mut(&handle) {
@@ -220,7 +219,7 @@ impl Streams {
             return Vec::new();
         }
 
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         let (mut inherited, mut shared) = (Vec::new(), Vec::new());
         for (&handle, entry) in &mut known.entries {
@@ -245,7 +244,7 @@ impl Streams {
 
     /// Returns the pids of the guests that have the socket, pipe, terminal or file `handle` open.
     pub fn guests_of(&self, handle: u64) -> Vec<Pid> {
-        let known = lock(&self.table);
+        let known = self.table.lock();
         let holders = known.entries.get(&handle).map(|entry| &entry.holders);
         let guest = |holder: &Holder| match holder {
             Holder::Guest(pid) => Some(*pid),

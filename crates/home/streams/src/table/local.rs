@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::stream::ChannelId;
-use afield_home_sys::thread::lock;
 
 use super::{StreamTable, Streams};
 
@@ -93,7 +92,7 @@ impl Streams {
     /// Records the peer's address for the [connected](Self::connected) TCP socket `handle`. If it is a guest's, both
     /// ends start streaming once each has made a transfer, because each message would wait for home twice.
     pub fn connected_to(&self, handle: u64, peer: SocketAddr) {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         if !table.locals.contains_key(&peer) {
             return;
         }
@@ -107,7 +106,7 @@ impl Streams {
 
     /// Records that guests read `channel` through `handle`, which must be [connected](Self::connected).
     pub fn receives(&self, handle: u64, channel: ChannelId) {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         table.unpair(handle);
         if let Some(entry) = table.entries.get_mut(&handle) {
             entry.receives = Some(channel);
@@ -120,7 +119,7 @@ impl Streams {
     pub fn writers_of(&self, handle: u64) -> Vec<u64> {
         match self.flows.load(Ordering::Acquire) {
             0 => Vec::new(),
-            _ => lock(&self.table).writers_of(handle),
+            _ => self.table.lock().writers_of(handle),
         }
     }
 }

@@ -53,12 +53,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use afield_home_sys::stream::ChannelId;
-use afield_home_sys::thread::lock;
 use afield_linux::{Limit, Pid};
+use afield_sync::{Condvar, Mutex};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
 pub use self::passing::{Cancelled, Exit};
@@ -267,7 +267,7 @@ impl Streams {
 
 impl Drop for Streams {
     fn drop(&mut self) {
-        let entries = std::mem::take(&mut lock(&self.table).entries);
+        let entries = std::mem::take(&mut self.table.lock().entries);
         entries
             .into_values()
             .filter_map(|entry| entry.flow)

@@ -8,7 +8,6 @@ use std::sync::Weak;
 
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_home_sys::stream::SENDER_OPTIONS;
-use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::message;
 use afield_link::streams::{order_of, order_of_call};
@@ -78,7 +77,7 @@ impl Streams {
         let identifies_senders = (number, arguments[1] as i32) == (nr::SETSOCKOPT, libc::SOL_SOCKET)
             && SENDER_OPTIONS.contains(&(arguments[2] as i32));
         if number == nr::SHUTDOWN || identifies_senders {
-            lock(&self.table).unpair(handle);
+            self.table.lock().unpair(handle);
         }
 
         let request = Request {
@@ -120,11 +119,11 @@ impl Streams {
         }
 
         if op == HandleOp::Ioctl && changes_terminal(header.argument.get()) {
-            lock(&self.table).terminal_changes.insert(id);
+            self.table.lock().terminal_changes.insert(id);
         }
 
         if op == HandleOp::Ioctl && header.argument.get() == libc::TIOCGPGRP {
-            lock(&self.table).terminals.foreground_queries.insert(id);
+            self.table.lock().terminals.foreground_queries.insert(id);
         }
 
         let moves = matches!(
@@ -159,7 +158,7 @@ impl Streams {
     }
 
     fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Disposition {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         let waited_in = known.sibling(handle, |flow| flow.freed == Some(request.id));
         let queue = waited_in.unwrap_or_else(|| known.queue_of(handle));
@@ -209,7 +208,7 @@ impl Streams {
             return false;
         }
 
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         if let Some(entry) = known.entries.get_mut(&handle)
             && let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(0))
         {
@@ -242,7 +241,7 @@ impl Streams {
         }
 
         let gifts = message::decode_outgoing(data)?.1;
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         for gift in gifts {
             let Inherited::Held(handle) = gift else {
                 continue;
@@ -264,7 +263,7 @@ impl Streams {
         if self.is_empty() {
             return None;
         }
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         if let Some((passing, is_cancelled)) = &mut known.passing
             && *passing == id
         {
@@ -287,7 +286,7 @@ impl Streams {
             return;
         }
 
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         known.terminals.foreground_queries.remove(&id);
         if known.terminal_changes.remove(&id) {
@@ -316,7 +315,7 @@ impl Streams {
             return false;
         }
 
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         for (&handle, entry) in &mut known.entries {
             if let Some(flow) = &mut entry.flow
@@ -365,7 +364,7 @@ impl Streams {
     /// Dequeues the delayed guest exits that may now proceed. Home delays an exit until it has written the
     /// guest's buffered output.
     pub fn free_exits(&self) -> Vec<Exit> {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let exits = std::mem::take(&mut known.exits);
         let (waiting, free) = exits.into_iter().partition(|exit| known.owes_output(exit.pid));
         known.exits = waiting;
@@ -376,7 +375,7 @@ impl Streams {
     /// earlier writes to the same file have drained. The caller must forward the request to the deputy before
     /// calling again.
     pub fn next_free(&self) -> Option<DeferredFrame> {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let next = self.free(&mut known);
         known.passing = next.as_ref().map(|next| (next.id, false));
         next
@@ -403,6 +402,6 @@ impl Streams {
     /// Returns true if the guest's I/O request `id` was cancelled after it was dequeued for forwarding to the
     /// deputy. Works only for the most recently dequeued request.
     pub fn was_cancelled(&self, id: u64) -> bool {
-        lock(&self.table).passing == Some((id, true))
+        self.table.lock().passing == Some((id, true))
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::proc::shown_path;
-use afield_home_sys::thread::lock;
 use afield_link::undelivered::Receipt;
 use rustix::fs::{OFlags, fcntl_getfl, fstat, tell};
 
@@ -42,12 +41,12 @@ impl StreamTable {
 impl Streams {
     /// Records that home has refused a write that the node has reported as successful.
     pub fn refuse(&self, handle: u64, bytes: usize) {
-        lock(&self.table).expect_output(handle, bytes);
+        self.table.lock().expect_output(handle, bytes);
     }
 
     /// Describes the writes to `handle` since the last call.
     pub fn receipt(&self, handle: u64, is_file: bool) -> Receipt {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         let entry = table.entries.get(&handle);
         let flow = entry.and_then(|entry| entry.flow.as_ref());
 

@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use afield_home_sys::terminal::Origin;
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_rerun::streams::{Tap, file_id};
 
@@ -59,7 +58,9 @@ impl Streams {
     pub fn is_inherited(&self, handle: u64) -> bool {
         self.terminal(handle)
             .is_none_or(|terminal| terminal.origin == Origin::Inherited)
-            && lock(&self.table)
+            && self
+                .table
+                .lock()
                 .entries
                 .get(&handle)
                 .is_some_and(|entry| entry.inherited)
@@ -68,7 +69,7 @@ impl Streams {
     /// Discards the buffered output of a guest whose node was lost. It would otherwise mix with the restarted
     /// program's output. The requests and the exit notification queued behind that output are discarded too.
     pub fn discard(&self, pid: Pid) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.exits.retain(|exit| exit.pid != pid);
         for entry in table.entries.values_mut() {
             if entry.holders.contains(&Holder::Guest(pid))

@@ -3,8 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use afield_home_sys::thread::lock;
-
 use super::Streams;
 
 /// The time after which an output gets write-behind although it is unused. Most programs have exited by then.
@@ -14,7 +12,7 @@ impl Streams {
     /// Takes the inherited handles that have stayed unused. Their first write may come during an outage, so the caller should
     /// [begin](Self::begin) write-behind on the outputs among them.
     pub fn take_unused(&self) -> Vec<u64> {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         let due = table
             .new_inherited
             .partition_point(|(since, _)| since.elapsed() >= UNUSED_TIME_MAX);
@@ -32,7 +30,7 @@ impl Streams {
 
     /// Records that a deputy has written `count` bytes for request `id`. Call before [`answered`](Self::answered).
     pub fn note_written(&self, id: u64, count: usize) {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         let entry = table
             .asked
             .get(&id)
@@ -44,7 +42,7 @@ impl Streams {
 
     /// Returns the part of `data` that the cancelled write `id` has not written, or `None` while that is in progress.
     pub fn unwritten<'a>(&self, handle: u64, id: u64, data: &'a [u8]) -> Option<&'a [u8]> {
-        let table = &mut *lock(&self.table);
+        let table = &mut *self.table.lock();
         if table.asked.contains_key(&id) || table.passing.is_some_and(|(passing, _)| passing == id) {
             return None;
         }

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::terminal::Origin;
-use afield_home_sys::thread::lock;
 use rustix::event::epoll;
 use tracing::debug;
 
@@ -29,7 +28,7 @@ impl Streams {
             .flatten()
             .and_then(|address| SocketAddr::try_from(address).ok())
             .map(canonical);
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         if known
             .entries
@@ -139,7 +138,7 @@ impl Streams {
     /// Records which other processes at home could read a guest's pipe `handle`. They would compete with the
     /// guest for the data, so read-ahead stays off until they are known.
     pub fn set_other_readers(&self, handle: u64, others: OtherReaders) {
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
             && let Some(flow) = &mut entry.flow

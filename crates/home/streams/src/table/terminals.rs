@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 
 use afield_home_sys::object;
 use afield_home_sys::terminal::{Device, Origin, TerminalId};
-use afield_home_sys::thread::lock;
 use afield_link::streams::{self, Head, TERMINAL, TerminalState, WITHHELD};
 use afield_linux::Pid;
 use rustix::event::epoll;
@@ -114,13 +113,13 @@ impl Streams {
     /// Like [`inherited`](Self::inherited), for a terminal.
     pub fn add_terminal(&self, pid: Pid, handle: u64, terminal: JobTerminal) {
         if self.buffers_inherited {
-            lock(&self.table).terminals.known.insert(handle, terminal);
+            self.table.lock().terminals.known.insert(handle, terminal);
             self.inherited(pid, handle);
         }
     }
 
     pub fn terminal(&self, handle: u64) -> Option<JobTerminal> {
-        lock(&self.table).terminals.known.get(&handle).copied()
+        self.table.lock().terminals.known.get(&handle).copied()
     }
 
     /// Starts to watch a terminal, if the limits allow. Returns false if `file` is not that terminal.
@@ -178,7 +177,7 @@ impl Streams {
 
     /// Records that the `ioctl` request `id` of guest `pid` has succeeded. Call before [`answered`](Self::answered).
     pub fn note_controlled(&self, id: u64, pid: Pid) {
-        let StreamTable { terminals, asked, .. } = &mut *lock(&self.table);
+        let StreamTable { terminals, asked, .. } = &mut *self.table.lock();
         if terminals.foreground_queries.contains(&id)
             && let Some(watch) = asked
                 .get(&id)
@@ -190,7 +189,7 @@ impl Streams {
 
     /// Schedules an update if a terminal has changed. Call periodically.
     pub fn check_terminals(&self) {
-        if lock(&self.table).terminals.changes().next().is_some() {
+        if self.table.lock().terminals.changes().next().is_some() {
             self.unfinished.store(true, Ordering::Release);
         }
     }
@@ -206,7 +205,7 @@ impl Streams {
             entries,
             deputies,
             ..
-        } = &mut *lock(&self.table);
+        } = &mut *self.table.lock();
         for handle in terminals.ended.drain(..) {
             encode(payload, handle, 0, None);
             self.flows.fetch_sub(1, Ordering::AcqRel);

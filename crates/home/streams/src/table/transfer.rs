@@ -3,7 +3,6 @@
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
-use afield_home_sys::thread::lock;
 use afield_linux::{Errno, Pid};
 use tracing::{debug, warn};
 
@@ -15,7 +14,7 @@ impl Streams {
     /// advance, but leaves it queued until a guest has read it. Returns true if the node may need an update
     /// on the file's state.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
-        self.with_flow(&mut lock(&self.table), handle, |flow| {
+        self.with_flow(&mut self.table.lock(), handle, |flow| {
             let result = usize::try_from(count).map_err(|_| Errno::EINVAL);
             result
                 .and_then(|count| flow.consume(count))
@@ -31,7 +30,7 @@ impl Streams {
     /// Returns the pipe's name if [`consume`](Self::consume) has found that another process got the same data. The caller must
     /// report that.
     pub fn take_conflict(&self, handle: u64) -> Option<std::path::PathBuf> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let flow = table.entries.get_mut(&handle)?.flow.as_mut()?;
         std::mem::take(&mut flow.input.as_mut()?.has_conflict)
             .then(|| afield_home_sys::proc::shown_path(flow.file.as_fd()))
@@ -51,7 +50,7 @@ impl Streams {
         data: &[u8],
     ) -> Result<bool, CreditExceeded> {
         // The reader's updates must reflect the count and the data together.
-        let known = &mut *lock(&self.table);
+        let known = &mut *self.table.lock();
         if let Some(reader) = known.entries.get_mut(&reader) {
             reader.appended += 1;
         }
@@ -65,7 +64,7 @@ impl Streams {
         (writer, reader): (Option<Pid>, u64),
         data: &[u8],
     ) -> Result<bool, CreditExceeded> {
-        let known = &mut *lock(&self.table);
+        let known = &mut *self.table.lock();
         if let Some(reader) = known
             .entries
             .get_mut(&reader)
@@ -121,7 +120,7 @@ impl Streams {
     /// Returns the path and errno if the last [`append`](Self::append) to a regular file has failed. The caller
     /// must report the error.
     pub fn take_lost_write(&self, handle: u64) -> Option<(std::path::PathBuf, Errno)> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let flow = table.entries.get_mut(&handle)?.flow.as_mut()?;
         flow.output.as_ref().filter(|output| output.has_failed)?;
 
@@ -135,7 +134,7 @@ impl Streams {
         if self.is_empty() {
             return true;
         }
-        let known = lock(&self.table);
+        let known = self.table.lock();
         let mut its = known.entries.values().filter(|entry| {
             entry.holders.contains(&Holder::Guest(pid))
                 || entry
@@ -153,7 +152,7 @@ impl Streams {
 
     /// Returns what `handle` refers to, if it is streamed. A socket counts as a pipe.
     pub fn output_kind(&self, handle: u64) -> Option<OutputKind> {
-        let known = lock(&self.table);
+        let known = self.table.lock();
         let flow = known.entries.get(&handle)?.flow.as_ref()?;
         Some(
             flow.output

@@ -5,7 +5,6 @@ use std::mem::MaybeUninit;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
-use afield_home_sys::thread::lock;
 use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams;
 use afield_linux::{Limit, Pid};
@@ -34,7 +33,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         for (&handle, entry) in &known.entries {
             if entry.inherited && entry.holders.contains(&Holder::Guest(pid)) {
@@ -45,13 +44,13 @@ impl Streams {
 
     /// Schedules a check of what changes without an event: the free space for regular files, and `TOSTOP` for terminals.
     pub fn recheck_files(&self) {
-        self.recheck(&mut lock(&self.table), &[OutputKind::File, OutputKind::Terminal]);
+        self.recheck(&mut self.table.lock(), &[OutputKind::File, OutputKind::Terminal]);
     }
 
     /// Call before forwarding `signal`. The user may have set `TOSTOP` while the job was stopped.
     pub fn note_signal(&self, signal: i32) {
         if signal == libc::SIGCONT {
-            self.recheck(&mut lock(&self.table), &[OutputKind::Terminal]);
+            self.recheck(&mut self.table.lock(), &[OutputKind::Terminal]);
         }
     }
 
@@ -73,7 +72,7 @@ impl Streams {
             return;
         }
 
-        let mut known = lock(&self.table);
+        let mut known = self.table.lock();
         let known = &mut *known;
         for (handle, after, could_spool) in known.withdrawn.drain(..) {
             if could_spool {

@@ -7,14 +7,15 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
 use afield_link::wire::plain_error;
-use afield_linux::{Errno, lock, routes};
+use afield_linux::{Errno, routes};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{FileType, OFlags};
 use rustix::io::ioctl_fionbio;
@@ -120,7 +121,7 @@ fn connect_tcp(init: &Init, call: &MemberCall, socket: OwnedFd, given: SocketAdd
 
     if is_readable(&relay, PROMPT_TIME)? {
         relay.receive()??;
-        let reserved = lock(&init.connections.reserved);
+        let reserved = init.connections.reserved.lock();
         let listener = reserved
             .get(&address)
             .map_or_else(|| listen_near(address), |listener| Ok(listener.try_clone()?))?;

@@ -8,10 +8,11 @@ use std::hash::Hash;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_linux::{Errno, lock};
+use afield_linux::Errno;
+use afield_sync::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
@@ -82,7 +83,7 @@ impl Datagrams {
             return Ok(());
         }
 
-        let mut tables = lock(&self.tables);
+        let mut tables = self.tables.lock();
         let is_first = tables.destinations.is_empty();
         entry(&mut tables.destinations, (destination, DESTINATIONS_MAX), || {
             let socket = network::bind(destination, SocketType::DGRAM, false)?;
@@ -108,7 +109,7 @@ impl Datagrams {
     /// Waits for datagrams, and passes on one from each socket. Returns whether any came from a member.
     fn forward(&self, init: &Init, limit: Option<Duration>) -> io::Result<bool> {
         let sockets: Vec<_> = {
-            let tables = lock(&self.tables);
+            let tables = self.tables.lock();
             let destinations = tables.destinations.iter().map(|(to, entry)| (*to, None, entry));
             let flows = tables
                 .flows
@@ -133,7 +134,7 @@ impl Datagrams {
             return Err(errno.into());
         }
 
-        let (mut tables, mut buffer, mut has_sent) = (lock(&self.tables), vec![0; 1 << 16], false);
+        let (mut tables, mut buffer, mut has_sent) = (self.tables.lock(), vec![0; 1 << 16], false);
         for ((to, from, socket), _) in sockets
             .iter()
             .zip(events)

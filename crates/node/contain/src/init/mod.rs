@@ -283,7 +283,7 @@ impl MainLoop {
                 // From now on, only members keep the terminal open.
                 if heir.is_some() {
                     self.processes.terminal = None;
-                    if let Some(terminal) = afield_linux::lock(&self.init.mounts.terminal).take() {
+                    if let Some(terminal) = self.init.mounts.terminal.lock().take() {
                         crate::spawn(move || drop(terminal))?;
                     }
                 }

@@ -7,12 +7,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::Mutex;
 
 use afield_guests::contained::MountScope;
 use afield_link::contain::{Containment, DESCRIPTION_PATH};
 use afield_link::wire::SpawnError;
 use afield_linux::proc::mountinfo::{self, Mount};
+use afield_sync::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{self, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};

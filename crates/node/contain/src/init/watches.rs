@@ -6,13 +6,14 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
 use afield_guests::contained::{Channel, MemberCall};
 use afield_guests::sys::memory;
+use afield_linux::Errno;
 use afield_linux::seccomp::Answer;
-use afield_linux::{Errno, lock};
+use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::fs::{Access, AtFlags, CWD, OFlags};
@@ -74,9 +75,9 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     init.relay.send_with(&ToRelay::Watch, relay)?;
 
     let inode = rustix::fs::fstat(&given)?.st_ino;
-    lock(&init.watches.0).insert(inode, Arc::new(callers.into()));
+    init.watches.0.lock().insert(inode, Arc::new(callers.into()));
     calls::return_descriptor(init, call, given, flags.contains(CreateFlags::CLOEXEC))
-        .inspect_err(|_| drop(lock(&init.watches.0).remove(&inode)))?;
+        .inspect_err(|_| drop(init.watches.0.lock().remove(&inode)))?;
 
     // A program that silently missed changes would continue with old files.
     let mut instance = Instance {
@@ -95,7 +96,10 @@ pub(super) fn create(init: &Arc<Init>, call: &MemberCall) -> Verdict {
 /// Handles `inotify_add_watch` and `inotify_rm_watch`.
 pub(super) fn change(init: &Arc<Init>, call: &MemberCall) -> Verdict {
     let socket = calls::descriptor(call)?;
-    let Some(instance) = lock(&init.watches.0)
+    let Some(instance) = init
+        .watches
+        .0
+        .lock()
         .get(&rustix::fs::fstat(&socket)?.st_ino)
         .cloned()
     else {
@@ -144,7 +148,7 @@ impl Instance {
                 calls::answer(init, &call, verdict)?;
             }
             if events[3].contains(PollFlags::HUP) {
-                lock(&init.watches.0).remove(&inode);
+                init.watches.0.lock().remove(&inode);
                 return Ok(());
             }
         }

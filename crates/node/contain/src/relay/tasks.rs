@@ -5,10 +5,11 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use afield_linux::{lock, process};
+use afield_linux::process;
+use afield_sync::{Mutex, RwLock, RwLockWriteGuard};
 use rustix::event::{PollFd, PollFlags};
 
 use super::{Init, tell_user};
@@ -52,7 +53,7 @@ impl Tasks {
     }
 
     fn start(self: &Arc<Self>, slot: Slot) {
-        lock(&self.slots).push(Arc::clone(&slot));
+        self.slots.lock().push(Arc::clone(&slot));
 
         let (tasks, own) = (Arc::clone(self), Arc::clone(&slot));
         let run = move || {
@@ -69,7 +70,7 @@ impl Tasks {
         let mut events: Option<Vec<PollFlags>> = None;
         loop {
             let polls: Vec<PollFd> = {
-                let (_running, mut state) = (self.running.read(), lock(slot));
+                let (_running, mut state) = (self.running.read(), slot.lock());
                 let Some(mut task) = state.take() else {
                     return Ok(());
                 };
@@ -92,8 +93,8 @@ impl Tasks {
     }
 
     fn remove(&self, slot: &Slot, result: io::Result<()>) {
-        drop(lock(slot).take());
-        lock(&self.slots).retain(|other| !Arc::ptr_eq(other, slot));
+        drop(slot.lock().take());
+        self.slots.lock().retain(|other| !Arc::ptr_eq(other, slot));
         if let Err(error) = result {
             self.tell_user(format!(
                 "a connection of the contained job to home has ended: {error}"
@@ -109,10 +110,10 @@ impl Tasks {
     pub fn flush(&self) {
         loop {
             // A task that has ended may have added another.
-            let slots = lock(&self.slots).clone();
+            let slots = self.slots.lock().clone();
             if !slots
                 .iter()
-                .any(|slot| lock(slot).as_ref().is_none_or(|task| task.has_output()))
+                .any(|slot| slot.lock().as_ref().is_none_or(|task| task.has_output()))
             {
                 return;
             }
@@ -122,13 +123,13 @@ impl Tasks {
 
     /// Keeps all tasks between two steps.
     pub fn pause(&self) -> RwLockWriteGuard<'_, ()> {
-        self.running.write().unwrap_or_else(PoisonError::into_inner)
+        self.running.write()
     }
 
     /// Continues the tasks in a process that was forked during a pause.
     pub fn restart(&self) -> Arc<Self> {
         let tasks = Self::new(&self.init);
-        std::mem::take(&mut *lock(&self.slots))
+        std::mem::take(&mut *self.slots.lock())
             .into_iter()
             .for_each(|slot| tasks.start(slot));
         tasks

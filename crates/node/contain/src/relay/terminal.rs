@@ -2,11 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_guests::sys::process::place;
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, read, write};
@@ -103,12 +103,12 @@ impl Terminal {
 
     /// Waits until the caller has the signals of all keys so far. A shell ignores one that arrives after its child has died of it.
     pub fn await_keys(&self) -> MutexGuard<'_, Option<Keys>> {
-        lock(&self.keys)
+        self.keys.lock()
     }
 
     /// Sends all that the job has written so far.
     pub fn copy_output(&self) -> io::Result<()> {
-        let (mut output, mut length) = (lock(&self.output), 0);
+        let (mut output, mut length) = (self.output.lock(), 0);
         while length < output.len() {
             match read(&self.master, &mut output[length..]) {
                 Ok(0) | Err(Errno::AGAIN | Errno::IO) => break,
@@ -154,7 +154,7 @@ impl Task for Output {
         // programs such as sshd wait for that.
         let is_open = events[1].is_empty() && !events[0].contains(PollFlags::HUP);
         if !is_open {
-            let (_order, empty) = (lock(&self.0.output), OwnedFd::from(io::pipe()?.0));
+            let (_order, empty) = (self.0.output.lock(), OwnedFd::from(io::pipe()?.0));
             for file in [&self.0.master, &self.0.input, &self.0.home] {
                 place(&empty, file.as_raw_fd())?;
             }
@@ -172,7 +172,7 @@ impl Task for Resizing {
 
     fn step(&mut self, _: &[PollFlags], _: &Arc<Tasks>) -> io::Result<bool> {
         // An older size must not be set last.
-        let _order = lock(&self.0.output);
+        let _order = self.0.output.lock();
         match tcgetwinsize(&self.0.home) {
             Err(Errno::IO | Errno::NOTTY) => {}
             size => tcsetwinsize(&self.0.master, size?)?,

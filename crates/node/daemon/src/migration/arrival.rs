@@ -15,7 +15,7 @@ use afield_image::{Clocks, Image, MappedFile};
 use afield_intercept::Calls;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Spawn};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use afield_rpc::Answer;
 use afield_trace::Order;
 use tracing::debug;
@@ -73,7 +73,9 @@ pub(super) fn arrive(
                 let fill = |chunk| match &mut heap {
                     Some(heap) => heap.fill(filler, &moves.pages, chunk, &mut buffer),
                     None => {
-                        lock(&moves.pages)
+                        moves
+                            .pages
+                            .lock()
                             .expand(chunk, &mut buffer, |_| true)
                             .map_err(io::Error::other)?;
                         filler.fill(&buffer)

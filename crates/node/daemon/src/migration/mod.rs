@@ -20,15 +20,16 @@ mod swap;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_intercept::SupervisorState;
 use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::page_cache::{Chunk, PageStore};
 use afield_link::sharing::SharedDescriptors;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use afield_rpc::Answer;
+use afield_sync::{Mutex, MutexGuard};
 use tracing::debug;
 
 use crate::priority::Booster;
@@ -158,7 +159,7 @@ impl Moves {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Unregisters the finished migration thread `number` of guest `pid`. If the guest has begun a newer
@@ -245,7 +246,7 @@ impl Moves {
 
     /// Like [`Self::fill`], for chunks that refer to stored pages. Their new pages are stored even if the move was aborted.
     pub fn fill_cached(&self, pid: u64, payload: &[u8]) -> Result<(), SessionError> {
-        let chunks = lock(&self.pages).decode(payload);
+        let chunks = self.pages.lock().decode(payload);
         let chunks = chunks.map_err(|error| SessionError::Violation(error.to_string()))?;
         if chunks.is_empty() {
             self.siblings.clear();

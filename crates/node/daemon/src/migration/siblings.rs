@@ -19,14 +19,15 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use afield_image::{Clocks, Filler, Image, Span, Template, chunks};
 use afield_link::page_cache::{Chunk, PageId, PageStore};
 use afield_link::wire::Spawn;
+use afield_linux::Limit;
 use afield_linux::arch::page_bytes;
-use afield_linux::{Limit, lock};
+use afield_sync::{Condvar, Mutex};
 
 /// Minimum size of the inherited memory for which a template is made.
 const SHARED_BYTES_MIN: u64 = 16 << 20;
@@ -107,14 +108,14 @@ impl Siblings {
             return None;
         }
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let is_first = state.find(family).is_none() && state.awaited.insert(family);
         if !is_first {
             let waits = |state: &mut State| state.awaited.contains(&family);
-            let waited = self
+            state = self
                 .first_has_ended
-                .wait_timeout_while(state, WAIT_TIME_MAX, waits);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+                .wait_timeout_while(state, WAIT_TIME_MAX, waits)
+                .0;
         }
 
         let heap = Heap {
@@ -131,11 +132,11 @@ impl Siblings {
 
     /// Ends all templates. Their forks keep the pages.
     pub(super) fn clear(&self) {
-        lock(&self.state).templates.clear();
+        self.state.lock().templates.clear();
     }
 
     fn insert(&self, sibling: Sibling) {
-        let templates = &mut lock(&self.state).templates;
+        let templates = &mut self.state.lock().templates;
         templates.retain(|other| other.family != sibling.family);
         templates.push_back(Arc::new(sibling));
 
@@ -159,7 +160,7 @@ impl State {
 
 impl Drop for First<'_> {
     fn drop(&mut self) {
-        lock(&self.0.state).awaited.remove(&self.1);
+        self.0.state.lock().awaited.remove(&self.1);
         self.0.first_has_ended.notify_all();
     }
 }
@@ -205,7 +206,8 @@ impl Heap<'_> {
         buffer: &mut Vec<u8>,
     ) -> io::Result<()> {
         // The addresses follow the pages, and take less than one.
-        lock(store)
+        store
+            .lock()
             .expand(chunk, buffer, |_| false)
             .map_err(io::Error::other)?;
         let addresses: Vec<u64> = chunks::addresses(buffer)?.collect();
@@ -227,7 +229,8 @@ impl Heap<'_> {
 
         missing.sort_unstable();
         let is_missing = |index: usize| missing.binary_search(&addresses[index]).is_ok();
-        lock(store)
+        store
+            .lock()
             .expand(chunk, buffer, is_missing)
             .map_err(io::Error::other)?;
         filler.fill_within(buffer, &spans(missing))

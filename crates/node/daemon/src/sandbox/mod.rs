@@ -124,7 +124,7 @@ pub struct Sandbox {
     /// The socket for sending commands to the sandbox's init process.
     pub commands: UnixStream,
     /// Held while a command is written.
-    commanding: std::sync::Mutex<()>,
+    commanding: afield_sync::Mutex<()>,
     /// Pid of the sandbox's init process, as seen from outside the sandbox.
     pub init: Pid,
     /// Says which of home's user and group IDs exist in the sandbox's user namespace. This determines which
@@ -354,7 +354,7 @@ impl Sandbox {
 
     fn command(&self, command: &Command, channel: &UnixStream) -> io::Result<()> {
         let message = afield_link::wire::encode(command).map_err(io::Error::other)?;
-        let _commanding = afield_linux::lock(&self.commanding);
+        let _commanding = self.commanding.lock();
         sockets::send_with(
             &self.commands,
             &(message.len() as u32).to_le_bytes(),

@@ -1,12 +1,10 @@
 //! Hands invalidations to the thread that applies them, and waits briefly for it.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_fuse_device::kernel_cache::Invalidation;
-
-use crate::fs::lock;
+use afield_sync::{Condvar, Mutex};
 
 /// Maximum time that the thread handling home's frames waits for the kernel to finish a cache invalidation.
 /// After that, incoming frames are queued until the invalidation finishes.
@@ -49,28 +47,25 @@ impl Barrier {
     /// completed.
     #[must_use]
     pub fn apply(&self, notices: Vec<Invalidation>, waits: bool) -> bool {
-        *lock(&self.progress) = Progress {
+        *self.progress.lock() = Progress {
             done: false,
             detached: !waits,
         };
         // The receiver lives as long as the session.
-        let _ = lock(&self.work).send(notices);
+        let _ = self.work.lock().send(notices);
         if !waits {
             return false;
         }
 
         let deadline = Instant::now() + WAIT;
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         while !progress.done {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 progress.detached = true;
                 return false;
             }
-            (progress, _) = self
-                .changed
-                .wait_timeout(progress, left)
-                .unwrap_or_else(PoisonError::into_inner);
+            (progress, _) = self.changed.wait_timeout(progress, left);
         }
         true
     }
@@ -79,13 +74,13 @@ impl Barrier {
     /// invalidation. If home's frames were held back for a batch of invalidations, calls `open` afterwards to
     /// resume their delivery.
     pub fn run(&self, mut tell: impl FnMut(Invalidation), mut open: impl FnMut()) {
-        let Some(works) = lock(&self.works).take() else {
+        let Some(works) = self.works.lock().take() else {
             return;
         };
         for notices in works {
             notices.into_iter().for_each(&mut tell);
             let left = {
-                let mut progress = lock(&self.progress);
+                let mut progress = self.progress.lock();
                 progress.done = true;
                 progress.detached
             };

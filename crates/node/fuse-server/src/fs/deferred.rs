@@ -6,11 +6,12 @@
 //! that accesses guest memory does the inspection, and then retries the request.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_linux::Errno;
+use afield_sync::Mutex;
 
-use super::{Outcome, Request, error_reply, lock, serve_again};
+use super::{Outcome, Request, error_reply, serve_again};
 use crate::session::Shared;
 
 /// The result of inspecting guest processes on behalf of a FUSE request. The request is postponed until a
@@ -35,7 +36,7 @@ impl InspectionResults {
     /// Removes and returns a worker thread's findings for the postponed FUSE request `unique`. The worker
     /// inspects guest processes, for example to see whether one is executing the requested file.
     pub fn take(&self, unique: u64) -> Option<Inspection> {
-        lock(&self.found).remove(&unique)
+        self.found.lock().remove(&unique)
     }
 }
 
@@ -51,7 +52,7 @@ pub fn defer(
     let (unique, mut bytes) = (request.header.unique, request.bytes.to_vec());
     shared.with_memory(Box::new(move |shared: &Arc<Shared>| match inspect(shared) {
         Ok(found) => {
-            lock(&shared.files.inspections.found).insert(unique, found);
+            shared.files.inspections.found.lock().insert(unique, found);
             serve_again(shared, &mut bytes);
         }
         Err(errno) => shared.files.reply(&error_reply(unique, errno)),

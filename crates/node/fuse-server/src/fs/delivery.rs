@@ -5,8 +5,8 @@
 //! and guests that receive a reply stay stopped.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use afield_fuse_device::kernel_cache::Invalidation;
@@ -14,11 +14,12 @@ use afield_fuse_device::notifier::{KernelNotifier, NotifierDescriptors};
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::invalidation;
 use afield_link::stream::LinkError;
+use afield_sync::MutexGuard;
 
 use super::connections::{self, ConnectionSet};
 use super::home::{self, Sending, step};
 use super::revalidator::Revalidator;
-use super::{Files, lock, timeout};
+use super::{Files, timeout};
 use crate::session::{Shared, TracerCommand};
 
 /// Maximum time for which a call waits for a delayed invalidation while the link works.
@@ -41,7 +42,7 @@ pub struct Delivery<'a> {
 
 impl<'a> Delivery<'a> {
     pub fn begin(shared: &'a Arc<Shared>) -> Self {
-        let delays = lock(&shared.files.delivery);
+        let delays = shared.files.delivery.lock();
         Self { shared, delays }
     }
 

@@ -11,7 +11,7 @@
 //! that open fails without a round trip.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, RequestHeader, device_number};
 pub use afield_file_client::request::is_special;
@@ -20,9 +20,10 @@ use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::shortcuts::Shortcut;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
+use afield_sync::Mutex;
 use tracing::debug;
 
-use super::{Request, SPECIAL, lock};
+use super::{Request, SPECIAL};
 use crate::facts::FactQuery;
 use crate::session::Shared;
 
@@ -63,7 +64,7 @@ struct Opened {
 
 impl SpecialFiles {
     fn add(&self, inode: u64, terminal: bool, attributes: Attributes) -> u64 {
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         inodes.last += 1;
         let own = SPECIAL | inodes.last;
         let opened = Opened {
@@ -78,7 +79,7 @@ impl SpecialFiles {
 
     /// Returns home's inode ID for the FIFO or device behind the proxy inode `own`.
     pub fn inode(&self, own: u64) -> Option<u64> {
-        lock(&self.inodes).known.get(&own).map(|opened| opened.inode)
+        self.inodes.lock().known.get(&own).map(|opened| opened.inode)
     }
 
     /// Returns whether the mode of the file behind a proxy lets the caller open it, without capabilities or supplementary groups.
@@ -89,7 +90,7 @@ impl SpecialFiles {
             _ => libc::S_IROTH | libc::S_IWOTH,
         };
 
-        lock(&self.inodes).known.get(&caller.inode).is_some_and(|opened| {
+        self.inodes.lock().known.get(&caller.inode).is_some_and(|opened| {
             let Attributes { mode, uid, gid, .. } = opened.attributes;
             let granted = match (uid == caller.uid, gid == caller.gid) {
                 (true, _) => mode >> 6,
@@ -103,19 +104,19 @@ impl SpecialFiles {
     /// Returns the deputy's handle for a FIFO or device at home, or `None` if the deputy has not opened it
     /// yet. `own` is the regular-file inode that represents the FIFO or device on the node.
     pub fn handle(&self, own: u64) -> Option<u64> {
-        Some(lock(&self.inodes).known.get(&own)?.handles.first()?.0)
+        Some(self.inodes.lock().known.get(&own)?.handles.first()?.0)
     }
 
     /// Returns whether several open files share the proxy inode `own`.
     pub fn is_reopened(&self, own: u64) -> bool {
-        let inodes = lock(&self.inodes);
+        let inodes = self.inodes.lock();
         let opened = inodes.known.get(&own);
         opened.is_some_and(|opened| opened.handles.len() > 1)
     }
 
     /// Returns the latest handle that process `pid` itself has opened on the proxy inode `own`.
     pub fn handle_of(&self, own: u64, pid: Pid) -> Option<u64> {
-        let inodes = lock(&self.inodes);
+        let inodes = self.inodes.lock();
         let mut handles = inodes.known.get(&own)?.handles.iter();
         handles
             .rfind(|(_, opener)| *opener == pid)
@@ -128,7 +129,7 @@ impl SpecialFiles {
             return Vec::new();
         };
 
-        let inodes = lock(&self.inodes);
+        let inodes = self.inodes.lock();
         let proxies = inodes.known.values().filter(|opened| opened.inode == inode);
         proxies
             .flat_map(|opened| &opened.handles)
@@ -138,7 +139,8 @@ impl SpecialFiles {
 
     /// Returns whether the regular-file inode `own` stands in for the controlling terminal device.
     pub fn is_terminal(&self, own: u64) -> bool {
-        lock(&self.inodes)
+        self.inodes
+            .lock()
             .known
             .get(&own)
             .is_some_and(|opened| opened.terminal)
@@ -146,7 +148,7 @@ impl SpecialFiles {
 
     /// Drops the cached location of `/dev/tty` if an invalidation from home affects its directory.
     pub fn changed(&self, change: &Change<'_>) {
-        let mut terminals = lock(&self.terminals);
+        let mut terminals = self.terminals.lock();
         let is_theirs = match change {
             Change::Everything => true,
             Change::Name { directory: inode, .. }
@@ -160,7 +162,8 @@ impl SpecialFiles {
 
     /// Records the handle under which the deputy `pid` has opened a special file. Returns all of its handles.
     pub fn opened(&self, own: u64, handle: u64, pid: Pid) -> Vec<u64> {
-        lock(&self.inodes)
+        self.inodes
+            .lock()
             .known
             .get_mut(&own)
             .map_or_else(Vec::new, |opened| {
@@ -172,7 +175,7 @@ impl SpecialFiles {
     /// Forgets a handle that no guest uses. Returns the deputies that may still hold it, because `close`
     /// mistook the inode's other open files for duplicates.
     pub fn released(&self, own: u64, handle: u64) -> Vec<Pid> {
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         let Some(opened) = inodes
             .known
             .get_mut(&own)
@@ -189,7 +192,7 @@ impl SpecialFiles {
     /// Removes the inode that stands in for a FIFO or device, once the kernel has forgotten it. Returns
     /// home's inode ID.
     pub fn forget(&self, own: u64) -> Option<u64> {
-        lock(&self.inodes).known.remove(&own).map(|opened| opened.inode)
+        self.inodes.lock().known.remove(&own).map(|opened| opened.inode)
     }
 }
 
@@ -210,7 +213,7 @@ pub fn present(shared: &Arc<Shared>, inner: Pid, directory: Option<u64>, entry: 
         && directory.is_some()
         && entry.attributes.mode & FOR_ALL == FOR_ALL
     {
-        *lock(&shared.files.special.terminals) = directory;
+        *shared.files.special.terminals.lock() = directory;
     }
 
     entry.entry_valid = 0;
@@ -261,7 +264,7 @@ pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(P
     };
     let is_plain = |flags: i32| flags & !PLAIN == 0;
     let fails = || {
-        let (tid, pid) = caller.filter(|_| *lock(&shared.files.special.terminals) == Some(directory))?;
+        let (tid, pid) = caller.filter(|_| *shared.files.special.terminals.lock() == Some(directory))?;
         shared.facts.get(pid, FactQuery::Terminal)?;
         opens_with(tid).filter(|flags| is_plain(*flags))
     };

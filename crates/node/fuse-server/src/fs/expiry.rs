@@ -5,13 +5,13 @@
 //! it has made another request or has exited. Until then, the entry is dropped.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Mutex;
 
 use afield_abi::fuse::Opcode;
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_fuse_device::tables::HashMap;
 use afield_guests::Guests;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::{INIT, RESERVED_BITS, Request};
 
@@ -39,7 +39,7 @@ impl Expiry {
         match request.opcode {
             Opcode::Lookup => {
                 let entry = self.hasher.hash_one((inode, request.name().unwrap_or_default()));
-                let mut lookups = lock(&self.lookups);
+                let mut lookups = self.lookups.lock();
                 if lookups.len() == lookups.capacity() {
                     lookups.retain(|thread, _| exists(guests, *thread));
                 }
@@ -48,7 +48,7 @@ impl Expiry {
             // The thread does not wait for these, so they may be older than its lookup.
             Opcode::Read | Opcode::Release | Opcode::ReleaseDirectory => {}
             Opcode::Write if inode & RESERVED_BITS == 0 => {}
-            _ => _ = lock(&self.lookups).remove(&thread),
+            _ => _ = self.lookups.lock().remove(&thread),
         }
     }
 
@@ -62,7 +62,7 @@ impl Expiry {
 
             let entry = self.hasher.hash_one((*directory, &**name));
             let may_undo = |(thread, sought): (&Pid, &u64)| *sought == entry && exists(guests, *thread);
-            if self.always_drops || lock(&self.lookups).iter().any(may_undo) {
+            if self.always_drops || self.lookups.lock().iter().any(may_undo) {
                 *invalidation = Invalidation::Name {
                     directory: *directory,
                     name: std::mem::take(name),

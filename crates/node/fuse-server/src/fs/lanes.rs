@@ -3,11 +3,10 @@
 //! A request that concerns one inode, and for which its guest waits, takes that inode's *lane*. Any other is served alone:
 //! a release or a writeback, on which later requests may depend, an interrupt, or a request with a second inode.
 
-use std::sync::{Mutex, PoisonError, RwLock};
-
 use afield_abi::fuse::Opcode;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use afield_meter::LockTime;
+use afield_sync::{Mutex, RwLock};
 
 use super::{HANDLE, RESERVED_BITS, Request};
 
@@ -27,15 +26,12 @@ impl Lanes {
     /// Calls `serve` in a lane, or else while no other request is served.
     pub fn run<T>(&self, lane: Option<usize>, serve: impl FnOnce() -> T) -> T {
         let Some(lane) = lane else {
-            let (_lanes, _time) = (
-                self.0.write().unwrap_or_else(PoisonError::into_inner),
-                ALONE_TIME.held(),
-            );
+            let (_lanes, _time) = (self.0.write(), ALONE_TIME.held());
             return serve();
         };
 
-        let lanes = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let (_lane, _time) = (lock(&lanes[lane]), LANE_TIMES[lane].held());
+        let lanes = self.0.read();
+        let (_lane, _time) = (lanes[lane].lock(), LANE_TIMES[lane].held());
         serve()
     }
 }

@@ -18,17 +18,18 @@
 //! Other guests' requests wait too, because they may have heard from the writer through a pipe on the node.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use afield_abi::fuse::{InterruptRequest, Opcode, OpenRequest, WriteRequest, write_flag};
 use afield_fuse_device::rounds::Rounds;
 use afield_linux::Pid;
+use afield_sync::{Condvar, Mutex};
 use tracing::{debug, warn};
 
 use super::home::{Sending, step};
 use super::lanes::LANES;
-use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, complete, lock, serve_one};
+use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, complete, serve_one};
 use crate::fs::delivery::Delivery;
 use crate::session::{self, Shared};
 
@@ -98,7 +99,7 @@ impl MappingBarrier {
         };
 
         let bytes = request.bytes.to_vec();
-        let mut held = lock(&self.held);
+        let mut held = self.held.lock();
         if held.queues[place].is_none() {
             let (name, shared) = (format!("mapped {place}"), Arc::clone(shared));
             if let Err(error) = session::start(&name, move || serve(&shared, place)) {
@@ -141,19 +142,18 @@ impl MappingBarrier {
     fn place_of(&self, shared: &Shared, request: &Request<'_>, lane: Option<usize>) -> Option<usize> {
         if request.opcode == Opcode::Interrupt {
             let InterruptRequest { unique } = request.record().ok()?;
-            return lock(&self.held).places.get(&unique).copied();
+            return self.held.lock().places.get(&unique).copied();
         }
 
         // A request must not overtake a held one of its lane.
         let place = lane.unwrap_or(0);
-        let is_holding = self.is_active() || lock(&self.held).places.values().any(|other| *other == place);
+        let is_holding = self.is_active() || self.held.lock().places.values().any(|other| *other == place);
         (is_holding && is_externally_visible(shared, request)).then_some(place)
     }
 
     fn wait(&self, place: usize) -> Vec<HeldRequest> {
         let is_empty = |held: &mut Held| held.queues[place].as_ref().is_none_or(Vec::is_empty);
-        let waited = self.more[place].wait_while(lock(&self.held), is_empty);
-        let mut held = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.more[place].wait_while(self.held.lock(), is_empty);
         held.queues[place].replace(Vec::new()).unwrap_or_default()
     }
 }
@@ -343,7 +343,7 @@ fn serve(shared: &Arc<Shared>, place: usize) {
             };
             let (opcode, header) = (request.opcode, request.header);
             let outcome = shared.files.lanes.run(lane, || {
-                lock(&mapped.held).places.remove(&header.unique);
+                mapped.held.lock().places.remove(&header.unique);
                 serve_one(shared, request)
             });
             complete(shared, (opcode, &header), outcome);

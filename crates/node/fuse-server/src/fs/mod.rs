@@ -55,7 +55,7 @@ mod timeout;
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 
 use afield_abi::fuse::{
     Attributes, AttributesReply, CopyRangeRequest, EXPIRE_ONLY_MINOR, InitReply, InitRequest,
@@ -73,7 +73,8 @@ use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::frame::FILE_ID;
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, HandleReply, MountPoint};
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::{Condvar, Mutex};
 use tracing::warn;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -267,15 +268,15 @@ impl Files {
     /// Returns the inode that the pending FUSE request `unique` pages in or writes back. Returns `None`
     /// unless the request is paging I/O on a memory-mapped file that a deputy holds open.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
-        lock(&self.operations).get(&unique)?.pages_of()
+        self.operations.lock().get(&unique)?.pages_of()
     }
 
     fn expect(&self, unique: u64, pending: PendingOperation) {
-        lock(&self.operations).insert(unique, pending);
+        self.operations.lock().insert(unique, pending);
     }
 
     fn take(&self, unique: u64) -> Option<PendingOperation> {
-        lock(&self.operations).remove(&unique)
+        self.operations.lock().remove(&unique)
     }
 
     /// Records the poll events that home reports for a file or socket, and wakes the processes polling it.
@@ -305,7 +306,7 @@ impl Files {
     /// Unblocks guest `pid` so that it can be killed. Answers `EINTR` to the guest's pending FUSE requests on
     /// descriptors held at home, such as sockets.
     pub fn end_requests_of(&self, pid: Pid) {
-        let mut operations = lock(&self.operations);
+        let mut operations = self.operations.lock();
         let ended = operations.extract_if(|_, operation| operation.pid == pid);
         let ended: Vec<u64> = ended
             .filter_map(|(unique, operation)| operation.waiting(unique))
@@ -495,7 +496,10 @@ fn interrupt(shared: &Arc<Shared>, request: &Request<'_>) {
     let Ok(InterruptRequest { unique }) = request.record() else {
         return;
     };
-    let operation = lock(&shared.files.operations)
+    let operation = shared
+        .files
+        .operations
+        .lock()
         .get_mut(&unique)
         .map(PendingOperation::interrupt);
     if operation.unwrap_or_else(|| shared.files.home.client().handle_interrupt(unique)) {

@@ -13,17 +13,18 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{Attributes, AttributesReply, Opcode, OpenReply, ROOT_INODE, RequestHeader};
 use afield_link::wire::{DeviceNumbers, MountPoint};
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
 
 use super::connections::connection_of;
-use super::{Driver, HIDDEN, INIT, Outcome, Request, data_reply, lock};
+use super::{Driver, HIDDEN, INIT, Outcome, Request, data_reply};
 use crate::session::Shared;
 
 /// The IDs that the node's kernel has assigned to the mounts of home's file systems.
@@ -63,14 +64,14 @@ impl MountPoints {
     /// Records that home's file systems are about to be mounted at `points` in the sandbox.
     pub(super) fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Release);
-        *lock(&self.points) = points.to_vec();
+        *self.points.lock() = points.to_vec();
     }
 
     /// Records that the node has finished mounting home's file systems. `made` holds their mount IDs and
     /// device numbers, or is `None` if mounting failed.
     pub fn end(&self, made: Option<MountIds>) {
         if let Some(made) = made {
-            *lock(&self.made) = made;
+            *self.made.lock() = made;
         }
         self.is_made.store(true, Ordering::Release);
         self.was_made.store(true, Ordering::Release);
@@ -79,7 +80,8 @@ impl MountPoints {
     /// Returns whether each of home's file systems can have its own FUSE connection. `connections` is the
     /// number of connections available.
     pub fn have_own_connections(&self, connections: usize) -> bool {
-        lock(&self.points)
+        self.points
+            .lock()
             .iter()
             .all(|point| (point.file_system as usize) < connections)
     }
@@ -92,17 +94,17 @@ impl MountPoints {
 
     /// Returns whether a mount ID belongs to one of home's file systems.
     pub fn is_mount(&self, number: u64) -> bool {
-        lock(&self.made).mounts.contains(&number) || lock(&self.copies).contains(&number)
+        self.made.lock().mounts.contains(&number) || self.copies.lock().contains(&number)
     }
 
     /// Records the IDs of a contained job's mounts of home's file systems.
     pub fn add_copies(&self, ids: &[u64]) {
-        lock(&self.copies).extend(ids);
+        self.copies.lock().extend(ids);
     }
 
     /// Undoes [`Self::add_copies`]. A newer job may already have the same IDs.
     pub fn remove_copies(&self, ids: &[u64]) {
-        let mut copies = lock(&self.copies);
+        let mut copies = self.copies.lock();
         for id in ids {
             if let Some(index) = copies.iter().position(|other| other == id) {
                 copies.swap_remove(index);
@@ -112,20 +114,20 @@ impl MountPoints {
 
     /// Returns whether a device number of this node belongs to one of home's file systems.
     pub fn is_device(&self, device: u64) -> bool {
-        lock(&self.made).devices.contains(&device)
+        self.made.lock().devices.contains(&device)
     }
 
     /// Returns pairs of a file system's `st_dev` at home and its `st_dev` on this node. Only file systems
     /// with their own FUSE connection are included.
     pub fn device_numbers(&self) -> DeviceNumbers {
-        let (points, made) = (lock(&self.points), lock(&self.made));
+        let (points, made) = (self.points.lock(), self.made.lock());
         let pair = |point: &MountPoint| Some((point.device, *made.devices.get(point.file_system as usize)?));
         points.iter().filter_map(pair).collect()
     }
 
     /// Returns the device number of a FUSE connection on this node.
     pub fn device_of(&self, connection: usize) -> Option<u64> {
-        lock(&self.made).devices.get(connection).copied()
+        self.made.lock().devices.get(connection).copied()
     }
 
     /// Translates a device number of home into this node's.
@@ -137,7 +139,7 @@ impl MountPoints {
 
     /// Translates a device number of this node into home's.
     pub fn home_device(&self, device: u64) -> Option<u64> {
-        let (points, made) = (lock(&self.points), lock(&self.made));
+        let (points, made) = (self.points.lock(), self.made.lock());
         let is_it = |point: &&MountPoint| made.devices.get(point.file_system as usize) == Some(&device);
         Some(points.iter().find(is_it)?.device)
     }
@@ -145,7 +147,7 @@ impl MountPoints {
     /// Returns home's number of the file system that serves the files of home's mount `id` on this node: its
     /// own if it has a FUSE connection, otherwise that of the closest mount around it that has one.
     pub fn serving_device(&self, id: u64) -> Option<u64> {
-        let (points, made) = (lock(&self.points), lock(&self.made));
+        let (points, made) = (self.points.lock(), self.made.lock());
         let mount = points
             .iter()
             .find(|point| u64::from(point.id) == id && !point.path.is_empty())?;
@@ -162,7 +164,7 @@ impl MountPoints {
     /// Returns the mount ID at home of the file system with device number `home`. If the file system is
     /// mounted more than once, picks the mount with the shortest path.
     pub fn mount_of(&self, home: u64) -> Option<u32> {
-        let points = lock(&self.points);
+        let points = self.points.lock();
         let of_device = points.iter().filter(|point| point.device == home);
         of_device
             .min_by_key(|point| point.path.len())
@@ -171,7 +173,7 @@ impl MountPoints {
 
     /// Returns the mount ID that `path` has at home. The longest matching mount point determines the result.
     pub fn mount_at(&self, path: &Path) -> Option<u32> {
-        let points = lock(&self.points);
+        let points = self.points.lock();
         let around = points
             .iter()
             .filter(|point| path.starts_with(OsStr::from_bytes(&point.path)));

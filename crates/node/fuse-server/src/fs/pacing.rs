@@ -5,14 +5,15 @@
 //! delays nothing here: the limits of write-behind apply then.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use afield_abi::fuse::{Opcode, RequestHeader};
 use afield_fuse_device::write_coalescing::WRITE_HEAD_BYTES;
 use afield_link::carrier::CONGESTION_POLL_INTERVAL;
 use afield_link::resume::Congestion;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::{Condvar, Mutex};
 
 use crate::session::{self, Shared};
 
@@ -116,7 +117,7 @@ impl<T> Shares<T> {
 /// Returns the state of the link if a write of `bytes` that has just been sent must be [paced](pace).
 pub fn congestion(shared: &Shared, bytes: usize) -> Option<Congestion> {
     let link = (bytes > SMALL_BYTES_MAX).then(|| shared.writer.congestion())??;
-    (link.room_bytes == 0 || lock(&shared.files.pacer.shares).waiting_jobs() > 0).then_some(link)
+    (link.room_bytes == 0 || shared.files.pacer.shares.lock().waiting_jobs() > 0).then_some(link)
 }
 
 /// Calls `complete` when the job of guest `pid` may continue after writing `bytes`.
@@ -126,7 +127,12 @@ pub fn pace(shared: &Shared, link: Congestion, (pid, bytes): (Pid, usize), compl
         .lock()
         .process(pid)
         .map_or(pid, |process| process.deferral.0);
-    let due = lock(&shared.files.pacer.shares).charge(link, job, bytes, complete);
+    let due = shared
+        .files
+        .pacer
+        .shares
+        .lock()
+        .charge(link, job, bytes, complete);
     match due {
         Some(complete) => complete(shared),
         None => shared.files.pacer.has_waiting.notify_one(),
@@ -159,14 +165,15 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     session::start("write pacer", move || {
         let pacer = &shared.files.pacer;
         loop {
-            let waited = pacer
-                .has_waiting
-                .wait_while(lock(&pacer.shares), |shares| shares.waiting_jobs() == 0);
-            drop(waited.unwrap_or_else(PoisonError::into_inner));
+            drop(
+                pacer
+                    .has_waiting
+                    .wait_while(pacer.shares.lock(), |shares| shares.waiting_jobs() == 0),
+            );
             std::thread::sleep(CONGESTION_POLL_INTERVAL);
 
             let link = shared.writer.congestion();
-            let due = lock(&pacer.shares).grant(link);
+            let due = pacer.shares.lock().grant(link);
             due.into_iter().for_each(|complete| complete(&shared));
         }
     })

@@ -6,14 +6,14 @@
 //! before it sees the exit.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{
     OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, ReplyHeader, open_reply_flag,
 };
 use afield_link::invalidation::Change;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use tracing::debug;
 use zerocopy::FromBytes;
 
@@ -50,12 +50,12 @@ struct Use {
 /// Runs `start`, in which the arriving guest `pid` opens its executable as descriptor `number`, without `execve`.
 pub fn adopt<T>(shared: &Shared, pid: Pid, number: Option<i32>, start: impl FnOnce() -> T) -> T {
     let programs = &shared.files.programs;
-    lock(&programs.state).arriving.insert(pid, Vec::new());
+    programs.state.lock().arriving.insert(pid, Vec::new());
     let result = start();
 
     let descriptor = shared.guests.leader_of(pid).zip(number);
     let program = descriptor.and_then(|(leader, number)| inode_of(shared, leader, &format!("fd/{number}")));
-    let mut state = lock(&programs.state);
+    let mut state = programs.state.lock();
     let opened = state.arriving.remove(&pid).unwrap_or_default();
     // The process's own descriptors precede those of its mappings.
     if let Some((inode, handle)) = opened.into_iter().rfind(|(inode, _)| Some(*inode) == program) {
@@ -75,9 +75,9 @@ pub fn adopt<T>(shared: &Shared, pid: Pid, number: Option<i32>, start: impl FnOn
 
 /// Runs `open`, in which a process that is no guest opens files for guest `pid`. Only one thread may call this.
 pub fn open_for<T>(shared: &Shared, pid: Pid, open: impl FnOnce() -> T) -> T {
-    lock(&shared.files.programs.state).helped = Some(pid);
+    shared.files.programs.state.lock().helped = Some(pid);
     let result = open();
-    lock(&shared.files.programs.state).helped = None;
+    shared.files.programs.state.lock().helped = None;
     result
 }
 
@@ -93,7 +93,7 @@ impl Programs {
                     let job = shared.guests.lock().process(pid)?.deferral.0;
                     if job == Pid::NONE { pid } else { job }
                 } else {
-                    let state = lock(&self.state);
+                    let state = self.state.lock();
                     let pid = [Some(caller), state.helped]
                         .into_iter()
                         .flatten()
@@ -102,7 +102,7 @@ impl Programs {
                     (pid == caller || shared.guests.find_inner(caller).is_none()).then_some(pid)?
                 };
 
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 state.opening.insert(
                     request.header.unique,
                     (
@@ -118,10 +118,10 @@ impl Programs {
             Opcode::Read => self.check(shared, inode),
             Opcode::Release => {
                 let release = request.record::<ReleaseRequest>().ok()?;
-                lock(&self.state).running.get(&inode)?.get(&release.handle)?;
+                self.state.lock().running.get(&inode)?.get(&release.handle)?;
                 self.check(shared, inode);
 
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 let uses = state.running.get_mut(&inode)?;
                 uses.remove(&release.handle);
                 if uses.is_empty() {
@@ -138,7 +138,7 @@ impl Programs {
         let mut state = self
             .is_opening
             .load(Ordering::SeqCst)
-            .then(|| lock(&self.state))?;
+            .then(|| self.state.lock())?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
         let (inode, mut new) = state.opening.remove(&header.unique)?;
         self.is_opening.store(!state.opening.is_empty(), Ordering::SeqCst);
@@ -157,7 +157,7 @@ impl Programs {
     pub fn note_changes(&self, shared: &Shared, changes: &[Change<'_>]) {
         let concerns =
             |inode| changes.contains(&Change::Contents { inode }) || changes.contains(&Change::Everything);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for (inode, new) in state.opening.values_mut() {
             new.may_have_changed |= concerns(*inode);
         }
@@ -176,7 +176,7 @@ impl Programs {
     }
 
     fn check(&self, shared: &Shared, inode: u64) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let uses = state.running.get(&inode).into_iter().flatten();
         let doubted = Vec::from_iter(
             uses.filter(|(_, it)| it.may_have_changed)

@@ -11,12 +11,13 @@
 
 use std::io;
 use std::num::NonZero;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::turns::{Ticket, Turns};
-use afield_linux::{Errno, Limit, lock};
+use afield_linux::{Errno, Limit};
+use afield_sync::Mutex;
 use rustix::io::Result;
 use tracing::debug;
 
@@ -133,7 +134,7 @@ pub(super) fn drain_batch(shared: &Arc<Shared>) -> Result<bool> {
     let (files, mut left) = (&shared.files, BATCH_REQUESTS_MAX);
     let pending = files.connections.pending()?;
     for connection in (0..files.connections.count()).filter(|connection| pending.has(*connection)) {
-        let mut buffer = lock(&files.readers.buffer);
+        let mut buffer = files.readers.buffer.lock();
         let mut drain = || {
             while left > 0 && serve_next(shared, connection, &mut buffer, false)? {
                 left -= 1;

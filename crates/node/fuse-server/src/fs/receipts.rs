@@ -3,8 +3,8 @@
 //! No guest waits for a receipt. A request for one follows the writes on the link, so home knows which ones it covers.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_abi::fuse::write_flag::RANGES;
 use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
@@ -12,8 +12,9 @@ use afield_guests::status::name_of;
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::stream::LinkError;
 use afield_link::undelivered::{Job, TARGETS_MAX, Target};
+use afield_linux::Pid;
 use afield_linux::proc::{Stat, Status};
-use afield_linux::{Pid, lock};
+use afield_sync::{Mutex, MutexGuard};
 use afield_undelivered::format::{Outcome, Position};
 use afield_undelivered::ledger::Ledger;
 use afield_undelivered::now_ms;
@@ -85,7 +86,7 @@ impl Receipts {
     }
 
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        lock(&self.answers.ledger)
+        self.answers.ledger.lock()
     }
 
     /// Converts a time from the node's clock to home's.
@@ -97,7 +98,7 @@ impl Receipts {
 /// Records the command of a job that is starting. Reading it from the guest's memory could block during an outage.
 pub fn name_job(shared: &Shared, pid: Pid, command: &[u8]) -> Arc<Job> {
     let jobs = &shared.files.receipts.jobs;
-    if lock(jobs).len() >= JOBS_MAX {
+    if jobs.lock().len() >= JOBS_MAX {
         let register = shared.guests.lock();
         let running: HashSet<Pid> = register
             .pids()
@@ -105,7 +106,7 @@ pub fn name_job(shared: &Shared, pid: Pid, command: &[u8]) -> Arc<Job> {
             .filter_map(|pid| Some(register.process(pid)?.deferral.0))
             .collect();
         drop(register);
-        lock(jobs).retain(|pid, _| running.contains(pid));
+        jobs.lock().retain(|pid, _| running.contains(pid));
     }
 
     let command = String::from_utf8_lossy(command)
@@ -117,7 +118,7 @@ pub fn name_job(shared: &Shared, pid: Pid, command: &[u8]) -> Arc<Job> {
         pid,
         command,
     });
-    lock(jobs).insert(pid, Arc::clone(&job));
+    jobs.lock().insert(pid, Arc::clone(&job));
     job
 }
 
@@ -128,18 +129,18 @@ pub fn job_of(shared: &Shared, pid: Pid) -> Option<Arc<Job>> {
         .lock()
         .process(pid)
         .map(|it| (it.deferral.0, it.leader))?;
-    let known = lock(&shared.files.receipts.jobs).get(&job).cloned();
+    let known = shared.files.receipts.jobs.lock().get(&job).cloned();
     Some(known.unwrap_or_else(|| name_job(shared, job, &name_of(leader).unwrap_or_default())))
 }
 
 pub fn name_file(shared: &Shared, handle: u64, mut path: Vec<u8>) {
     let (paths, handles) = (&shared.files.receipts.paths, &shared.files.handles);
-    if lock(paths).len() >= PATHS_MAX {
+    if paths.lock().len() >= PATHS_MAX {
         let open = handles.seekable();
-        lock(paths).retain(|handle, _| open.contains(handle));
+        paths.lock().retain(|handle, _| open.contains(handle));
     }
     path.truncate(libc::PATH_MAX as usize);
-    lock(paths).insert(handle, path);
+    paths.lock().insert(handle, path);
 }
 
 /// Tells the ledger which files are still open.
@@ -198,7 +199,7 @@ pub(super) fn note_member_close(shared: &Shared, inode: u64, tid: Pid) {
 }
 
 fn note_outcome(shared: &Shared, pid: Pid, outcome: Outcome) {
-    let job = lock(&shared.files.receipts.jobs).get(&pid).cloned();
+    let job = shared.files.receipts.jobs.lock().get(&pid).cloned();
     if let Some(job) = job {
         shared.files.receipts.ledger().note_outcome(job, outcome);
     }
@@ -257,7 +258,7 @@ pub(super) fn send(
     };
     let (receipts, job) = (&shared.files.receipts, job_of(shared, pid));
 
-    let order = (!overtakes).then(|| lock(&receipts.order));
+    let order = (!overtakes).then(|| receipts.order.lock());
     let mut ledger = receipts.ledger();
     if receipts.is_closed.load(Ordering::SeqCst) {
         return Err(LinkError::Unsendable);
@@ -266,7 +267,7 @@ pub(super) fn send(
         ledger.record(target, job.clone(), position, data);
     }
     ledger.note_writer(target, pid, || match target {
-        Target::File(handle) => lock(&receipts.paths).get(&handle).cloned(),
+        Target::File(handle) => receipts.paths.lock().get(&handle).cloned(),
         _ => None,
     });
     if shared.files.spool.is_open() {
@@ -286,7 +287,7 @@ pub(super) fn send(
 /// Asks home for the receipts that are due.
 pub fn ask(shared: &Shared) {
     let receipts = &shared.files.receipts;
-    let _order = lock(&receipts.order);
+    let _order = receipts.order.lock();
     if receipts.renames.load(Ordering::Acquire) > 0 {
         receipts.ledger().note_rename();
     }
@@ -306,7 +307,7 @@ pub fn ask(shared: &Shared) {
                 if answers.doubts.load(Ordering::SeqCst) != before && !matches!(target, Target::Stream(_)) {
                     receipt.pending_bytes = u64::MAX;
                 }
-                lock(&answers.ledger).settle(target, through, receipt);
+                answers.ledger.lock().settle(target, through, receipt);
             }
             answers.outstanding.fetch_sub(1, Ordering::AcqRel);
         });

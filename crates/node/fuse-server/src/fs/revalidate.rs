@@ -1,15 +1,15 @@
 //! Refreshes a file's attributes in the node's kernel. A helper in the sandbox looks the file up
 //! ([`crate::fs::revalidator`]), and this module answers the lookup.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use afield_abi::fuse::{Attributes, Opcode};
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use tracing::debug;
 
 use crate::fs::revalidator::{REVALIDATE_PREFIX, Revalidator};
-use crate::fs::{Files, Outcome, Request, lock};
+use crate::fs::{Files, Outcome, Request};
 
 /// The state of the helper process that looks files up so that the kernel refreshes their attributes.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Files {
             return;
         }
         let connections = self.home.cached().connections_of(&[inode]);
-        *lock(&self.revalidation.current) = Some((inode, attributes));
+        *self.revalidation.current.lock() = Some((inode, attributes));
         let looked = revalidator.process().and_then(|process| {
             self.revalidation.process.store(process.get(), Ordering::SeqCst);
             revalidator.revalidate(inode, connections)
@@ -49,7 +49,7 @@ impl Files {
             debug!("revalidating a file: {error}");
             self.home.client().set_can_revalidate(false);
         }
-        *lock(&self.revalidation.current) = None;
+        *self.revalidation.current.lock() = None;
     }
 
     /// Answers a FUSE lookup that afield's helper process made to refresh a file's attributes in the node's
@@ -65,7 +65,11 @@ impl Files {
         let inode = std::str::from_utf8(request.name()?)
             .ok()
             .and_then(|name| name.strip_prefix(REVALIDATE_PREFIX)?.parse().ok());
-        let at = lock(&self.revalidation.current).filter(|(at, _)| Some(*at) == inode);
+        let at = self
+            .revalidation
+            .current
+            .lock()
+            .filter(|(at, _)| Some(*at) == inode);
         let (inode, attributes) = at.ok_or(Errno::ENOENT)?;
         let reply = self.home.client().revalidate(&request.header, inode, attributes);
         reply.map(Outcome::Reply).ok_or(Errno::ENOENT)

@@ -10,11 +10,12 @@
 //! That rate is the link's last estimate, but at least 1 MiB/s. Each write counts about 300 bytes more than
 //! its size.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::handles;
 use super::home::{Sending, step};
@@ -74,24 +75,24 @@ impl Spool {
 
     /// Lets the spool grow to `bytes`. The link's `queued_bytes` also include earlier frames, and writes that were sent twice.
     pub fn allow(&self, bytes: usize, queued_bytes: usize) {
-        let mut budget = lock(&self.budget);
+        let mut budget = self.budget.lock();
         (budget.allowed_bytes, budget.used_bytes) = (bytes, queued_bytes.max(budget.used_bytes));
         self.has_refused.store(false, Ordering::Release);
     }
 
     pub fn set_disk_room(&self, bytes: usize) {
-        let mut room = lock(&self.disk_room);
+        let mut room = self.disk_room.lock();
         *room = (bytes, room.1 && bytes <= room.0);
     }
 
     /// Returns whether writes wait because the disk cannot keep them.
     pub fn lacks_disk(&self) -> bool {
-        lock(&self.disk_room).1
+        self.disk_room.lock().1
     }
 
     /// Returns whether writes wait for an allowance that is still to come.
     pub fn is_pacing(&self) -> bool {
-        let budget = lock(&self.budget);
+        let budget = self.budget.lock();
         self.is_full() && !self.lacks_disk() && budget.allowed_bytes < budget.capacity_bytes
     }
 
@@ -101,7 +102,7 @@ impl Spool {
             return false;
         }
 
-        let (mut budget, mut room) = (lock(&self.budget), lock(&self.disk_room));
+        let (mut budget, mut room) = (self.budget.lock(), self.disk_room.lock());
         let cost = if bytes == 0 { 0 } else { bytes + OVERHEAD_BYTES };
         let fits = cost <= room.0 && budget.take(bytes);
         *room = (room.0 - if fits { cost } else { 0 }, room.1 || cost > room.0);
@@ -123,7 +124,9 @@ impl Spool {
     pub fn time_in_contact(&self, start: Instant) -> Duration {
         match self.is_open() {
             true => Duration::ZERO,
-            false => lock(&self.closed_at)
+            false => self
+                .closed_at
+                .lock()
                 .map_or(start, |closed| closed.max(start))
                 .elapsed(),
         }
@@ -133,7 +136,7 @@ impl Spool {
 /// Begins to spool up to `bytes`. The link must have capacity for them.
 pub fn open(shared: &Shared, bytes: usize) {
     let spool = &shared.files.spool;
-    *lock(&spool.budget) = Budget {
+    *spool.budget.lock() = Budget {
         capacity_bytes: bytes,
         ..Budget::default()
     };
@@ -143,7 +146,7 @@ pub fn open(shared: &Shared, bytes: usize) {
 
 /// Makes writes depend on their leases and credit again.
 pub fn close(shared: &Shared) {
-    *lock(&shared.files.spool.closed_at) = Some(Instant::now());
+    *shared.files.spool.closed_at.lock() = Some(Instant::now());
     shared.files.spool.is_open.store(false, Ordering::Release);
     shared.files.spool.set_disk_room(0);
     shared.files.home.client().set_away(false);

@@ -1,7 +1,8 @@
 //! Waits for events that depend on home. A slow or interrupted link prolongs such a wait instead of ending it.
 
-use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use afield_sync::{Condvar, MutexGuard};
 
 use super::spool::SILENCE_MAX;
 use crate::session::Shared;
@@ -27,9 +28,7 @@ pub(super) fn wait_while<'a, T>(
     let mut stalled = Duration::ZERO;
     while is_pending(&state) && stalled < limit {
         let waited;
-        (state, waited) = changed
-            .wait_timeout(state, STEP)
-            .unwrap_or_else(PoisonError::into_inner);
+        (state, waited) = changed.wait_timeout(state, STEP);
         stalled = match waited.timed_out() && !is_excused() {
             true => stalled + STEP,
             false => Duration::ZERO,
@@ -40,22 +39,19 @@ pub(super) fn wait_while<'a, T>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use afield_sync::Mutex;
 
     use super::*;
 
     #[test]
     fn an_outage_does_not_count_against_the_limit() {
-        let (changed, state) = (Condvar::new(), Mutex::new(()));
+        let (changed, state) = (Condvar::new(), <Mutex<_>>::new(()));
         let mut outages = [true, false, true, false, false, true].into_iter();
 
         let is_excused = || outages.next().unwrap();
-        drop(wait_while(
-            (&changed, state.lock().unwrap()),
-            2 * STEP,
-            is_excused,
-            |()| true,
-        ));
+        drop(wait_while((&changed, state.lock()), 2 * STEP, is_excused, |()| {
+            true
+        }));
         assert_eq!(outages.len(), 1);
     }
 }

@@ -5,11 +5,12 @@
 
 use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use afield_linux::Pid;
 use afield_linux::proc::Status;
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 
 use super::{Job, translator};
 use crate::Guests;
@@ -110,23 +111,23 @@ impl Guests {
     }
 
     pub fn add_job(&self, relay: Pid, job: Arc<Job>) {
-        lock(&self.members.table).jobs.insert(relay, job);
+        self.members.table.lock().jobs.insert(relay, job);
     }
 
     pub fn job(&self, relay: Pid) -> Option<Arc<Job>> {
         self.are_contained()
-            .then(|| lock(&self.members.table).jobs.get(&relay).cloned())?
+            .then(|| self.members.table.lock().jobs.get(&relay).cloned())?
     }
 
     pub fn remove_job(&self, relay: Pid) {
-        let mut table = lock(&self.members.table);
+        let mut table = self.members.table.lock();
         table.jobs.remove(&relay);
         table.threads.retain(|_, member| member.guest != relay);
     }
 
     /// Makes `heir` the relay of a job.
     pub fn transfer_job(&self, relay: Pid, heir: Pid) {
-        let mut table = lock(&self.members.table);
+        let mut table = self.members.table.lock();
         table.transfers += 1;
         if let Some(job) = table.jobs.remove(&relay) {
             table.jobs.insert(heir, job);
@@ -145,7 +146,7 @@ impl Guests {
     /// Returns the record of a thread whose request is being served, if it is a member.
     pub fn member(&self, tid: Pid) -> Option<Member> {
         self.are_contained()
-            .then(|| lock(&self.members.table).threads.get(&tid).copied())?
+            .then(|| self.members.table.lock().threads.get(&tid).copied())?
     }
 
     /// Returns the ID in the sandbox of the process whose thread `tid` acts for guest `pid`.
@@ -158,7 +159,7 @@ impl Guests {
         if let Some(thread) = self.lock().thread_mut(tid) {
             return std::mem::replace(&mut thread.has_stale_rename, is_stale);
         }
-        let mut table = lock(&self.members.table);
+        let mut table = self.members.table.lock();
         table
             .threads
             .get_mut(&tid)
@@ -172,7 +173,7 @@ impl Guests {
             .translator
             .get()
             .filter(|_| ![Pid::NONE, Pid::INIT].contains(&inner))?;
-        let known = lock(&self.members.table).outer.get(&inner).copied();
+        let known = self.members.table.lock().outer.get(&inner).copied();
         if let Some(member) = known
             .and_then(|tid| self.find_member(tid))
             .filter(|member| member.tids[1] == inner)
@@ -180,7 +181,7 @@ impl Guests {
             return Some(member);
         }
 
-        let tid = translator::translate(&lock(translator), inner);
+        let tid = translator::translate(&translator.lock(), inner);
         self.find_member(
             tid.inspect_err(|error| tracing::debug!("identifying thread {inner}: {error}"))
                 .ok()??,
@@ -193,7 +194,7 @@ impl Guests {
             return Some(member);
         }
 
-        let transfers = lock(&self.members.table).transfers;
+        let transfers = self.members.table.lock().transfers;
         let status = Status::of(tid).ok()?;
         let ids = |key| status.numbers::<Pid>(key).first_chunk().copied();
         let member = Member {
@@ -204,7 +205,7 @@ impl Guests {
             checked: Instant::now(),
         };
 
-        let mut table = lock(&self.members.table);
+        let mut table = self.members.table.lock();
         if table.transfers != transfers {
             drop(table);
             return self.find_member(tid);
@@ -221,7 +222,7 @@ impl Guests {
             );
             let known = [process, parent]
                 .into_iter()
-                .find_map(|pid| lock(&self.members.table).guest_of(pid));
+                .find_map(|pid| self.members.table.lock().guest_of(pid));
 
             // While a job is being set up, its init is known only as the child of its relay.
             if let Some(guest) = known.or_else(|| Some(self.lock().thread(parent)?.pid)) {
@@ -240,7 +241,7 @@ impl Guests {
     /// Drops the record of a member whose ID a traced thread has got.
     pub fn forget_member(&self, tid: Pid) {
         if self.are_contained() {
-            lock(&self.members.table).threads.remove(&tid);
+            self.members.table.lock().threads.remove(&tid);
         }
     }
 }

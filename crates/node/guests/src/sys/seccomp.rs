@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 
 pub use afield_linux::seccomp::{Answer, Notification, Received};
-use afield_linux::{Pid, lock, pidfd, seccomp};
+use afield_linux::{Pid, pidfd, seccomp};
+use afield_sync::{Mutex, RwLock, RwLockWriteGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::stopped_calls::Calls;
@@ -49,24 +49,24 @@ impl Listener {
 
     /// Delays all responses to this listener's seccomp notifications until the returned guard is dropped.
     pub fn hold(&self) -> RwLockWriteGuard<'_, ()> {
-        self.gate.write().unwrap_or_else(PoisonError::into_inner)
+        self.gate.write()
     }
 
     /// Keeps call `id` pending after its thread has left the notification. Its answer goes to the returned channel.
     pub fn divert(&self, id: u64) -> Receiver<Answer> {
         let (sender, answers) = sync_channel(1);
-        lock(&self.diverted).insert(id, sender);
+        self.diverted.lock().insert(id, sender);
         answers
     }
 
     pub fn is_diverted(&self, id: u64) -> bool {
-        lock(&self.diverted).contains_key(&id)
+        self.diverted.lock().contains_key(&id)
     }
 
     /// Responds to a notification. Returns false if its thread no longer exists.
     pub fn answer(&self, id: u64, answer: Answer) -> io::Result<bool> {
-        let _gate = self.gate.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(sender) = lock(&self.diverted).remove(&id) {
+        let _gate = self.gate.read();
+        if let Some(sender) = self.diverted.lock().remove(&id) {
             return Ok(sender.send(answer).is_ok());
         }
 

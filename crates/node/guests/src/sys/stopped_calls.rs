@@ -4,13 +4,14 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use afield_linux::Pid;
 use afield_linux::arch::NOTIFY_ADDRESS;
 use afield_linux::seccomp::{Answer, Listener, Notification, Received};
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 
 /// The instruction pointer in the notification that [`Request::Pin`] raises.
 pub const PIN_ADDRESS: u64 = NOTIFY_ADDRESS + 1;
@@ -47,7 +48,7 @@ pub struct Reporter {
 impl Reporter {
     /// Passes a call to the listener. Returns false if that has ended.
     pub fn report(&self, call: Notification) -> bool {
-        lock(&self.table).insert(
+        self.table.lock().insert(
             call.id,
             Unanswered {
                 tid: call.tid,
@@ -59,7 +60,7 @@ impl Reporter {
 
     /// Invalidates a call whose thread has been killed.
     pub fn withdraw(&self, id: u64) {
-        lock(&self.table).remove(&id);
+        self.table.lock().remove(&id);
     }
 }
 
@@ -93,7 +94,7 @@ impl Calls {
     }
 
     pub(super) fn receive(&self, limit: Option<Duration>) -> Received {
-        match lock(&self.queue).recv_timeout(limit.unwrap_or(Duration::MAX)) {
+        match self.queue.lock().recv_timeout(limit.unwrap_or(Duration::MAX)) {
             Ok(call) => Received::Call(call),
             Err(RecvTimeoutError::Timeout) => Received::TimedOut,
             Err(RecvTimeoutError::Disconnected) => Received::End,
@@ -101,11 +102,11 @@ impl Calls {
     }
 
     pub(super) fn is_waiting(&self, id: u64) -> bool {
-        lock(&self.table).contains_key(&id)
+        self.table.lock().contains_key(&id)
     }
 
     pub(super) fn answer(&self, id: u64, answer: Answer) -> bool {
-        let Some(call) = lock(&self.table).remove(&id) else {
+        let Some(call) = self.table.lock().remove(&id) else {
             return false;
         };
         self.tracer.request(call.tid, id, Request::Answer(answer));
@@ -115,8 +116,8 @@ impl Calls {
     /// Returns the ID of a real notification for call `id`, which lasts until [`Self::unpin`].
     pub(super) fn pin(&self, kernel: &Listener, id: u64) -> io::Result<u64> {
         let gone = || io::Error::from_raw_os_error(libc::ENOENT);
-        let _pinning = lock(&self.pinning);
-        match lock(&self.table).get_mut(&id).ok_or_else(gone)? {
+        let _pinning = self.pinning.lock();
+        match self.table.lock().get_mut(&id).ok_or_else(gone)? {
             Unanswered {
                 pin: Some((real, users)),
                 ..
@@ -129,7 +130,7 @@ impl Calls {
 
         loop {
             let received = kernel.receive(Some(PIN_POLL))?;
-            let mut table = lock(&self.table);
+            let mut table = self.table.lock();
             let call = table.get_mut(&id).ok_or_else(gone)?;
             match received {
                 Received::Call(real) if (real.tid, real.instruction_pointer) == (call.tid, PIN_ADDRESS) => {
@@ -144,7 +145,7 @@ impl Calls {
     }
 
     pub(super) fn unpin(&self, id: u64) {
-        match lock(&self.table).get_mut(&id) {
+        match self.table.lock().get_mut(&id) {
             Some(Unanswered {
                 pin: Some((_, users @ 2..)),
                 ..

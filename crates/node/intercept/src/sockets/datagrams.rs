@@ -6,11 +6,12 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
 use afield_fuse_server::session::Shared;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::send::{fail_unsent, query, query_socket};
 use super::{add_record, read_address};
@@ -55,7 +56,7 @@ impl Name {
 }
 
 pub(super) fn note_new(mount: &Shared, datagrams: &Datagrams, handle: u64) {
-    add_record(mount, &mut lock(&datagrams.0), handle, Socket::default());
+    add_record(mount, &mut datagrams.0.lock(), handle, Socket::default());
 }
 
 /// If `call` binds or connects a datagram socket, returns what records the name and completes the call.
@@ -64,7 +65,7 @@ pub(super) fn after_naming(
     call: &InterceptedCall,
     handle: u64,
 ) -> Option<Continuation> {
-    if call.number == nr::LISTEN || !lock(&datagrams.0).contains_key(&handle) {
+    if call.number == nr::LISTEN || !datagrams.0.lock().contains_key(&handle) {
         return None;
     }
 
@@ -97,7 +98,7 @@ fn record_automatic(calls: &Calls, datagrams: &Arc<Datagrams>, mut call: Call, h
 
 fn record(calls: &Calls, datagrams: &Datagrams, call: Call, handle: u64, address: &[u8]) {
     let name = Name::of(call.tid, address);
-    match lock(&datagrams.0).get_mut(&handle) {
+    match datagrams.0.lock().get_mut(&handle) {
         Some(socket) if call.number == nr::BIND => socket.name = name,
         Some(socket) => socket.peer = name,
         None => {}
@@ -118,7 +119,9 @@ pub(super) fn reaches_guest(
 ) -> bool {
     let name = match address.filter(|address| !address.is_empty()) {
         Some(address) => Name::of(tid, address),
-        None => lock(&datagrams.0)
+        None => datagrams
+            .0
+            .lock()
             .get(&handle)
             .and_then(|socket| socket.peer.clone()),
     };
@@ -127,7 +130,9 @@ pub(super) fn reaches_guest(
     };
 
     let handles = &mount.files.handles;
-    lock(&datagrams.0)
+    datagrams
+        .0
+        .lock()
         .iter()
         .any(|(handle, socket)| socket.name.as_ref() == Some(&name) && handles.is_known(*handle))
 }

@@ -3,12 +3,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Mutex;
 
 use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
 use afield_linux::proc::{self, Call, Census, Holders, call_now};
-use afield_linux::{Limit, Pid, lock};
+use afield_linux::{Limit, Pid};
+use afield_sync::Mutex;
 use afield_trace::{Order, Task, Watch};
 
 use super::promotion::UnsharedObjects;
@@ -24,11 +24,11 @@ pub(crate) struct FileReceivers(Mutex<VecDeque<[u64; 2]>>);
 impl FileReceivers {
     /// Returns whether such a file may arrive on a guest's `socket`.
     pub(super) fn includes(&self, tid: Pid, socket: u32) -> bool {
-        let count = lock(&self.0).len();
+        let count = self.0.lock().len();
         count >= PAIRS_MAX.get()
             || count > 0
                 && look_up(tid, socket)
-                    .is_some_and(|socket| lock(&self.0).iter().any(|ends| ends.contains(&socket.inode)))
+                    .is_some_and(|socket| self.0.lock().iter().any(|ends| ends.contains(&socket.inode)))
     }
 
     /// Records that thread `sender` is about to send such a file, and watches the guests that already wait for it.
@@ -41,7 +41,7 @@ impl FileReceivers {
         let ends = objects
             .ends_of(look_up(sender, socket).ok_or(io::ErrorKind::NotFound)?.inode)
             .map_err(io::Error::other)?;
-        let mut pairs = lock(&self.0);
+        let mut pairs = self.0.lock();
         if pairs.contains(&ends) {
             return Ok(());
         }

@@ -18,11 +18,6 @@ pub mod promotion;
 mod receive;
 mod send;
 
-use std::collections::HashMap;
-use std::sync::Arc;
-#[cfg(test)]
-use std::sync::Mutex;
-
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
 use afield_fuse_server::fs::handles;
@@ -34,6 +29,10 @@ use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::Errno;
 use afield_linux::proc::FileClass;
 use afield_linux::socket_options::SO_INQ;
+#[cfg(test)]
+use afield_sync::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};

@@ -1,10 +1,10 @@
 //! Moves bytes between the core and the current connection, and replaces that connection.
 
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_linux::lock;
+use afield_sync::MutexGuard;
 use rustix::event::{PollFd, PollFlags, epoll, poll};
 
 use super::handshake::{run_handshake, timespec};
@@ -16,11 +16,11 @@ use crate::resume::{Phase, Time};
 
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        lock(&self.inner)
+        self.inner.lock()
     }
 
     pub(super) fn lock_read_buffer(&self) -> MutexGuard<'_, Box<[u8]>> {
-        lock(&self.read_buffer)
+        self.read_buffer.lock()
     }
 
     pub(super) fn now(&self) -> Time {
@@ -95,10 +95,10 @@ impl Shared {
         let stream = match &inner.stream {
             Some(stream) if !inner.writer_is_polling => Arc::clone(stream),
             _ => {
-                let waited = self
+                return self
                     .space_available
-                    .wait_timeout(inner, timeout.unwrap_or(Duration::MAX));
-                return waited.unwrap_or_else(PoisonError::into_inner).0;
+                    .wait_timeout(inner, timeout.unwrap_or(Duration::MAX))
+                    .0;
             }
         };
         inner.writer_is_polling = true;
@@ -135,7 +135,7 @@ impl Shared {
     /// is unacknowledged or another thread is reading.
     pub(super) fn poll_acknowledgements(&self) {
         if self.lock().core.unacknowledged_bytes() >= UNACKNOWLEDGED_BYTES_HIGH
-            && let Ok(turn) = self.read_buffer.try_lock()
+            && let Some(turn) = self.read_buffer.try_lock()
         {
             self.drain_input_locked(turn);
         }

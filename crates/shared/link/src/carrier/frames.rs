@@ -127,7 +127,7 @@ impl Carrier {
             && delivered_bytes.abs_diff(*first.get_or_insert(delivered_bytes)) < backlog
         {
             std::thread::sleep(CONGESTION_POLL_INTERVAL);
-            if let Ok(turn) = self.shared.read_buffer.try_lock() {
+            if let Some(turn) = self.shared.read_buffer.try_lock() {
                 self.shared.drain_input_locked(turn);
             }
         }

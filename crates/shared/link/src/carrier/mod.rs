@@ -23,11 +23,12 @@ mod maintenance;
 mod tests;
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use afield_sync::{Condvar, Mutex};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::event::{EventfdFlags, epoll, eventfd};
 use thiserror::Error;

@@ -53,7 +53,7 @@ impl Relay {
                 shared.connections.fetch_add(1, Ordering::SeqCst);
                 let far = TcpStream::connect(target).unwrap();
                 // Lock first, so that `cut` cannot miss a connection that already carries data.
-                let mut sockets = shared.sockets.lock().unwrap();
+                let mut sockets = shared.sockets.lock();
                 for (from, to) in [(&near, &far), (&far, &near)] {
                     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let shared = Arc::clone(&shared);
@@ -83,7 +83,7 @@ impl Relay {
 
     /// Shuts down all connections through the test proxy.
     fn cut(&self) {
-        for socket in self.shared.sockets.lock().unwrap().drain(..) {
+        for socket in self.shared.sockets.lock().drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }

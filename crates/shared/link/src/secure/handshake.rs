@@ -2,10 +2,10 @@
 
 use std::io::{self, Write};
 use std::net::TcpStream;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
-use afield_linux::lock;
+use afield_sync::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
@@ -59,7 +59,7 @@ impl KeyVerifier {
     fn check_key(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
         let found =
             Fingerprint::of_peer(shown).ok_or(Error::General("a key that is not Ed25519".to_owned()))?;
-        *lock(&self.seen) = Some(found);
+        *self.seen.lock() = Some(found);
         match self.expected {
             Some(expected) if expected != found => Err(Error::General("an unexpected key".to_owned())),
             _ => Ok(()),
@@ -188,7 +188,7 @@ pub fn connect(
     let name = ServerName::try_from("node.invalid").map_err(|_| Error::General("name".to_owned()))?;
     let mut tls = Connection::from(ClientConnection::new(Arc::new(config), name)?);
     let outcome = handshake(&mut tls, &socket, deadline);
-    let seen = *lock(&seen);
+    let seen = *seen.lock();
     if let (Some(expected), Some(found)) = (expected, seen)
         && expected != found
     {
@@ -219,7 +219,7 @@ pub fn accept(socket: TcpStream, identity: &Identity, deadline: Instant) -> Resu
     config.send_tls13_tickets = 0;
     let mut tls = Connection::from(ServerConnection::new(Arc::new(config))?);
     handshake(&mut tls, &socket, deadline)?;
-    let peer = lock(&seen).ok_or(Error::NoCertificatesPresented)?;
+    let peer = seen.lock().ok_or(Error::NoCertificatesPresented)?;
     Ok(Secured { socket, peer, tls })
 }
 

@@ -2,10 +2,10 @@
 
 use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::Arc;
 
-use afield_linux::lock;
 use afield_rpc::stages::{Stage, mark};
+use afield_sync::Mutex;
 use rustls::Connection;
 
 use super::SecureError;
@@ -96,11 +96,11 @@ impl SecureStream {
 
 impl ByteStream for SecureStream {
     fn read(&self, buffer: &mut [u8], wait: bool) -> io::Result<usize> {
-        let mut input = lock(&self.input);
+        let mut input = self.input.lock();
         input.get_mut().blocking = wait;
         let mut filled = 0;
         while filled < buffer.len() {
-            let mut tls = lock(&self.tls);
+            let mut tls = self.tls.lock();
             match tls.reader().read(&mut buffer[filled..]) {
                 Ok(0) => break,
                 Ok(count) => filled += count,
@@ -126,7 +126,7 @@ impl ByteStream for SecureStream {
     }
 
     fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let mut tls = lock(&self.tls);
+        let mut tls = self.tls.lock();
         if !self.send_pending(&mut tls)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -141,17 +141,15 @@ impl ByteStream for SecureStream {
     }
 
     fn flush(&self) -> io::Result<bool> {
-        self.send_pending(&mut lock(&self.tls))
+        self.send_pending(&mut self.tls.lock())
     }
 
     fn has_buffered(&self) -> bool {
-        let input = match self.input.try_lock() {
-            Ok(input) => input,
-            Err(TryLockError::Poisoned(input)) => input.into_inner(),
-            // The thread that is reading takes the buffered data.
-            Err(TryLockError::WouldBlock) => return false,
+        // The thread that is reading takes the buffered data.
+        let Some(input) = self.input.try_lock() else {
+            return false;
         };
-        !input.buffer().is_empty() || !lock(&self.tls).wants_read()
+        !input.buffer().is_empty() || !self.tls.lock().wants_read()
     }
 
     fn socket(&self) -> BorrowedFd<'_> {

@@ -1,8 +1,10 @@
 //! Tests the generated stubs over a pair of in-memory queues.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use afield_sync::Mutex;
 
 use crate::endpoint::{Connection, Endpoint, ReceiveError, Remote};
 use crate::{Answer, CallError, DispatchError, interface};
@@ -31,7 +33,7 @@ struct Wire(Mutex<Sender<Vec<u8>>>);
 
 impl Connection for Wire {
     fn send(&self, message: &[u8]) -> Result<(), CallError> {
-        let sent = self.0.lock().unwrap().send(message.to_vec());
+        let sent = self.0.lock().send(message.to_vec());
         sent.map_err(|_| CallError::Connection("gone".into()))
     }
 }
@@ -47,13 +49,13 @@ impl Store for Memory {
     type Fault = &'static str;
 
     fn add(&self, number: u32) -> Result<u32, Self::Fault> {
-        let mut numbers = self.numbers.lock().unwrap();
+        let mut numbers = self.numbers.lock();
         numbers.push(number);
         Ok(numbers.len() as u32)
     }
 
     fn total(&self) -> Result<Result<u32, String>, Self::Fault> {
-        Ok(match self.numbers.lock().unwrap().iter().sum() {
+        Ok(match self.numbers.lock().iter().sum() {
             0 => Err("empty".into()),
             sum => Ok(sum),
         })
@@ -64,7 +66,7 @@ impl Store for Memory {
     }
 
     fn hint(&self, text: String) -> Result<(), Self::Fault> {
-        self.hints.lock().unwrap().push(text);
+        self.hints.lock().push(text);
         Ok(())
     }
 
@@ -76,7 +78,7 @@ impl Store for Memory {
 
     fn keep(&self, name: String, answer: Answer<u32>) -> Result<(), Self::Fault> {
         if name != "drop" {
-            self.kept.lock().unwrap().push(answer);
+            self.kept.lock().push(answer);
         }
         Ok(())
     }
@@ -133,15 +135,15 @@ fn calls_by_value_and_by_copy_and_restore() {
     assert!(total.poll().is_none());
     pair.serve().unwrap();
     assert_eq!(total.poll().unwrap().unwrap(), Err("empty".into()));
-    let seen = Arc::new(Mutex::new(None));
+    let seen = Arc::new(<Mutex<_>>::new(None));
     let seeing = Arc::clone(&seen);
     pair.client
-        .add_then(5, move |result| *seeing.lock().unwrap() = Some(result))
+        .add_then(5, move |result| *seeing.lock() = Some(result))
         .unwrap();
     pair.client.hint("one".into()).unwrap();
     pair.serve().unwrap();
-    assert_eq!(*seen.lock().unwrap(), Some(Ok(1)));
-    assert_eq!(*pair.memory.hints.lock().unwrap(), ["one"]);
+    assert_eq!(*seen.lock(), Some(Ok(1)));
+    assert_eq!(*pair.memory.hints.lock(), ["one"]);
     // One thread blocks in the call while this one serves it.
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| {
@@ -169,7 +171,7 @@ fn answers_may_come_later_or_never() {
     pair.serve().unwrap();
     assert_eq!(dropped.wait(), Err(CallError::Rejected));
     let kept = kept.wait_for(Duration::from_millis(5)).unwrap_err();
-    let mut answers = pair.memory.kept.lock().unwrap();
+    let mut answers = pair.memory.kept.lock();
     assert!(answers[1].is_cancelled() && !answers[0].is_cancelled());
     for answer in answers.drain(..) {
         answer.send(&9).unwrap();

@@ -8,20 +8,21 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use afield_checkpoint::{ReadWatch, State, Writer};
 use afield_home_sys::process;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Inherited;
 use afield_linux::{Pid, pidfd};
 use afield_proto::checkpoint::{SaveRequest, Schedule, resume_file};
 use afield_rerun::files::{DeputyFiles, LogDirectory};
 use afield_streams::readers::is_afield;
+use afield_sync::Mutex;
 
 use super::save::Series;
 use crate::migration::{Migrator, MoveError, RetryPolicy};
@@ -44,7 +45,7 @@ pub(crate) struct Schedules(Mutex<HashMap<Pid, Arc<Scheduled>>>);
 impl Schedules {
     /// Returns whether `pid` is the first process of a job with periodic checkpoints (`--checkpoint-every`).
     pub(crate) fn covers(&self, pid: Pid) -> bool {
-        lock(&self.0).contains_key(&pid)
+        self.0.lock().contains_key(&pid)
     }
 }
 
@@ -77,7 +78,7 @@ impl Scheduled {
         state: &State,
         input: Option<ReadWatch>,
     ) -> Result<(), MoveError> {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         if last.is_final {
             return Err(MoveError::Resuming);
         }
@@ -115,7 +116,7 @@ impl Scheduled {
 
     /// Begins the undo log of the checkpoint for which the job is stopped.
     pub fn begin_log(&self, taken_us: u64, handles: &[u64], has_natives: bool) -> Result<(), Refusal> {
-        let last = lock(&self.last);
+        let last = self.last.lock();
         if last.is_final {
             return Err(MoveError::Resuming.into());
         }
@@ -155,7 +156,7 @@ impl Scheduled {
         let due = Instant::now() + delay;
         loop {
             let left = due.saturating_duration_since(Instant::now());
-            if process::ends_within(pidfd, left.min(LOG_CHECK_INTERVAL)) || lock(&self.last).is_final {
+            if process::ends_within(pidfd, left.min(LOG_CHECK_INTERVAL)) || self.last.lock().is_final {
                 return false;
             }
             if left <= LOG_CHECK_INTERVAL || heeds_log && self.files.recorder.needs_checkpoint() {
@@ -251,12 +252,16 @@ impl Scheduled {
 
         series.forget_exited();
         undo::end(&self.files);
-        if !lock(&self.last).is_final
+        if !self.last.lock().is_final
             && let Err(error) = self.finish()
         {
             tracing::warn!(%pid, "its checkpoint is not removed: {error}");
         }
-        lock(&migrator.schedules.0).retain(|_, other| !std::ptr::eq(&**other, self));
+        migrator
+            .schedules
+            .0
+            .lock()
+            .retain(|_, other| !std::ptr::eq(&**other, self));
     }
 }
 
@@ -269,9 +274,9 @@ pub(super) fn replace(
     pid: Pid,
     schedule: Option<Schedule>,
 ) -> Result<bool, Refusal> {
-    let former = lock(&migrator.schedules.0).remove(&pid);
+    let former = migrator.schedules.0.lock().remove(&pid);
     let is_input_unread = former.is_some_and(|former| {
-        let mut last = lock(&former.last);
+        let mut last = former.last.lock();
         last.is_final = true;
         former.files.recorder.flush();
         former.files.recorder.switch_to(None);
@@ -303,7 +308,7 @@ pub(super) fn replace(
         }
 
         undo::begin(pid, &scheduled.files);
-        lock(&migrator.schedules.0).insert(pid, Arc::clone(&scheduled));
+        migrator.schedules.0.lock().insert(pid, Arc::clone(&scheduled));
         let migrator = Arc::clone(migrator);
         spawn("checkpoints", move || {
             let _busy = migrator.connections.activity.begin();

@@ -15,7 +15,6 @@ use afield_checkpoint::{Checkpoint, Process};
 use afield_deputy::run::descriptors::Inventory;
 use afield_deputy::run::stand_in::DeputyHandoff;
 use afield_dial::login::waiters::Client;
-use afield_home_sys::thread::lock;
 use afield_life::table::Activity;
 use afield_link::migration::Refusal;
 use afield_link::wire::{self, DESCRIPTORS_MAX, Inherited};
@@ -177,7 +176,7 @@ impl Source for Stored<'_> {
         }
 
         deputy.hold();
-        lock(&deputy.status).program.command = join_arguments(&process.arguments);
+        deputy.status.lock().program.command = join_arguments(&process.arguments);
         let handoff = DeputyHandoff {
             has_semaphores: false,
             inventory,

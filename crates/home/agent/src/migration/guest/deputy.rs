@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_home_sys::thread::lock;
 use afield_life::home::Rejection;
 use afield_link::migration::Refusal;
 use afield_proto::messages::ToDeputy;
@@ -30,7 +29,7 @@ impl Migration<'_> {
     /// Starts buffering the deputy's messages to its guest.
     pub(super) fn pause(&self) -> Result<(), Refusal> {
         // The channel's reader holds this lock, so all earlier messages have been forwarded to the source.
-        let _heard = lock(&self.deputy.incoming);
+        let _heard = self.deputy.incoming.lock();
         let paused = self.deputy.life.try_record(LifeEvent::Pause);
         paused.map_err(|rejection| match rejection {
             Rejection::Ended => MoveError::Ended.into(),
@@ -77,7 +76,7 @@ impl Migration<'_> {
     /// restores the guest. If `target` is `None`, the thread that runs the migration reads the messages
     /// itself.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> Result<(), MoveError> {
-        let _heard = lock(&self.deputy.incoming);
+        let _heard = self.deputy.incoming.lock();
         let event = LifeEvent::HandOver(target.map(|target| target.number));
         self.deputy
             .life
@@ -86,7 +85,7 @@ impl Migration<'_> {
         self.source.poller.remove(&self.deputy);
 
         // The files that either copy closes from now on must not release these locks.
-        lock(&self.deputy.status).locks.suspend();
+        self.deputy.status.lock().locks.suspend();
 
         let Some(target) = target else { return Ok(()) };
         target.deputies.add_arriving(&self.deputy);
@@ -96,7 +95,7 @@ impl Migration<'_> {
     /// Gives the guest to the target node, or to home.
     pub(super) fn commit(&self, target: Option<&Arc<Session>>) -> Result<(), MoveError> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
-        let _heard = lock(&deputy.incoming);
+        let _heard = deputy.incoming.lock();
         if self.source.is_over() || !self.source.deputies.contains(deputy) {
             return Err(MoveError::EndedMeanwhile);
         }
@@ -125,7 +124,7 @@ impl Migration<'_> {
 
         let way = target.files.names.starts.end_start(pid);
         {
-            let mut status = lock(&deputy.status);
+            let mut status = deputy.status.lock();
             status.directory.pins = way;
             // The nice value has not been sent to the target yet.
             status.sent.nice = 0;
@@ -167,7 +166,7 @@ impl Migration<'_> {
     /// deputy's buffered messages to the guest, unless the guest is swapped out to disk.
     pub(in crate::migration) fn take_back(&self, target: Option<&Arc<Session>>) {
         let deputy = &self.deputy;
-        let _heard = lock(&deputy.incoming);
+        let _heard = deputy.incoming.lock();
         if deputy.listener() != self.source.number {
             if let Some(target) = target {
                 target.poller.remove(deputy);
@@ -177,7 +176,7 @@ impl Migration<'_> {
                 self.source
                     .end_on_error(self.source.channels.tell(deputy, &ToDeputy::AbortRestore));
             }
-            lock(&deputy.status).locks.resume();
+            deputy.status.lock().locks.resume();
             self.source.end_on_error(self.source.poller.add(deputy));
         }
 

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use afield_abi::state::descriptors::DIRECTORY_LOCK;
-use afield_home_sys::thread::lock;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Inherited;
 use afield_linux::Pid;
@@ -47,7 +46,7 @@ impl Migration<'_> {
     /// Updates the FUSE inode numbers of a migrating guest's locked files. The deputy tracks record locks by
     /// these numbers, and the target node numbers files differently.
     pub(super) fn renumber_locks(&self, target: &Session) {
-        let former = lock(&self.deputy.status).locks.take_suspended();
+        let former = self.deputy.status.lock().locks.take_suspended();
         if former.is_empty() {
             return;
         }
@@ -65,7 +64,7 @@ impl Migration<'_> {
                 continue;
             };
             renumbered.insert(old, new);
-            lock(&self.deputy.status).locks.insert(new, access);
+            self.deputy.status.lock().locks.insert(new, access);
         }
 
         let message = ToDeputy::LocksMoved(renumbered.into_iter().collect());

@@ -13,7 +13,6 @@ use std::time::Duration;
 use afield_abi::state::descriptors::REMOVED_DIRECTORY;
 use afield_descriptors::open_files::refuse;
 use afield_file_service::files::Offer;
-use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Usage};
@@ -78,7 +77,7 @@ impl<'a> Guests<'a> {
         guest.spawn.is_spread = deputy.job_record.supervisor.is_some();
 
         for Descriptor { number, object } in &mut guest.spawn.descriptors {
-            if matches!(*object, Inherited::File { node, .. } if lock(&deputy.status).locks.contains(node)) {
+            if matches!(*object, Inherited::File { node, .. } if deputy.status.lock().locks.contains(node)) {
                 guest.locked.push(*number);
             }
             self.refuse_removed_directory(*number, object)?;
@@ -114,7 +113,7 @@ impl<'a> Guests<'a> {
         let mut offers = Vec::new();
         for descriptor in &guest.spawn.descriptors {
             if let Inherited::File { node, flags, .. } = descriptor.object
-                && !lock(&deputy.status).locks.contains(node)
+                && !deputy.status.lock().locks.contains(node)
                 && let Some(file) = self.source.files.open_files.departing_writer(node, flags)?
             {
                 offers.push(target.files.open_files.offer(deputy.pid, file)?);
@@ -315,7 +314,7 @@ impl Source for Guests<'_> {
             }
             super::mappings::split_jobs::note_departure(self.source, self.target, &member.deputy);
 
-            let mut status = lock(&member.deputy.status);
+            let mut status = member.deputy.status.lock();
             status.mobility.swap.file = None;
             status
                 .usage

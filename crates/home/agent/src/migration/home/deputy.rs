@@ -10,7 +10,6 @@ use afield_deputy::restore::first_mapped;
 use afield_file_service::files::FileService;
 use afield_file_service::files::lock_memory::Transit;
 use afield_file_service::files::rights::Rights;
-use afield_home_sys::thread::lock;
 use afield_image::{Image, MappedFile, Restore, Signal, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::Inherited;
@@ -189,7 +188,7 @@ impl Migration<'_> {
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         // The dry run's process has fresh timer ids, but `execve` does not reset the deputy's.
         if !guest.image.timers.is_empty()
-            && lock(&self.deputy.status).mobility.was_native
+            && self.deputy.status.lock().mobility.was_native
             && !afield_image::sys::process::can_choose_timer_ids()
         {
             return Err("its POSIX timers need their ids, which a process that has left home can get back only since Linux 6.16; move it to `embedded` instead".to_owned().into());
@@ -245,13 +244,13 @@ impl Migration<'_> {
     /// [`FromDeputy::Prepared`]. The deputy's messages to its guest are queued in the meantime.
     fn ask(&self, request: ToDeputy) -> Result<DryRun, MoveError> {
         // An earlier attempt may have given up before its answer came.
-        lock(&self.deputy.status).mobility.prepared = None;
+        self.deputy.status.lock().mobility.prepared = None;
         self.source.channels.tell(&self.deputy, &request)?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             self.deputy.flush().map_err(MoveError::DeputyChannel)?;
             let received = self.read_messages()?;
-            let prepared = lock(&self.deputy.status).mobility.prepared.take();
+            let prepared = self.deputy.status.lock().mobility.prepared.take();
             match (prepared, received) {
                 (Some((answer, channel)), _) => {
                     let credentials = answer.map_err(MoveError::RefusedByDeputy)?;
@@ -279,7 +278,7 @@ impl Migration<'_> {
 
     /// Reads and handles the pending messages from a deputy whose guest is migrating home.
     fn read_messages(&self) -> Result<Received, MoveError> {
-        let mut incoming = lock(&self.deputy.incoming);
+        let mut incoming = self.deputy.incoming.lock();
         let received = from_deputies::receive(&self.deputy, &mut incoming)?;
         while let Some(handled) = from_deputies::handle_next(self.source, &self.deputy, &mut incoming)? {
             // The process no longer depends on its node.

@@ -18,7 +18,6 @@ use std::sync::atomic::Ordering;
 use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_coordination::events;
 use afield_deputy::terminal;
-use afield_home_sys::thread::lock;
 use afield_image::{PageBuffer, Stacks, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::{Descriptor, Inherited};
@@ -119,7 +118,7 @@ impl<'a, 'b> Home<'a, 'b> {
     fn announce(&self) {
         let guest = self.named;
         if !matches!(self.why, ReturnReason::Asked | ReturnReason::Drained)
-            && !lock(&guest.status).mobility.crashes
+            && !guest.status.lock().mobility.crashes
             && let Some(path) = terminal_of(guest.job)
             && guest.job_record.announces_move.swap(false, Ordering::Relaxed)
         {
@@ -333,7 +332,7 @@ impl Target for Home<'_, '_> {
                     .notices
                     .explain_stay(self.named.pid, call, &refusal.why),
             );
-            let mobility = &mut lock(&self.named.status).mobility;
+            let mobility = &mut self.named.status.lock().mobility;
             (mobility.stays, mobility.refusal) = (true, Some(refusal.why.clone()));
         }
     }
@@ -376,8 +375,8 @@ fn is_launcher(guest: &DeputyEntry) -> bool {
     const FORKS_MIN: u64 = 2;
     const CHANGES_PER_FORK_MAX: u64 = 8;
 
-    let forks = u64::from(lock(&guest.status).program.fork_count);
-    let changes = lock(&guest.tally).by_cause()[Cause::Change as usize].trips;
+    let forks = u64::from(guest.status.lock().program.fork_count);
+    let changes = guest.tally.lock().by_cause()[Cause::Change as usize].trips;
     forks >= FORKS_MIN && changes <= CHANGES_PER_FORK_MAX * forks
 }
 

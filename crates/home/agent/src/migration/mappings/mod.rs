@@ -15,13 +15,14 @@ mod second_users;
 pub(super) mod split_jobs;
 mod watchlist;
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
 use afield_file_service::files::lock_memory::{Claim, Description, MappedFile};
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 
 use self::watchlist::{Entry, Watchlist};
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
@@ -157,7 +158,7 @@ impl Request<'_> {
         }
 
         let own = Arc::downgrade(&file.description(&self.session.files)?);
-        let mut admitted = lock(&self.migrator.mappings.contained);
+        let mut admitted = self.migrator.mappings.contained.lock();
         let earlier = admitted.iter().find(|(other, _)| other.ptr_eq(&own));
         if earlier
             .and_then(|(_, pid)| self.session.deputy(*pid))
@@ -187,7 +188,7 @@ impl Request<'_> {
             match description.claim() {
                 Claim::Granted => return recall::watch(self.migrator, entry(&description)).map(|()| true),
                 Claim::Unleasable => {
-                    let _admitting = lock(&self.migrator.mappings.admitting);
+                    let _admitting = self.migrator.mappings.admitting.lock();
                     if second_users::find(self.migrator, &entry(&description))?.is_empty() {
                         description.watch();
                         return second_users::watch(self.migrator, entry(&description)).map(|()| true);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use afield_file_service::files::lock_memory::{Description, Tenure};
 use afield_file_service::files::ofd_lock;
-use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::thread::spawn;
 use afield_life::home::Phase;
 use afield_link::migration::FRAME_BYTES_MAX;
 use afield_link::sharing::{FileUser, LOCK_MEMORY_PAUSE};
@@ -89,14 +89,14 @@ struct Freeze<'a>(&'a Session);
 
 impl<'a> Freeze<'a> {
     fn new(session: &'a Session) -> Self {
-        *lock(&session.mappings.freezes) += 1;
+        *session.mappings.freezes.lock() += 1;
         Self(session)
     }
 }
 
 impl Drop for Freeze<'_> {
     fn drop(&mut self) {
-        let mut count = lock(&self.0.mappings.freezes);
+        let mut count = self.0.mappings.freezes.lock();
         *count -= 1;
         if *count == 0 {
             self.0.end_on_error(self.0.node.unpause(LOCK_MEMORY_PAUSE));

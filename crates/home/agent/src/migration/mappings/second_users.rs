@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use afield_file_service::files::lock_memory::Tenure;
-use afield_home_sys::thread::lock;
 use afield_life::home::Phase;
 use afield_linux::Pid;
 use afield_linux::proc::{self, Census};
@@ -37,7 +36,7 @@ pub(super) struct User {
 
 impl User {
     fn belongs_to(&self, job: &Job) -> bool {
-        let departed = lock(&job.departed).clone();
+        let departed = job.departed.lock().clone();
         let lineage = std::iter::successors(Some(self.pid), |&pid| proc::parent(pid));
         let guest = self.session.as_ref().and_then(|session| session.deputy(self.pid));
         guest.is_some_and(|guest| guest.job == job.pid)

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use afield_linux::proc::{self, Stat};
 
@@ -33,7 +32,7 @@ pub(in crate::migration) struct Homecoming<'a> {
 impl<'a> Homecoming<'a> {
     /// Returns `None` in a spread job, which has its own rules, and for a guest that only comes to dump core.
     pub fn begin(migrator: &'a Migrator, source: &'a Session, guest: &'a DeputyEntry) -> Option<Self> {
-        if guest.job_record.supervisor.is_some() || lock(&guest.status).mobility.crashes {
+        if guest.job_record.supervisor.is_some() || guest.status.lock().mobility.crashes {
             return None;
         }
 
@@ -92,7 +91,7 @@ pub(super) fn is_partly_at_home(migrator: &Migrator, job: &Job) -> bool {
     };
     // In this order, a move that ends meanwhile is not missed.
     let is_coming = job.homecomings.load(Ordering::SeqCst) > 0;
-    let departed = lock(&job.departed).clone();
+    let departed = job.departed.lock().clone();
     is_coming || departed.iter().any(is_native)
 }
 
@@ -108,7 +107,7 @@ pub(in crate::migration) fn note_departure(
     }
 
     let leaves_others = source.all_deputies().iter().any(|guest| guest.job == moved.job);
-    let mut departed = lock(&job.departed);
+    let mut departed = job.departed.lock();
     if leaves_others || !departed.is_empty() {
         departed.retain(|&pid| pid != moved.pid && proc::start_time(pid).is_some());
         departed.push(moved.pid);

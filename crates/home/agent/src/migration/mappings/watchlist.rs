@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::Builder;
 use std::time::Duration;
 
 use afield_file_service::files::lock_memory::{Description, MappedFile};
-use afield_home_sys::thread::lock;
 use afield_link::sharing::MappedInode;
 use afield_link::wire::presentable;
+use afield_sync::Mutex;
 
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
@@ -86,17 +86,17 @@ pub(super) struct Watchlist(Arc<Mutex<HashMap<(u64, u64), Entry>>>);
 
 impl Watchlist {
     pub fn entries(&self) -> Vec<Entry> {
-        lock(&self.0).values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 
     /// Returns `entry` with the jobs that have been added since.
     pub fn current(&self, entry: &Entry) -> Entry {
-        lock(&self.0).get(&entry.key).unwrap_or(entry).clone()
+        self.0.lock().get(&entry.key).unwrap_or(entry).clone()
     }
 
     /// Has the thread drop `entry` if `is_finished` holds. No update comes in between.
     pub fn retire(&self, entry: &Entry, is_finished: impl FnOnce() -> bool) {
-        if let Some(listed) = lock(&self.0).get_mut(&entry.key)
+        if let Some(listed) = self.0.lock().get_mut(&entry.key)
             && listed.description.as_ref().map(Weak::as_ptr) == entry.description.as_ref().map(Weak::as_ptr)
             && is_finished()
         {
@@ -111,11 +111,11 @@ impl Watchlist {
         name: &str,
         check: impl Fn(&[Entry]) -> Duration + Send + 'static,
     ) -> io::Result<()> {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         if entries.is_empty() {
             let list = Arc::clone(&self.0);
             let live = move || {
-                let mut entries = lock(&list);
+                let mut entries = list.lock();
                 entries.retain(|_, entry| entry.is_live());
                 (!entries.is_empty()).then(|| Vec::from_iter(entries.values().cloned()))
             };

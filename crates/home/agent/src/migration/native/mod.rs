@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use afield_deputy::run::stand_in::DeputyHandoff;
 use afield_file_service::files::Offer;
 use afield_home_sys::proc;
-use afield_home_sys::thread::lock;
 use afield_image::{Image, Pages, StoppedProcess, Throttle, Tracking};
 use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::wire::DESCRIPTORS_MAX;
@@ -137,7 +136,7 @@ impl<'a> Natives<'a> {
             (Some(path), Purpose::Balancing) => {
                 Err(format!("other processes may share its mapping of {path}").into())
             }
-            (Some(_), Purpose::Required) => depart(&mut lock(&supervisor.sharers), self.migrator, members),
+            (Some(_), Purpose::Required) => depart(&mut supervisor.sharers.lock(), self.migrator, members),
         }
     }
 
@@ -300,7 +299,7 @@ impl Source for Natives<'_> {
 
         let (target, arguments) = (self.target, fs::read(format!("/proc/{pid}/cmdline"))?);
         deputy.hold();
-        lock(&deputy.status).program.command = join_arguments(&arguments);
+        deputy.status.lock().program.command = join_arguments(&arguments);
         let order = DeputyHandoff {
             inventory,
             handle_first,
@@ -356,7 +355,7 @@ impl Source for Natives<'_> {
         let process = self.stopped.get_mut(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let (target, deputy, name) = (self.target, &member.deputy, member.order.name.clone());
         // The signals that arrived during the pause precede those that the new deputy forwards.
-        let unread = lock(&deputy.incoming);
+        let unread = deputy.incoming.lock();
         target.register_running(deputy)?;
 
         let news = process
@@ -392,7 +391,7 @@ impl Source for Natives<'_> {
             stopped::start_deputy(target, deputy, &name);
         }
         let history = self.migrator.returned.take(deputy.pid);
-        lock(&deputy.status).mobility.history = history;
+        deputy.status.lock().mobility.history = history;
         Ok(())
     }
 

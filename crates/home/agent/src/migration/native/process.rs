@@ -197,7 +197,7 @@ impl Process {
         // Block all signals: from now on they belong to the guest.
         let _ = ptrace::set_blocked(self.pid, u64::MAX);
         let news = news.into_iter().map(|signal| signal.0).collect();
-        afield_linux::lock(&deputy.status).mobility.was_native = true;
+        deputy.status.lock().mobility.was_native = true;
         deputy.send_first_message(&order);
         self.held.release();
         self.held.threads.clear();

@@ -5,16 +5,16 @@ mod screen;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, ReadRequest, RequestHeader};
 use afield_file_service::files::FileService;
-use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp, presentable};
 use afield_linux::Pid;
 use afield_proto::reports::Transfer;
 use afield_streams::table::{OutputKind, Streams};
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 use self::meter::Meter;
@@ -65,7 +65,9 @@ impl Transfers {
 
     /// Registers a new job, whose terminal shows progress if it `wants_progress`.
     pub(super) fn begin(&self, root: &DeputyEntry, wants_progress: bool) {
-        lock(&self.jobs).insert(root.job, Entry::new(root, wants_progress.then(Screen::default)));
+        self.jobs
+            .lock()
+            .insert(root.job, Entry::new(root, wants_progress.then(Screen::default)));
     }
 
     pub(super) fn set_starter(&self, pid: Pid) {
@@ -74,7 +76,7 @@ impl Transfers {
 
     /// Counts data of a guest. Returns whether its meter has yet to learn a file's name in this period.
     pub(super) fn count(&self, deputy: &DeputyEntry, direction: Direction, bytes: usize) -> bool {
-        let mut jobs = lock(&self.jobs);
+        let mut jobs = self.jobs.lock();
         let entry = jobs.entry(deputy.job).or_insert_with(|| Entry::new(deputy, None));
         entry.pid = deputy.pid;
         entry.meter.add(direction, bytes)
@@ -86,7 +88,8 @@ impl Transfers {
     }
 
     pub(super) fn of(&self, deputy: &DeputyEntry) -> Option<Transfer> {
-        lock(&self.jobs)
+        self.jobs
+            .lock()
             .get(&deputy.job)
             .filter(|entry| entry.pid == deputy.pid)?
             .meter
@@ -94,7 +97,9 @@ impl Transfers {
     }
 
     fn with_screen(&self, job: Pid, work: impl FnOnce(&mut Screen)) {
-        if let Some(screen) = lock(&self.jobs)
+        if let Some(screen) = self
+            .jobs
+            .lock()
             .get_mut(&job)
             .and_then(|entry| entry.screen.as_mut())
         {
@@ -134,7 +139,8 @@ impl Transfers {
 
         if self.count(&deputy, direction, bytes) {
             let path = presentable(&files.tree.path_of_request(request).to_string_lossy());
-            lock(&self.jobs)
+            self.jobs
+                .lock()
                 .get_mut(&deputy.job)?
                 .meter
                 .set_path(direction, path);
@@ -170,7 +176,7 @@ impl Transfers {
 /// Ends a period of all meters, and updates the terminals. Call every [`PERIOD`].
 pub(super) fn tick(session: &Session) {
     let (now, mut shown) = (Instant::now(), Vec::new());
-    let mut jobs = lock(&session.transfers.jobs);
+    let mut jobs = session.transfers.jobs.lock();
     jobs.retain(|_, entry| entry.job.strong_count() > 0);
     // The embedded node has no link to wait for.
     if session.embedded_pid.is_none() {

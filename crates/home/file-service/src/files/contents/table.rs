@@ -17,11 +17,12 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_link::contents::{Hash, SEGMENT_BYTES, Segment, hash};
-use afield_linux::{Limit, lock, proc};
+use afield_linux::{Limit, proc};
+use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Statx;
 use serde::{Deserialize, Serialize};
 
@@ -151,7 +152,7 @@ struct Saved<'a> {
 
 pub(super) fn table() -> MutexGuard<'static, Table> {
     static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
-    lock(&TABLE)
+    TABLE.lock()
 }
 
 /// Loads the hashes that an earlier agent has saved, if any.

@@ -11,10 +11,10 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use rustix::fs::{Mode, OFlags, Statx};
 use rustix::io::Errno;
 
@@ -46,7 +46,7 @@ impl InodeTable {
             return layers.stat(&descriptor.file);
         }
 
-        let found = match &*lock(&inode.location) {
+        let found = match &*inode.location.lock() {
             Some(place) => (place.parent, place.name.clone()),
             None => return Err(Errno::STALE),
         };
@@ -97,7 +97,7 @@ impl InodeTable {
 
         let clock = self.clock.fetch_add(1, Ordering::Relaxed);
         inode.touched.store(clock, Ordering::Relaxed);
-        let mut slot = lock(&inode.descriptor);
+        let mut slot = inode.descriptor.lock();
         let kept = Arc::clone(slot.get_or_insert_with(|| Arc::clone(&fresh)));
         drop(slot);
         drop(fresh);
@@ -110,7 +110,10 @@ impl InodeTable {
     /// Puts an inode's `O_PATH` descriptor back in the cache if it is missing. Call after pinning the inode,
     /// since another thread may have evicted the descriptor just before.
     pub fn restore(&self, inode: &Inode, descriptor: &Arc<PathDescriptor>) {
-        lock(&inode.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
+        inode
+            .descriptor
+            .lock()
+            .get_or_insert_with(|| Arc::clone(descriptor));
     }
 
     /// Keeps an inode's `O_PATH` descriptor open, since the inode may be impossible to reopen after an
@@ -133,7 +136,7 @@ impl InodeTable {
     /// it has been idle for two full intervals between calls. Call every few seconds, so that an idle node
     /// does not keep home's mounts busy or deleted files open.
     pub fn trim(&self) {
-        let mut trimmed = lock(&self.trimmed);
+        let mut trimmed = self.trimmed.lock();
         let limit = trimmed[0];
         *trimmed = [trimmed[1], self.clock.fetch_add(1, Ordering::Relaxed)];
         drop(trimmed);
@@ -157,7 +160,7 @@ impl InodeTable {
     pub fn residents(&self, kind: u32) -> Vec<Arc<PathDescriptor>> {
         let mut all = Vec::new();
         for shard in &self.by_id {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             let inodes = shard.values().filter(|inode| inode.identity.kind == kind);
             all.extend(inodes.filter_map(|inode| inode.resident()));
         }
@@ -169,10 +172,10 @@ impl InodeTable {
     fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
         let mut all = Vec::new();
         for shard in &self.by_id {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             all.extend(shard.values().filter_map(|inode| {
                 let touched = inode.touched.load(Ordering::Relaxed);
-                let open = touched < limit && inode.is_evictable() && lock(&inode.descriptor).is_some();
+                let open = touched < limit && inode.is_evictable() && inode.descriptor.lock().is_some();
                 open.then(|| (touched, Arc::clone(inode)))
             }));
         }
@@ -202,7 +205,7 @@ impl InodeTable {
             if let Some(descriptor) = current.resident() {
                 break descriptor;
             }
-            let (parent, name) = match &*lock(&current.location) {
+            let (parent, name) = match &*current.location.lock() {
                 Some(place) => (place.parent, place.name.clone()),
                 None => return Err(Errno::STALE),
             };

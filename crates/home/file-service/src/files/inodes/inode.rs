@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use super::{DescriptorBudget, Identity, Result};
@@ -161,11 +161,11 @@ impl Inode {
     }
 
     pub fn parent(&self) -> Option<u64> {
-        lock(&self.location).as_ref().map(|place| place.parent)
+        self.location.lock().as_ref().map(|place| place.parent)
     }
 
     pub fn name(&self) -> Option<CString> {
-        lock(&self.location).as_ref().map(|place| place.name.clone())
+        self.location.lock().as_ref().map(|place| place.name.clone())
     }
 
     /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if there is no mark,
@@ -184,21 +184,21 @@ impl Inode {
     /// Remembers `reader` as this inode's latest read-only open file. Home can use it to test for writers
     /// without opening the file again.
     pub fn set_reader(&self, reader: &Arc<OpenFile>) {
-        *lock(&self.reader) = Arc::downgrade(reader);
+        *self.reader.lock() = Arc::downgrade(reader);
     }
 
     pub fn set_creator(&self, creator: &Arc<OpenFile>) {
-        *lock(&self.creator) = Arc::downgrade(creator);
+        *self.creator.lock() = Arc::downgrade(creator);
     }
 
     /// Returns the open file with which a guest has created this inode, unless it has been released.
     pub fn creator(&self) -> Option<Arc<OpenFile>> {
-        lock(&self.creator).upgrade()
+        self.creator.lock().upgrade()
     }
 
     /// Locks and returns the inode's fanotify state. Take no other lock while holding the guard.
     pub fn watch(&self) -> MutexGuard<'_, Watch> {
-        lock(&self.watch)
+        self.watch.lock()
     }
 
     pub fn is_unwatchable(&self) -> bool {
@@ -241,7 +241,7 @@ impl Inode {
     }
 
     fn index_pins(&self) {
-        if let Some(mut open) = self.open_directories.as_deref().map(lock) {
+        if let Some(mut open) = self.open_directories.as_deref().map(Mutex::lock) {
             match self.is_open() {
                 true => open.insert(self.id),
                 false => open.remove(&self.id),
@@ -255,7 +255,7 @@ impl Inode {
 
     /// Returns the cached `O_PATH` descriptor, if any.
     pub fn resident(&self) -> Option<Arc<PathDescriptor>> {
-        lock(&self.descriptor).clone()
+        self.descriptor.lock().clone()
     }
 
     pub fn is_shared(&self) -> bool {
@@ -282,7 +282,7 @@ impl Inode {
 
     /// Takes the cached descriptor, even if the inode is pinned.
     pub fn take_descriptor(&self) -> Option<Arc<PathDescriptor>> {
-        lock(&self.descriptor).take()
+        self.descriptor.lock().take()
     }
 
     pub(super) fn is_evictable(&self) -> bool {
@@ -291,7 +291,7 @@ impl Inode {
 
     /// Closes the descriptor if it is still evictable. The close happens outside the inode's lock.
     pub fn close(&self) {
-        let taken = lock(&self.descriptor).take_if(|_| self.is_evictable());
+        let taken = self.descriptor.lock().take_if(|_| self.is_evictable());
         drop(taken);
     }
 }

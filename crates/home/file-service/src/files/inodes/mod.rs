@@ -13,10 +13,10 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
-use afield_linux::lock;
+use afield_sync::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
 
 use super::Result;
@@ -96,18 +96,18 @@ impl InodeTable {
     }
 
     fn identities(&self, identity: &Identity) -> MutexGuard<'_, HashMap<Identity, Arc<Inode>, Mixing>> {
-        lock(&self.by_identity[identity.inode as usize % SHARDS])
+        self.by_identity[identity.inode as usize % SHARDS].lock()
     }
 
     pub fn get(&self, id: u64) -> Result<Arc<Inode>> {
-        let shard = self.ids(id).read().unwrap_or_else(PoisonError::into_inner);
+        let shard = self.ids(id).read();
         shard.get(&id).cloned().ok_or(Errno::STALE)
     }
 
     pub fn symbolic_links(&self) -> Vec<Arc<Inode>> {
         let mut links = Vec::new();
         for shard in &self.by_id {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             links.extend(
                 shard
                     .values()
@@ -120,7 +120,7 @@ impl InodeTable {
 
     /// Returns up to `most` known children of a directory.
     pub fn children(&self, directory: u64, most: usize) -> Vec<Arc<Inode>> {
-        let all = lock(self.ids_in(directory));
+        let all = self.ids_in(directory).lock();
         let ids: Vec<u64> = all
             .get(&directory)
             .into_iter()
@@ -144,7 +144,7 @@ impl InodeTable {
             return;
         }
         if let Some(before) = before
-            && let Entry::Occupied(mut within) = lock(self.ids_in(before)).entry(before)
+            && let Entry::Occupied(mut within) = self.ids_in(before).lock().entry(before)
         {
             within.get_mut().remove(&id);
             if within.get().is_empty() {
@@ -152,7 +152,7 @@ impl InodeTable {
             }
         }
         if let Some(now) = now {
-            lock(self.ids_in(now)).entry(now).or_default().insert(id);
+            self.ids_in(now).lock().entry(now).or_default().insert(id);
         }
     }
 
@@ -184,7 +184,7 @@ impl InodeTable {
         let inode = Arc::new(Inode::new(id, identity, place, &self.open_directories));
         inode.lookups.store(1, Ordering::Release);
 
-        let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.ids(id).write();
         ids.insert(id, Arc::clone(&inode));
         self.change_directory(id, None, directory);
         entry.insert(Arc::clone(&inode));
@@ -202,7 +202,7 @@ impl InodeTable {
     /// one.
     pub fn assign(&self, id: u64, identity: Identity) -> Option<Arc<Inode>> {
         let mut shard = self.identities(&identity);
-        let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.ids(id).write();
         let Entry::Vacant(entry) = ids.entry(id) else {
             return None;
         };
@@ -215,7 +215,7 @@ impl InodeTable {
     /// Increments the lookup count of a known inode.
     pub fn enter_again(&self, inode: &Arc<Inode>) {
         let mut shard = self.identities(&inode.identity);
-        let mut ids = self.ids(inode.id).write().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.ids(inode.id).write();
         // The inode may have been forgotten since the caller obtained it.
         ids.entry(inode.id).or_insert_with(|| {
             self.change_directory(inode.id, None, inode.parent());
@@ -231,7 +231,7 @@ impl InodeTable {
 
     /// The ids of the regular files with this device and inode number, on any mount.
     pub fn with_number(&self, device: u64, number: u64) -> Vec<u64> {
-        let shard = lock(&self.by_identity[number as usize % SHARDS]);
+        let shard = self.by_identity[number as usize % SHARDS].lock();
         let is_it = |of: &Identity| (of.device, of.inode, of.kind) == (device, number, libc::S_IFREG);
         shard
             .values()
@@ -275,7 +275,7 @@ impl InodeTable {
     pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Inode>> {
         let shard = self.identities(identity);
         let inode = Arc::clone(shard.get(identity)?);
-        if lock(&inode.descriptor).is_none() {
+        if inode.descriptor.lock().is_none() {
             return None;
         }
         inode.lookups.fetch_add(1, Ordering::AcqRel);
@@ -289,7 +289,7 @@ impl InodeTable {
 
     pub fn set_location(&self, inode: &Inode, place: Option<(u64, &CStr)>) {
         let Some((parent, name)) = place else { return };
-        let mut current = lock(&inode.location);
+        let mut current = inode.location.lock();
         if current
             .as_ref()
             .is_none_or(|place| place.parent != parent || *place.name != *name)
@@ -301,7 +301,7 @@ impl InodeTable {
             self.change_directory(inode.id, before.as_ref().map(|place| place.parent), Some(parent));
 
             if let Some(before) = before {
-                let mut others = lock(&inode.other_names);
+                let mut others = inode.other_names.lock();
                 others.remove((parent, name));
                 others.insert(before.parent, before.name);
             }
@@ -321,7 +321,7 @@ impl InodeTable {
             return None;
         }
 
-        let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.ids(id).write();
         let by_id = ids.remove(&id);
         self.change_directory(id, inode.parent(), None);
         let is_this = shard
@@ -344,9 +344,7 @@ impl InodeTable {
     /// Returns the number of inodes that home's file server is tracking, including the root.
     pub fn count(&self) -> usize {
         let shards = self.by_id.iter();
-        shards
-            .map(|shard| shard.read().unwrap_or_else(PoisonError::into_inner).len())
-            .sum()
+        shards.map(|shard| shard.read().len()).sum()
     }
 }
 
@@ -360,13 +358,13 @@ impl InodeAccess for InodeTable {
         let reader = self
             .get(inode)
             .ok()
-            .and_then(|inode| lock(&inode.reader).upgrade());
+            .and_then(|inode| inode.reader.lock().upgrade());
         reader.map(|reader| inspect((*reader).as_fd())).is_some()
     }
 
     fn open_child(&self, directory: u64, name: &[u8]) -> Option<u64> {
         let is_named = |inode: &Inode| inode.name().is_some_and(|own| own.as_bytes() == name);
-        let open = Vec::from_iter(lock(&self.open_directories).iter().copied());
+        let open = Vec::from_iter(self.open_directories.lock().iter().copied());
         open.into_iter()
             .filter_map(|id| self.get(id).ok())
             .filter(|inode| inode.parent() == Some(directory) && is_named(inode))

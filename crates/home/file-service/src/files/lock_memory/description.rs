@@ -4,9 +4,10 @@
 //! descriptions is therefore global. Locks are taken in the order `LEASING`, `ALL`, a description's state.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::{Mutex, RwLock};
 use rustix::io::Errno;
 
 use super::sys;
@@ -79,7 +80,7 @@ impl AsFd for Description {
 impl Drop for Description {
     fn drop(&mut self) {
         // A deputy may keep the description open.
-        self.set_tenure(&mut lock(&self.state), Tenure::Free);
+        self.set_tenure(&mut self.state.lock(), Tenure::Free);
     }
 }
 
@@ -89,7 +90,7 @@ pub(crate) fn id_of(file: impl AsFd) -> Result<FileId> {
 
 /// Returns the descriptions, in all sessions, of the files that `is_wanted` selects.
 pub fn descriptions(is_wanted: impl Fn(FileId) -> bool) -> Vec<Arc<Description>> {
-    let mut all = lock(&ALL);
+    let mut all = ALL.lock();
     all.retain(|(_, description)| description.strong_count() > 0);
     all.iter()
         .filter(|(id, _)| is_wanted(*id))
@@ -99,7 +100,7 @@ pub fn descriptions(is_wanted: impl Fn(FileId) -> bool) -> Vec<Arc<Description>>
 
 /// Returns the description that has a lease on `file`. This process must use it instead of opening the file.
 pub fn leased(file: impl AsFd) -> Option<Arc<Description>> {
-    if lock(&ALL).is_empty() {
+    if ALL.lock().is_empty() {
         return None;
     }
     let id = id_of(file).ok()?;
@@ -110,7 +111,7 @@ pub fn leased(file: impl AsFd) -> Option<Arc<Description>> {
 
 /// Runs `work`, which leases `file` briefly, unless that would end a lasting lease.
 pub(crate) fn unless_leased<T>(file: BorrowedFd<'_>, work: impl FnOnce() -> T) -> Option<T> {
-    let _leasing = LEASING.read().unwrap_or_else(PoisonError::into_inner);
+    let _leasing = LEASING.read();
     leased(file).is_none().then(work)
 }
 
@@ -123,12 +124,12 @@ impl Description {
             allows_lease,
             state: Mutex::default(),
         });
-        lock(&ALL).push((description.id, Arc::downgrade(&description)));
+        ALL.lock().push((description.id, Arc::downgrade(&description)));
         Ok(description)
     }
 
     pub fn tenure(&self) -> Tenure {
-        lock(&self.state).tenure
+        self.state.lock().tenure
     }
 
     fn set_tenure(&self, state: &mut State, tenure: Tenure) {
@@ -141,17 +142,17 @@ impl Description {
 
     /// Returns whether further handles may use this description.
     pub(super) fn is_shareable(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         !state.is_exclusive && !state.has_escaped && (state.tenure != Tenure::Yielded || state.is_recalled)
     }
 
     pub(super) fn set_exclusive(&self) {
-        lock(&self.state).is_exclusive = true;
+        self.state.lock().is_exclusive = true;
     }
 
     /// Records that a process at home gets this description.
     pub fn escape(&self) {
-        lock(&self.state).has_escaped = true;
+        self.state.lock().has_escaped = true;
     }
 
     fn lease(&self, state: &mut State) -> Result<()> {
@@ -171,8 +172,8 @@ impl Description {
 
     /// Tries to make the memory the session's.
     pub fn claim(&self) -> Claim {
-        let _leasing = LEASING.write().unwrap_or_else(PoisonError::into_inner);
-        let mut state = lock(&self.state);
+        let _leasing = LEASING.write();
+        let mut state = self.state.lock();
         match state.tenure {
             _ if state.is_recalled || state.moves > 0 || self.is_broken(&state) => Claim::Undecided,
             Tenure::Leased | Tenure::Watched => Claim::Granted,
@@ -187,7 +188,7 @@ impl Description {
 
     /// Makes free memory the session's without a lease.
     pub fn watch(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.tenure == Tenure::Free {
             state.tenure = Tenure::Watched;
         }
@@ -195,8 +196,8 @@ impl Description {
 
     /// Leases memory that is watched or yielded. Returns false if it is open elsewhere.
     pub fn regain(&self) -> bool {
-        let _leasing = LEASING.write().unwrap_or_else(PoisonError::into_inner);
-        self.lease(&mut lock(&self.state)).is_ok()
+        let _leasing = LEASING.write();
+        self.lease(&mut self.state.lock()).is_ok()
     }
 
     /// Returns whether the file has lost its last name, so that no further user can come.
@@ -206,7 +207,7 @@ impl Description {
 
     /// Ends the lease of a removed file, unless a process already waits for it. Returns whether the memory is free.
     pub fn free_if_removed(&self) -> bool {
-        let (is_removed, mut state) = (self.is_removed(), lock(&self.state));
+        let (is_removed, mut state) = (self.is_removed(), self.state.lock());
         if is_removed && state.tenure == Tenure::Leased && !state.is_recalled && !self.is_broken(&state) {
             self.set_tenure(&mut state, Tenure::Free);
         }
@@ -215,14 +216,14 @@ impl Description {
 
     /// Returns true once if a newcomer waits for the lease. Claims are undecided until [`end_recall`](Self::end_recall).
     pub fn begin_recall(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.is_broken(&state) && !std::mem::replace(&mut state.is_recalled, true)
     }
 
     /// Replaces a broken lease if the newcomer has given up, as one with `O_NONBLOCK` does.
     pub fn renew(&self) -> bool {
-        let _leasing = LEASING.write().unwrap_or_else(PoisonError::into_inner);
-        let mut state = lock(&self.state);
+        let _leasing = LEASING.write();
+        let mut state = self.state.lock();
         // The first call tests for other opens, but does not stop the kernel's timer.
         self.lease(&mut state).is_ok()
             && sys::end_lease(self.as_fd())
@@ -232,31 +233,31 @@ impl Description {
 
     /// Lets the newcomer in. The guests must be frozen and flushed, or fenced.
     pub fn yield_to_others(&self) {
-        self.set_tenure(&mut lock(&self.state), Tenure::Yielded);
+        self.set_tenure(&mut self.state.lock(), Tenure::Yielded);
     }
 
     /// Records that no guest maps the file any longer.
     pub fn free(&self) {
-        self.set_tenure(&mut lock(&self.state), Tenure::Free);
+        self.set_tenure(&mut self.state.lock(), Tenure::Free);
     }
 
     pub fn end_recall(&self) {
-        lock(&self.state).is_recalled = false;
+        self.state.lock().is_recalled = false;
     }
 
     pub fn is_in_transit(&self) -> bool {
-        lock(&self.state).moves > 0
+        self.state.lock().moves > 0
     }
 
     /// Announces that a user moves home, which counts as a newcomer.
     pub fn begin_move_home(self: &Arc<Self>) -> Transit {
-        lock(&self.state).moves += 1;
+        self.state.lock().moves += 1;
         Transit(Arc::clone(self))
     }
 
     /// Gives up the lease, so that the node to which all users move can open the file. Fails during a recall.
     pub fn begin_move_to_node(self: &Arc<Self>) -> Option<Transit> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.is_recalled || self.is_broken(&state) {
             return None;
         }
@@ -291,6 +292,6 @@ pub struct Transit(pub Arc<Description>);
 
 impl Drop for Transit {
     fn drop(&mut self) {
-        lock(&self.0.state).moves -= 1;
+        self.0.state.lock().moves -= 1;
     }
 }

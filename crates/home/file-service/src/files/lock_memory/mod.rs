@@ -14,11 +14,11 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::{LOCK_FLOCK, LOCK_OFD, LockRequest};
 use afield_abi::mapped_files::{MappedFiles, Use, is_tdb_without_mutexes};
-use afield_linux::lock;
+use afield_sync::{Mutex, RwLock};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -46,15 +46,12 @@ pub struct LockMemory {
 impl LockMemory {
     /// Returns whether that has changed the table.
     pub fn set_table(&self, table: &MappedFiles) -> bool {
-        let mut own = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.table.write();
         std::mem::replace(&mut *own, table.clone()) != *table
     }
 
     pub fn classify(&self, path: &[u8]) -> Use {
-        self.table
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .classify(path)
+        self.table.read().classify(path)
     }
 
     pub fn owns(&self, description: &Description) -> bool {
@@ -62,8 +59,9 @@ impl LockMemory {
     }
 
     pub(super) fn covers(&self, tree: &Tree, inode: &Inode) -> bool {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        lock(&self.current)
+        let table = self.table.read();
+        self.current
+            .lock()
             .get(&inode.id)
             .is_some_and(|description| description.strong_count() > 0)
             || inode
@@ -74,7 +72,7 @@ impl LockMemory {
 
     /// Returns the description that an open of `inode` with `flags` is to use.
     pub(super) fn shareable(&self, inode: u64, flags: OFlags) -> Option<Arc<Description>> {
-        let description = lock(&self.current).get(&inode)?.upgrade()?;
+        let description = self.current.lock().get(&inode)?.upgrade()?;
         (description.is_shareable() && !flags.intersects(OWN_FLAGS)).then_some(description)
     }
 
@@ -82,7 +80,7 @@ impl LockMemory {
     /// `opened_as` is the description that was offered to the open.
     pub(super) fn share(&self, file: &OpenFile, opened_as: Option<Arc<Description>>) -> Result<()> {
         let (inode, flags) = (&file.inode.0, rustix::fs::fcntl_getfl(file)?);
-        let (mut current, mut own) = (lock(&self.current), lock(&file.description));
+        let (mut current, mut own) = (self.current.lock(), file.description.lock());
         if own.is_some() {
             return Ok(());
         }
@@ -135,7 +133,7 @@ fn unshare(files: &FileService, file: &Arc<OpenFile>) -> Result<()> {
         return Ok(());
     };
     // A handle that is just joining is in the table before this lock is free.
-    let joining = lock(&files.open_files.lock_memory.current);
+    let joining = files.open_files.lock_memory.current.lock();
     description.set_exclusive();
     drop(joining);
 
@@ -149,7 +147,7 @@ fn unshare(files: &FileService, file: &Arc<OpenFile>) -> Result<()> {
         let own = rustix::fs::open(&*proc_path(file), OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
         sys::redirect(own.as_fd(), file.as_fd())?;
         file.locks.store(true, Ordering::Release);
-        *lock(&file.description) = None;
+        *file.description.lock() = None;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use afield_link::resources::{BinaryFormat, Signature};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use afield_programs::{SNAP_ADVICE, starts_snaps};
 use rustix::io::Errno;
 
@@ -89,7 +89,9 @@ fn read_head<const N: usize>(file: &dyn Handle) -> Result<[u8; N]> {
 fn has_name(tree: &Tree, inode: &Inode, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
     let is_named = |inode: &Inode| {
         inode.name().is_some_and(|name| is_wanted(name.as_bytes()))
-            || lock(&inode.other_names)
+            || inode
+                .other_names
+                .lock()
                 .iter()
                 .any(|name| is_wanted(name.to_bytes()))
     };

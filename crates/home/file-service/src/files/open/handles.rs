@@ -2,10 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use afield_abi::fuse::release_flag;
+use afield_sync::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
@@ -66,7 +67,7 @@ impl OpenFile {
     }
 
     pub fn description(&self) -> Option<Arc<Description>> {
-        afield_linux::lock(&self.description).clone()
+        self.description.lock().clone()
     }
 
     pub fn writes(&self) -> bool {
@@ -139,10 +140,10 @@ impl Open {
     fn is_idle(&self) -> bool {
         match self {
             Self::File(file) => {
-                afield_linux::reference_count(file) == 2 && !file.locks.load(Ordering::Acquire)
+                afield_sync::reference_count(file) == 2 && !file.locks.load(Ordering::Acquire)
             }
             Self::Directory(directory) => {
-                afield_linux::reference_count(directory) == 2 && !directory.locks.load(Ordering::Acquire)
+                afield_sync::reference_count(directory) == 2 && !directory.locks.load(Ordering::Acquire)
             }
         }
     }
@@ -201,7 +202,7 @@ impl Handles {
         handle: u64,
         inode: u64,
     ) -> Result<std::result::Result<Open, Arc<SuspendedHandle>>> {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         match table.get(&handle).filter(|slot| slot.inode() == inode) {
             Some(Slot::Open(open)) => Ok(Ok(open.clone())),
             Some(Slot::Suspended(suspended)) => Ok(Err(Arc::clone(suspended))),
@@ -212,12 +213,12 @@ impl Handles {
     /// Returns the number of FUSE file handles. An idle handle counts even if home has temporarily closed its
     /// file.
     pub fn count(&self) -> usize {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).len()
+        self.table.read().len()
     }
 
     /// Returns the open files of `inode`.
     pub(super) fn of_inode(&self, inode: u64) -> Vec<Arc<OpenFile>> {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         let files = table.values().filter_map(|slot| match slot {
             Slot::Open(Open::File(file)) if slot.inode() == inode => Some(Arc::clone(file)),
             _ => None,
@@ -226,13 +227,13 @@ impl Handles {
     }
 
     pub fn clear(&self) {
-        let all = std::mem::take(&mut *self.table.write().unwrap_or_else(PoisonError::into_inner));
+        let all = std::mem::take(&mut *self.table.write());
         drop(all);
     }
 
     pub(super) fn insert(&self, open: Open) -> u64 {
         let handle = self.next.fetch_add(1, Ordering::AcqRel);
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         table.insert(handle, Slot::Open(open));
         handle
     }
@@ -240,15 +241,15 @@ impl Handles {
     /// Changes an open file's FUSE handle from `from` to `to`. A node may report a `CREATE` as successful
     /// without waiting for home. The node then chooses the handle, and home must use the same one.
     pub fn renumber(&self, from: u64, to: u64) {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         if let Some(slot) = table.remove(&from) {
             table.insert(to, slot);
         }
     }
 
     pub(super) fn remove(&self, handle: u64) -> Option<Slot> {
-        afield_linux::lock(&self.prefetched).remove(&handle);
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        self.prefetched.lock().remove(&handle);
+        let mut table = self.table.write();
         table.remove(&handle)
     }
 
@@ -260,7 +261,7 @@ impl Handles {
             inode: open.pin().clone(),
         };
 
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         match table.get_mut(&handle) {
             Some(slot @ Slot::Open(_)) if open.is_idle() => {
                 Ok(std::mem::replace(slot, Slot::Suspended(Arc::new(suspended))))
@@ -272,7 +273,7 @@ impl Handles {
     /// Installs the reopened file for a handle that was closed while idle, unless another thread did so
     /// first. Returns the handle's open file.
     pub(super) fn resume(&self, handle: u64, suspended: &Arc<SuspendedHandle>, open: Open) -> Result<Open> {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         match table.get_mut(&handle) {
             Some(Slot::Suspended(other)) if Arc::ptr_eq(other, suspended) => {
                 table.insert(handle, Slot::Open(open.clone()));

@@ -7,8 +7,8 @@ mod programs;
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use afield_abi::fuse::{
     CreateRequest, EntryReply, FlushRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, OPEN_HAS_HASHES, Opcode,
@@ -18,6 +18,7 @@ use afield_abi::fuse::{
 use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -107,7 +108,7 @@ impl OpenFiles {
         let limit = self.tree.inodes.budget.limit();
         match tenure {
             Tenure::Indefinite => {
-                let prefetched = afield_linux::lock(&self.handles.prefetched).len();
+                let prefetched = self.handles.prefetched.lock().len();
                 self.count() < limit.min(limit / 2 + prefetched)
             }
             Tenure::Prefetch => self.count() < limit / 4 * 3,
@@ -118,7 +119,7 @@ impl OpenFiles {
     pub fn release_caches(&self) {
         self.tree.inodes.evict_all();
 
-        let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.handles.table.read();
         let next = self.handles.next.load(Ordering::Acquire);
         let recalled = self.handles.recalled.swap(next, Ordering::AcqRel);
         let cached = table.iter().filter(|&(&handle, slot)| {
@@ -142,7 +143,7 @@ impl OpenFiles {
         }
         self.has_shared_files.store(false, Ordering::Release);
 
-        let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.handles.table.read();
         let unused: Vec<(u64, Open)> = table
             .iter()
             .filter_map(|(handle, slot)| match slot {
@@ -241,7 +242,7 @@ impl OpenFiles {
     /// `O_PATH` descriptor could block an unmount, or if home has no descriptors to spare; `EAGAIN` then allows
     /// the node to open the file again before a guest does.
     pub(super) fn suspend(&self, handle: u64, inode: u64, tenure: Tenure) -> Result<()> {
-        afield_linux::lock(&self.handles.prefetched).remove(&handle);
+        self.handles.prefetched.lock().remove(&handle);
         let refusal = if self.speculates {
             Errno::AGAIN
         } else {
@@ -262,7 +263,7 @@ impl OpenFiles {
         let closed = self.handles.suspend(handle, &open)?;
         drop((open, closed));
         if tenure == Tenure::Prefetch {
-            afield_linux::lock(&self.handles.prefetched).insert(handle);
+            self.handles.prefetched.lock().insert(handle);
         }
         Ok(())
     }

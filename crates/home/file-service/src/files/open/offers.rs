@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::OpenReply;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use rustix::fs::OFlags;
 
 use super::{Identity, Inode, OPEN_FLAGS, OpenFile, OpenFiles, Result, stat_descriptor};
@@ -40,7 +40,10 @@ impl Offer {
 impl Drop for Offer {
     fn drop(&mut self) {
         let files = &self.open_files;
-        lock(&files.offers).retain(|offered| offered.pid != self.pid || offered.identity != self.identity);
+        files
+            .offers
+            .lock()
+            .retain(|offered| offered.pid != self.pid || offered.identity != self.identity);
 
         // The process continues elsewhere, so the file has another writer after all.
         if !self.is_committed
@@ -116,7 +119,7 @@ impl OpenFiles {
             Identity::of(&stat_descriptor(&file)?),
             rustix::fs::fcntl_getfl(&file)?,
         );
-        lock(&self.offers).push(OfferedFile {
+        self.offers.lock().push(OfferedFile {
             pid,
             identity,
             flags,
@@ -133,7 +136,7 @@ impl OpenFiles {
     /// `caller` is unknown if a helper opens the files, as after a pre-copy.
     pub(super) fn claim(&self, caller: Pid, inode: &Arc<Inode>, flags: u32) -> Option<Result<OpenReply>> {
         // A withdrawal must follow the test for other writers, so the lock is held throughout.
-        let mut offers = lock(&self.offers);
+        let mut offers = self.offers.lock();
         let index = offers.iter().position(|offered| {
             [offered.pid, Pid::NONE].contains(&caller)
                 && offered.identity == inode.identity

@@ -6,10 +6,10 @@
 //! A new modification time counts as a write for a program that you may not write, or a large one that has
 //! just started.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use afield_link::contents::{Hash, hash};
-use afield_linux::lock;
+use afield_sync::Mutex;
 use rustix::fs::{OFlags, Statx};
 use tracing::debug;
 
@@ -27,13 +27,13 @@ impl Program {
     /// Records that the node is sent this size. A truncation destroys a process's initialized data, even if the same bytes are
     /// written again.
     pub fn note_size(&self, size: u64) {
-        if let Some(version) = &mut *lock(&self.0) {
+        if let Some(version) = &mut *self.0.lock() {
             version.was_resized |= version.stamp.size != size;
         }
     }
 
     fn version(&self) -> Option<Version> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -75,7 +75,7 @@ impl OpenFiles {
             let file = self.open_file(handle, inode.id)?;
             let outdated = earlier.map_or(0, |version| version.handle_latest);
             self.begin_version(inode, Some(&*file.handle), [outdated, handle])?;
-        } else if let Some(version) = &mut *lock(&inode.program.0) {
+        } else if let Some(version) = &mut *inode.program.0.lock() {
             version.handle_latest = version.handle_latest.max(handle);
         }
         Ok(())
@@ -126,7 +126,7 @@ impl OpenFiles {
         let compare = |earlier: &Vec<Hash>| Some(digest(&self.tree, inode, None, stamp)? == *earlier);
         let is_same = (version.digest.get().and_then(compare)).unwrap_or(stamp.mtime == version.stamp.mtime);
         if is_same
-            && let Some(current) = &mut *lock(&inode.program.0)
+            && let Some(current) = &mut *inode.program.0.lock()
             && Arc::ptr_eq(&current.digest, &version.digest)
         {
             current.stamp = stamp;
@@ -142,7 +142,7 @@ impl OpenFiles {
     ) -> Result<()> {
         let stat = self.tree.stat(inode)?;
         let (stamp, result) = (Stamp::of(&stat), Arc::new(OnceLock::new()));
-        *lock(&inode.program.0) = Some(Version {
+        *inode.program.0.lock() = Some(Version {
             stamp,
             digest: Arc::clone(&result),
             was_resized: false,

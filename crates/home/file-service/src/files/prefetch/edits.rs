@@ -12,7 +12,7 @@ use afield_link::prefetch::Item;
 use afield_link::shortcuts::Shortcut;
 
 use super::round::Round;
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, READING, lock};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, READING};
 use crate::coherence::LogPosition;
 
 /// Maximum size of the files that are sent for one job, whose start they delay.
@@ -43,7 +43,7 @@ impl Prefetcher {
 
     /// Records that a guest has opened a file or directory for reading.
     pub(super) fn note_open(&self, inode: u64) {
-        let mut edits = lock(&self.edits);
+        let mut edits = self.edits.lock();
         if edits.opened.len() >= OPENED_MAX {
             edits.opened.clear();
         }
@@ -53,7 +53,7 @@ impl Prefetcher {
     }
 
     fn was_opened(&self, location: &Location) -> bool {
-        lock(&self.edits).opened.contains(location)
+        self.edits.lock().opened.contains(location)
     }
 
     /// Passes the current state of what has changed since the previous call to `send`.
@@ -67,13 +67,13 @@ impl Prefetcher {
         };
 
         let (mut names, mut inodes) = (BTreeSet::<Location>::new(), BTreeSet::new());
-        let since = lock(&self.edits).since.unwrap_or(session.begin());
+        let since = self.edits.lock().since.unwrap_or(session.begin());
         let now = session.changes_since(since, |change| match change {
             Change::Name { directory, name } => _ = names.insert((directory, name.into())),
             Change::Attributes { inode } | Change::Contents { inode } => _ = inodes.insert(inode),
             Change::Everything => {}
         });
-        lock(&self.edits).since = Some(now);
+        self.edits.lock().since = Some(now);
 
         let directories: BTreeSet<u64> = names.iter().map(|(directory, _)| *directory).collect();
         names.extend(inodes.into_iter().filter_map(|inode| self.location(inode)));

@@ -16,7 +16,7 @@ use zerocopy::FromBytes;
 use super::order::{Entries, Order};
 use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
 use super::scans::{Scans, Step, Visit};
-use super::{ENTRIES_PER_MISS, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, lock};
+use super::{ENTRIES_PER_MISS, PAYLOAD_BYTES, PrefetchBatch, Prefetcher};
 use crate::files::decode::Request;
 
 /// Number of lookups in a directory after which home reads its names.
@@ -89,7 +89,7 @@ impl Prefetcher {
         let entries = round
             .as_mut()
             .and_then(|round| self.read_names(round, directory, misses));
-        let names = next_names(&mut lock(&self.scans), directory, entries.as_deref(), name);
+        let names = next_names(&mut self.scans.lock(), directory, entries.as_deref(), name);
         let Some(mut round) = round else {
             return Ok(());
         };
@@ -106,7 +106,7 @@ impl Prefetcher {
     /// Returns the names in `directory` if it is too large to be listed. Otherwise lists it, if that is due.
     fn read_names(&self, round: &mut Round<'_>, directory: u64, misses: usize) -> Option<Arc<Entries>> {
         {
-            let mut held = lock(&self.held_names);
+            let mut held = self.held_names.lock();
             held.retain(|(of, _)| self.misses(*of, Visit::LookUp) > 0);
             if let Some((_, entries)) = held.iter().find(|(of, _)| *of == directory) {
                 return Some(Arc::clone(entries));
@@ -125,9 +125,9 @@ impl Prefetcher {
         let names = round
             .names(directory, LISTING_BYTES_MAX)
             .filter(|names| names.len() > WALK_ENTRIES_MAX)?;
-        let (entries, mut held) = (Arc::new(Entries::new((0..).zip(names))), lock(&self.held_names));
+        let (entries, mut held) = (Arc::new(Entries::new((0..).zip(names))), self.held_names.lock());
         if held.len() == HELD_MAX {
-            lock(&self.scans).end(&(held.remove(0).0, Visit::LookUp));
+            self.scans.lock().end(&(held.remove(0).0, Visit::LookUp));
         }
         held.push((directory, Arc::clone(&entries)));
         Some(entries)

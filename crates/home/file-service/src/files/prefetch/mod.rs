@@ -54,7 +54,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
@@ -65,7 +65,8 @@ use afield_link::contents::CHUNK_BYTES;
 use afield_link::invalidation::{self, Change};
 use afield_link::prefetch::CHUNK_MAX;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use rustix::fs::OFlags;
 use tracing::trace;
 use zerocopy::FromBytes;
@@ -127,7 +128,7 @@ static TRACES: LazyLock<Mutex<Traces>> = LazyLock::new(Mutex::default);
 ///
 /// Fails if the file is unreadable or malformed.
 pub fn load_traces(path: &Path) -> io::Result<()> {
-    *lock(&TRACES) = trace_file::read(path)?;
+    *TRACES.lock() = trace_file::read(path)?;
     Ok(())
 }
 
@@ -141,7 +142,7 @@ pub fn load_traces(path: &Path) -> io::Result<()> {
 ///
 /// Fails if the file cannot be written.
 pub fn save_traces(path: &Path, known: u64) -> io::Result<u64> {
-    let traces = lock(&TRACES);
+    let traces = TRACES.lock();
     let additions = traces.additions;
     match additions == known {
         true => Ok(known),
@@ -267,7 +268,8 @@ impl Prefetcher {
 
     /// Returns how many requests of a scan have reached home.
     fn misses(&self, directory: u64, visit: scans::Visit) -> usize {
-        lock(&self.scans)
+        self.scans
+            .lock()
             .get(&(directory, visit), Instant::now())
             .map_or(0, |scan| scan.misses)
     }
@@ -302,7 +304,7 @@ impl Prefetcher {
     /// Returns true if home remembers prefetching this directory's listing. Otherwise, records that the
     /// listing is being prefetched now.
     fn is_listed(&self, directory: u64) -> bool {
-        let mut listed = lock(&self.listed);
+        let mut listed = self.listed.lock();
         if listed.contains_key(&directory) {
             return true;
         }
@@ -351,7 +353,7 @@ impl Prefetcher {
         }
 
         let inode = RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.inode);
-        let opener = lock(&self.opened).get(&inode).cloned();
+        let opener = self.opened.lock().get(&inode).cloned();
         let Some(program) = program.or(opener.as_ref()) else {
             return Ok(());
         };
@@ -363,7 +365,7 @@ impl Prefetcher {
             self.note_open(inode);
         }
         if let Operation::Open { .. } = ask.operation {
-            let mut opened = lock(&self.opened);
+            let mut opened = self.opened.lock();
             if opened.len() >= OPENED_MAX {
                 opened.clear();
             }
@@ -376,14 +378,14 @@ impl Prefetcher {
         // Record each chunk separately, so that trace entries do not depend on read sizes.
         match ask.operation {
             Operation::Pieces(first, end) => {
-                let mut traces = lock(&TRACES);
+                let mut traces = TRACES.lock();
                 for piece in first..end {
                     let operation = Operation::Pieces(piece, piece + 1);
                     let path = ask.path.clone();
                     traces.add(program, TraceEntry { path, operation });
                 }
             }
-            _ => lock(&TRACES).add(program, ask),
+            _ => TRACES.lock().add(program, ask),
         }
         Ok(())
     }
@@ -513,7 +515,7 @@ impl Prefetcher {
         let note = |inode, operation| {
             if let (Some(program), Some(path)) = (program, self.path_of(inode)) {
                 let path = (*path).into();
-                lock(&TRACES).add(program, TraceEntry { path, operation });
+                TRACES.lock().add(program, TraceEntry { path, operation });
             }
         };
 
@@ -611,7 +613,7 @@ impl Prefetcher {
 
     /// Returns whether a guest has just made `directory`.
     fn is_new(&self, directory: u64) -> bool {
-        let made = lock(&self.made).get(&directory).copied();
+        let made = self.made.lock().get(&directory).copied();
         made.is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
     }
 
@@ -684,7 +686,7 @@ fn evict_expired<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
 /// Returns true if the program or inode `what` has not been prefetched within `REPEAT_INTERVAL`. If so,
 /// records in `lately` that it is being prefetched now.
 fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
-    let mut lately = lock(lately);
+    let mut lately = lately.lock();
     evict_expired(&mut lately);
     let now = Instant::now();
     let is_due = match lately.get(&what) {

@@ -26,7 +26,7 @@ use rustix::fs::Statx;
 
 use super::round::{Reading, Round};
 use super::scans::Visit;
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX, lock};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX};
 use crate::files::READING;
 use crate::files::inodes::Inode;
 use crate::files::open::Tenure;
@@ -180,7 +180,7 @@ impl Prefetcher {
             .and_then(|id| self.files.tree.inodes.get(id).ok())
         {
             let mut others = self.visible_children(&collection);
-            others.retain(|other| other.is_directory() && !lock(&self.packages).sent.contains(&other.id));
+            others.retain(|other| other.is_directory() && !self.packages.lock().sent.contains(&other.id));
             // One at a time, since a package that is listed but incomplete would not be visited again.
             for other in others.into_iter().take(DIRECTORIES_MAX) {
                 let bytes: usize = candidates.iter().map(|file| file.bytes).sum();
@@ -200,7 +200,7 @@ impl Prefetcher {
 
         let mut bytes_left = BYTES_MAX.saturating_sub(round.bytes);
         for file in candidates.into_iter().take(FILES_MAX) {
-            if file.bytes <= bytes_left && self.has_room(&round) && lock(&self.packages).claim(file.inode) {
+            if file.bytes <= bytes_left && self.has_room(&round) && self.packages.lock().claim(file.inode) {
                 bytes_left -= file.bytes;
                 self.send_file(&mut round, program, file.inode, file.reading);
             }
@@ -281,7 +281,7 @@ impl Prefetcher {
         let ancestors: Vec<u64> = ancestors.take(1 + LEVELS_MAX).map(|inode| inode.id).collect();
         let file_name = missed.name().filter(|_| !missed.is_directory());
 
-        let mut packages = lock(&self.packages);
+        let mut packages = self.packages.lock();
         if let Some(name) = &file_name {
             packages.opened(name, &ancestors);
         }
@@ -321,7 +321,7 @@ impl Prefetcher {
 
     /// Sends what a guest needs to search or list `directory`.
     fn enter(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
-        if !lock(&self.packages).claim(directory) {
+        if !self.packages.lock().claim(directory) {
             return;
         }
         if !self.is_listed(directory) {
@@ -336,7 +336,7 @@ impl Prefetcher {
     }
 
     fn candidate(&self, file: &Arc<Inode>) -> Option<Candidate> {
-        let (name, packages) = (file.name()?, lock(&self.packages));
+        let (name, packages) = (file.name()?, self.packages.lock());
         let is_wanted = packages.extensions.contains(extension(&name)) && !packages.sent.contains(&file.id);
         drop(packages);
         if !is_wanted || file.identity.kind != libc::S_IFREG || file.is_open() {

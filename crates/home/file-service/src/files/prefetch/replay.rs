@@ -11,9 +11,7 @@ use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
 use super::traces::{Program, TraceEntry};
-use super::{
-    DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due, lock, program,
-};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due, program};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
 /// what the node has already costs no reply.
@@ -49,11 +47,11 @@ impl Prefetcher {
             return Ok(());
         }
 
-        let mut asks = lock(&TRACES).of(program);
+        let mut asks = TRACES.lock().of(program);
         if asks.is_empty() {
             // Record the predictions now: requests satisfied by prefetch never reach home.
             let needed = program::predict_requests(program);
-            let mut traces = lock(&TRACES);
+            let mut traces = TRACES.lock();
             needed.into_iter().for_each(|ask| traces.add(program, ask));
             asks = traces.of(program);
         }
@@ -81,7 +79,7 @@ impl Prefetcher {
         };
 
         let job_start = self.files.cache.poller.job_start();
-        let mut replayed = lock(&self.shared_programs);
+        let mut replayed = self.shared_programs.lock();
         if replayed.get(program).is_some_and(|when| Some(*when) >= job_start) {
             return Ok(());
         }
@@ -90,7 +88,7 @@ impl Prefetcher {
         drop(replayed);
 
         let replay = Replay {
-            asks: lock(&TRACES).of(program),
+            asks: TRACES.lock().of(program),
             position: 0,
             window: WINDOW_MAX,
             shared_mount: Some(missed.identity.mount),
@@ -106,7 +104,7 @@ impl Prefetcher {
         send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let take = || {
-            let mut replays = lock(&self.replays);
+            let mut replays = self.replays.lock();
             let position = replays
                 .get(program)?
                 .asks
@@ -158,9 +156,9 @@ impl Prefetcher {
         }
 
         let sent = replay.asks.drain(replay.position..replay.position + count);
-        lock(&TRACES).touch(program, sent);
+        TRACES.lock().touch(program, sent);
         replay.window = count;
-        let mut replays = lock(&self.replays);
+        let mut replays = self.replays.lock();
         replays.retain(|_, other| !other.asks.is_empty());
         if replays.len() >= REPLAYS_MAX {
             replays.clear();
@@ -176,7 +174,7 @@ impl Prefetcher {
         );
         // A file that layers hide may still exist for other sessions.
         if self.files.tree.inodes.chain.is_transparent() {
-            lock(&TRACES).remove(program, &round.obsolete);
+            TRACES.lock().remove(program, &round.obsolete);
         }
         round.finish(send)
     }

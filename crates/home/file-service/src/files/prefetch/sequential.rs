@@ -21,7 +21,7 @@ use super::order::{Entries, Order};
 use super::round::{Reading, Round};
 use super::scans::{Step, Visit};
 use super::traces::{Operation, Program, TraceEntry};
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due, lock};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due};
 use crate::files::READING;
 use crate::files::decode::Request;
 use crate::files::inodes::stat_descriptor;
@@ -120,7 +120,7 @@ impl Prefetcher {
 
         let inode = request.header.inode;
         let opcode = Opcode::from_wire(request.header.opcode);
-        lock(&self.sequential).note_request(request.header.pid, opcode);
+        self.sequential.lock().note_request(request.header.pid, opcode);
         match opcode {
             Some(Opcode::Open) => {
                 let flags = request
@@ -145,9 +145,9 @@ impl Prefetcher {
             }
             Some(Opcode::OpenDirectory) => {
                 self.prefetch_walk(inode, &mut send)?;
-                let reads_files = lock(&self.sequential).walker.1;
+                let reads_files = self.sequential.lock().walker.1;
                 let count = if reads_files {
-                    lock(&self.scans).inherited_window(&Visit::Read)
+                    self.scans.lock().inherited_window(&Visit::Read)
                 } else {
                     0
                 };
@@ -160,14 +160,14 @@ impl Prefetcher {
     /// Records the open of `file`, and returns how many of the next files in `directory` to prefetch.
     fn window_after(&self, directory: u64, file: u64) -> usize {
         let latest = {
-            let mut reading = lock(&self.sequential);
+            let mut reading = self.sequential.lock();
             if reading.skipped.remove(&file) {
                 return 0;
             }
             reading.latest.replace((directory, file))
         };
         let (key, now, usual) = ((directory, Visit::Read), Instant::now(), self.reading_order());
-        let last = lock(&self.scans).get(&key, now).map(|scan| scan.last);
+        let last = self.scans.lock().get(&key, now).map(|scan| scan.last);
         let step = match (last, latest) {
             (Some(last), _) => self.children(directory, libc::S_IFREG).step((last, file), usual),
             (None, Some(latest)) if self.continues_walk(latest, (directory, file)) => Step::Next(usual),
@@ -175,7 +175,7 @@ impl Prefetcher {
         };
 
         let total = INTERLEAVED_FILES_MAX.min(self.files.tree.inodes.budget.limit() / DESCRIPTOR_SHARE);
-        let mut scans = lock(&self.scans);
+        let mut scans = self.scans.lock();
         let window = scans.miss(&key, file, step, now);
         window.min(
             total
@@ -250,8 +250,10 @@ impl Prefetcher {
         }
 
         if let Some(last) = last {
-            lock(&self.sequential).latest = Some((directory, last));
-            lock(&self.scans).advance(&(directory, Visit::Read), last, Instant::now());
+            self.sequential.lock().latest = Some((directory, last));
+            self.scans
+                .lock()
+                .advance(&(directory, Visit::Read), last, Instant::now());
         }
         Ok(looked)
     }
@@ -265,7 +267,7 @@ impl Prefetcher {
         reading: Reading,
     ) {
         match round.prefetch_file(inode, reading) {
-            None => lock(&self.sequential).skip(inode),
+            None => self.sequential.lock().skip(inode),
             Some((path, pieces)) => self.expect_open(program, inode, path, Some(pieces)),
         }
     }
@@ -279,7 +281,7 @@ impl Prefetcher {
         pieces: Option<u32>,
     ) {
         let Some(program) = program.cloned() else { return };
-        let unused = &mut lock(&self.sequential).unused;
+        let unused = &mut self.sequential.lock().unused;
         if unused.len() >= UNUSED_MAX {
             unused.clear();
         }
@@ -312,13 +314,13 @@ impl Prefetcher {
         let all = self.ordered_children(parent, libc::S_IFDIR);
         let at = all.iter().position(|inode| *inode == directory)?;
         let before = (*all.get(at.checked_sub(1)?)?, Visit::Read);
-        lock(&self.scans).get(&before, Instant::now())?;
+        self.scans.lock().get(&before, Instant::now())?;
         all.get(at + 1).copied()
     }
 
     /// Returns the order that guests have last followed in reading files.
     pub(super) fn reading_order(&self) -> Order {
-        lock(&self.scans).trend(&Visit::Read).order
+        self.scans.lock().trend(&Visit::Read).order
     }
 
     /// Returns the inode IDs of the [`children`](Self::children) in that order.
@@ -347,8 +349,8 @@ impl Prefetcher {
     pub fn record_prefetch_hits(&self, inodes: &[u64]) {
         inodes.iter().for_each(|inode| self.note_open(*inode));
 
-        let mut reading = lock(&self.sequential);
-        let mut traces = lock(&TRACES);
+        let mut reading = self.sequential.lock();
+        let mut traces = TRACES.lock();
         for sent in inodes.iter().filter_map(|inode| reading.unused.remove(inode)) {
             let mut add = |operation| {
                 let path = (*sent.path).into();

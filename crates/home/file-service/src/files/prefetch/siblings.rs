@@ -26,7 +26,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::order::Order;
 use super::round::Round;
 use super::scans::{Scans, Step, Visit};
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, lock};
+use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher};
 use crate::files::decode::Request;
 use crate::files::inodes::Inode;
 
@@ -173,7 +173,7 @@ impl Prefetcher {
         };
 
         let (key, now) = ((directory, Visit::Query(each.clone())), Instant::now());
-        let count = window_after(&mut lock(&self.scans), &key, inode, now);
+        let count = window_after(&mut self.scans.lock(), &key, inode, now);
         let Some(mut round) = (count > 0)
             .then(|| Round::new(self, Shortcut::Siblings))
             .flatten()
@@ -185,7 +185,7 @@ impl Prefetcher {
         let mut new = self.files.tree.inodes.children(directory, usize::MAX);
         // IDs follow the order of the listing. The files from the queried one on are needed first.
         new.sort_unstable_by_key(|other| other.id.wrapping_sub(inode));
-        if let Some(scan) = lock(&self.scans).get(&key, now) {
+        if let Some(scan) = self.scans.lock().get(&key, now) {
             new = new
                 .into_iter()
                 .filter(|other| scan.sent.insert(other.id))
@@ -206,7 +206,7 @@ impl Prefetcher {
             }
         }
 
-        if let Some(scan) = lock(&self.scans).get(&key, now) {
+        if let Some(scan) = self.scans.lock().get(&key, now) {
             // Leave the rest for a later round.
             for inode in new {
                 scan.sent.remove(&inode.id);

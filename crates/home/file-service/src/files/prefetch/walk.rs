@@ -13,7 +13,7 @@ use afield_link::shortcuts::Shortcut;
 
 use super::round::Round;
 use super::scans::{Key, Step, Visit};
-use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, RECENT_MAX, is_due, lock};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, RECENT_MAX, is_due};
 use crate::files::READING;
 
 /// Maximum bytes of directory listings prefetched at once during a tree walk. The last directory may exceed
@@ -36,13 +36,13 @@ impl Prefetcher {
         send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let now = Instant::now();
-        let last = lock(&self.scans).get(&WALK, now).map(|walk| walk.last);
+        let last = self.scans.lock().get(&WALK, now).map(|walk| walk.last);
         let step = last.map_or(Step::Away, |last| self.step(last, directory));
         if step == Step::Away {
             self.walk_top.store(directory, Ordering::Relaxed);
-            lock(&self.scans).end(&WALK);
+            self.scans.lock().end(&WALK);
         }
-        let count = lock(&self.scans).miss(&WALK, directory, step, now);
+        let count = self.scans.lock().miss(&WALK, directory, step, now);
 
         // A guest's `inotify` watch would see the opens.
         if count == 0 || self.files.cache.guests_watch(READING) {
@@ -85,13 +85,13 @@ impl Prefetcher {
             }
         }
 
-        lock(&self.scans).advance(&WALK, last, now);
+        self.scans.lock().advance(&WALK, last, now);
         round.finish(send)
     }
 
     /// Returns true the first time that the walk asks for `directory`.
     fn claim_listing(&self, directory: u64, now: Instant) -> bool {
-        lock(&self.scans).get(&WALK, now).is_some_and(|walk| {
+        self.scans.lock().get(&WALK, now).is_some_and(|walk| {
             if walk.sent.len() >= RECENT_MAX {
                 walk.sent.clear();
             }
@@ -102,7 +102,7 @@ impl Prefetcher {
     /// Returns true if directories are being prefetched for a guest that walks a directory tree, as `find`
     /// does.
     pub(super) fn is_walked(&self) -> bool {
-        lock(&self.scans).trend(&Visit::Enter).window > 0
+        self.scans.lock().trend(&Visit::Enter).window > 0
     }
 
     /// If a guest is walking a directory tree, returns the directory that it is expected to visit after

@@ -25,11 +25,12 @@ mod record;
 use std::collections::{HashMap, HashSet};
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_link::invalidation::Change;
-use afield_linux::{Limit, lock};
+use afield_linux::Limit;
+use afield_sync::{Condvar, Mutex};
 use rustix::io::Errno;
 
 use self::record::{Name, Record, Version};
@@ -119,16 +120,16 @@ impl Poller {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.records).is_empty()
+        self.records.lock().is_empty()
     }
 
     pub(super) fn is_tracked(&self, id: u64) -> bool {
-        lock(&self.records).contains_key(&id)
+        self.records.lock().contains_key(&id)
     }
 
     /// Starts polling `inode` if necessary. Call before reading it. Returns false if it must not be cached.
     pub(super) fn track(&self, inode: &Arc<Inode>) -> bool {
-        if let Some(record) = lock(&self.records).get_mut(&inode.id) {
+        if let Some(record) = self.records.lock().get_mut(&inode.id) {
             record.idle_rounds = 0;
             return true;
         }
@@ -140,7 +141,8 @@ impl Poller {
         ) else {
             return false;
         };
-        lock(&self.records)
+        self.records
+            .lock()
             .entry(inode.id)
             .or_insert(Record::new(version, checked));
         true
@@ -158,7 +160,7 @@ impl Poller {
             return true;
         }
 
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let Some(record) = records
             .get_mut(&directory.id)
             .filter(|it| it.names.len() < NAMES_MAX.get())
@@ -174,7 +176,7 @@ impl Poller {
         );
         // The node may still have the previous result, and a concurrent round may have missed this one.
         if previous.map_or_else(
-            || lock(&self.rounds.times).begun >= Some(begun),
+            || self.rounds.times.lock().begun >= Some(begun),
             |it| it.found != found,
         ) {
             self.invalidate_name(directory.id, name);
@@ -184,7 +186,8 @@ impl Poller {
 
     /// Returns whether an open of the loose file `id` may use the contents that the node has.
     pub(super) fn keeps_contents(&self, id: u64, is_prefetch: bool) -> bool {
-        lock(&self.records)
+        self.records
+            .lock()
             .get_mut(&id)
             .is_some_and(|record| record.keeps_contents(Instant::now(), is_prefetch))
     }
@@ -225,11 +228,11 @@ impl Poller {
 
     /// Invalidates the inode `id` if it is polled and may have changed or is gone.
     pub(super) fn revalidate(&self, id: u64) {
-        let Some(known) = lock(&self.records).get(&id).map(|record| record.version.clone()) else {
+        let Some(known) = self.records.lock().get(&id).map(|record| record.version.clone()) else {
             return;
         };
         let (Ok(inode), Some(cache)) = (self.tree.inodes.get(id), self.cache.upgrade()) else {
-            lock(&self.records).remove(&id);
+            self.records.lock().remove(&id);
             return;
         };
 
@@ -240,7 +243,7 @@ impl Poller {
         }
 
         // A concurrent open must not find the new version before the invalidation is queued.
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let Some(record) = records.get_mut(&id) else {
             return;
         };
@@ -271,7 +274,9 @@ impl Poller {
 
     /// Repeats the cached lookups in the directory `id`, and returns their number.
     fn check_names(&self, id: u64) -> usize {
-        let names = lock(&self.records)
+        let names = self
+            .records
+            .lock()
             .get(&id)
             .map(|record| record.names.clone())
             .unwrap_or_default();
@@ -279,7 +284,7 @@ impl Poller {
         for (name, cached) in &names {
             let stat = (self.tree.descriptor(id))
                 .and_then(|directory| self.tree.layers().stat_entry(&directory.entry(name)));
-            let mut records = lock(&self.records);
+            let mut records = self.records.lock();
             let Some(record) = records.get_mut(&id) else { break };
             if stat.map(|stat| Identity::of(&stat)) != cached.found.ok_or(Errno::NOENT) {
                 record.names.remove(name);
@@ -296,7 +301,7 @@ impl Poller {
             return;
         }
 
-        let mut times = lock(&self.rounds.times);
+        let mut times = self.rounds.times.lock();
         times.wanted = times.wanted.max(Some(since));
         let time_max = match occasion {
             Occasion::JobStart => {
@@ -314,12 +319,17 @@ impl Poller {
 
         self.rounds.changed.notify_all();
         let is_behind = |times: &mut RoundTimes| times.reached < Some(since);
-        let waited = self.rounds.changed.wait_timeout_while(times, time_max, is_behind);
-        if !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
+        if !self
+            .rounds
+            .changed
+            .wait_timeout_while(times, time_max, is_behind)
+            .1
+            .timed_out()
+        {
             return;
         }
 
-        lock(&self.records).retain(|&inode, record| {
+        self.records.lock().retain(|&inode, record| {
             if record.checked >= since {
                 return true;
             }
@@ -336,12 +346,12 @@ impl Poller {
 
     /// Returns the start of the latest job before which the node has known shared files.
     pub(super) fn job_start(&self) -> Option<Instant> {
-        lock(&self.rounds.times).job_start
+        self.rounds.times.lock().job_start
     }
 
     /// Counts a round for a lock, and invalidates what has been idle for too many.
     fn drop_idle(&self) {
-        let mut records = lock(&self.records);
+        let mut records = self.records.lock();
         let mut inodes: Vec<_> = records
             .keys()
             .filter_map(|id| self.tree.inodes.get(*id).ok())
@@ -377,7 +387,7 @@ impl Poller {
 
     /// Revalidates all inodes in a round that began at `since`, and returns the number of queries.
     fn check_all(&self, since: Instant) -> usize {
-        let mut times = lock(&self.rounds.times);
+        let mut times = self.rounds.times.lock();
         times.begun = Some(Instant::now());
         let (has_lock, is_wanted) = (std::mem::take(&mut times.has_lock), times.wanted > times.reached);
         drop(times);
@@ -386,22 +396,23 @@ impl Poller {
         }
 
         // Open files and the upper directories lose most if the time runs out.
-        let mut due: Vec<u64> = lock(&self.records).keys().copied().collect();
+        let mut due: Vec<u64> = self.records.lock().keys().copied().collect();
         due.sort_by_cached_key(|id| (!self.is_open(*id), *id));
 
         let mut queries = 0;
         for id in due {
-            if !is_wanted && lock(&self.rounds.times).wanted > Some(since) {
+            if !is_wanted && self.rounds.times.lock().wanted > Some(since) {
                 return queries;
             }
             self.revalidate(id);
             queries += 1 + self.check_names(id);
-            lock(&self.records)
+            self.records
+                .lock()
                 .entry(id)
                 .and_modify(|record| record.checked = since);
         }
 
-        lock(&self.rounds.times).reached = Some(since);
+        self.rounds.times.lock().reached = Some(since);
         self.rounds.changed.notify_all();
         queries
     }
@@ -419,8 +430,10 @@ fn run(cache: &Weak<CachePolicy>, rounds: &Rounds) {
 
     loop {
         let has_no_request = |times: &mut RoundTimes| times.wanted <= times.reached;
-        let waited = (rounds.changed).wait_timeout_while(lock(&rounds.times), PAUSE_MIN, has_no_request);
-        let is_wanted = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+        let is_wanted = !(rounds.changed)
+            .wait_timeout_while(rounds.times.lock(), PAUSE_MIN, has_no_request)
+            .1
+            .timed_out();
 
         // Polling for an idle node would load the server, and keep the file system from being unmounted.
         let cache = cache.upgrade();

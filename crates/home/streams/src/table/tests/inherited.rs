@@ -164,7 +164,7 @@ fn output_waits_for_pending_deputy_operations() {
         let free = streams.next_free().map(|waiting| waiting.id);
         assert_eq!(free, (text == "first ").then_some(70));
     }
-    assert!(streams.next_free().is_none() && lock(&streams.table).entries.is_empty());
+    assert!(streams.next_free().is_none() && streams.table.lock().entries.is_empty());
     let mut all = String::new();
     reader.read_to_string(&mut all).unwrap();
     assert_eq!(all, "first second last");

@@ -67,7 +67,7 @@ fn ask(streams: &Streams, op: HandleOp, id: u64) -> Disposition {
 }
 
 fn is_clear(streams: &Streams) -> bool {
-    let known = lock(&streams.table);
+    let known = streams.table.lock();
     let flow = known.entries[&HANDLE].flow.as_ref();
     flow.is_some_and(|flow| flow.is_drained())
 }

@@ -11,8 +11,8 @@ mod queue;
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_content_cache::Store;
@@ -20,11 +20,11 @@ use afield_file_client::Excerpt;
 use afield_file_client::contents::{Chunks, Digest, Found, Load};
 use afield_link::contents::Hash;
 use afield_linux::{Limit, Pid};
+use afield_sync::Mutex;
 use tracing::warn;
 
 use self::queue::Queue;
 use super::home::{Sending, step};
-use super::lock;
 use crate::session::{self, Shared};
 
 /// Number of threads that load chunks if they also read from a shared file system, whose latency is high.
@@ -78,7 +78,7 @@ impl DiskCache {
     /// Queues chunks for the disk. If too many wait, they are fetched from home again when needed.
     pub(super) fn save(&self, chunks: Chunks) {
         let bytes: usize = chunks.iter().map(|(_, data)| data.len()).sum();
-        let mut unsaved = lock(&self.unsaved);
+        let mut unsaved = self.unsaved.lock();
         if !self.is_full.load(Ordering::Acquire) && self.writes.weight() + bytes <= UNSAVED_BYTES_MAX.get() {
             unsaved.extend(chunks.iter().cloned());
             self.writes.push(chunks, bytes);
@@ -139,7 +139,7 @@ impl DiskCache {
             .iter_mut()
             .filter(|chunk| matches!(chunk.found, Found::Nothing))
         {
-            if let Some(data) = lock(&self.unsaved).get(&chunk.hash) {
+            if let Some(data) = self.unsaved.lock().get(&chunk.hash) {
                 chunk.found = if wants_data {
                     Found::Data(Arc::clone(data))
                 } else {
@@ -180,7 +180,7 @@ impl DiskCache {
             shared.files.home.client().handle_disk_full();
         }
 
-        let mut unsaved = lock(&self.unsaved);
+        let mut unsaved = self.unsaved.lock();
         for (hash, _) in chunks {
             unsaved.remove(hash);
         }

@@ -1,10 +1,9 @@
 //! A work queue for the content cache's threads.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
-use super::lock;
+use afield_sync::{Condvar, Mutex};
 
 #[derive(Debug)]
 struct QueueState<T> {
@@ -53,11 +52,11 @@ impl<T> Default for Queue<T> {
 impl<T> Queue<T> {
     /// Returns the total weight of the queued items, by which the caller bounds the queue.
     pub fn weight(&self) -> usize {
-        lock(&self.inside).weight
+        self.inside.lock().weight
     }
 
     pub fn push(&self, thing: T, weight: usize) {
-        let mut inside = lock(&self.inside);
+        let mut inside = self.inside.lock();
         inside.weight += weight;
         inside.waiting.push_back((thing, weight));
         drop(inside);
@@ -68,7 +67,7 @@ impl<T> Queue<T> {
     pub fn serve(&self, mut work: impl FnMut(T)) -> ! {
         loop {
             work(self.take());
-            lock(&self.inside).taken -= 1;
+            self.inside.lock().taken -= 1;
             self.done.notify_all();
         }
     }
@@ -76,7 +75,7 @@ impl<T> Queue<T> {
     /// Processes the remaining queued items on the calling thread, and waits for the worker threads to finish
     /// theirs. Gives up at the time `until`, in case the disk hangs.
     pub fn finish(&self, until: Instant, mut work: impl FnMut(T)) {
-        let mut inside = lock(&self.inside);
+        let mut inside = self.inside.lock();
         while inside.is_busy() {
             let left = until.saturating_duration_since(Instant::now());
             if !left.is_zero()
@@ -84,7 +83,7 @@ impl<T> Queue<T> {
             {
                 drop(inside);
                 work(thing);
-                inside = lock(&self.inside);
+                inside = self.inside.lock();
                 inside.taken -= 1;
                 self.done.notify_all();
                 continue;
@@ -92,26 +91,22 @@ impl<T> Queue<T> {
             if left.is_zero() {
                 return;
             }
-            let waited = self.done.wait_timeout(inside, left);
-            inside = waited.unwrap_or_else(PoisonError::into_inner).0;
+            inside = self.done.wait_timeout(inside, left).0;
         }
     }
 
     /// Returns whether any item is queued or being processed.
     pub fn is_busy(&self) -> bool {
-        lock(&self.inside).is_busy()
+        self.inside.lock().is_busy()
     }
 
     fn take(&self) -> T {
-        let mut inside = lock(&self.inside);
+        let mut inside = self.inside.lock();
         loop {
             if let Some(thing) = inside.next() {
                 return thing;
             }
-            inside = self
-                .not_empty
-                .wait(inside)
-                .unwrap_or_else(PoisonError::into_inner);
+            inside = self.not_empty.wait(inside);
         }
     }
 }

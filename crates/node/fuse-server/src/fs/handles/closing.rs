@@ -5,15 +5,16 @@
 //! reader is free. Otherwise a separate thread does.
 
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use afield_guests::descriptors::holds_inode;
 use afield_link::wire::HandleOp;
 use afield_linux::kcmp::same_table;
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 
 use super::operations::Operation;
-use crate::fs::{Outcome, error_reply, lock};
+use crate::fs::{Outcome, error_reply};
 use crate::session::{self, Shared};
 
 type ScanTask = Box<dyn FnOnce() + Send>;
@@ -34,7 +35,7 @@ impl DescriptorScanner {
             Mutex::new(sender)
         });
         // The thread is unavailable, so scan on this one.
-        if let Err(refused) = lock(scanner).send(task) {
+        if let Err(refused) = scanner.lock().send(task) {
             (refused.0)();
         }
     }

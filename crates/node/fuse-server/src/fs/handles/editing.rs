@@ -6,10 +6,10 @@
 //! that another does to the terminal, restores the order until the next such answer.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use afield_link::wire::{HandleOp, Variant};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 
 use super::operations::Operation;
 
@@ -29,7 +29,7 @@ pub struct Editors(Mutex<HashMap<u64, (Pid, Phase)>>);
 impl Editors {
     /// Records an operation that guest `pid` is about to send. Returns whether it may overtake.
     pub(super) fn admit(&self, pid: Pid, operation: &Operation<'_>) -> bool {
-        let (mut editors, awaits_key) = (lock(&self.0), operation.variant == Variant::NextKey);
+        let (mut editors, awaits_key) = (self.0.lock(), operation.variant == Variant::NextKey);
         let edits = awaits_key
             || matches!(
                 (operation.op, operation.variant),
@@ -48,7 +48,7 @@ impl Editors {
 
     /// Records home's answer to the wait for a key.
     pub(super) fn arrived(&self, (handle, pid): (u64, Pid), key: Option<u8>) {
-        let mut editors = lock(&self.0);
+        let mut editors = self.0.lock();
         if editors.remove(&handle) == Some((pid, Phase::AwaitsKey))
             && key.is_some_and(|key| !COMMAND_KEYS.contains(&key))
         {
@@ -58,11 +58,11 @@ impl Editors {
 
     /// Records that guest `pid` changes a file.
     pub fn note_change(&self, pid: Pid) {
-        lock(&self.0).retain(|_, (editor, _)| *editor != pid);
+        self.0.lock().retain(|_, (editor, _)| *editor != pid);
     }
 
     pub(super) fn forget(&self, handle: u64) {
-        lock(&self.0).remove(&handle);
+        self.0.lock().remove(&handle);
     }
 }
 

@@ -5,13 +5,14 @@
 //! same way.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, ReadRequest};
 use afield_guests::descriptors::{DescriptorKind, HIDDEN_DIRECTORY, descriptor_kind};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
-use afield_linux::{Errno, Pid, lock, proc};
+use afield_linux::{Errno, Pid, proc};
+use afield_sync::Mutex;
 use zerocopy::IntoBytes;
 
 use super::hidden::directory;
@@ -52,7 +53,7 @@ struct Snapshot {
 impl Snapshots {
     /// Adds a snapshot, and returns the path of its directory.
     fn add(&self, opener: Pid, text: Vec<u8>, children: Option<ChildList>) -> String {
-        let mut snapshots = lock(&self.0);
+        let mut snapshots = self.0.lock();
         let number = snapshots.last_key_value().map_or(1, |(last, _)| last + 1);
         snapshots.insert(
             number,
@@ -184,7 +185,8 @@ pub(super) fn serve(shared: &Arc<Shared>, request: &Request<'_>, number: u64) ->
                 .guests
                 .find_inner(request.header.pid)
                 .ok_or(Errno::ENOENT)?;
-            let children = lock(snapshots)
+            let children = snapshots
+                .lock()
                 .get(&number)
                 .filter(|snapshot| snapshot.opener == caller)
                 .ok_or(Errno::ENOENT)?
@@ -219,7 +221,7 @@ fn read(shared: &Arc<Shared>, unique: u64, read: ReadRequest, number: u64) -> Re
         data_reply(unique, &[&rest[..rest.len().min(read.size as usize)]])
     };
 
-    let snapshots = lock(&shared.files.fdinfo.0);
+    let snapshots = shared.files.fdinfo.0.lock();
     let snapshot = snapshots.get(&number).ok_or(Errno::ESTALE)?;
     let Some(children) = snapshot.children.filter(|_| read.offset == 0) else {
         return Ok(Outcome::Reply(reply(&snapshot.text)));
@@ -230,7 +232,7 @@ fn read(shared: &Arc<Shared>, unique: u64, read: ReadRequest, number: u64) -> Re
         let answer = text
             .as_deref()
             .map_or_else(|errno| error_reply(unique, *errno), reply);
-        if let (Ok(text), Some(snapshot)) = (text, lock(&shared.files.fdinfo.0).get_mut(&number)) {
+        if let (Ok(text), Some(snapshot)) = (text, shared.files.fdinfo.0.lock().get_mut(&number)) {
             snapshot.text = text;
         }
         shared.files.reply(&answer);

@@ -8,12 +8,12 @@
 //! That wait is recognized by its signal mask, a private variable of readline.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
-use afield_linux::{Pid, lock};
+use afield_sync::Mutex;
 
 use super::symbols;
 
@@ -61,21 +61,23 @@ pub struct Keys(Mutex<HashMap<u64, Arrival>>);
 impl Keys {
     /// Returns whether a guest has yet to read a key that is no longer at home.
     pub fn is_held(&self, handle: u64) -> bool {
-        lock(&self.0)
+        self.0
+            .lock()
             .get(&handle)
             .is_some_and(|arrival| arrival.key.is_some())
     }
 
     /// Returns whether waits must be ordinary polls until the next read.
     pub(super) fn is_refused(&self, handle: u64) -> bool {
-        lock(&self.0)
+        self.0
+            .lock()
             .get(&handle)
             .is_some_and(|arrival| arrival.has_more.is_none())
     }
 
     /// Returns whether the terminal is readable, if the node knows. A poll that `may_block` needs a later notification.
     pub(super) fn poll(&self, (handle, tid): (u64, Pid), may_block: bool) -> Option<bool> {
-        let mut arrivals = lock(&self.0);
+        let mut arrivals = self.0.lock();
         let arrival = arrivals
             .get(&handle)
             .filter(|arrival| arrival.tid == tid && arrival.has_more.is_some())?;
@@ -91,7 +93,7 @@ impl Keys {
 
     /// Records a read of `size` bytes, and returns its result if the node has it.
     pub(super) fn read(&self, handle: u64, size: usize) -> Option<u8> {
-        let mut arrivals = lock(&self.0);
+        let mut arrivals = self.0.lock();
         let key = arrivals.get_mut(&handle).filter(|_| size > 0)?.key.take();
         if key.is_none() {
             arrivals.remove(&handle);
@@ -102,7 +104,7 @@ impl Keys {
     /// Records the key that home has read for thread `tid`, and whether more input follows.
     pub(super) fn arrived(&self, (handle, tid): (u64, Pid), key: Option<(u8, bool)>) {
         let ((key, has_more), time) = (key.unzip(), Instant::now());
-        lock(&self.0).insert(
+        self.0.lock().insert(
             handle,
             Arrival {
                 tid,
@@ -114,6 +116,6 @@ impl Keys {
     }
 
     pub(super) fn forget(&self, handle: u64) {
-        lock(&self.0).remove(&handle);
+        self.0.lock().remove(&handle);
     }
 }

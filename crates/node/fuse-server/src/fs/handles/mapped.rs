@@ -6,8 +6,8 @@
 //! the modified bytes are sent ([`afield_file_client::page_snapshots`]).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest, RequestHeader, WriteReply, WriteRequest};
@@ -17,12 +17,13 @@ use afield_link::wire::{HandleOp, Variant};
 use afield_link::write_ranges;
 use afield_linux::proc::{self, Maps};
 use afield_linux::{Errno, Limit, Pid};
+use afield_sync::{Condvar, Mutex};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::operations::Operation;
 use super::{OperationKind, PendingOperation};
-use crate::fs::{HANDLE, Outcome, data_reply, error_reply, lock, serve_again};
+use crate::fs::{HANDLE, Outcome, data_reply, error_reply, serve_again};
 use crate::session::Shared;
 
 /// How long a mapped file's cached pages are protected from invalidation by other files' paging I/O. The
@@ -59,7 +60,7 @@ impl MappedObjects {
     /// Stops tracking the mapped pages of `inode`. Called when guests can no longer have the file
     /// memory-mapped.
     pub fn end(&self, inode: u64) {
-        lock(&self.filled).remove(&inode);
+        self.filled.lock().remove(&inode);
     }
 
     /// Returns whether guest `pid` still has file `handle` mapped after closing its last descriptor for the
@@ -70,7 +71,7 @@ impl MappedObjects {
     pub(super) fn keeps(&self, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> bool {
         let has = maps(tid, inode);
         if has {
-            lock(&self.kept).entry(handle).or_default().push(pid);
+            self.kept.lock().entry(handle).or_default().push(pid);
         }
         has
     }
@@ -79,21 +80,21 @@ impl MappedObjects {
     /// the file while it was still mapped. Called on the final FUSE release, after which the deputies can
     /// close it.
     pub(super) fn keepers(&self, handle: u64) -> Vec<Pid> {
-        lock(&self.kept).remove(&handle).unwrap_or_default()
+        self.kept.lock().remove(&handle).unwrap_or_default()
     }
 
     /// Records that the node's page cache holds pages of the memory-mapped `inode`.
     pub(super) fn filled(&self, inode: u64) {
-        lock(&self.filled).entry(inode).or_insert_with(Instant::now);
+        self.filled.lock().entry(inode).or_insert_with(Instant::now);
         self.any.store(true, Ordering::SeqCst);
     }
 
     fn sent(&self, pid: Pid, length: usize) {
-        *lock(&self.unacknowledged).entry(pid).or_default() += length;
+        *self.unacknowledged.lock().entry(pid).or_default() += length;
     }
 
     fn arrived(&self, pid: Pid, length: usize) {
-        let mut behind = lock(&self.unacknowledged);
+        let mut behind = self.unacknowledged.lock();
         if let Some(left) = behind.get_mut(&pid) {
             *left = left.saturating_sub(length);
             if *left == 0 {
@@ -106,7 +107,7 @@ impl MappedObjects {
     /// Stops expecting acknowledgements for the dirty `mmap` pages sent to the deputy of guest `pid`. Wakes
     /// the threads that are waiting for them. Called when the guest is being killed.
     pub fn ended(&self, pid: Pid) {
-        lock(&self.unacknowledged).remove(&pid);
+        self.unacknowledged.lock().remove(&pid);
         self.arrived.notify_all();
     }
 
@@ -116,10 +117,9 @@ impl MappedObjects {
     /// Does not wait for the deputy of guest `pid`. A deputy executes requests in order, so that guest's next
     /// request cannot overtake the pages.
     pub fn await_others(&self, pid: Option<Pid>) {
-        let waited = self.arrived.wait_while(lock(&self.unacknowledged), |behind| {
+        drop(self.arrived.wait_while(self.unacknowledged.lock(), |behind| {
             behind.keys().any(|of| Some(*of) != pid)
-        });
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        }));
     }
 
     /// Returns whether the kernel may have cached pages of any file that a guest received from a process at
@@ -138,7 +138,7 @@ impl MappedObjects {
         if !self.has_pages() {
             return Vec::new();
         }
-        let mut filled = lock(&self.filled);
+        let mut filled = self.filled.lock();
         let is_outdated = |inode: u64, since: Instant| match pages {
             Some(of) => of != inode && since.elapsed() > PAGE_GRACE_PERIOD,
             None => true,
@@ -200,7 +200,7 @@ pub(super) fn write_back(
         Err(LostSnapshot) => Vec::new(),
     };
 
-    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX.get();
+    let waits = handles.mapped.unacknowledged.lock().values().sum::<usize>() > BEHIND_BYTES_MAX.get();
     let (length, waited) = (ranges.len(), waits.then_some((header.unique, request.size)));
     let unique = shared.files.home.client().new_request_id();
     let pending = PendingOperation {
@@ -317,6 +317,6 @@ mod tests {
             assert!(!waiting.is_finished());
             mapped.arrived(Pid::new(7), 5);
         });
-        assert!(lock(&mapped.unacknowledged).is_empty());
+        assert!(mapped.unacknowledged.lock().is_empty());
     }
 }

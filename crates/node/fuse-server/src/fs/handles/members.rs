@@ -12,7 +12,7 @@ use afield_abi::fuse::{
 use afield_guests::contained::other_user_message;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
 
 use super::operations::Operation;
 use crate::fs::{HANDLE, Outcome, Request, epoll, error_reply};
@@ -131,7 +131,7 @@ pub fn transfer(shared: &Shared, (relay, heir): (Pid, Pid), inherited: &HashSet<
 /// Interrupts the members' calls that the deputy of `relay` is executing, so that they start again. Returns whether any is left.
 pub fn restart_operations(shared: &Shared, relay: Pid) -> bool {
     let (mut cancelled, mut has_any) = (Vec::new(), false);
-    for (unique, operation) in lock(&shared.files.operations).iter_mut() {
+    for (unique, operation) in shared.files.operations.lock().iter_mut() {
         if operation.pid == relay && shared.guests.member(operation.tid).is_some() {
             has_any = true;
             cancelled.extend(operation.restart().then_some(*unique));

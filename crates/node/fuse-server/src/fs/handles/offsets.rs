@@ -8,7 +8,6 @@
 //! * An `lseek` may escape interception, as on a duplicate in a contained job (`follow_seek`).
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{ReplyHeader, RequestHeader, WriteReply};
@@ -17,7 +16,8 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use afield_linux::arch::nr;
 use afield_linux::proc::{Call, CurrentCall, call_now};
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use tracing::debug;
 use zerocopy::FromBytes;
 
@@ -138,14 +138,14 @@ pub struct Transfers {
 
 impl Transfers {
     pub fn begin(&self, tid: Pid, transfer: Transfer) {
-        let mut all = lock(&self.by_thread);
+        let mut all = self.by_thread.lock();
         all.insert(tid, transfer);
         self.has_any.store(true, Ordering::Release);
     }
 
     /// Returns how much of `size` thread `tid` may read, and counts that.
     pub(super) fn admit_read(&self, tid: Pid, size: usize) -> usize {
-        lock(&self.by_thread).get_mut(&tid).map_or(size, |transfer| {
+        self.by_thread.lock().get_mut(&tid).map_or(size, |transfer| {
             let size = size.min(transfer.left);
             transfer.left -= size;
             size
@@ -155,7 +155,7 @@ impl Transfers {
     /// Records that thread `tid` has read `count` bytes at the offset of `handle`.
     pub(super) fn note_read(&self, tid: Pid, handle: u64, count: i64) {
         if self.has_any.load(Ordering::Acquire)
-            && let Some(transfer) = lock(&self.by_thread).get_mut(&tid)
+            && let Some(transfer) = self.by_thread.lock().get_mut(&tid)
             && transfer.handle == handle
         {
             transfer.advance += count;
@@ -168,7 +168,7 @@ impl Transfers {
             return;
         }
 
-        if let Some(transfer) = lock(&self.by_thread).get_mut(&tid) {
+        if let Some(transfer) = self.by_thread.lock().get_mut(&tid) {
             transfer.written = Some(transfer.written.unwrap_or(0).saturating_add(result.max(0)));
         }
         if result < 0 {
@@ -182,7 +182,7 @@ impl Transfers {
             && let Some((tid, _)) = shared.guests.find_inner(write.pid)
         {
             self.settle_requester(shared, tid);
-            if let Some(transfer) = lock(&self.by_thread).get_mut(&tid) {
+            if let Some(transfer) = self.by_thread.lock().get_mut(&tid) {
                 transfer.request = Some(write.unique);
             }
         }
@@ -193,7 +193,9 @@ impl Transfers {
         if self.has_any.load(Ordering::Acquire)
             && let Ok((header, body)) = ReplyHeader::read_from_prefix(reply)
             && let Ok(WriteReply { size, .. }) = WriteReply::read_from_bytes(body)
-            && let Some(transfer) = lock(&self.by_thread)
+            && let Some(transfer) = self
+                .by_thread
+                .lock()
                 .values_mut()
                 .find(|transfer| transfer.request == Some(header.unique))
         {
@@ -203,13 +205,15 @@ impl Transfers {
 
     /// Returns the least size that transfers need the proxy file `inode` to have.
     pub(super) fn size_for(&self, inode: u64) -> u64 {
-        let all = lock(&self.by_thread);
+        let all = self.by_thread.lock();
         let own = all.values().filter(|transfer| transfer.source.inode == inode);
         own.map(|transfer| transfer.size).max().unwrap_or(0)
     }
 
     pub(super) fn forget(&self, handle: u64) {
-        lock(&self.by_thread).retain(|_, transfer| transfer.handle != handle);
+        self.by_thread
+            .lock()
+            .retain(|_, transfer| transfer.handle != handle);
     }
 
     /// Settles the transfer of a thread that has begun another call.
@@ -242,7 +246,7 @@ impl Transfers {
             return;
         }
 
-        let mut all = lock(&self.by_thread);
+        let mut all = self.by_thread.lock();
         let due = all.extract_if(|tid, transfer| is_due(*tid, transfer));
         let excesses: Vec<_> = due
             .filter_map(|(tid, transfer)| {

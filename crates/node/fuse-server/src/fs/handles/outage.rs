@@ -9,7 +9,7 @@ use std::sync::Arc;
 use afield_abi::fuse::WriteReply;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
 use super::operations::Operation;
@@ -30,7 +30,9 @@ impl PendingOperation {
 /// again as [repetitions](Variant::Repeated).
 pub fn spool_waiting_writes(shared: &Shared) {
     let files = &shared.files;
-    let mut writes: Vec<_> = lock(&files.operations)
+    let mut writes: Vec<_> = files
+        .operations
+        .lock()
         .iter()
         .filter_map(|(unique, write)| Some((*unique, write.handle, write.spoolable()?.len())))
         .collect();
@@ -93,7 +95,10 @@ pub(super) fn answer(
 
 /// Answers the queries that were sent before the outage was noticed. Home's replies to them are ignored.
 pub fn answer_waiting_queries(shared: &Arc<Shared>) {
-    let known: Vec<_> = lock(&shared.files.operations)
+    let known: Vec<_> = shared
+        .files
+        .operations
+        .lock()
         .iter()
         .filter_map(|(unique, query)| Some((*unique, known_answer(shared, query)?)))
         .collect();
@@ -107,7 +112,10 @@ pub fn answer_waiting_queries(shared: &Arc<Shared>) {
 
 /// Returns the threads that wait for a deputy, except those that wait for the user to type.
 pub fn waiting_threads(shared: &Shared) -> Vec<Pid> {
-    let all: Vec<_> = lock(&shared.files.operations)
+    let all: Vec<_> = shared
+        .files
+        .operations
+        .lock()
         .iter()
         .filter(|(unique, operation)| operation.waiting(**unique).is_some())
         .filter(|(unique, _)| !shared.files.handles.streams.is_withheld(*unique | FILE_ID))

@@ -15,7 +15,7 @@ use afield_link::shortcuts::Shortcut;
 use afield_link::wire::{HandleOp, Variant, tty_signals};
 use afield_linux::arch::{has_call, nr};
 use afield_linux::proc::CurrentCall;
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
 use super::keys::Wait;
@@ -547,7 +547,7 @@ impl Call<'_> {
                 }
                 return;
             }
-            match lock(&shared.files.operations).get(&unique) {
+            match shared.files.operations.lock().get(&unique) {
                 Some(pending) => shared.files.handles.terminals.note_request(unique, pending),
                 None => return,
             }
@@ -564,7 +564,10 @@ impl Call<'_> {
                 return shared.files.reply(&error_reply(unique, errno));
             }
             // Home has ignored a cancellation that came first.
-            let is_interrupted = lock(&shared.files.operations)
+            let is_interrupted = shared
+                .files
+                .operations
+                .lock()
                 .get(&unique)
                 .is_some_and(|own| own.interrupted);
             if is_interrupted {
@@ -673,7 +676,10 @@ impl Call<'_> {
             match sent {
                 // Home has ignored a cancellation that came first.
                 Ok(())
-                    if lock(&shared.files.operations)
+                    if shared
+                        .files
+                        .operations
+                        .lock()
                         .get(&unique)
                         .is_some_and(|own| own.interrupted) =>
                 {

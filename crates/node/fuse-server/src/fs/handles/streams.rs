@@ -19,14 +19,15 @@ mod flow;
 mod waiting;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_abi::sockets::is_reported_once;
 use afield_link::stream::LinkError;
 use afield_link::streams;
 use afield_link::wire::{Descriptor, HandleOp, Inherited, InitialState, NODE_HANDLE, Variant};
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 
 use self::flow::{BROKEN, Flow, Parked};
 use self::waiting::retry_later;
@@ -92,22 +93,22 @@ fn consume(shared: &Shared, (handle, pid): (u64, Pid), count: usize) {
 
 impl Streams {
     fn flow(&self, handle: u64) -> Option<Arc<Flow>> {
-        lock(&self.flows).get(&handle).cloned()
+        self.flows.lock().get(&handle).cloned()
     }
 
     /// Creates the read-ahead buffer and flow-control state for a descriptor newly opened at home. They are
     /// used if the descriptor turns out to be a byte stream, such as a TCP socket or pipe.
     pub(super) fn opened(&self, handle: u64) {
         let flow = Arc::<Flow>::default();
-        lock(&flow.state).ahead.all = Arc::clone(&self.waiting);
-        lock(&self.flows).insert(handle, flow);
+        flow.state.lock().ahead.all = Arc::clone(&self.waiting);
+        self.flows.lock().insert(handle, flow);
     }
 
     /// Discards the read-ahead data and flow-control state of a socket or pipe at home that guests have
     /// closed.
     pub(super) fn closed(&self, handle: u64) {
         // No reads can be parked, because a reader keeps the stream open.
-        lock(&self.flows).remove(&handle);
+        self.flows.lock().remove(&handle);
     }
 
     /// Postpones a socket or pipe read until `size` bytes have arrived from home. The task `again` then
@@ -116,7 +117,7 @@ impl Streams {
         let Some(flow) = self.flow(handle) else {
             return shared.with_memory(again);
         };
-        let mut state = lock(&flow.state);
+        let mut state = flow.state.lock();
         if !state.expects(size) {
             drop(state);
             return shared.with_memory(again);
@@ -128,11 +129,11 @@ impl Streams {
     /// the descriptor to another process. Reads that were waiting for read-ahead data are retried.
     pub fn untrack(&self, shared: &Shared, handle: u64) {
         if let Some(flow) = self.flow(handle) {
-            let mut order = lock(&flow.order);
+            let mut order = flow.order.lock();
             self.send_withheld(shared, &flow, &mut order);
-            lock(&self.flows).remove(&handle);
+            self.flows.lock().remove(&handle);
 
-            let mut state = lock(&flow.state);
+            let mut state = flow.state.lock();
             state.forget();
             state
                 .unpark()
@@ -154,14 +155,14 @@ impl Streams {
         let Some(flow) = self.flow(handle) else {
             return send();
         };
-        let mut order = lock(&flow.order);
+        let mut order = flow.order.lock();
         self.send_withheld(shared, &flow, &mut order);
         self.begin_request(shared, &flow, id);
         send()
     }
 
     fn begin_request(&self, shared: &Shared, flow: &Flow, id: u64) {
-        let mut state = lock(&flow.state);
+        let mut state = flow.state.lock();
         state.begin(id);
         state.asked_at = self.closes.load(Ordering::SeqCst);
         state
@@ -175,20 +176,20 @@ impl Streams {
     /// Ends deliveries to and from `handle`, because a guest that has it open is about to move.
     pub(super) fn export(&self, handle: u64) {
         if let Some(flow) = self.flow(handle) {
-            let _order = lock(&flow.order);
-            lock(&flow.state).is_exported = true;
+            let _order = flow.order.lock();
+            flow.state.lock().is_exported = true;
             flow.await_delivery();
         }
     }
 
     /// Returns whether a guest has closed the other end of a TCP connection since home was last asked about this one.
     fn may_have_ended(&self, flow: &Flow) -> bool {
-        let state = lock(&flow.state);
+        let state = flow.state.lock();
         let (peer, asked_at) = (state.peer(), state.asked_at);
         drop(state);
         peer.is_some_and(|peer| {
             self.flow(peer)
-                .is_none_or(|peer| *lock(&peer.closed_at) > asked_at)
+                .is_none_or(|peer| *peer.closed_at.lock() > asked_at)
         })
     }
 
@@ -204,15 +205,15 @@ impl Streams {
             return send();
         };
 
-        let state = lock(&flow.state);
+        let state = flow.state.lock();
         let (reader, has_blocked_reads) = (state.reader, state.has_blocked_reads);
         drop(state);
         if has_blocked_reads {
             // Another thread's read outlasts the descriptor.
-            self.send_withheld(shared, &flow, &mut lock(&flow.order));
+            self.send_withheld(shared, &flow, &mut flow.order.lock());
         }
 
-        let mut closed_at = lock(&flow.closed_at);
+        let mut closed_at = flow.closed_at.lock();
         let sent = send();
         *closed_at = self.closes.fetch_add(1, Ordering::SeqCst) + 1;
         if let Some(peer) = self.flow(reader) {
@@ -224,7 +225,7 @@ impl Streams {
     /// Records that `bytes` bytes have been written to the FIFO of `handle` through another handle.
     pub(super) fn written_elsewhere(&self, handle: u64, bytes: usize) {
         if let Some(flow) = self.flow(handle) {
-            let mut state = lock(&flow.state);
+            let mut state = flow.state.lock();
             state.crowded += bytes as u64;
             state.incoming.sent += 1;
         }
@@ -234,7 +235,7 @@ impl Streams {
     /// node's cached events are already up to date.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
-            let mut state = lock(&flow.state);
+            let mut state = flow.state.lock();
             if !state.is_valid {
                 state.ready = ready;
             }
@@ -251,7 +252,7 @@ impl Streams {
             return None;
         }
 
-        let state = lock(&flow.state);
+        let state = flow.state.lock();
         if !state.has_read_state() {
             return sample.filter(|_| !state.incoming.follows_request());
         }
@@ -270,7 +271,7 @@ impl Streams {
             if let Some(Inherited::Handle { handle, .. }) = descriptor.map(|descriptor| &descriptor.object)
                 && let Some(flow) = self.flow(*handle)
             {
-                let mut state = lock(&flow.state);
+                let mut state = flow.state.lock();
                 state.initial_events.push(initial.events);
                 if initial.status.len() == STAT_BYTES {
                     state.status = initial.status;
@@ -283,7 +284,7 @@ impl Streams {
     /// descriptor has this answer once, so that a guest that waits for a hang-up learns of it.
     pub(super) fn take_initial_events(&self, handle: u64) -> Option<u32> {
         let flow = self.flow(handle)?;
-        let mut state = lock(&flow.state);
+        let mut state = flow.state.lock();
         // Home revokes the credit of a broken output.
         let is_intact = state.is_valid && state.output && state.reader == 0;
         state.initial_events.pop().or(is_intact.then_some(0))
@@ -293,13 +294,13 @@ impl Streams {
     /// terminal. Returns `None` unless home has sent one that is still valid.
     pub(super) fn status(&self, handle: u64) -> Option<Vec<u8>> {
         let flow = self.flow(handle)?;
-        let state = lock(&flow.state);
+        let state = flow.state.lock();
         (!state.status.is_empty()).then(|| state.status.clone())
     }
 
     /// Like [`status`](Self::status), but ignores unanswered requests.
     pub(super) fn last_status(&self, handle: u64) -> Option<Vec<u8>> {
-        lock(&self.flow(handle)?.state).last_status.clone()
+        self.flow(handle)?.state.lock().last_status.clone()
     }
 
     /// Reads up to `size` bytes from a socket or pipe at home, using only data that is already available on
@@ -316,7 +317,7 @@ impl Streams {
             return Read::Forward;
         };
 
-        let _order = lock(&flow.order);
+        let _order = flow.order.lock();
         self.read_in_order(shared, &flow, (handle, pid), (size, how), give)
     }
 
@@ -331,7 +332,7 @@ impl Streams {
     ) -> Read {
         let may_have_ended = self.may_have_ended(flow);
         let count = {
-            let mut state = lock(&flow.state);
+            let mut state = flow.state.lock();
             if size > 0
                 && let Some(errno) = state.failed.take()
             {
@@ -362,7 +363,7 @@ impl Streams {
             drop(state);
             if give(&bytes).is_err() {
                 // Home still has all the data, so let it determine the result.
-                lock(&flow.state).forget();
+                flow.state.lock().forget();
                 return Read::Forward;
             }
             bytes.len()
@@ -391,12 +392,12 @@ impl Streams {
         // Data may depend on a deferred change. Home discards it if that fails.
         let may_deliver = !shared.files.home.cached().has_unconfirmed_changes();
 
-        let _order = lock(&flow.order);
-        let reader = lock(&flow.state).reader;
+        let _order = flow.order.lock();
+        let reader = flow.state.lock().reader;
         let receiver = (reader != 0).then(|| self.flow(reader)).flatten();
-        let closed_at = receiver.as_ref().map(|receiver| lock(&receiver.closed_at));
+        let closed_at = receiver.as_ref().map(|receiver| receiver.closed_at.lock());
 
-        let mut state = lock(&flow.state);
+        let mut state = flow.state.lock();
         if let Some(errno) = state.failed.take() {
             return Err(errno);
         }
@@ -413,7 +414,7 @@ impl Streams {
         let is_delivered = receiver
             .as_ref()
             .zip(offset)
-            .is_some_and(|(peer, offset)| lock(&peer.state).deliver(offset, data));
+            .is_some_and(|(peer, offset)| peer.state.lock().deliver(offset, data));
         let operation = Operation {
             variant: if is_delivered {
                 Variant::Delivered
@@ -429,7 +430,7 @@ impl Streams {
         if let Some(receiver) = &receiver {
             match is_delivered {
                 true => retry_later(shared, reader, receiver),
-                false => lock(&receiver.state).incoming.sent += 1,
+                false => receiver.state.lock().incoming.sent += 1,
             }
             shared.files.wake(reader);
         }
@@ -439,14 +440,14 @@ impl Streams {
     /// Returns whether `handle` is an inherited output.
     pub(super) fn is_output(&self, handle: u64) -> bool {
         self.flow(handle).is_some_and(|flow| {
-            let state = lock(&flow.state);
+            let state = flow.state.lock();
             state.output && state.reader == 0
         })
     }
 
     /// Returns the handles whose writes may be spooled.
     pub(in crate::fs) fn spoolable(&self) -> Vec<u64> {
-        let mut handles: Vec<u64> = lock(&self.flows).keys().copied().collect();
+        let mut handles: Vec<u64> = self.flows.lock().keys().copied().collect();
         handles.retain(|handle| self.can_spool(*handle));
         handles
     }
@@ -454,7 +455,7 @@ impl Streams {
     /// Returns whether home lets writes to `handle` be spooled.
     pub(super) fn can_spool(&self, handle: u64) -> bool {
         self.flow(handle)
-            .is_some_and(|flow| lock(&flow.state).spool_bytes > 0)
+            .is_some_and(|flow| flow.state.lock().spool_bytes > 0)
     }
 
     /// Calls `repeat` if the write `id` has been sent, and the spool has capacity for its `bytes`. That returns `None` if
@@ -470,12 +471,12 @@ impl Streams {
             return;
         };
 
-        let _order = lock(&flow.order);
-        let state = lock(&flow.state);
+        let _order = flow.order.lock();
+        let state = flow.state.lock();
         let may_repeat = state.recent.contains(&id) && state.reserve_spool(&shared.files.spool, bytes);
         drop(state);
         if may_repeat && repeat().is_some() {
-            lock(&flow.state).spend(bytes);
+            flow.state.lock().spend(bytes);
         }
     }
 
@@ -489,23 +490,23 @@ impl Streams {
         }
         if handle & NODE_HANDLE == 0 {
             // An object that the job inherited.
-            lock(&self.flows).entry(handle).or_default();
+            self.flows.lock().entry(handle).or_default();
         }
         if let Some(flow) = self.flow(handle) {
-            lock(&flow.state).failed = Some(errno);
+            flow.state.lock().failed = Some(errno);
         }
     }
 
     /// Removes and returns a socket's pending errno. [`keep_failure`](Self::keep_failure) saves one when a
     /// call hits an error after transferring some data.
     pub fn take_failure(&self, handle: u64) -> Option<Errno> {
-        lock(&self.flow(handle)?.state).failed.take()
+        self.flow(handle)?.state.lock().failed.take()
     }
 
     /// Fails if `handle` is buffered as something other than a socket.
     pub fn check_socket(&self, handle: u64) -> Result<(), Errno> {
         let is_other = self.flow(handle).is_some_and(|flow| {
-            let state = lock(&flow.state);
+            let state = flow.state.lock();
             state.output || state.is_pipe
         });
         if is_other { Err(Errno::ENOTSOCK) } else { Ok(()) }
@@ -515,7 +516,7 @@ impl Streams {
     /// without waiting for a reply.
     pub fn may_write(&self, handle: u64, bytes: usize) -> bool {
         self.flow(handle)
-            .is_some_and(|flow| lock(&flow.state).has_capacity(bytes))
+            .is_some_and(|flow| flow.state.lock().has_capacity(bytes))
     }
 
     /// Applies a message from home about the state of guests' sockets and pipes. The message carries incoming
@@ -543,7 +544,7 @@ impl Streams {
                 continue;
             };
             let (wakes, reads) = {
-                let mut state = lock(&flow.state);
+                let mut state = flow.state.lock();
                 (state.apply_update(&news), state.unpark())
             };
             reads.into_iter().for_each(|task| shared.with_memory(task));

@@ -3,13 +3,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::mem::offset_of;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_abi::fuse::Attributes;
 use afield_guests::descriptors::Descriptor;
 use afield_guests::sys::signals;
 use afield_link::wire::{HandleReply, INHERITED_EPOLL, Inherited, NODE_HANDLE, reply_flags, tty_signals};
 use afield_linux::{Errno, Pid};
+use afield_sync::{Mutex, MutexGuard};
 
 use super::closing::DescriptorScanner;
 use super::editing::Editors;
@@ -18,8 +18,8 @@ use super::mapped::MappedObjects;
 use super::offsets::{Transfers, follow_seek};
 use super::streams::Streams;
 use super::terminals::Terminals;
+use crate::fs::HANDLE;
 use crate::fs::owners::Owner;
-use crate::fs::{HANDLE, lock};
 use crate::session::Shared;
 
 /// The file status flags that apply only to the deputy's open file at home. The guest's descriptor refers to
@@ -224,7 +224,7 @@ impl Handles {
     }
 
     pub(super) fn known(&self) -> MutexGuard<'_, HashMap<u64, ObjectState>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Registers a file, pipe or socket that is open at home under the ID `handle`. `stream` is true if it
@@ -235,7 +235,9 @@ impl Handles {
             offset,
             ..ObjectState::default()
         };
-        let heirs = lock(&self.inherited)
+        let heirs = self
+            .inherited
+            .lock()
             .iter()
             .filter(|other| **other == handle)
             .count();
@@ -459,22 +461,19 @@ impl Handles {
         self.editors.forget(handle);
         self.transfers.forget(handle);
         self.take_watchers(handle);
-        self.pollers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&handle);
+        self.pollers.lock().remove(&handle);
     }
 
     /// Records that a new guest will inherit these files and sockets at home. The node keeps their state although
     /// the guest has no descriptors for them yet.
     pub fn begin_inheriting(&self, handles: &HashSet<u64>) {
-        lock(&self.inherited).extend(handles);
+        self.inherited.lock().extend(handles);
     }
 
     /// Undoes [`begin_inheriting`](Self::begin_inheriting), and forgets the handles that no guest has open.
     pub fn end_inheriting(&self, handles: &HashSet<u64>) {
         for &handle in handles {
-            let mut inherited = lock(&self.inherited);
+            let mut inherited = self.inherited.lock();
             if let Some(index) = inherited.iter().position(|other| *other == handle) {
                 inherited.swap_remove(index);
             }
@@ -486,7 +485,7 @@ impl Handles {
     /// Drops the node's state for an unused socket, pipe or file at home. Does nothing if a guest has
     /// `handle` open or is about to inherit it.
     pub(super) fn forget_if_unused(&self, handle: u64) {
-        let inherited = lock(&self.inherited);
+        let inherited = self.inherited.lock();
         if !inherited.contains(&handle) && self.get(handle).is_some_and(|known| known.opens == 0) {
             self.forget(handle);
         }
@@ -583,7 +582,7 @@ impl Handles {
     /// Removes and returns the kernel's FUSE poll handles that await a wake-up for the file or socket
     /// `handle`. The kernel registers each again with its next poll.
     pub fn take_watchers(&self, handle: u64) -> Vec<u64> {
-        let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watchers = self.watchers.lock();
         watchers.remove(&handle).unwrap_or_default()
     }
 
@@ -592,13 +591,13 @@ impl Handles {
     /// The node sends one wake-up per process, because each wake-up reaches only one `EPOLLEXCLUSIVE` waiter.
     /// That waiter may find that another process has already consumed its event.
     pub fn poller_count(&self, handle: u64) -> usize {
-        let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
+        let pollers = self.pollers.lock();
         pollers.get(&handle).map_or(1, Vec::len)
     }
 
     /// Removes a process that has ended from the pollers, and returns the handles that it has polled.
     pub fn remove_poller(&self, pid: Pid) -> Vec<u64> {
-        let mut pollers = lock(&self.pollers);
+        let mut pollers = self.pollers.lock();
         let mut polled = Vec::new();
         pollers.retain(|&handle, list| {
             polled.extend(list.extract_if(.., |other| *other == pid).map(|_| handle));
@@ -608,7 +607,7 @@ impl Handles {
     }
 
     pub(super) fn note_poller(&self, handle: u64, pid: Pid) {
-        let mut pollers = lock(&self.pollers);
+        let mut pollers = self.pollers.lock();
         let list = pollers.entry(handle).or_default();
         if !list.contains(&pid) {
             list.push(pid);
@@ -616,7 +615,7 @@ impl Handles {
     }
 
     pub(super) fn watch(&self, handle: u64, kernel_handle: u64) {
-        let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watchers = self.watchers.lock();
         let list = watchers.entry(handle).or_default();
         if !list.contains(&kernel_handle) {
             list.push(kernel_handle);

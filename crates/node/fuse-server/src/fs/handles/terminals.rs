@@ -10,13 +10,13 @@
 //! Edge-triggered polls always go to the deputy, because two samples do not show what has happened between them.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_link::shortcuts::Shortcut;
 use afield_link::streams::{StreamUpdate, TerminalState, WITHHELD};
 use afield_link::wire::HandleOp;
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 use super::escapes::Scanner;
@@ -52,7 +52,7 @@ pub struct Terminals(Mutex<HashMap<u64, Terminal>>);
 impl Terminals {
     /// Stores a record from home. Returns whether pollers must be woken.
     pub(super) fn update(&self, news: &StreamUpdate<'_>) -> bool {
-        let (mut all, handle) = (lock(&self.0), news.head.handle.get());
+        let (mut all, handle) = (self.0.lock(), news.head.handle.get());
         let before = all.remove(&handle);
         let Ok(state) = TerminalState::read_from_bytes(news.data) else {
             return before.is_some();
@@ -76,11 +76,11 @@ impl Terminals {
     }
 
     pub(super) fn forget(&self, handle: u64) {
-        lock(&self.0).remove(&handle);
+        self.0.lock().remove(&handle);
     }
 
     fn get(&self, handle: u64) -> Option<Terminal> {
-        lock(&self.0).get(&handle).copied()
+        self.0.lock().get(&handle).copied()
     }
 
     /// Returns whether an update will announce `events`, so that the deputy need not.
@@ -98,7 +98,7 @@ impl Terminals {
             OperationKind::Poll { may_block, .. } => may_block,
             _ => return,
         };
-        if let Some(terminal) = lock(&self.0).get_mut(&request.handle)
+        if let Some(terminal) = self.0.lock().get_mut(&request.handle)
             && terminal
                 .written
                 .is_some_and(|time| !may_block || time.elapsed() >= ANSWER_TIME_MAX)
@@ -108,7 +108,9 @@ impl Terminals {
     }
 
     pub(super) fn note_reply(&self, unique: u64, handle: u64) {
-        if let Some(terminal) = lock(&self.0)
+        if let Some(terminal) = self
+            .0
+            .lock()
             .get_mut(&handle)
             .filter(|it| it.probe == Some(unique))
         {
@@ -149,7 +151,7 @@ pub(super) fn sends_query(shared: &Shared, (tid, handle): (Pid, u64), data: &[u8
 
 fn note_output(terminals: &Terminals, handle: u64, is_query: bool) {
     // A terminal that home does not watch may be any of the others.
-    let mut all = lock(&terminals.0);
+    let mut all = terminals.0.lock();
     let id = all.get(&handle).map(|terminal| terminal.state.id);
     for terminal in all
         .values_mut()

@@ -21,7 +21,7 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, reply_flags};
 use afield_linux::arch::{nr, page_bytes};
 use afield_linux::proc::{CurrentCall, Status};
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
 use rustix::process::Resource;
 use zerocopy::IntoBytes;
 
@@ -113,7 +113,10 @@ impl Writer {
             *done += count as u32;
             data = &data[count..];
 
-            let is_wanted = lock(&shared.files.operations)
+            let is_wanted = shared
+                .files
+                .operations
+                .lock()
                 .get(&self.header.unique)
                 .is_some_and(|own| !own.interrupted);
             if !is_wanted && *done == 0 {
@@ -131,7 +134,7 @@ impl Writer {
             .or_else(|| Some(shared.guests.member(self.tid)?.guest))
             .unwrap_or(self.pid);
 
-        match lock(&shared.files.operations).get_mut(&self.header.unique) {
+        match shared.files.operations.lock().get_mut(&self.header.unique) {
             Some(PendingOperation {
                 pid,
                 kind: OperationKind::WholeWrite(sender),

@@ -3,7 +3,6 @@
 //! An outage is noticed only after seconds, so the latest open of each file is always recorded. The records go home when an
 //! invalidation arrives late. They also precede a guest's exit while home is silent, so that its own job gets the warning.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Opcode;
@@ -11,7 +10,7 @@ use afield_fuse_device::tables::HashMap;
 use afield_link::carrier::Status;
 use afield_link::invalidation::Stamp;
 use afield_link::outage::{CACHED_OPENS_MAX, CachedOpens, LATE_MS};
-use afield_linux::lock;
+use afield_sync::Mutex;
 
 use crate::fs::Request;
 use crate::session::Shared;
@@ -81,7 +80,7 @@ impl Recorder {
     pub(super) fn note(&self, request: &Request<'_>) {
         if request.opcode == Opcode::Open {
             let now = Instant::now();
-            lock(&self.state).opens.insert(request.header.inode, now);
+            self.state.lock().opens.insert(request.header.inode, now);
         }
     }
 }
@@ -98,7 +97,7 @@ pub fn note_changes(shared: &Shared, stamp: Stamp) {
     };
     let (home, was_away) = (&shared.files.home, was_away(shared));
 
-    let mut state = lock(&home.cached_opens.state);
+    let mut state = home.cached_opens.state.lock();
     if was_away || link.peer_wall_ms >= Some(stamp.time_ms.saturating_add(LATE_MS)) {
         state.report(None, &link, was_away);
         state.opens.clear();
@@ -115,7 +114,7 @@ pub fn note_exit(shared: &Shared) {
     let was_away = was_away(shared);
 
     if was_away || link.silent >= SILENCE_MIN {
-        let (mut state, now) = (lock(&shared.files.home.cached_opens.state), Instant::now());
+        let (mut state, now) = (shared.files.home.cached_opens.state.lock(), Instant::now());
         let contact = now.checked_sub(link.silent).filter(|_| !was_away);
         let since = state.reported.replace(now).max(contact);
         state.report(since, &link, was_away);
@@ -126,8 +125,8 @@ pub fn note_exit(shared: &Shared) {
 /// Sends the report, if there is one. It must precede any `FORGET`, after which home cannot name a replaced file.
 pub(super) fn send(shared: &Shared) {
     let recorder = &shared.files.home.cached_opens;
-    let _order = lock(&recorder.order);
-    let Some(report) = lock(&recorder.state).unsent.take() else {
+    let _order = recorder.order.lock();
+    let Some(report) = recorder.state.lock().unsent.take() else {
         return;
     };
 
@@ -148,7 +147,7 @@ pub(super) fn tick(shared: &Shared) {
         .checked_sub(RETAINED_TIME)
         .filter(|oldest| shared.files.spool.time_in_contact(*oldest) >= RETAINED_TIME);
 
-    let mut state = lock(&shared.files.home.cached_opens.state);
+    let mut state = shared.files.home.cached_opens.state.lock();
     state.contact = link.and_then(|link| now.checked_sub(link.silent));
     state.opens.retain(|_, time| Some(*time) >= oldest);
 }

@@ -10,7 +10,7 @@
 //! Home must have a cgroup file system mounted, of either version.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use afield_abi::fuse::{EntryReply, Opcode, OpenReply, ReadRequest, ReleaseRequest, open_reply_flag};
 use afield_guests::descriptors::current_call;
@@ -19,11 +19,12 @@ use afield_linux::arch::nr;
 use afield_linux::cgroup::{Groups, LimitFile, Memory};
 use afield_linux::proc::resident_bytes;
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use zerocopy::IntoBytes;
 
 use super::{Sending, step};
 use crate::facts::FactQuery;
-use crate::fs::{Outcome, Request, attributes_reply, data_reply, lock};
+use crate::fs::{Outcome, Request, attributes_reply, data_reply};
 use crate::session::Shared;
 
 /// Maximum number of cached lookups. The oldest is evicted.
@@ -86,7 +87,7 @@ impl LimitFiles {
 
     /// Records home's reply to the lookup of `file` in `directory`.
     pub(super) fn looked_up(&self, (directory, file): (u64, LimitFile), entry: Option<EntryReply>) {
-        let mut lookups = lock(&self.lookups);
+        let mut lookups = self.lookups.lock();
         lookups.retain(|known| (known.directory, known.file) != (directory, file));
         if lookups.len() == LOOKUPS_MAX {
             lookups.remove(0);
@@ -100,7 +101,7 @@ impl LimitFiles {
 
     fn lookup_of(&self, inode: u64) -> Option<(Lookup, EntryReply)> {
         let found = |known: &Lookup| Some((*known, known.entry.filter(|entry| entry.inode == inode)?));
-        lock(&self.lookups).iter().rev().find_map(found)
+        self.lookups.lock().iter().rev().find_map(found)
     }
 
     /// Starts tracking a cgroup limit file that thread `inner` has opened. Does nothing unless home's `reply`
@@ -111,14 +112,16 @@ impl LimitFiles {
             return;
         };
         reply.open_flags = open_reply_flag::DIRECT_IO;
-        lock(&self.open).insert(reply.handle, (file, String::new()));
+        self.open.lock().insert(reply.handle, (file, String::new()));
 
         if let Some((Lookup { directory, .. }, _)) = self.lookup_of(inode)
             && let Some((_, pid)) = shared.guests.find_inner(inner)
             && shared.facts.get(pid, FactQuery::Cgroup(directory)).is_none()
         {
             // Controllers may have been enabled since an earlier guest missed a file.
-            lock(&self.lookups).retain(|known| known.directory != directory || known.entry.is_some());
+            self.lookups
+                .lock()
+                .retain(|known| known.directory != directory || known.entry.is_some());
             let effect = shared.facts.begin_query(FactQuery::Cgroup(directory));
             shared.facts.replied(pid, effect, 0, &[]);
         }
@@ -128,7 +131,7 @@ impl LimitFiles {
     pub(super) fn revoke(&self, shared: &Shared, inode: u64) {
         if self.lookup_of(inode).is_some() {
             // The kernel may have cached the others, so that the node would not learn them again.
-            lock(&self.lookups).retain(|known| known.entry.is_some());
+            self.lookups.lock().retain(|known| known.entry.is_some());
             shared.facts.invalidate_all();
         }
     }
@@ -145,7 +148,9 @@ impl LimitFiles {
             Opcode::GetAttributes | Opcode::Statx => self.stat(shared, request).map(Outcome::Reply).map(Ok),
             Opcode::Read => self.read(shared, request).map(Outcome::Reply).map(Ok),
             Opcode::Release => {
-                lock(&self.open).remove(&request.record::<ReleaseRequest>().ok()?.handle);
+                self.open
+                    .lock()
+                    .remove(&request.record::<ReleaseRequest>().ok()?.handle);
                 None
             }
             _ => None,
@@ -153,13 +158,13 @@ impl LimitFiles {
     }
 
     fn look_up(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Result<Vec<u8>, Errno>> {
-        if CONTROL_FILES.contains(&request.name().ok()?) && !lock(&self.lookups).is_empty() {
+        if CONTROL_FILES.contains(&request.name().ok()?) && !self.lookups.lock().is_empty() {
             shared.facts.invalidate_all();
         }
         let (directory, file) = sought_by(request)?;
 
         let is_it = |known: &Lookup| (known.directory, known.file) == (directory, file);
-        let known = lock(&self.lookups).iter().copied().find(is_it);
+        let known = self.lookups.lock().iter().copied().find(is_it);
         let known = known
             .filter(|_| member(shared, request, directory).is_some_and(|(tid, _)| opens_for_reading(tid)));
         if let Some(entry) = known.and_then(|known| known.entry)
@@ -184,7 +189,7 @@ impl LimitFiles {
         let open = || step(shared, Sending::Now, |client| client.open_behind(request, pid));
         let handle = shared.files.home.try_shortcut(Shortcut::LimitFiles, open)?;
 
-        lock(&self.open).insert(handle, (known.file, String::new()));
+        self.open.lock().insert(handle, (known.file, String::new()));
         let reply = OpenReply {
             handle,
             open_flags: open_reply_flag::DIRECT_IO,
@@ -207,11 +212,11 @@ impl LimitFiles {
 
     fn read(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
         let read: ReadRequest = request.record().ok()?;
-        let (file, mut text) = lock(&self.open).get(&read.handle)?.clone();
+        let (file, mut text) = self.open.lock().get(&read.handle)?.clone();
         if read.offset == 0 || text.is_empty() {
             let (cpus, memory) = self.limits(shared);
             text = file.contents(cpus, memory);
-            lock(&self.open).insert(read.handle, (file, text.clone()));
+            self.open.lock().insert(read.handle, (file, text.clone()));
         }
 
         let rest = text.as_bytes().get(read.offset as usize..).unwrap_or_default();

@@ -5,13 +5,13 @@
 //! `stat` of one then makes a request, whose caller is stopped for the correction.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use afield_abi::fuse::{
     AttributesReply, CreateRequest, EntryReply, GET_HANDLE, GetAttributesRequest, LinkRequest, Opcode,
     Rename2Request, RenameRequest, ReplyHeader, StatxReply, edit_entries,
 };
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
 use crate::fs::owners::Owners;
@@ -106,7 +106,9 @@ impl OwnerRequests {
                 .is_ok_and(|record: GetAttributesRequest| record.flags & GET_HANDLE == 0),
             opcode => opcode == Opcode::Statx,
         };
-        lock(&self.0).insert(request.header.unique, (request.opcode, tid.filter(|_| is_stat)));
+        self.0
+            .lock()
+            .insert(request.header.unique, (request.opcode, tid.filter(|_| is_stat)));
     }
 
     /// Makes the attributes of other users' files in a reply uncacheable. Returns the thread whose `stat` must be corrected.
@@ -114,7 +116,7 @@ impl OwnerRequests {
         let (header, body) = ReplyHeader::mut_from_prefix(reply)
             .ok()
             .filter(|_| Self::apply(shared))?;
-        let (opcode, caller) = lock(&self.0).remove(&header.unique)?;
+        let (opcode, caller) = self.0.lock().remove(&header.unique)?;
 
         let client = shared.files.home.cached();
         let expire = |inode, seconds: &mut u64, nanoseconds: &mut u32| {

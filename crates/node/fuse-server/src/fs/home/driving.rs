@@ -2,8 +2,8 @@
 
 use std::io;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Instant;
 
 use afield_abi::fuse::ReplyHeader;
@@ -14,11 +14,12 @@ use afield_link::shortcuts::Shortcut;
 use afield_link::stream::LinkError;
 use afield_linux::{Errno, Pid};
 use afield_meter::{Held, LockTime};
+use afield_sync::{Condvar, Mutex, RwLock, RwLockWriteGuard};
 use tracing::debug;
 use zerocopy::FromBytes;
 
 use super::Home;
-use crate::fs::{Outcome, Request, error_reply, header_of, lock, receipts, serve_again};
+use crate::fs::{Outcome, Request, error_reply, header_of, receipts, serve_again};
 use crate::session::{self, Correction, Shared, TracerCommand};
 
 static CLIENT_TIME: LockTime = LockTime::new("file client");
@@ -33,7 +34,7 @@ pub struct Exclusive<'a> {
 impl<'a> Exclusive<'a> {
     pub fn lock(client: &'a RwLock<Client>) -> Self {
         Self {
-            client: client.write().unwrap_or_else(PoisonError::into_inner),
+            client: client.write(),
             _time: CLIENT_TIME.held(),
         }
     }
@@ -79,13 +80,12 @@ pub struct Sender {
 
 impl Sender {
     pub(super) fn wake(&self) {
-        *lock(&self.is_woken) = true;
+        *self.is_woken.lock() = true;
         self.woken.notify_one();
     }
 
     fn wait(&self) {
-        let waited = self.woken.wait_while(lock(&self.is_woken), |is_woken| !*is_woken);
-        *waited.unwrap_or_else(PoisonError::into_inner) = false;
+        *self.woken.wait_while(self.is_woken.lock(), |is_woken| !*is_woken) = false;
     }
 }
 
@@ -126,7 +126,7 @@ pub fn serve(
     match has_requests {
         true => flush(shared),
         // The reply may show a change whose request another thread is still passing to the link.
-        false => drop(lock(&sender.order)),
+        false => drop(sender.order.lock()),
     }
 
     let has_failed = has_requests && sender.failures.load(Ordering::Acquire) != failures;
@@ -185,7 +185,7 @@ fn feed<T>(home: &Home, input: impl FnOnce(&mut Client) -> T) -> (T, Output) {
 /// Passes the client's requests to the link.
 fn flush(shared: &Arc<Shared>) {
     let home = &shared.files.home;
-    let (_order, _time) = (lock(&home.sender.order), ORDER_TIME.held());
+    let (_order, _time) = (home.sender.order.lock(), ORDER_TIME.held());
     let requests = home.client().poll_transmit();
     for request in requests {
         let unique = header_of(&request).map_or(0, |header| header.unique);

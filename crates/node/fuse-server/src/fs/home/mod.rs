@@ -17,8 +17,8 @@ mod shared_directories;
 
 use std::collections::HashSet;
 use std::ops::DerefMut;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use afield_abi::fuse::{Opcode, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest, Statx, init_flag};
@@ -27,6 +27,7 @@ use afield_file_client::{Caller, Client, Context, Question};
 use afield_fuse_device::kernel_cache::Invalidation;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use afield_linux::{Errno, Pid};
+use afield_sync::{Mutex, RwLock, RwLockReadGuard};
 use tracing::debug;
 
 use self::annotate::{is_writing, mark_append, mark_description_lock, mark_directory, truncates_read_only};
@@ -39,7 +40,7 @@ use super::connections::Connections;
 use super::deferred::{self, Inspection};
 use super::owners::{IdMap, Ids, Owner};
 use super::snapshot_file::SnapshotFile;
-use super::{Driver, Outcome, Request, data_reply, dev, lock, mapped, proc};
+use super::{Driver, Outcome, Request, data_reply, dev, mapped, proc};
 use crate::session::Shared;
 
 /// The FUSE driver for home's file tree.
@@ -104,7 +105,7 @@ impl Home {
 
     /// Locks the client for a query, which other threads may make at the same time.
     pub fn cached(&self) -> RwLockReadGuard<'_, Client> {
-        self.client.read().unwrap_or_else(PoisonError::into_inner)
+        self.client.read()
     }
 
     /// Switches shortcuts off. Call before the first guest starts.
@@ -139,14 +140,14 @@ impl Home {
 
     /// Wakes the guests that poll files in home's tree, so that the kernel polls again.
     fn wake_pollers(&self, connections: &Connections) {
-        let polled = std::mem::take(&mut *lock(&self.polled));
+        let polled = std::mem::take(&mut *self.polled.lock());
         polled.into_iter().for_each(|handle| connections.wake(handle));
     }
 
     /// Sets the guests whose record locks must survive while afield replaces their descriptors. The kernel
     /// reports a replacement as a `close`, which would release those locks.
     pub fn keep_locks_of(&self, pids: Vec<Pid>) {
-        *lock(&self.replacing) = pids;
+        *self.replacing.lock() = pids;
     }
 
     /// Returns whether any guest may hold a lock, in which case closes must reach home promptly.
@@ -170,7 +171,7 @@ impl Home {
         // `RELEASE` has no caller, and searching for one would visit every thread.
         let inner = Some(request.header.pid).filter(|inner| *inner != Pid::NONE)?;
         let (tid, pid) = shared.guests.find_inner(inner)?;
-        if request.opcode == Opcode::Flush && lock(&self.replacing).contains(&pid) {
+        if request.opcode == Opcode::Flush && self.replacing.lock().contains(&pid) {
             return None;
         }
 
@@ -252,7 +253,7 @@ impl Home {
 
     fn note_poll(&self, poll: PollRequest) {
         if poll.flags & POLL_SCHEDULE_NOTIFY != 0 {
-            lock(&self.polled).insert(poll.kernel_handle);
+            self.polled.lock().insert(poll.kernel_handle);
         }
     }
 }
@@ -262,10 +263,10 @@ impl Driver for Home {
         let (files, header) = (&shared.files, request.header);
         let (tid, caller) = self.caller(shared, &request).unzip();
         if let (Opcode::Write, Some(tid)) = (request.opcode, tid)
-            && lock(&self.overriding).contains(&tid)
+            && self.overriding.lock().contains(&tid)
             && !mark_append(tid, &mut request)?
         {
-            lock(&self.overriding).remove(&tid);
+            self.overriding.lock().remove(&tid);
         }
 
         let changes = matches!(
@@ -329,7 +330,7 @@ fn describe_caller(shared: &Shared, pid: Pid) -> Caller {
 /// Records that thread `tid` is about to write with `RWF_APPEND` or `RWF_NOAPPEND`. Inspecting the call behind every
 /// write would be slow.
 pub fn override_append(shared: &Shared, tid: Pid) {
-    let mut threads = lock(&shared.files.home.overriding);
+    let mut threads = shared.files.home.overriding.lock();
     if threads.insert(tid) {
         threads.retain(|thread| shared.guests.pid_of(*thread).is_some());
     }

@@ -9,7 +9,7 @@ use afield_linux::cgroup::LimitFile;
 use zerocopy::FromBytes;
 
 use super::{Sending, cgroup, step};
-use crate::fs::{RESERVED_BITS, Request, data_reply, dev, lock, proc};
+use crate::fs::{RESERVED_BITS, Request, data_reply, dev, proc};
 use crate::session::Shared;
 
 /// The node's own use for the reply to a request.
@@ -99,8 +99,8 @@ fn edit_entry(shared: &Arc<Shared>, awaited: &Awaited, note: Option<Note>, entry
 
     if dev::is_special(entry.attributes.mode) {
         if awaited.is_mounter {
-            lock(&home.mounted).insert(entry.inode);
-        } else if !lock(&home.mounted).contains(&entry.inode) {
+            home.mounted.lock().insert(entry.inode);
+        } else if !home.mounted.lock().contains(&entry.inode) {
             dev::present(shared, awaited.thread, terminal_directory, entry);
         }
     }

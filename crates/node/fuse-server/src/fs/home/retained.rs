@@ -14,9 +14,9 @@ use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_abi::fuse::{
@@ -30,6 +30,7 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::post_op::RetainableFile;
 use afield_link::stream::LinkError;
 use afield_link::write_ranges;
+use afield_sync::Mutex;
 use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -37,7 +38,7 @@ use tracing::warn;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Sending, step};
-use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
+use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply};
 use crate::session::Shared;
 
 /// Determines how much of the node's temporary file system must stay free. If less than 1/`RESERVED_SHARE` of
@@ -131,13 +132,13 @@ pub struct Departure<'a>(&'a RetainedFiles);
 
 impl Drop for Departure<'_> {
     fn drop(&mut self) {
-        lock(&self.0.state).departures -= 1;
+        self.0.state.lock().departures -= 1;
     }
 }
 
 impl RetainedFiles {
     fn get(&self, inode: u64) -> Option<Arc<Retained>> {
-        lock(&self.state).files.get(&inode).cloned()
+        self.state.lock().files.get(&inode).cloned()
     }
 
     /// Returns whether the node stores the data of `inode`, so that home's copy may be incomplete.
@@ -147,7 +148,7 @@ impl RetainedFiles {
 
     /// Makes all new files store their data at home.
     pub(super) fn disable(&self) {
-        lock(&self.state).is_disabled = true;
+        self.state.lock().is_disabled = true;
     }
 
     /// Tells the file client what `request` has to do with retained files.
@@ -158,7 +159,7 @@ impl RetainedFiles {
             && let Some(file) = self.get(request.header.inode)
         {
             context.is_retained = true;
-            context.is_unshared = request.opcode == Opcode::Write && !*lock(&file.is_mirrored);
+            context.is_unshared = request.opcode == Opcode::Write && !*file.is_mirrored.lock();
         }
     }
 
@@ -167,12 +168,12 @@ impl RetainedFiles {
         if let (Opcode::CopyRange | Opcode::CopyRange64, Ok(CopyRangeRequest { inode_out, .. })) =
             (request.opcode, request.record())
         {
-            lock(&self.state).blank.remove(&inode_out);
+            self.state.lock().blank.remove(&inode_out);
         }
 
         if let (Opcode::Write, Ok((record, data))) =
             (request.opcode, WriteRequest::read_from_prefix(request.body()))
-            && let Entry::Occupied(mut size) = lock(&self.state).blank.entry(request.header.inode)
+            && let Entry::Occupied(mut size) = self.state.lock().blank.entry(request.header.inode)
         {
             // Some programs write a zero to see whether the file system has any space.
             if record.flags & libc::O_APPEND as u32 != 0 || data.iter().any(|&byte| byte != 0) {
@@ -235,13 +236,13 @@ impl RetainedFiles {
         else {
             return whole(bytes);
         };
-        let is_mirrored = lock(&file.is_mirrored);
+        let is_mirrored = file.is_mirrored.lock();
         match file.write(&record, data) {
             Ok(_) if *is_mirrored => whole(bytes),
             Ok((offset, size)) => {
                 if record.write_flags & write_flag::BEHIND == 0 {
                     let awaited = Awaited::Write(Arc::clone(&file), size);
-                    lock(&self.state).awaited.insert(header.unique, awaited);
+                    self.state.lock().awaited.insert(header.unique, awaited);
                 }
                 record.offset = offset;
                 record.write_flags |= write_flag::RETAINED;
@@ -260,7 +261,7 @@ impl RetainedFiles {
     /// Records a FUSE request that may affect a temporary file stored on the node. This covers creation,
     /// removal, truncation and `fallocate`. The node's copy is updated only when home reports success.
     fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let inode = header.inode;
         let awaited = match Opcode::from_wire(header.opcode)? {
             _ if state.is_disabled => return None,
@@ -297,7 +298,7 @@ impl RetainedFiles {
     /// Returns true if afield issued the FUSE request itself. The reply must then not go to the kernel.
     pub(super) fn replied(&self, shared: &Shared, reply: &mut HomeReply) -> bool {
         let (unique, error, body) = (reply.unique, reply.error, &*reply.body());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(awaited) = state.awaited.remove(&unique) else {
             return false;
         };
@@ -362,7 +363,7 @@ impl RetainedFiles {
     ///
     /// Also asks home for the file's link count, so that the node can free the data if the file was deleted.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.blank.remove(&forget.inode);
         let Some(file) = state.files.get(&forget.inode) else {
             return false;
@@ -381,7 +382,7 @@ impl RetainedFiles {
     /// Frees the node's copy of a temporary file's data. Also sends home the file's `FUSE_FORGET`, which was
     /// withheld to keep the inode ID valid while the copy existed.
     fn release(&self, shared: &Shared, inode: u64) {
-        let Some(file) = lock(&self.state).files.remove(&inode) else {
+        let Some(file) = self.state.lock().files.remove(&inode) else {
             return;
         };
         shared.with_memory(Box::new(move |shared| {
@@ -398,7 +399,7 @@ impl RetainedFiles {
     /// Returns a channel that receives 0 on success, or an errno. Returns `None` if the file is not stored on
     /// the node. After an error, the node's copy is still the only complete one.
     pub fn spill(&self, shared: &Shared, inode: u64) -> io::Result<Option<Receiver<i32>>> {
-        lock(&self.state).blank.remove(&inode);
+        self.state.lock().blank.remove(&inode);
         let Some(file) = self.get(inode) else {
             return Ok(None);
         };
@@ -413,10 +414,10 @@ impl RetainedFiles {
             send(shared, header, record.as_bytes(), data).map_err(|_| Errno::IO)
         };
 
-        *lock(&file.is_mirrored) = true;
+        *file.is_mirrored.lock() = true;
         let (mut offset, end) = (0, rustix::fs::fstat(&file.data)?.st_size as u64);
         while offset < end {
-            let _order = lock(&file.is_mirrored);
+            let _order = file.is_mirrored.lock();
             offset = match rustix::fs::seek(&file.data, SeekFrom::Data(offset)) {
                 Err(Errno::NXIO) => break,
                 start => start?,
@@ -430,7 +431,8 @@ impl RetainedFiles {
         }
 
         let (done, result) = channel();
-        lock(&self.state)
+        self.state
+            .lock()
             .awaited
             .insert(header.unique, Awaited::Spill(inode, done));
         write(0, &[])?;
@@ -440,7 +442,7 @@ impl RetainedFiles {
     /// Copies all temporary files stored on this node to home. Called before a guest migrates away, so that
     /// it can still read them. Until the returned guard is dropped, new temporary files are stored at home.
     pub fn begin_departure(&self, shared: &Shared) -> io::Result<Departure<'_>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.departures += 1;
         state.blank.clear();
         state

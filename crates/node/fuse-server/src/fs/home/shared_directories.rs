@@ -3,11 +3,11 @@
 //! The kernel reports only the last close of a directory, so a deputy keeps its handle until then, or until its guest leaves the node.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
 use afield_abi::fuse::{IoctlReply, IoctlRequest, Opcode, ReadRequest, ReleaseRequest, TIE_DIRECTORY};
 use afield_link::wire::{Descriptor, HandleOp, has_directory_mark};
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
@@ -39,7 +39,7 @@ impl SharedDirectories {
             (Opcode::Ioctl, _) => {
                 let control: IoctlRequest = request.record()?;
                 if control.command == TIE_DIRECTORY && caller.is_none_or(is_starting) {
-                    lock(&self.0).insert(control.handle, control.argument);
+                    self.0.lock().insert(control.handle, control.argument);
                     return Ok(Some(Outcome::Reply(data_reply(
                         request.header.unique,
                         &[IoctlReply::default().as_bytes()],
@@ -61,7 +61,7 @@ impl SharedDirectories {
 
     /// Makes the deputy of a guest that may leave close the directories that are not among the guest's `descriptors`.
     pub fn close_unused(&self, shared: &Shared, pid: Pid, descriptors: &[Descriptor]) {
-        let mut unused: HashSet<u64> = lock(&self.0).values().copied().collect();
+        let mut unused: HashSet<u64> = self.0.lock().values().copied().collect();
         for handle in descriptors
             .iter()
             .filter_map(|open| open.object.directory_handle())
@@ -72,7 +72,7 @@ impl SharedDirectories {
     }
 
     fn release(&self, shared: &Shared, released: u64) {
-        let mut tied = lock(&self.0);
+        let mut tied = self.0.lock();
         let Some(handle) = tied
             .remove(&released)
             .filter(|handle| !tied.values().any(|other| other == handle))

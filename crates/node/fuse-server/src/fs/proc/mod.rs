@@ -17,8 +17,8 @@ mod names;
 mod own;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, ROOT_INODE, ReadRequest, RequestHeader};
 use afield_guests::descriptors::{HIDDEN_DIRECTORY, current_call};
@@ -27,9 +27,10 @@ use afield_link::invalidation::FOREVER_SECONDS;
 use afield_linux::arch::nr;
 use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
+use afield_sync::Mutex;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::{Driver, Outcome, PROC, Request, attributes_reply, data_reply, error_reply, lock};
+use super::{Driver, Outcome, PROC, Request, attributes_reply, data_reply, error_reply};
 use crate::facts::{CacheEffect, FactQuery};
 use crate::session::{Correction, Shared, TracerCommand};
 pub(super) use children::ChildList;
@@ -254,7 +255,7 @@ impl Proc {
                 },
             });
         }
-        let Some(&ProcInode::Directory(pid)) = lock(&self.known).get(&inode) else {
+        let Some(&ProcInode::Directory(pid)) = self.known.lock().get(&inode) else {
             return None;
         };
         let file = Merged::named(name)?;
@@ -271,14 +272,14 @@ impl Proc {
         match sought.target {
             Target::Root => self.root.store(inode, Ordering::Release),
             Target::Known(what) => {
-                lock(&self.known).insert(inode, what);
+                self.known.lock().insert(inode, what);
             }
         }
     }
 
     /// Stops tracking the given `/proc` inodes. Called when the kernel sends `FUSE_FORGET` for them.
     pub fn forget(&self, inodes: impl Iterator<Item = u64>) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         if !known.is_empty() {
             inodes.for_each(|inode| {
                 known.remove(&inode);
@@ -288,7 +289,7 @@ impl Proc {
 
     /// If `inode` is a guest's `/proc/PID` directory, returns that guest's pid.
     fn process_of(&self, shared: &Shared, inode: u64) -> Option<Pid> {
-        match lock(&self.known).get(&inode) {
+        match self.known.lock().get(&inode) {
             Some(&ProcInode::Directory(pid)) => (shared.guests.process(pid) == Some(true)).then_some(pid),
             _ => None,
         }
@@ -296,7 +297,7 @@ impl Proc {
 
     /// Drops the cached contents of a `/proc/PID/stat`, `status`, `io` or `limits` file after its last close.
     pub fn released(&self, handle: u64) {
-        lock(&self.texts).remove(&handle);
+        self.texts.lock().remove(&handle);
     }
 
     /// Recognizes a FUSE read of a guest's `/proc/PID/stat`, `status`, `io` or `limits`. Returns the ID of
@@ -305,7 +306,7 @@ impl Proc {
         if request.opcode != Opcode::Read {
             return None;
         }
-        let Some(&ProcInode::File(pid, file)) = lock(&self.known).get(&request.header.inode) else {
+        let Some(&ProcInode::File(pid, file)) = self.known.lock().get(&request.header.inode) else {
             return None;
         };
         if shared.guests.process(pid) != Some(true) {
@@ -321,7 +322,7 @@ impl Proc {
     /// These files combine fields from home's kernel and the node's. `half` is the text from the node's
     /// kernel. Unless the read can use cached text, `request` is rewritten to fetch the whole file from home.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
-        let (pid, file) = match lock(&self.known).get(&request.header.inode) {
+        let (pid, file) = match self.known.lock().get(&request.header.inode) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
             _ => return None,
         };
@@ -341,7 +342,7 @@ impl Proc {
             handle: read.handle,
         };
         if reading.offset > 0
-            && let Some(text) = lock(&self.texts).get(&reading.handle)
+            && let Some(text) = self.texts.lock().get(&reading.handle)
         {
             return Some(Read::Rest(reading.part(text).to_vec()));
         }
@@ -400,7 +401,7 @@ pub fn merged(shared: &Shared, reading: &MergedRead, text: &[u8]) -> Vec<u8> {
     let merged = half.and_then(|half| reading.file.merge(reading.own, text, half));
     let whole = merged.unwrap_or_else(|| text.to_vec());
     let part = reading.part(&whole).to_vec();
-    lock(&shared.files.proc.texts).insert(reading.handle, whole);
+    shared.files.proc.texts.lock().insert(reading.handle, whole);
     part
 }
 

@@ -13,13 +13,14 @@ mod guard;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_abi::syscalls::nr;
 use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
-use afield_linux::{Errno, Pid, lock, proc, routes, socket_options};
+use afield_linux::{Errno, Pid, proc, routes, socket_options};
+use afield_sync::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tracing::debug;
 
@@ -79,11 +80,11 @@ impl Network {
     }
 
     pub(super) fn keep_at_home(&self, handle: u64) {
-        lock(&self.candidates).remove(&handle);
+        self.candidates.lock().remove(&handle);
     }
 
     pub(crate) fn note_fork(&self, parent: Pid) {
-        for candidate in lock(&self.candidates).values_mut() {
+        for candidate in self.candidates.lock().values_mut() {
             candidate.sole_holder.take_if(|holder| *holder == parent);
         }
     }
@@ -104,7 +105,7 @@ pub(super) fn note_new(mount: &Shared, network: &Network, call: &InterceptedCall
             options: Vec::new(),
             special_option: None,
         };
-        add_record(mount, &mut lock(&network.candidates), handle, candidate);
+        add_record(mount, &mut network.candidates.lock(), handle, candidate);
     }
 }
 
@@ -112,7 +113,7 @@ pub(super) fn note_new(mount: &Shared, network: &Network, call: &InterceptedCall
 pub(crate) fn note_reference(descriptors: &Descriptors, network: &Network, tid: Pid, number: u32) {
     if network.is_enabled()
         && let Some(handle) = descriptors.home_handle(tid, number)
-        && let Some(candidate) = lock(&network.candidates).get_mut(&handle)
+        && let Some(candidate) = network.candidates.lock().get_mut(&handle)
     {
         candidate.sole_holder = None;
     }
@@ -128,7 +129,7 @@ pub(super) fn note_option(descriptors: &Descriptors, network: &Network, call: &I
         && option != (libc::IPPROTO_TCP, libc::TCP_FASTOPEN_CONNECT)
         && let Some(handle) = descriptors.home_handle(call.tid, number as u32)
         && let Ok(value) = read_bytes(call.tid, address, length.min(socket_options::VALUE_BYTES_MAX))
-        && let Some(candidate) = lock(&network.candidates).get_mut(&handle)
+        && let Some(candidate) = network.candidates.lock().get_mut(&handle)
     {
         match socket_options::is_plain_tcp(option) && candidate.options.len() < OPTIONS_MAX {
             true => candidate.options.push((option, value)),
@@ -147,7 +148,7 @@ pub(super) fn after_connect(
     if call.number != nr::CONNECT {
         sockets.network.keep_at_home(handle);
     }
-    lock(&sockets.network.candidates).get(&handle)?;
+    sockets.network.candidates.lock().get(&handle)?;
 
     let (number, address) = (
         call.arguments[0] as u32,
@@ -189,7 +190,7 @@ fn leave_home(
     let file = descriptors
         .open_file(call.tid, number)
         .filter(|(found, _)| *found == handle);
-    let candidate = lock(&sockets.network.candidates).remove(&handle);
+    let candidate = sockets.network.candidates.lock().remove(&handle);
     let Some(((_, file), candidate)) = file.zip(candidate) else {
         return repeat(calls, call, Ok(()));
     };

@@ -2,12 +2,13 @@
 //! move at a time.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use afield_guests::sys::seccomp::{Answer, Listener};
-use afield_linux::{Pid, lock};
+use afield_linux::Pid;
+use afield_sync::{Mutex, MutexGuard};
 use afield_trace::{BlockedThread, InjectedCall, OnInjected, Order, Task};
 use tracing::debug;
 
@@ -40,7 +41,7 @@ impl std::fmt::Debug for Promotions {
 
 impl Promotions {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Queues a move of pipes, sockets or files from the node to home, so that a guest can pass them with

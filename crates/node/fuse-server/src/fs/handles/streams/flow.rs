@@ -1,15 +1,16 @@
 //! The node's cached state of one socket or other byte stream that is open at home.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use afield_link::outage::REPEATABLE_MAX;
 use afield_link::streams::{
     self, EVENT, FULL_STATE, LOOPBACK, MORE, OUTPUT, SPOOL, UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX,
     cost,
 };
-use afield_linux::{Errno, Limit, lock};
+use afield_linux::{Errno, Limit};
+use afield_sync::Mutex;
 
 use super::IN;
 use super::waiting::Withheld;
@@ -43,7 +44,7 @@ impl Flow {
     ///
     /// The peer cannot take `order`: a reader may hold it during a page fault, which waits behind the peer's FUSE write.
     pub(super) fn await_delivery(&self) {
-        drop(lock(&self.closed_at));
+        drop(self.closed_at.lock());
     }
 }
 

@@ -34,42 +34,42 @@ fn request_invalidates_cached_state() {
     let streams = Streams::default();
     streams.opened(1);
     let flow = streams.flow(1).unwrap();
-    let ask = |id| lock(&flow.state).begin(id);
+    let ask = |id| flow.state.lock().begin(id);
     ask(5);
     // These updates crossed the request in flight.
     assert!(!hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(4, FULL_STATE, libc::POLLOUT, b"")
     ));
     assert!(!hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(4, FULL_STATE, libc::POLLOUT, b"")
     ));
-    assert!(!hear(&mut lock(&flow.state), &news(5, 0, libc::POLLOUT, b"")));
+    assert!(!hear(&mut flow.state.lock(), &news(5, 0, libc::POLLOUT, b"")));
     assert!(hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(5, FULL_STATE, libc::POLLOUT, b"")
     ));
     assert!(streams.may_write(1, 1000));
     assert!(hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(5, 0, libc::POLLIN | libc::POLLOUT, b"abc")
     ));
-    assert_eq!(lock(&flow.state).ahead.take(3, true), b"abc");
+    assert_eq!(flow.state.lock().ahead.take(3, true), b"abc");
     ask(6);
     assert!(!streams.may_write(1, 1));
-    assert_eq!(lock(&flow.state).ahead.length, 0);
+    assert_eq!(flow.state.lock().ahead.length, 0);
     ask(7);
     assert!(!hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(6, FULL_STATE, libc::POLLOUT, b"")
     ));
     // Pollers already know this readiness, so only a new event wakes them.
     assert!(!hear(
-        &mut lock(&flow.state),
+        &mut flow.state.lock(),
         &news(7, FULL_STATE, libc::POLLOUT, b"")
     ));
-    assert!(hear(&mut lock(&flow.state), &news(7, EVENT, libc::POLLOUT, b"")));
+    assert!(hear(&mut flow.state.lock(), &news(7, EVENT, libc::POLLOUT, b"")));
 }
 
 #[test]
@@ -118,14 +118,14 @@ fn total_buffered_data_is_bounded() {
     for handle in 0..=most {
         streams.opened(handle);
         let flow = streams.flow(handle).unwrap();
-        let mut state = lock(&flow.state);
+        let mut state = flow.state.lock();
         assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLIN, &much)));
         assert_eq!(state.is_valid, handle < most);
     }
     assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get());
-    lock(&streams.flow(0).unwrap().state).ahead.take(10, true);
+    streams.flow(0).unwrap().state.lock().ahead.take(10, true);
     assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get());
-    lock(&streams.flow(0).unwrap().state).ahead.take(10, false);
+    streams.flow(0).unwrap().state.lock().ahead.take(10, false);
     assert_eq!(waiting(&streams), AHEAD_BYTES_MAX.get() - 10);
     for handle in 0..=most {
         streams.closed(handle);

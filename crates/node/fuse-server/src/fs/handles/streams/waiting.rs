@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_link::frame::Kind;
-use afield_linux::{Errno, Pid, lock};
+use afield_linux::{Errno, Pid};
 use tracing::debug;
 
 use super::flow::Flow;
@@ -53,16 +53,16 @@ impl Streams {
         let handle = request.handle;
         let Some(flow) = self
             .flow(handle)
-            .filter(|flow| lock(&flow.state).blocks_on_node())
+            .filter(|flow| flow.state.lock().blocks_on_node())
         else {
             return request.send(shared, read.pid, read.id);
         };
 
-        let mut withheld = lock(&flow.order);
-        lock(&self.blocked).insert(read.id, handle);
+        let mut withheld = flow.order.lock();
+        self.blocked.lock().insert(read.id, handle);
         let payload = request.payload(read.pid);
         withheld.push_back((read, payload));
-        lock(&flow.state).has_blocked_reads = true;
+        flow.state.lock().has_blocked_reads = true;
         drop(withheld);
 
         // The state may have changed since the read was tried.
@@ -72,7 +72,7 @@ impl Streams {
 
     /// Returns whether the read `id` waits for another guest rather than for home.
     pub fn is_withheld(&self, id: u64) -> bool {
-        lock(&self.blocked).contains_key(&id)
+        self.blocked.lock().contains_key(&id)
     }
 
     /// Lets no further read wait on the node.
@@ -82,17 +82,17 @@ impl Streams {
 
     /// Sends the request `id` home if it has been withheld, so that it can be cancelled there.
     pub fn unblock(&self, shared: &Shared, id: u64) {
-        let handle = lock(&self.blocked).get(&id).copied();
+        let handle = self.blocked.lock().get(&id).copied();
         if let Some(flow) = handle.and_then(|handle| self.flow(handle)) {
-            self.send_withheld(shared, &flow, &mut lock(&flow.order));
+            self.send_withheld(shared, &flow, &mut flow.order.lock());
         }
     }
 
     /// Keeps the request `id` of a killed guest from consuming data, if it has been withheld.
     pub fn abandon(&self, id: u64) {
-        let handle = lock(&self.blocked).remove(&id);
+        let handle = self.blocked.lock().remove(&id);
         if let Some(flow) = handle.and_then(|handle| self.flow(handle)) {
-            lock(&flow.order).retain(|(read, _)| read.id != id);
+            flow.order.lock().retain(|(read, _)| read.id != id);
         }
     }
 
@@ -103,14 +103,14 @@ impl Streams {
                 debug!("a blocked read: {error}");
             }
             // Only now may a cancellation be sent without waiting for the lock.
-            lock(&self.blocked).remove(&read.id);
+            self.blocked.lock().remove(&read.id);
         }
     }
 
     /// Returns the oldest blocked read with its data, if there is any.
     fn retry(&self, shared: &Shared, handle: u64, flow: &Flow) -> Option<(BlockedRead, Vec<u8>)> {
-        let mut withheld = lock(&flow.order);
-        let mut state = lock(&flow.state);
+        let mut withheld = flow.order.lock();
+        let mut state = flow.state.lock();
         state.has_blocked_reads = !withheld.is_empty();
         let may_wait =
             state.blocks_on_node() && state.failed.is_none() && !self.blocks_at_home.load(Ordering::Acquire);
@@ -125,7 +125,7 @@ impl Streams {
             .then(|| self.read_in_order(shared, flow, (handle, read.pid), (read.size, read.how), give))
         {
             Some(Read::Some(_)) => {
-                lock(&self.blocked).remove(&read.id);
+                self.blocked.lock().remove(&read.id);
                 return withheld.pop_front().map(|(read, _)| (read, data));
             }
             Some(Read::WouldBlock | Read::InFlight) => {}
@@ -137,7 +137,7 @@ impl Streams {
 
 /// Retries the blocked reads of a socket, on a thread that may wait for the link and for guest memory.
 pub(super) fn retry_later(shared: &Shared, handle: u64, flow: &Arc<Flow>) {
-    if !lock(&flow.state).has_blocked_reads {
+    if !flow.state.lock().has_blocked_reads {
         return;
     }
 
