@@ -1,7 +1,6 @@
 //! Fuzzes the RPC calls between home and node.
 
 use std::cell::RefCell;
-use std::time::Duration;
 
 use afield_fuzz::{Random, run};
 use afield_link::control::{
@@ -16,11 +15,9 @@ use afield_link::sharing::{FileUser, MappedInode, ReadMapping, SharedDescriptors
 use afield_link::undelivered::{Action, Chunk, Leftovers, Receipt, Target};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
-use afield_rpc::client::Client;
 use afield_rpc::endpoint::{Connection, Endpoint};
 use afield_rpc::envelope::{Envelope, Refusal};
-use afield_rpc::server::{Event, Server};
-use afield_rpc::{Answer, BindError, CallError, Settings};
+use afield_rpc::{Answer, CallError};
 
 fn spawn() -> Spawn {
     Spawn {
@@ -79,22 +76,7 @@ fn spawn() -> Spawn {
 fn envelopes() -> Vec<Vec<u8>> {
     let arguments = wire::encode(&(spawn(),)).unwrap();
     [
-        Envelope::Bind {
-            client: 9,
-            epoch: 2,
-            name: NODE_INTERFACE.name,
-            version: 1,
-        },
-        Envelope::Bound {
-            epoch: 2,
-            name: NODE_INTERFACE.name,
-            outcome: Err(BindError::Full),
-        },
-        Envelope::Bound {
-            epoch: 2,
-            name: NODE_INTERFACE.name,
-            outcome: Ok((1 << 32) + 1),
-        },
+        Envelope::Bind,
         Envelope::Request {
             binding: (1 << 32) + 1,
             number: 1,
@@ -129,55 +111,10 @@ fn envelopes() -> Vec<Vec<u8>> {
             binding: 0,
             number: 1,
         },
-        Envelope::Keepalive { binding: 1, floor: 2 },
     ]
     .iter()
     .map(Envelope::encode)
     .collect()
-}
-
-/// An RPC server and client stay within their resource limits for any input from any peer.
-#[test]
-fn call_cores() {
-    let settings = Settings {
-        calls_max: 50,
-        reply_cache_bytes_max: 1000,
-        bindings_max: 5,
-        ..Settings::datagram()
-    };
-    let mut server = Server::new(settings.clone(), 1, vec![&NODE_INTERFACE]);
-    let mut client = Client::new(settings, &NODE_INTERFACE, 9, 2, &[1, 2]);
-    let mut now = Duration::ZERO;
-    run(&envelopes(), |random, bytes| {
-        now += Duration::from_millis(random.number() % 400);
-        let from = random.number() % 4;
-        if let Ok(message) = Envelope::decode(bytes) {
-            server.handle(now, from, &message);
-            client.handle(now, from, &message);
-        }
-        if random.below(20) == 0 {
-            let _ = client.call(now, (random.number() % 12) as u16, vec![1, 2, 3]);
-        }
-        server.handle_time(now);
-        client.handle_time(now);
-        while server.next_transmit().is_some() {}
-        while client.next_transmit().is_some() {}
-        while client.next_event().is_some() {}
-        while let Some(event) = server.next_event() {
-            if let Event::Execute { execution, .. } = event
-                && random.below(3) > 0
-            {
-                server.complete(execution, Ok(&[5; 40]));
-            }
-        }
-        assert!(client.open_calls() <= 50);
-        assert!(server.bindings() <= 5 && server.executing() <= 250);
-        assert!(
-            server.reply_cache_bytes() <= 5 * (1000 + 50 * 64),
-            "{}",
-            server.reply_cache_bytes()
-        );
-    });
 }
 
 struct NullConnection;
@@ -660,7 +597,7 @@ fn control_calls() {
             // The connection would be closed.
             ended += 1;
             asked.starts.borrow_mut().clear();
-            assert_eq!(endpoint.open(), (0, 0));
+            assert!(endpoint.is_idle());
             endpoint = fresh();
         }
     });

@@ -137,12 +137,7 @@ fn a_hostile_home_loses_its_session_and_no_more() {
             it.node().signal(Pid::new(4321), vec![1; 127]).unwrap();
         }),
         ("a binding where there is nothing to bind", |it| {
-            let message = Envelope::Bind {
-                client: 1,
-                epoch: 1,
-                name: "afield.node",
-                version: 1,
-            };
+            let message = Envelope::Bind;
             it.writer.send(&message.encode()).unwrap();
         }),
     ];

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use afield_sync::{Condvar, Mutex, MutexGuard};
@@ -18,11 +18,11 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use crate::client::{CallId, Client};
-use crate::envelope::{Envelope, Refusal};
+use crate::envelope::{Binding, Envelope, Refusal};
 use crate::interface::{BindError, Interface, Offer};
-use crate::server::{Event, ExecutionId, Server};
+use crate::server::{CancelFlag, Server};
 use crate::stages::{Stage, mark};
-use crate::{CallError, Settings, Time, stub};
+use crate::{CallError, stub};
 
 /// A transport that delivers whole messages to the peer.
 pub trait Connection: Send + Sync + 'static {
@@ -86,14 +86,19 @@ pub struct Endpoint<C> {
 }
 
 struct Inner {
-    server: Server,
-    /// The RPC clients for the peer's interfaces, each paired with that interface's wire id. They are in the
-    /// same order as the `imports` passed to `new`.
-    imports: Vec<(u64, Client)>,
+    /// The servers of this side's interfaces. The index is the [`Binding`].
+    exports: Vec<Server>,
+    /// The clients of the peer's interfaces, in the order of the `imports` passed to `new`.
+    imports: Vec<Client>,
     continuations: HashMap<(usize, CallId), Continuation>,
-    /// Cancellation flags of the requests being executed.
-    cancelled: HashMap<ExecutionId, Arc<AtomicBool>>,
     close_reason: Option<String>,
+}
+
+/// Identifies a request that is being executed.
+#[derive(Debug, Clone, Copy)]
+struct ExecutionId {
+    export: usize,
+    number: u64,
 }
 
 impl<C> fmt::Debug for Endpoint<C> {
@@ -101,9 +106,6 @@ impl<C> fmt::Debug for Endpoint<C> {
         formatter.debug_struct("Endpoint").finish_non_exhaustive()
     }
 }
-
-/// The address used for a connection's only peer.
-const PEER: u64 = 0;
 
 /// A handle for calling one of the peer's interfaces.
 pub struct Remote<C> {
@@ -148,26 +150,19 @@ impl<C: Connection> Endpoint<C> {
         imports: &[&'static Interface],
         offers: &[Offer],
     ) -> Result<Arc<Self>, BindError> {
-        let settings = Settings::ordered();
-        let mut server = Server::new(settings.clone(), 0, exports.to_vec());
-        for place in 0..exports.len() {
-            server.bind_as(place as u64, PEER, place);
-        }
+        let exports = exports.iter().map(|interface| Server::new(interface)).collect();
         let imports = imports
             .iter()
-            .map(|interface| {
-                let binding = interface.find(offers)?;
-                Ok((binding, Client::bound(settings.clone(), interface, PEER, binding)))
-            })
+            .map(|interface| Ok(Client::new(interface, interface.find(offers)?)))
             .collect::<Result<_, BindError>>()?;
         Ok(Arc::new(Self {
             connection,
             started: Instant::now(),
             inner: Mutex::new(Inner {
-                server,
+                exports,
                 imports,
                 continuations: HashMap::new(),
-                cancelled: HashMap::new(),
+
                 close_reason: None,
             }),
         }))
@@ -190,79 +185,82 @@ impl<C: Connection> Endpoint<C> {
     pub fn receive(self: &Arc<Self>, bytes: &[u8]) -> Result<Option<Execution>, ReceiveError> {
         mark(Stage::Dispatched);
         let message = Envelope::decode(bytes).map_err(|_| ReceiveError::Garbled)?;
-        let now = self.started.elapsed();
+
         match message {
-            Envelope::Request { .. } | Envelope::Notification { .. } => {
-                self.requested(now, &message).map(Some)
+            Envelope::Request {
+                binding,
+                number,
+                operation,
+                arguments,
+                ..
+            } => {
+                let cancelled = self
+                    .lock()
+                    .export(binding)
+                    .and_then(|server| server.admit_request(number, operation));
+                let export = binding as usize;
+                let answer = RawAnswer {
+                    cancelled: cancelled.ok_or(ReceiveError::Violation)?,
+                    completer: Some(Arc::clone(self) as Arc<dyn Completer>),
+                    execution: ExecutionId { export, number },
+                };
+                Ok(Some(Execution {
+                    interface: export,
+                    operation,
+                    arguments: arguments.to_vec(),
+                    answer: Some(answer),
+                }))
             }
-            Envelope::Cancel { .. } => {
-                let mut inner = self.lock();
-                inner.server.handle(now, PEER, &message);
-                while let Some(event) = inner.server.next_event() {
-                    if let Event::Cancel(execution) = event
-                        && let Some(flag) = inner.cancelled.get(&execution)
-                    {
-                        flag.store(true, Ordering::Release);
-                    }
+            Envelope::Notification {
+                binding,
+                number,
+                operation,
+                arguments,
+            } => {
+                let is_admitted = self
+                    .lock()
+                    .export(binding)
+                    .is_some_and(|server| server.admit_notification(number, operation));
+                if !is_admitted {
+                    return Err(ReceiveError::Violation);
+                }
+                Ok(Some(Execution {
+                    interface: binding as usize,
+                    operation,
+                    arguments: arguments.to_vec(),
+                    answer: None,
+                }))
+            }
+            Envelope::Cancel { binding, number } => {
+                if let Some(server) = self.lock().export(binding) {
+                    server.cancel(number);
                 }
                 Ok(None)
             }
-            Envelope::Reply { binding, .. } => {
+            Envelope::Reply {
+                binding,
+                number,
+                outcome,
+            } => {
                 let ended = {
                     let mut inner = self.lock();
-                    let import = inner.imports.iter().position(|(bound, _)| *bound == binding);
-                    let Some(import) = import else {
-                        return Err(ReceiveError::Violation);
-                    };
-                    inner.imports[import].1.handle(now, PEER, &message);
+                    let import = inner
+                        .imports
+                        .iter()
+                        .position(|client| client.binding() == binding);
+                    let import = import.ok_or(ReceiveError::Violation)?;
+                    inner.imports[import].handle_reply(number, outcome);
                     inner.ended(import)
                 };
                 deliver_results(ended);
                 Ok(None)
             }
-            Envelope::Keepalive { .. } => Ok(None),
-            Envelope::Bind { .. } | Envelope::Bound { .. } => Err(ReceiveError::Violation),
+            Envelope::Bind | Envelope::Bound => Err(ReceiveError::Violation),
         }
-    }
-
-    fn requested(self: &Arc<Self>, now: Time, message: &Envelope<'_>) -> Result<Execution, ReceiveError> {
-        let mut inner = self.lock();
-        inner.server.handle(now, PEER, message);
-        // On an ordered transport, the server refuses only requests that violate the protocol.
-        if inner.server.next_transmit().is_some() {
-            while inner.server.next_transmit().is_some() {}
-            return Err(ReceiveError::Violation);
-        }
-        let Some(Event::Execute {
-            execution,
-            interface,
-            operation,
-            arguments,
-            ..
-        }) = inner.server.next_event()
-        else {
-            return Err(ReceiveError::Violation);
-        };
-        let answer = (execution.number != 0).then(|| {
-            let unwanted = Arc::new(AtomicBool::new(false));
-            inner.cancelled.insert(execution, Arc::clone(&unwanted));
-            RawAnswer {
-                completer: Some(Arc::clone(self) as Arc<dyn Completer>),
-                execution,
-                cancelled: unwanted,
-            }
-        });
-        Ok(Execution {
-            interface,
-            operation,
-            arguments,
-            answer,
-        })
     }
 
     /// Marks the connection as closed and fails all outstanding calls.
     pub fn close(&self, why: &str) {
-        let now = self.started.elapsed();
         let mut ended = Vec::new();
         {
             let mut inner = self.lock();
@@ -271,7 +269,7 @@ impl<C: Connection> Endpoint<C> {
             }
             inner.close_reason = Some(why.to_owned());
             for import in 0..inner.imports.len() {
-                inner.imports[import].1.server_lost(now, PEER);
+                inner.imports[import].server_lost();
                 ended.extend(inner.ended(import));
             }
         }
@@ -280,11 +278,11 @@ impl<C: Connection> Endpoint<C> {
         }
     }
 
-    /// Returns the numbers of outstanding outgoing calls and of incoming requests being executed.
-    pub fn open(&self) -> (usize, usize) {
+    /// Returns whether no call is outstanding in either direction.
+    pub fn is_idle(&self) -> bool {
         let inner = self.lock();
-        let calls = inner.imports.iter().map(|(_, client)| client.open_calls()).sum();
-        (calls, inner.server.executing())
+        inner.imports.iter().all(|client| client.open_calls() == 0)
+            && inner.exports.iter().all(|server| server.executing() == 0)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -293,11 +291,15 @@ impl<C: Connection> Endpoint<C> {
 }
 
 impl Inner {
+    fn export(&mut self, binding: Binding) -> Option<&mut Server> {
+        self.exports.get_mut(usize::try_from(binding).ok()?)
+    }
+
     /// Dequeues the completed calls to the peer's interface `import`, and returns the callback and result of
     /// each.
     fn ended(&mut self, import: usize) -> Vec<(Continuation, Result<Vec<u8>, CallError>)> {
         let mut ended = Vec::new();
-        while let Some(event) = self.imports[import].1.next_event() {
+        while let Some(event) = self.imports[import].next_completion() {
             if let Some(then) = self.continuations.remove(&(import, event.call)) {
                 ended.push((then, event.result));
             }
@@ -308,8 +310,7 @@ impl Inner {
     /// Dequeues the outgoing RPC messages for one of the peer's interfaces. `import` is that interface's
     /// index. The caller holds the endpoint's lock, so it gets only messages that it has just queued itself.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
-        let client = &mut self.imports[import].1;
-        std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()
+        self.imports[import].take_messages()
     }
 
     fn check(&self) -> Result<(), CallError> {
@@ -334,7 +335,7 @@ impl<C: Connection> Caller for Remote<C> {
             let mut inner = endpoint.lock();
             inner.check()?;
             let now = endpoint.started.elapsed();
-            let call = inner.imports[self.import].1.call(now, operation, arguments)?;
+            let call = inner.imports[self.import].call(now, operation, &arguments)?;
             inner.continuations.insert((self.import, call), then);
             (call, inner.messages(self.import))
         };
@@ -346,9 +347,7 @@ impl<C: Connection> Caller for Remote<C> {
                 // If the callback has already run, it reported the outcome, so return no error.
                 let mut inner = endpoint.lock();
                 let unused = inner.continuations.remove(&(self.import, call));
-                inner.imports[self.import]
-                    .1
-                    .cancel(endpoint.started.elapsed(), call);
+                inner.imports[self.import].cancel(call);
                 inner.messages(self.import);
                 inner.ended(self.import);
                 return if unused.is_some() { Err(error) } else { Ok(call) };
@@ -362,7 +361,7 @@ impl<C: Connection> Caller for Remote<C> {
         let messages = {
             let mut inner = endpoint.lock();
             inner.check()?;
-            inner.imports[self.import].1.notify(operation, arguments)?;
+            inner.imports[self.import].notify(operation, arguments)?;
             inner.messages(self.import)
         };
         messages
@@ -374,9 +373,7 @@ impl<C: Connection> Caller for Remote<C> {
         let endpoint = &*self.endpoint;
         let (messages, ended) = {
             let mut inner = endpoint.lock();
-            inner.imports[self.import]
-                .1
-                .cancel(endpoint.started.elapsed(), call);
+            inner.imports[self.import].cancel(call);
             (inner.messages(self.import), inner.ended(self.import))
         };
         deliver_results(ended);
@@ -391,8 +388,8 @@ impl<C: Connection> Caller for Remote<C> {
         let now = endpoint.started.elapsed();
         let (messages, ended, next) = {
             let mut inner = endpoint.lock();
-            inner.imports[self.import].1.handle_time(now);
-            let next = inner.imports[self.import].1.next_time();
+            inner.imports[self.import].handle_time(now);
+            let next = inner.imports[self.import].next_time();
             (inner.messages(self.import), inner.ended(self.import), next)
         };
         deliver_results(ended);
@@ -545,16 +542,18 @@ trait Completer: Send + Sync {
 impl<C: Connection> Completer for Endpoint<C> {
     fn complete(&self, execution: ExecutionId, result: Result<&[u8], Refusal>) -> Result<(), CallError> {
         mark(Stage::Marshalled);
-        let messages: Vec<Vec<u8>> = {
-            let mut inner = self.lock();
-            inner.cancelled.remove(&execution);
-            inner.server.complete(execution, result);
-            std::iter::from_fn(|| inner.server.next_transmit().map(|message| message.bytes)).collect()
+        let ExecutionId { export, number } = execution;
+        let is_wanted = self.lock().exports[export].complete(number);
+
+        let reply = Envelope::Reply {
+            binding: export as Binding,
+            number,
+            outcome: result,
         };
+        let message = is_wanted.then(|| reply.encode());
         mark(Stage::Enveloped);
-        let sent = messages
-            .iter()
-            .try_for_each(|message| self.connection.send(message));
+
+        let sent = message.map_or(Ok(()), |message| self.connection.send(&message));
         mark(Stage::Sent);
         sent
     }
@@ -564,7 +563,7 @@ struct RawAnswer {
     /// The endpoint through which to reply to the RPC; `None` once the reply has been sent.
     completer: Option<Arc<dyn Completer>>,
     execution: ExecutionId,
-    cancelled: Arc<AtomicBool>,
+    cancelled: CancelFlag,
 }
 
 impl fmt::Debug for RawAnswer {

@@ -5,14 +5,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How many times an operation may be executed for one call.
+/// How many times an operation may be executed for one call. An endpoint repeats no call, so this tells the caller
+/// what it may do after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Semantics {
-    /// The server executes the RPC once or not at all, because the client does not retransmit a lost request.
+    /// The call is executed once or not at all, and is not worth repeating.
     Maybe,
-    /// The server may execute a call more than once, so the RPC operation must be idempotent.
+    /// The operation is idempotent, so a call that has failed may be repeated.
     AtLeastOnce,
-    /// The server never executes the RPC twice. If the RPC succeeds, it was executed exactly once.
+    /// A call that has failed must not be repeated. One that succeeds was executed exactly once.
     AtMostOnce,
 }
 
@@ -26,8 +27,8 @@ pub struct Operation {
     /// Whether the server replies to this RPC operation. Even without a reply, a call stays in order with the
     /// caller's other messages.
     pub replies: bool,
-    /// How long a client waits for this RPC operation's reply. With `None`, it waits as long as a server is
-    /// available.
+    /// How long a client waits for this RPC operation's reply. With `None`, it waits as long as the
+    /// connection lasts.
     pub timeout: Option<Duration>,
 }
 
@@ -88,7 +89,7 @@ pub struct Offer {
     pub version: u32,
 }
 
-/// Why a client cannot open an RPC session with a server.
+/// Why a client cannot use one of its peer's interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum BindError {
     /// The server does not offer the interface.
@@ -107,17 +108,4 @@ pub enum BindError {
         /// The version of the RPC interface that the server offers.
         theirs: u32,
     },
-    /// The session request comes from before the RPC client's latest restart. The server has already seen a
-    /// higher incarnation number from this client.
-    #[error("this is incarnation {ours} of a client that is at incarnation {theirs} already")]
-    Stale {
-        /// The incarnation number in the RPC client's rejected request. A client's incarnation number
-        /// increases with each restart.
-        ours: u64,
-        /// The highest incarnation number that the server has seen from this client.
-        theirs: u64,
-    },
-    /// The server has too many clients.
-    #[error("the server has too many clients")]
-    Full,
 }

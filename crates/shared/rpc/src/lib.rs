@@ -7,16 +7,23 @@
 //! * [`interface`](mod@interface): interface descriptions: operations, their [`Semantics`], and version
 //!   matching.
 //! * [`envelope`]: message formats.
-//! * [`client`]: a client's call table: retransmission, failover, timeouts, cancellation.
-//! * [`server`]: a server's request tracking and reply cache.
+//! * `client`: a client's call table: timeouts and cancellation.
+//! * `server`: a server's table of the requests being executed.
 //! * [`stages`]: per-stage timing of a call.
 //! * [`endpoint`]: a thread-safe client and server on one ordered connection.
 //!
-//! | semantics | executed | after a lost message | after a server crash |
-//! |---|---|---|---|
-//! | `maybe` | 0 or 1 times | no retry | no retry |
-//! | `at_least_once` | 1 or more times | retransmitted, eventually to another server | retransmitted |
-//! | `at_most_once` | 0 or 1 times; once if it succeeds | retransmitted; the server caches its replies | the call fails |
+//! # Failures
+//!
+//! This crate never retransmits. The link below it delivers each message once and in order, also across
+//! reconnections, so no call is executed twice.
+//!
+//! | failure | result |
+//! |---|---|
+//! | the peer lacks the interface, or has another version | a [`BindError`] in the handshake |
+//! | a request or reply is lost | the link sends it again, and drops duplicates |
+//! | the server does not answer in time | [`CallError::TimedOut`], and the request is cancelled |
+//! | the server is gone | [`CallError::Connection`]; the operation's [`Semantics`] say whether the caller may repeat it |
+//! | the client is gone | the connection ends, and replies are dropped |
 //!
 //! # Lock order
 //!
@@ -27,11 +34,11 @@
 #[cfg(test)]
 extern crate self as afield_rpc;
 
-pub mod client;
+mod client;
 pub mod endpoint;
 pub mod envelope;
 pub mod interface;
-pub mod server;
+mod server;
 pub mod stages;
 #[cfg(test)]
 mod tests;
@@ -42,6 +49,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 pub use afield_rpc_macros::interface;
+pub use client::CallId;
 pub use endpoint::{Answer, Caller, DispatchError, Execution, Pending};
 pub use interface::{BindError, Interface, Offer, Operation, Semantics};
 
@@ -70,19 +78,10 @@ pub mod stub {
 }
 
 /// A timestamp on the caller's clock, relative to an arbitrary but fixed origin.
-pub type Time = Duration;
+type Time = Duration;
 
-/// A peer's transport address.
-pub type Address = u64;
-
-/// An RPC message that a client or server has queued for sending, with its destination.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transmit {
-    /// The destination address.
-    pub to: Address,
-    /// An encoded [`envelope::Envelope`].
-    pub bytes: Vec<u8>,
-}
+/// Maximum number of concurrent calls on one interface. A client that exceeds it violates the protocol.
+const CALLS_MAX: usize = 1 << 16;
 
 /// The reason a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -95,15 +94,13 @@ pub enum CallError {
         /// The timeout that the RPC exceeded.
         limit: Duration,
     },
-    /// The server disappeared or restarted while the RPC was outstanding. It may have executed the RPC first.
+    /// The server no longer serves the interface. It may have executed the RPC first.
     #[error("the server was lost during the call")]
     ServerLost,
     /// The caller cancelled the call, which may have been executed.
     #[error("the call was cancelled")]
     Cancelled,
-    /// No RPC server accepts this client for the requested interface and version.
-    #[error(transparent)]
-    Bind(#[from] BindError),
+
     /// The RPC was not sent, because the client has reached its limit of outstanding calls.
     #[error("too many calls at a time")]
     TooMany,
@@ -126,65 +123,4 @@ pub enum CallError {
     /// The connection failed or was closed.
     #[error("the connection is closed: {0}")]
     Connection(String),
-}
-
-/// Configuration of an RPC client or server.
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// The transport's delivery guarantees.
-    pub transport: Transport,
-    /// Maximum number of concurrent RPCs. A client applies this limit to its outstanding calls. A server
-    /// applies it to each client session's executing requests.
-    pub calls_max: usize,
-    /// Maximum bytes of replies that an RPC server caches for retransmission, per client and interface.
-    pub reply_cache_bytes_max: usize,
-    /// Maximum number of bindings (sessions, one per client and interface) that a server keeps.
-    pub bindings_max: usize,
-    /// Time after which an RPC server drops a silent client's session. `None` if the transport reports
-    /// disconnections.
-    pub lease: Option<Duration>,
-}
-
-/// The delivery guarantees of a transport.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
-    /// The transport delivers each RPC message exactly once and in order, unless the connection ends.
-    Ordered,
-    /// Messages may be lost, duplicated or reordered.
-    Datagram {
-        /// Initial retransmission timeout; doubles after each attempt.
-        retry_first: Duration,
-        /// Maximum retransmission timeout.
-        retry_max: Duration,
-        /// How many times the client sends an unanswered RPC before trying the next server.
-        tries_per_server: u32,
-    },
-}
-
-impl Settings {
-    /// Returns the settings for an ordered, exactly-once connection.
-    pub fn ordered() -> Self {
-        Self {
-            transport: Transport::Ordered,
-            calls_max: 1 << 16,
-            reply_cache_bytes_max: 0,
-            bindings_max: 64,
-            lease: None,
-        }
-    }
-
-    /// Returns the settings for a lossy datagram transport.
-    pub fn datagram() -> Self {
-        Self {
-            transport: Transport::Datagram {
-                retry_first: Duration::from_millis(100),
-                retry_max: Duration::from_secs(2),
-                tries_per_server: 4,
-            },
-            calls_max: 1024,
-            reply_cache_bytes_max: 1 << 20,
-            bindings_max: 1024,
-            lease: Some(Duration::from_secs(30)),
-        }
-    }
 }

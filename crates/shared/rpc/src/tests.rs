@@ -7,6 +7,7 @@ use std::time::Duration;
 use afield_sync::Mutex;
 
 use crate::endpoint::{Connection, Endpoint, ReceiveError, Remote};
+use crate::envelope::Envelope;
 use crate::{Answer, CallError, DispatchError, interface};
 
 #[interface(name = "test.store", version = 3)]
@@ -157,7 +158,7 @@ fn calls_by_value_and_by_copy_and_restore() {
         pair.near.receive(&pair.to_near.recv().unwrap()).unwrap();
         assert_eq!(waiting.join().unwrap(), (2, vec![3, 2, 1, 7, 7]));
     });
-    assert_eq!((pair.near.open(), pair.far.open()), ((0, 0), (0, 0)));
+    assert!(pair.near.is_idle() && pair.far.is_idle());
 }
 
 #[test]
@@ -171,14 +172,14 @@ fn answers_may_come_later_or_never() {
     pair.serve().unwrap();
     assert_eq!(dropped.wait(), Err(CallError::Rejected));
     let kept = kept.wait_for(Duration::from_millis(5)).unwrap_err();
-    let mut answers = pair.memory.kept.lock();
+    let answers = std::mem::take(&mut *pair.memory.kept.lock());
     assert!(answers[1].is_cancelled() && !answers[0].is_cancelled());
-    for answer in answers.drain(..) {
+    for answer in answers {
         answer.send(&9).unwrap();
     }
     pair.serve().unwrap();
     assert_eq!(kept.wait(), Ok(9));
-    assert_eq!((pair.near.open(), pair.far.open()), ((0, 0), (0, 0)));
+    assert!(pair.near.is_idle() && pair.far.is_idle());
 }
 
 #[test]
@@ -192,7 +193,7 @@ fn calls_time_out_and_close_fails_all() {
     assert_eq!(kept.wait(), Err(CallError::Connection("cut".into())));
     assert!(pair.client.hint("late".into()).is_err());
     assert!(pair.client.add(1).is_err());
-    assert_eq!(pair.near.open(), (0, 0));
+    assert!(pair.near.is_idle());
 }
 
 #[test]
@@ -220,6 +221,45 @@ fn protocol_violations_are_detected() {
     let pair = self::pair();
     pair.client.poison().unwrap();
     assert!(matches!(pair.serve(), Err(DispatchError::Fault("poisoned"))));
+}
+
+#[test]
+fn a_repeated_request_is_not_executed_again() {
+    let pair = pair();
+    let _added = pair.client.begin_add(5).unwrap();
+    let request = pair.to_far.recv().unwrap();
+    let is_refused = || matches!(pair.far.receive(&request), Err(ReceiveError::Violation));
+
+    let execution = pair.far.receive(&request).unwrap().unwrap();
+    assert!(is_refused());
+    dispatch_store(&pair.memory, execution).unwrap();
+    assert!(is_refused());
+    assert_eq!(pair.to_near.try_iter().count(), 1);
+}
+
+/// Peers of other builds depend on these bytes.
+#[test]
+fn messages_keep_their_encoding() {
+    let pair = pair();
+    let first = pair.client.begin_add(5).unwrap();
+    let _second = pair.client.begin_add(6).unwrap();
+    pair.client.hint(String::new()).unwrap();
+    drop(first);
+
+    let expected: [&[u8]; 4] = [
+        &[2, 0, 1, 1, 0, 1, 5],
+        &[2, 0, 2, 1, 0, 1, 6],
+        &[3, 0, 1, 3, 1, 0],
+        &[5, 0, 1],
+    ];
+    assert_eq!(pair.to_far.try_iter().collect::<Vec<_>>(), expected);
+
+    let reply = Envelope::Reply {
+        binding: 0,
+        number: 2,
+        outcome: Ok(&[9]),
+    };
+    assert_eq!(reply.encode(), [4, 0, 2, 0, 1, 9]);
 }
 
 #[test]

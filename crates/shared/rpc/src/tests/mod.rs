@@ -1,2 +1,0 @@
-mod simulation;
-mod stubs;
