@@ -13,7 +13,7 @@ use afield_linux::Pid;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-use crate::process::{close_all_but, default_signals, end_with_parent, new_session};
+use crate::process::{close_all_but, default_signals, end_with_parent};
 use crate::signals::{self, Disposition, set_disposition};
 
 /// Resets the CPU affinity and resource limits of the agent, and names it `afield-agent`. The agent
@@ -106,18 +106,6 @@ pub fn end_with_starter(command: &mut Command, signal: i32) {
                 libc::_exit(125);
             }
         }
-        Ok(())
-    };
-    // SAFETY: the closure makes only system calls between fork and exec.
-    unsafe { command.pre_exec(prepare) };
-}
-
-/// Configures `command` to outlive the spawning process. The child calls `setsid` and starts with default
-/// signal handling.
-pub fn outlive_starter(command: &mut Command) {
-    let prepare = || {
-        default_signals();
-        new_session();
         Ok(())
     };
     // SAFETY: the closure makes only system calls between fork and exec.

@@ -85,6 +85,7 @@ impl Inbox {
     }
 
     /// Returns the number of bytes received from the peer and not yet consumed, including incomplete frames.
+    #[cfg(test)]
     pub fn held_bytes(&self) -> usize {
         let partial: usize = self
             .partial

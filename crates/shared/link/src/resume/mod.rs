@@ -312,6 +312,7 @@ impl Core {
     }
 
     /// Returns the total number of incoming and outgoing bytes buffered at the local end of the link.
+    #[cfg(test)]
     pub fn buffered_bytes(&self) -> usize {
         self.outbox.unacknowledged_bytes()
             + self.outbox.waiting_bytes()

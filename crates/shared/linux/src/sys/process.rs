@@ -50,13 +50,6 @@ pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(result as i32) })
 }
 
-/// Lowers the calling thread's scheduling priority.
-pub fn lower_priority() {
-    const NICE: i32 = 10;
-    // On Linux the nice value is per thread, and raising it is always permitted.
-    let _ = rustix::process::setpriority_process(None, NICE);
-}
-
 /// Exits immediately with `_exit`, without running exit handlers.
 pub fn exit(code: i32) -> ! {
     // SAFETY: `_exit` takes an integer and does not return.
