@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use afield_file_service::mounts::MountSnapshot;
 use afield_link::byte_stream::ByteStream;
 use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
@@ -32,6 +31,7 @@ use thiserror::Error;
 
 use crate::hosts;
 use crate::incarnation::Incarnation;
+use crate::mounts::MountSnapshot;
 use crate::pending_sessions::{PendingSession, PendingSessions};
 
 /// Connect timeout for each of a node's addresses.

@@ -3,7 +3,6 @@
 //! * [`files`]: executes file requests from a node's kernel on home's file tree.
 //! * [`chain`]: the layers through which those requests pass.
 //! * [`coherence`]: tracks what nodes cache and sends invalidations.
-//! * [`mounts`]: home's file systems and their mount points.
 //!
 //! This crate does not depend on the code for the agent, deputies or jobs.
 //!
@@ -40,6 +39,5 @@ use afield_runner::main;
 pub mod chain;
 pub mod coherence;
 pub mod files;
-pub mod mounts;
 #[cfg(test)]
 mod test_support;

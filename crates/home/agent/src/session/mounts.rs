@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use afield_dial::mounts::MountSnapshot;
 use afield_file_service::files::FileService;
-use afield_file_service::mounts::MountSnapshot;
 use afield_sync::Mutex;
 
 use super::{NodeCalls, SessionError};

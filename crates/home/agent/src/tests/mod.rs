@@ -11,10 +11,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
+use afield_dial::mounts::MountSnapshot;
 use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::prefetch::PrefetchBudget;
-use afield_file_service::mounts::MountSnapshot;
 use afield_home_sys::thread::spawn;
 use afield_hub::Journal;
 use afield_link::control::{

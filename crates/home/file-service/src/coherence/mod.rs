@@ -73,6 +73,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::Attributes;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
+use afield_linux::proc::mountinfo::MOUNTS;
 use afield_sync::{Mutex, MutexGuard, RwLock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, StatxFlags};
@@ -80,7 +81,6 @@ use rustix::io::Errno;
 
 use crate::chain::NameMap;
 use crate::files::proc_path;
-use crate::mounts::MOUNTS;
 use event::{Event, Key};
 pub use kernel_files::{Candidate, KernelFile};
 use log::{Log, NextSequence};

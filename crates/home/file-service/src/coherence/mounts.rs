@@ -6,14 +6,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use afield_linux::proc::mountinfo::{Mount, parse};
+use afield_linux::proc::mountinfo::{MOUNTS, Mount, parse};
 use afield_sync::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 
 use super::sources::{Interface, Sources};
 use super::{DIRECTORY_MASK, sys};
-use crate::mounts::MOUNTS;
 
 pub(crate) const BTRFS_MAGIC: u32 = 0x9123_683e;
 const NFS_MAGIC: u32 = 0x6969;

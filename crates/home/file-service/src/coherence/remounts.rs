@@ -11,14 +11,13 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
 use afield_link::invalidation::Change;
-use afield_linux::proc::mountinfo::{Mount, parse};
+use afield_linux::proc::mountinfo::{MOUNTS, Mount, parse};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::event::Key;
 use super::{State, notify_watchers, sys};
-use crate::mounts::MOUNTS;
 
 /// The most recent snapshot of the mount table.
 #[derive(Debug)]

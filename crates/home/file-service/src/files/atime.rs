@@ -10,7 +10,6 @@ use afield_sync::RwLock;
 use rustix::fs::Statx;
 
 use crate::chain::{SEPARATE_MOUNT, TRANSLATED_MOUNT};
-use crate::mounts;
 
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 9] = [
@@ -94,7 +93,7 @@ impl Mounts {
             return Arc::clone(&known.1);
         }
         drop(known);
-        self.store(state, std::fs::read(mounts::MOUNTS))
+        self.store(state, std::fs::read(mountinfo::MOUNTS))
     }
 
     /// Caches the mount table `list`. A failed read is not cached, or no atime would count as stable until the

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_link::deferred::ASSIGNED;
+use afield_linux::proc::mountinfo::MountNames;
 use afield_linux::{Errno, Pid};
 use afield_sync::RwLock;
 use rustix::fs::{Mode, OFlags, Statx};
@@ -21,7 +22,6 @@ use super::inodes::{Identity, Inode, InodeTable, PathDescriptor, device_of, stat
 use super::places::Places;
 use crate::chain::{Chain, File, Level, Next};
 use crate::coherence::InodeAccess;
-use crate::mounts::MountNames;
 
 /// The inode tables of the file servers that share a job's file-system layers, such as its private `/tmp`.
 /// Home runs one file server for each of the job's nodes.

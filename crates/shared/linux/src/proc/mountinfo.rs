@@ -1,5 +1,14 @@
 //! The format of `/proc/PID/mountinfo`.
 
+use std::collections::HashMap;
+
+/// Path of the mount table. Polling it reports mount changes.
+pub const MOUNTS: &str = "/proc/self/mountinfo";
+
+/// The last path components of a table's mount points. The value is true if a mount with that name may block
+/// indefinitely, as NFS or FUSE can.
+pub type MountNames = HashMap<Box<[u8]>, bool>;
+
 /// Type name prefixes of file systems served by another machine or process.
 const REMOTE_TYPES: [&str; 15] = [
     "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs", "gpfs",

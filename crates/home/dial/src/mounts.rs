@@ -9,13 +9,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use afield_link::wire::{FILE_SYSTEMS_MAX, MOUNT_POINTS_MAX, MountPoint};
-use afield_linux::proc::mountinfo::{Mount, parse};
+use afield_linux::proc::mountinfo::{MOUNTS, Mount, MountNames, parse};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tracing::warn;
-
-/// Path of the mount table. Polling it reports mount changes.
-pub const MOUNTS: &str = "/proc/self/mountinfo";
 
 fn as_point(mount: &Mount<'_>, file_system: usize, device: u64) -> MountPoint {
     MountPoint {
@@ -99,10 +96,6 @@ impl MountSnapshot {
         devices.take(count as usize).copied().collect()
     }
 }
-
-/// The last path components of home's mount points. The value is true if a mount with that name may block
-/// indefinitely, as NFS or FUSE can.
-pub type MountNames = HashMap<Box<[u8]>, bool>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct FileSystems {
