@@ -601,7 +601,7 @@ fn hello(mounts: Vec<MountPoint>, (devices, resources): (&DeviceRequest, &NodeRe
         boottime_ns: now(ClockId::Boottime),
         home: incarnation.home,
         epoch: incarnation.epoch,
-        origin: afield_undelivered::origin::OURS.clone(),
+        origin: afield_link::origin::OURS.clone(),
         mounts,
         interfaces: vec![HOME_INTERFACE.offer()],
         devices: devices.clone(),

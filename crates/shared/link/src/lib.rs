@@ -17,6 +17,7 @@
 //! * [`message`]: the format of messages that guests send and receive on sockets at home.
 //! * [`migration`]: the state of a guest that moves to another node.
 //! * [`byte_stream`]: the transport between machines: plain or encrypted TCP.
+//! * [`origin`]: how a home identifies its machine and its agent.
 //! * [`packets`]: tunnels a local socket's packets to another machine.
 //! * [`preamble`]: the cleartext start of every connection, by which a node finds its session.
 //! * [`resume`]: the sans-io state machine of a resumable session: sequence numbers, acknowledgements, send
@@ -56,6 +57,7 @@ pub mod invalidation;
 pub mod invitation;
 pub mod message;
 pub mod migration;
+pub mod origin;
 pub mod outage;
 pub mod packets;
 pub mod page_cache;

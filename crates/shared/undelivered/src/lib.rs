@@ -13,7 +13,6 @@ pub mod copy;
 pub mod directory;
 pub mod format;
 pub mod ledger;
-pub mod origin;
 pub mod stale_reads;
 pub mod store;
 #[cfg(test)]

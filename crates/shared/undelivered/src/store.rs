@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use afield_link::origin;
 use afield_link::undelivered::{Detached, KeptFile, Target};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,8 +18,7 @@ use tracing::warn;
 
 use crate::format::{Description, Position, Reader, Record};
 use crate::{
-    checked, epoch_ms, existing, make_directory, names, now_ms, origin, remove, replace, sync_directory,
-    used_bytes,
+    checked, epoch_ms, existing, make_directory, names, now_ms, remove, replace, sync_directory, used_bytes,
 };
 
 /// No node can fill home's disk beyond this. Further files stay on that node.

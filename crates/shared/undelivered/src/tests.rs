@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use afield_link::origin;
 use afield_link::secure::Fingerprint;
 use afield_link::undelivered::{Action, Detached, Job, KeptFile, Origin, Receipt, Target};
 use afield_linux::Pid;
@@ -12,8 +13,8 @@ use crate::copy::{Caveat, complete};
 use crate::directory::{Claim, Directory, expire};
 use crate::format::{Header, Outcome, Position, Progress, Reader};
 use crate::ledger::Ledger;
+use crate::now_ms;
 use crate::store::{Contents, Store};
-use crate::{now_ms, origin};
 
 const FILE: Target = Target::Inode(7);
 const VERSION_1: &[u8] = include_bytes!("version-1.writes");

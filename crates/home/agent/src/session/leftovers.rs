@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::spawn;
+use afield_link::origin;
 use afield_link::undelivered::{Action, Detached, LISTED_MAX, Leftovers};
 use afield_link::wire::presentable;
 use afield_linux::Pid;
 use afield_proto::messages::Recovery;
 use afield_rpc::CallError;
 use afield_sync::Mutex;
-use afield_undelivered::origin;
 use afield_undelivered::store::{Contents, Store};
 use tracing::warn;
 

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use afield_content_cache::space::Amount;
 use afield_content_cache::tree::{self, entries};
+use afield_link::origin::OURS;
 use afield_linux::{Pid, clone, process};
-use afield_undelivered::origin::OURS;
 
 pub use self::copies::restore_reserve;
 use self::copies::{KEPT, KEPT_TIME, SIZES};

@@ -8,10 +8,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::sync::LazyLock;
 
-use afield_link::outage::uptime;
-use afield_link::undelivered::{Detached, Origin};
 use afield_linux::Pid;
 use afield_linux::proc::{self, Stat};
+
+use crate::outage::uptime;
+use crate::undelivered::{Detached, Origin};
 
 /// Describes the calling process.
 pub static OURS: LazyLock<Origin> = LazyLock::new(|| {
