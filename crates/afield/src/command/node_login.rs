@@ -1,9 +1,9 @@
 //! `afield node login`: lets ssh prompt for a login that the agent cannot make by itself.
 
-use afield_dial::login::ssh::connect_on_terminal;
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
 use afield_proto::place::Place;
+use afield_proto::ssh::connect_on_terminal;
 
 use super::{nodes, output};
 use crate::config::{Options, Settings};

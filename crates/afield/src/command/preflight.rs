@@ -6,12 +6,12 @@ use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-use afield_dial::login::ssh::connect_on_terminal;
 use afield_linux::arch::portable;
 use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::ssh::connect_on_terminal;
 
 use super::{nodes, run};
 use crate::config::{Options, Settings, Source};

@@ -20,6 +20,7 @@ pub mod queue;
 pub mod reports;
 pub mod runtime;
 pub mod runtime_lock;
+pub mod ssh;
 pub mod start;
 pub mod text;
 pub mod trips;

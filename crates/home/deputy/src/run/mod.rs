@@ -12,7 +12,6 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use afield_dial::login::ssh::connect_on_terminal;
 use afield_home_sys::{interrupt, process, signals};
 use afield_link::contain::{Containment, NOTIFY_SOCKET};
 use afield_link::frame::Kind;
@@ -23,6 +22,7 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::messages::{Greeting, LossCause, Lost, Request, RunRequest, SANDBOXES_MAX, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::ssh::connect_on_terminal;
 use afield_proto::start::{self, StartError};
 use afield_proto::text::strip_os_error_codes;
 use rustix::fs::{Mode, OFlags};
