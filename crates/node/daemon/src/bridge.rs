@@ -230,7 +230,7 @@ impl Bridge {
             drop(ready);
             // Close the inherited lock descriptor, which shares the parent's lock.
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;
-            let _ = afield_guests::sys::process::close_range(number, number);
+            let _ = afield_linux::process::close_range(number, number);
             let ready_writer = Cell::new(Some(ready_writer));
             let served = self.serve(state, identity, name, (grace, drain_time), &ready_writer);
             if let Err(error) = &served {

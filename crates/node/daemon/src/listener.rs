@@ -599,7 +599,7 @@ fn close_on_fork(listener: &TcpListener) {
     use std::os::fd::AsRawFd;
     let number = listener.as_raw_fd() as u32;
     // The process ends without touching the listener again.
-    let _ = process::close_range(number, number);
+    let _ = afield_linux::process::close_range(number, number);
 }
 
 /// The initial state of a process that the node daemon forks to serve a home. `place` is the process's index

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use afield_abi::fuse::{
     EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateInode, ReplyHeader,
 };
-use afield_guests::sys::namespaces;
+use afield_linux::process;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
@@ -39,7 +39,7 @@ impl NotifierDescriptors {
     /// Gives the calling thread a private descriptor table for sending cache invalidations. The table holds
     /// only standard error and copies of the descriptors in `numbers`. Returns the copies.
     pub fn keep_only(numbers: &[RawFd]) -> io::Result<Self> {
-        let mut kept = namespaces::keep_only(numbers)?.into_iter();
+        let mut kept = process::keep_only(numbers)?.into_iter();
         let mut next = || kept.next().ok_or(io::ErrorKind::InvalidInput);
         let (telling, revalidator_pid) = (next()?, next()?);
         Ok(Self {

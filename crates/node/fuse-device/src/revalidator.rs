@@ -15,10 +15,9 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-use afield_guests::sys::process::close_all_but;
 use afield_linux::Pid;
 use afield_linux::clone;
-use afield_linux::process::exit;
+use afield_linux::process::{close_all_but, exit};
 use rustix::fs::{AtFlags, StatxFlags};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 

@@ -23,11 +23,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_guests::contained::{Channel, FromInit, ToInit};
-use afield_guests::sys::process::close_all_but;
 use afield_guests::sys::{credentials, signals};
 use afield_link::wire::SpawnError;
 use afield_linux::Pid;
-use afield_linux::process::exit;
+use afield_linux::process::{close_all_but, exit};
 use afield_linux::seccomp::Listener;
 use rustix::event::{PollFd, PollFlags};
 

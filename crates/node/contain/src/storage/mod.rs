@@ -194,7 +194,7 @@ impl Sweeper {
 
         match clone::fork_with(0, libc::SIGCHLD, None) {
             Ok(Pid::NONE) => {
-                afield_guests::sys::process::close_all_but(Vec::new());
+                afield_linux::process::close_all_but(Vec::new());
                 process::exit(Storage(PATH.into()).sweep().is_err().into())
             }
             Ok(process) => {

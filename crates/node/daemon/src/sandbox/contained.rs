@@ -114,7 +114,7 @@ pub(super) fn prepare(
         .step("hello")?
         .ok_or(Errno::EPROTO)
         .step("hello")?;
-    process::close_all_but(vec![answers.as_raw_fd(), session.as_raw_fd()]);
+    afield_linux::process::close_all_but(vec![answers.as_raw_fd(), session.as_raw_fd()]);
 
     let first = FirstProcess::new(guest, containment, terms).step("descriptors")?;
     let terminal = guest

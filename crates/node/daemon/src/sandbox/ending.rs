@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use afield_abi::fuse::RequestHeader;
 use afield_fuse_server::fs::{REQUEST_BYTES, error_reply};
-use afield_guests::sys::process::close_all_but;
+use afield_linux::process::close_all_but;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, ioctl_fionbio, read, retry_on_intr, write};
 use rustix::pipe::{PipeFlags, pipe_with};

@@ -302,7 +302,7 @@ fn open_all(
     drop((own, memory));
     "descriptors".clone_into(step);
     // Nothing that owns a descriptor below `base` is used from here on.
-    process::close_range(0, base as u32 - 1)?;
+    afield_linux::process::close_range(0, base as u32 - 1)?;
     for (number, descriptor) in &opened {
         process::place(descriptor, *number)?;
     }

@@ -197,7 +197,7 @@ fn run_init(
             .mount(storage)
             .step("mounting the directory for temporary files")?;
     }
-    process::close_all_but(
+    afield_linux::process::close_all_but(
         places
             .numbers()
             .chain([channel.as_raw_fd(), clocks.as_raw_fd()])

@@ -11,8 +11,8 @@ use std::os::unix::net::UnixStream;
 use afield_linux::{Pid, clone, process};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, UCred};
 
-use crate::sys::process::close_all_but;
 use crate::sys::sockets;
+use afield_linux::process::close_all_but;
 
 const FOUND: u8 = 1;
 

@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::Path;
 
 use afield_linux::{Errno, Pid};
@@ -25,25 +25,6 @@ pub fn die_with_parent(parent: Option<Pid>) -> io::Result<()> {
 pub fn unshare(flags: i32) -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::unshare(flags) }.into()).map(drop)
-}
-
-/// Gives the calling thread a private descriptor table that contains only stderr and a duplicate of each of
-/// `descriptors`. Returns the duplicates in the same order.
-pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
-    unshare(libc::CLONE_FILES)?;
-    let mut kept = Vec::with_capacity(descriptors.len());
-    for descriptor in descriptors {
-        // SAFETY: integers only; the call fails if the descriptor is not open.
-        kept.push(
-            super::check(unsafe { libc::fcntl(*descriptor, libc::F_DUPFD_CLOEXEC, 3) }.into())? as RawFd,
-        );
-    }
-    super::process::close_all_but(kept.clone());
-    // SAFETY: the descriptors were just created, and no other thread shares this table.
-    Ok(kept
-        .into_iter()
-        .map(|kept| unsafe { OwnedFd::from_raw_fd(kept) })
-        .collect())
 }
 
 /// Attaches the new `/dev/fuse` descriptor `device` to the same FUSE connection as `mounted`.

@@ -22,28 +22,6 @@ pub fn wait_for_exit(child: Pid) {
     {}
 }
 
-/// Closes descriptors `first` to `last`. Intended for a forked child that discards inherited descriptors:
-/// values that own them must not be used or dropped afterwards.
-pub fn close_range(first: u32, last: u32) -> io::Result<()> {
-    // SAFETY: integers only.
-    super::check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
-}
-
-/// Closes all descriptors except `keep` and standard error, which a panic needs. Values that own a closed
-/// descriptor must not be used or dropped afterwards.
-pub fn close_all_but(mut keep: Vec<RawFd>) {
-    keep.push(libc::STDERR_FILENO);
-    keep.sort_unstable();
-    let mut first = 0;
-    for number in keep.into_iter().map(|number| number as u32).chain([u32::MAX]) {
-        if number > first {
-            // A descriptor that cannot be closed is not open.
-            let _ = close_range(first, number - 1);
-        }
-        first = number.saturating_add(1);
-    }
-}
-
 /// Borrows a descriptor that the calling process has just installed at `number`.
 pub fn borrow(number: u32) -> BorrowedFd<'static> {
     // SAFETY: installed descriptors stay open until `execve`; the kernel rejects a number that is not open.

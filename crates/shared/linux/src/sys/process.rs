@@ -50,6 +50,47 @@ pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(result as i32) })
 }
 
+/// Closes descriptors `first` to `last`. Intended for a forked child that discards inherited descriptors:
+/// values that own them must not be used or dropped afterwards.
+pub fn close_range(first: u32, last: u32) -> io::Result<()> {
+    // SAFETY: integers only.
+    check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
+}
+
+/// Closes all descriptors except `keep` and standard error, which a panic needs. Values that own a closed
+/// descriptor must not be used or dropped afterwards.
+pub fn close_all_but(mut keep: Vec<RawFd>) {
+    keep.push(libc::STDERR_FILENO);
+    keep.sort_unstable();
+    let mut first = 0;
+    for number in keep.into_iter().map(|number| number as u32).chain([u32::MAX]) {
+        if number > first {
+            // A descriptor that cannot be closed is not open.
+            let _ = close_range(first, number - 1);
+        }
+        first = number.saturating_add(1);
+    }
+}
+
+/// Gives the calling thread a private descriptor table that contains only stderr and a duplicate of each of
+/// `descriptors`. Returns the duplicates in the same order.
+pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
+    // SAFETY: integers only. Other threads keep the old table.
+    check(unsafe { libc::unshare(libc::CLONE_FILES) }.into())?;
+
+    let mut kept = Vec::with_capacity(descriptors.len());
+    for descriptor in descriptors {
+        // SAFETY: integers only; the call fails if the descriptor is not open.
+        kept.push(check(unsafe { libc::fcntl(*descriptor, libc::F_DUPFD_CLOEXEC, 3) }.into())? as RawFd);
+    }
+    close_all_but(kept.clone());
+    // SAFETY: the descriptors were just created, and no other thread shares this table.
+    Ok(kept
+        .into_iter()
+        .map(|kept| unsafe { OwnedFd::from_raw_fd(kept) })
+        .collect())
+}
+
 /// Exits immediately with `_exit`, without running exit handlers.
 pub fn exit(code: i32) -> ! {
     // SAFETY: `_exit` takes an integer and does not return.
