@@ -10,13 +10,12 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use afield_link::contents::CHUNK_BYTES;
 use afield_linux::arch::LINKER_CACHE_FLAGS;
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 use object::{LittleEndian, ReadCache, ReadRef, elf};
 
-use super::DEPTH_MAX;
-use super::traces::{Operation, TraceEntry};
+/// Maximum number of path components that are followed, and of directories in a search path.
+const DEPTH_MAX: usize = 64;
 
 /// The first file that the dynamic loader checks.
 const PRELOADED: &[u8] = b"/etc/ld.so.preload";
@@ -38,8 +37,25 @@ const LIBRARIES_MAX: usize = 64;
 /// bytes.
 const DYNAMIC_BYTES_MAX: u64 = 64 << 10;
 
-/// Number of bytes prefetched from the start of a program and of each file that it depends on.
-const WANTED_BYTES: u64 = 2 << 20;
+/// A predicted use of a path.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Access {
+    pub path: Vec<u8>,
+    pub operation: Operation,
+}
+
+/// What the kernel or the loader does with a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Operation {
+    /// Looks up its last component.
+    Name,
+    /// Reads it as a symbolic link.
+    Link,
+    /// Opens the file, for `execve` if `executes`.
+    Open { executes: bool },
+    /// Reads or maps the file.
+    Read,
+}
 
 /// The dependencies declared by an ELF file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,7 +67,7 @@ struct Dependencies {
 }
 
 /// Predicts the file requests made when `program` starts.
-pub fn predict_requests(program: &[u8]) -> Vec<TraceEntry> {
+pub fn predict_requests(program: &[u8]) -> Vec<Access> {
     let mut asks = RequestList::default();
     let Some(needs) = dependencies(program) else {
         return Vec::new();
@@ -103,20 +119,20 @@ pub fn startup_files(program: &[u8]) -> Vec<Vec<u8>> {
     let requests = predict_requests(program).into_iter();
     requests
         .filter(|entry| matches!(entry.operation, Operation::Open { .. }))
-        .map(|entry| entry.path.to_vec())
+        .map(|entry| entry.path)
         .collect()
 }
 
 /// The file requests predicted for a program's startup, in order and without duplicates.
 #[derive(Debug, Default)]
 struct RequestList {
-    list: Vec<TraceEntry>,
-    known: HashSet<TraceEntry>,
+    list: Vec<Access>,
+    known: HashSet<Access>,
 }
 
 impl RequestList {
     fn add(&mut self, path: &[u8], what: Operation) {
-        let ask = TraceEntry {
+        let ask = Access {
             path: path.into(),
             operation: what,
         };
@@ -130,7 +146,7 @@ impl RequestList {
     fn file(&mut self, path: &[u8], executes: bool) -> Option<Vec<u8>> {
         let canonical = self.resolve(path)?;
         self.add(&canonical, Operation::Open { executes });
-        self.contents(&canonical);
+        self.add(&canonical, Operation::Read);
         Some(canonical)
     }
 
@@ -172,14 +188,6 @@ impl RequestList {
             names(&target).rev().for_each(|name| left.push_front(name));
         }
         None
-    }
-
-    fn contents(&mut self, path: &[u8]) {
-        let bytes = std::fs::metadata(path_of(path)).map_or(0, |found| found.len());
-        let pieces = bytes.min(WANTED_BYTES).div_ceil(CHUNK_BYTES as u64) as u32;
-        for piece in 0..pieces {
-            self.add(path, Operation::Pieces(piece, piece + 1));
-        }
     }
 }
 
@@ -349,7 +357,7 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
 mod tests {
     use super::*;
 
-    fn paths(asks: &[TraceEntry], what: impl Fn(&Operation) -> bool) -> Vec<String> {
+    fn paths(asks: &[Access], what: impl Fn(&Operation) -> bool) -> Vec<String> {
         let asks = asks.iter().filter(|ask| what(&ask.operation));
         asks.map(|ask| String::from_utf8_lossy(&ask.path).into_owned())
             .collect()
@@ -384,8 +392,8 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let path = temporary.path().join("library");
         let name = path.as_os_str().as_bytes();
-        let fifo = crate::test_support::run(std::process::Command::new("mkfifo").arg(&path));
-        assert!(fifo.unwrap().success());
+        let (fifo, mode) = (rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR);
+        rustix::fs::mknodat(rustix::fs::CWD, &path, fifo, mode, 0).unwrap();
         assert_eq!(dependencies(name), None);
         std::fs::remove_file(&path).unwrap();
         assert_eq!(dependencies(b"/dev/zero"), None);

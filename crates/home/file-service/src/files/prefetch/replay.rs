@@ -3,20 +3,26 @@
 //! An interpreter's trace covers all scripts that it has run, so only the beginning is sent when the program starts.
 //! A miss on a later path sends a window of what followed it. The window doubles while the misses follow the trace.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_link::contents::CHUNK_BYTES;
 use afield_link::shortcuts::Shortcut;
 use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
-use super::traces::{Program, TraceEntry};
+use super::traces::{Operation, Program, TraceEntry};
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due, program};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
 /// what the node has already costs no reply.
 const WINDOW_MIN: usize = 128;
 const WINDOW_MAX: usize = 4096;
+
+/// Number of bytes prefetched from the start of a new program and of each file that it depends on.
+const WANTED_BYTES: u64 = 2 << 20;
 
 /// Maximum number of programs whose traces have been sent in part.
 const REPLAYS_MAX: usize = 64;
@@ -50,7 +56,7 @@ impl Prefetcher {
         let mut asks = TRACES.lock().of(program);
         if asks.is_empty() {
             // Record the predictions now: requests satisfied by prefetch never reach home.
-            let needed = program::predict_requests(program);
+            let needed = predict_trace(program);
             let mut traces = TRACES.lock();
             needed.into_iter().for_each(|ask| traces.add(program, ask));
             asks = traces.of(program);
@@ -178,4 +184,29 @@ impl Prefetcher {
         }
         round.finish(send)
     }
+}
+
+/// Predicts the trace of a program that has not run before.
+fn predict_trace(executable: &[u8]) -> Vec<TraceEntry> {
+    let mut trace = Vec::new();
+    for program::Access { path, operation } in program::predict_requests(executable) {
+        let mut add = |operation| {
+            trace.push(TraceEntry {
+                path: path.as_slice().into(),
+                operation,
+            })
+        };
+
+        match operation {
+            program::Operation::Name => add(Operation::Name),
+            program::Operation::Link => add(Operation::Link),
+            program::Operation::Open { executes } => add(Operation::Open { executes }),
+            program::Operation::Read => {
+                let bytes = std::fs::metadata(OsStr::from_bytes(&path)).map_or(0, |found| found.len());
+                let pieces = bytes.min(WANTED_BYTES).div_ceil(CHUNK_BYTES as u64) as u32;
+                (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));
+            }
+        }
+    }
+    trace
 }
