@@ -34,7 +34,6 @@
 //! | `attributes`, `names`, `open`, `data`, `directory`, `xattr`, `locks`, `working_directory` | request handlers |
 
 mod aliases;
-pub mod alignment;
 mod atime;
 mod attributes;
 mod cache_file;

@@ -6,12 +6,12 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
-use afield_file_service::files::alignment;
 use afield_linux::arch::nr;
 use afield_linux::arch::portable;
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::seccomp::{self, Answer, Notification};
 use afield_linux::{Pid, pidfd};
+use afield_loader::alignment;
 use afield_programs::Role;
 use afield_sched::{Program, Ticket};
 

@@ -19,12 +19,12 @@ use std::path::{Path, PathBuf};
 
 use afield_link::resources::{BinaryFormat, Signature};
 use afield_linux::Pid;
+use afield_loader::alignment;
 use afield_programs::{SNAP_ADVICE, starts_snaps};
 use rustix::io::Errno;
 
 use super::{Identity, Inode, Result, Tree};
 use crate::chain::Handle;
-use crate::files::alignment;
 
 const REGISTRY: &str = "/proc/sys/fs/binfmt_misc";
 

@@ -10,11 +10,12 @@ use std::time::Instant;
 
 use afield_link::contents::CHUNK_BYTES;
 use afield_link::shortcuts::Shortcut;
+use afield_loader::startup;
 use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
 use super::traces::{Operation, Program, TraceEntry};
-use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due, program};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
 /// what the node has already costs no reply.
@@ -187,9 +188,9 @@ impl Prefetcher {
 }
 
 /// Predicts the trace of a program that has not run before.
-fn predict_trace(executable: &[u8]) -> Vec<TraceEntry> {
+fn predict_trace(program: &[u8]) -> Vec<TraceEntry> {
     let mut trace = Vec::new();
-    for program::Access { path, operation } in program::predict_requests(executable) {
+    for startup::Access { path, operation } in startup::predict_requests(program) {
         let mut add = |operation| {
             trace.push(TraceEntry {
                 path: path.as_slice().into(),
@@ -198,10 +199,10 @@ fn predict_trace(executable: &[u8]) -> Vec<TraceEntry> {
         };
 
         match operation {
-            program::Operation::Name => add(Operation::Name),
-            program::Operation::Link => add(Operation::Link),
-            program::Operation::Open { executes } => add(Operation::Open { executes }),
-            program::Operation::Read => {
+            startup::Operation::Name => add(Operation::Name),
+            startup::Operation::Link => add(Operation::Link),
+            startup::Operation::Open { executes } => add(Operation::Open { executes }),
+            startup::Operation::Read => {
                 let bytes = std::fs::metadata(OsStr::from_bytes(&path)).map_or(0, |found| found.len());
                 let pieces = bytes.min(WANTED_BYTES).div_ceil(CHUNK_BYTES as u64) as u32;
                 (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));

@@ -11,10 +11,10 @@ use object::read::elf::{FileHeader, ProgramHeader};
 use object::{LittleEndian, elf};
 
 /// The start of a file in which its program headers are sought.
-pub(super) const HEAD_BYTES: usize = 4096;
+pub const HEAD_BYTES: usize = 4096;
 
 /// Returns whether a node with such pages may be unable to load a file that home can.
-pub(super) fn is_stricter(page_bytes: u64) -> bool {
+pub fn is_stricter(page_bytes: u64) -> bool {
     page_bytes > afield_linux::arch::page_bytes()
 }
 
@@ -28,11 +28,11 @@ pub fn can_start(program: &[u8], page_bytes: u64) -> bool {
             .open(OsStr::from_bytes(path));
         file.and_then(|file| file.read_at(&mut head, 0)).is_ok() && !is_misaligned(&head, page_bytes)
     };
-    !is_stricter(page_bytes) || super::prefetch::startup_files(program).iter().all(is_loadable)
+    !is_stricter(page_bytes) || crate::startup::startup_files(program).iter().all(is_loadable)
 }
 
 /// Returns whether `head` starts an ELF file with a segment that cannot be mapped, or would replace the end of another.
-pub(super) fn is_misaligned(head: &[u8], page_bytes: u64) -> bool {
+pub fn is_misaligned(head: &[u8], page_bytes: u64) -> bool {
     let endian = LittleEndian;
     let headers = elf::FileHeader64::<LittleEndian>::parse(head)
         .and_then(|header| header.program_headers(endian, head));
