@@ -71,7 +71,7 @@ use cluster::Cluster;
 pub use delay::LinkProfile;
 pub use delay::relay::relay_with_delay;
 use figure::{Figure, Unit};
-use files::Files;
+use files::FileFixture;
 pub use migration::hold;
 use project::Project;
 use sockets::Side;
@@ -474,7 +474,9 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     if !names.iter().all(|name| name.is_link()) && options.delay.is_none() {
         run_once(&afield(on, &[OsString::from("true")])?)?;
     }
-    let files = (of_files > 0).then(|| Files::new(on, far.as_ref())).transpose()?;
+    let files = (of_files > 0)
+        .then(|| FileFixture::new(on, far.as_ref()))
+        .transpose()?;
     let mut figures = Vec::new();
     for name in names {
         if name == Name::Messages {
@@ -509,7 +511,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             continue;
         }
         if name == Name::Layers {
-            Files::new(on, far.as_ref())?.bench_layers(options)?;
+            FileFixture::new(on, far.as_ref())?.bench_layers(options)?;
             continue;
         }
         if name == Name::Rpc {

@@ -59,7 +59,7 @@ struct Executed {
 }
 
 /// Serves one node as the agent does. Requests that need no order wait for a thread, and again for the link.
-pub struct Session {
+pub struct SimulatedAgent {
     pub files: Arc<FileService>,
     prefetcher: Prefetcher,
     pub upward: VecDeque<Upward>,
@@ -96,7 +96,7 @@ pub fn answered_by(request: &[u8]) -> Option<u64> {
         .then_some(write.lock_owner)
 }
 
-impl Session {
+impl SimulatedAgent {
     pub fn new(root: &Path, coherence: &Arc<Coherence>, content_cache: bool, disabled: Shortcuts) -> Self {
         let options = Options {
             content_cache,

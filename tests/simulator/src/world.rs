@@ -9,7 +9,7 @@ use afield_file_service::coherence::Coherence;
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use crate::home::{Process, Session, Upward};
+use crate::home::{Process, SimulatedAgent, Upward};
 use crate::kernel::Thread;
 use crate::node::Node;
 use crate::oracle::History;
@@ -61,7 +61,7 @@ struct Machine {
     node: Rc<Node>,
     threads: Vec<(Rc<Thread>, Task)>,
     notifier: Task,
-    session: Session,
+    session: SimulatedAgent,
     /// Whether no deferred request may fail.
     is_exact: bool,
     /// Whether no frames pass for now.
@@ -125,7 +125,7 @@ impl<'a> World<'a> {
                     Task::new(guest::run(Rc::clone(&node), thread, script)),
                 )
             };
-            let session = Session::new(tree.path(), &coherence, has_cache, plan.disabled);
+            let session = SimulatedAgent::new(tree.path(), &coherence, has_cache, plan.disabled);
             plan.shared.inspect(|client| session.files.assume_shared(*client));
             plan.is_owned.then(|| session.own_tree());
             Machine {

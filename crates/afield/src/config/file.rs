@@ -36,11 +36,11 @@ pub struct File {
     pub verbose: Entry<bool>,
     pub log: Entry<String>,
     pub runtime_dir: Entry<PathBuf>,
-    pub agent: Agent,
-    pub link: Link,
-    pub files: Files,
-    pub contents: Contents,
-    pub volumes: Volumes,
+    pub agent: AgentTable,
+    pub link: LinkTable,
+    pub files: FilesTable,
+    pub contents: ContentsTable,
+    pub volumes: VolumesTable,
     pub layers: Layers,
     pub scheduling: super::scheduling::Table,
     node: BTreeMap<Spanned<String>, Node>,
@@ -62,7 +62,7 @@ pub struct File {
 /// The `[agent]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub struct Agent {
+pub struct AgentTable {
     pub idle_seconds_max: Entry<u64>,
     pub readers: Entry<u64>,
 }
@@ -70,14 +70,14 @@ pub struct Agent {
 /// The `[link]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub struct Link {
+pub struct LinkTable {
     pub grace_seconds: Entry<u64>,
 }
 
 /// The `[files]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub struct Files {
+pub struct FilesTable {
     pub cache: Entry<bool>,
     pub cache_shared: Entry<bool>,
     pub lock_memory: Entry<Vec<String>>,
@@ -92,7 +92,7 @@ pub struct Files {
 /// The `[contents]` table, which configures a node's on-disk cache of homes' files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub struct Contents {
+pub struct ContentsTable {
     #[serde(deserialize_with = "spelling::size")]
     pub bytes_max: Entry<u64>,
     pub directory: Entry<PathBuf>,
@@ -101,7 +101,7 @@ pub struct Contents {
 /// The `[volumes]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub struct Volumes {
+pub struct VolumesTable {
     pub directory: Entry<PathBuf>,
 }
 

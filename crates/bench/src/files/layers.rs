@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::Files;
+use super::FileFixture;
 use crate::figure::median;
 use crate::{Bench, Failure, repeat};
 
@@ -47,7 +47,7 @@ struct Row {
     start_ms: f64,
 }
 
-impl Files<'_> {
+impl FileFixture<'_> {
     /// Measures and prints how much each file-system option of `afield run`, such as `--scratch` or
     /// `--encrypt`, slows a job down.
     pub fn bench_layers(&self, options: &Bench) -> Result<(), Failure> {

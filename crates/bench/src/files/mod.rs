@@ -43,7 +43,7 @@ enum Side {
 }
 
 /// The fixture for file benchmarks, cleaned up on drop.
-pub struct Files<'a> {
+pub struct FileFixture<'a> {
     /// The sshfs baseline. Declared before `tree` so that it is dropped before the directory it exports.
     sshfs: Option<Sshfs>,
     tree: Tree,
@@ -51,7 +51,7 @@ pub struct Files<'a> {
     on: &'a str,
 }
 
-impl<'a> Files<'a> {
+impl<'a> FileFixture<'a> {
     /// Creates the input files for benchmarks on the node `on`. `far` is the temporary cluster that the node
     /// belongs to, if any.
     pub fn new(on: &'a str, far: Option<&'a Cluster>) -> Result<Self, Failure> {
@@ -197,7 +197,7 @@ impl<'a> Files<'a> {
     }
 }
 
-impl Drop for Files<'_> {
+impl Drop for FileFixture<'_> {
     fn drop(&mut self) {
         // This agent is private to the benchmark. Stop it instead of waiting for its idle timeout.
         if self.far.is_some()

@@ -19,14 +19,14 @@ use crate::targets::{Purpose, Target};
 
 /// Opens the files named in one guest's forwarded calls, on behalf of its deputy. Each path or inode number
 /// becomes an `O_PATH` descriptor. The lookup applies the job's access rules and options such as `--scratch`.
-pub struct Files<'a> {
+pub struct PathOpener<'a> {
     pub service: &'a FileService,
     pub guard: &'a Guard,
     /// The pid of the guest and its deputy.
     pub pid: Pid,
 }
 
-impl Files<'_> {
+impl PathOpener<'_> {
     /// Checks that the guest may open `inode` with `flags`, and returns an `O_PATH` descriptor. The deputy
     /// then does the real open through that descriptor.
     pub fn open(&self, inode: u64, flags: u32) -> Result<OwnedFd> {

@@ -266,7 +266,7 @@ impl Filter<'_> {
             HandleOp::Interpret | HandleOp::FutexWait | HandleOp::FutexWake => return Err(Errno::EPERM),
             // The deputy limits these by the descriptor's access mode.
             HandleOp::SetAttributes | HandleOp::Reopen => {}
-            // `Files::open` checks this one.
+            // `PathOpener::open` checks this one.
             HandleOp::Open => {}
             HandleOp::Ioctl => match u64::from(command) {
                 // With the argument 1, root takes the terminal from another session.

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use afield_linux::Pid;
-use afield_rerun::Journal;
+use afield_rerun::EffectJournal;
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -207,7 +207,7 @@ impl User {
     pub(crate) fn fail_if_diverged(&self, status: i32) {
         if let Some(root) = &self.root
             && libc::WIFEXITED(status)
-            && journal().is_some_and(Journal::has_diverged)
+            && journal().is_some_and(EffectJournal::has_diverged)
         {
             let (name, pid) = (&root.name, Pid::current());
             self.report_fatal(&format!(

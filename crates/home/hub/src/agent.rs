@@ -11,11 +11,11 @@ pub trait Agent: Send + Sync {
     fn runtime(&self) -> &Path;
     /// Returns the path of the private key with which home authenticates to nodes.
     fn key_file(&self) -> &Path;
-    fn sessions(&self) -> Vec<Arc<dyn Session>>;
+    fn sessions(&self) -> Vec<Arc<dyn GuestControl>>;
 }
 
-/// Home's connection to one node.
-pub trait Session: Send + Sync {
+/// Enforces locks on the guests of one session with a node.
+pub trait GuestControl: Send + Sync {
     fn has_guest(&self, pid: Pid) -> bool;
     /// Returns whether the connection is interrupted but may still resume.
     fn is_down(&self) -> bool;

@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
-use super::Session;
+use super::GuestControl;
 
 /// Maximum number of bytes queued for a client that is not reading.
 const PENDING_BYTES_MAX: usize = 16 << 20;
@@ -67,7 +67,7 @@ pub(super) struct Client {
     role: Role,
     /// Home's connection to the node on which this client of the lock and message service runs. `None` unless
     /// the client is a guest.
-    pub session: Option<Weak<dyn Session>>,
+    pub session: Option<Weak<dyn GuestControl>>,
     /// True if this client of the lock and message service is a guest whose node is currently unreachable.
     pub is_unreachable: bool,
     /// Whether the client has ever been granted a lock.

@@ -13,7 +13,7 @@
 mod agent;
 mod cached_locks;
 mod client;
-mod journal;
+mod event_queue;
 mod mail_sockets;
 mod tokens;
 
@@ -37,10 +37,10 @@ use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-pub use agent::{Agent, Session};
+pub use agent::{Agent, GuestControl};
 use cached_locks::CachedLocks;
 use client::{Client, ReplyOutcome, Role};
-pub use journal::Journal;
+pub use event_queue::EventQueue;
 use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
 
@@ -70,7 +70,7 @@ const EVENTS: usize = 64;
 
 /// The epoll token of the main listening socket, on which clients connect to use locks and message queues.
 const LISTENER: u64 = 0;
-const JOURNAL: u64 = 1;
+const EVENT_QUEUE: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
 
 /// Usage counters of the service that provides locks and message queues at home. The service's thread updates
@@ -91,14 +91,14 @@ pub struct Service {
     epoll: OwnedFd,
     listener: OwnedFd,
     mail: MailSockets,
-    journal: Arc<Journal>,
+    event_queue: Arc<EventQueue>,
     holdings: Arc<CoordinationUsage>,
     tokens: Tokens,
     cached_locks: CachedLocks,
     clients: HashMap<u64, Client>,
     /// The guests that may not change home's files because a lock that they held has expired. Maps each pid
     /// to the node connection on which home refuses that guest's changes.
-    fenced: HashMap<Pid, Weak<dyn Session>>,
+    fenced: HashMap<Pid, Weak<dyn GuestControl>>,
     /// IDs of the clients to read from without waiting for an epoll event. Home stopped reading from their
     /// sockets earlier, so unread requests may remain.
     ready_clients: Vec<u64>,
@@ -156,7 +156,7 @@ impl Service {
     pub fn new(
         agent: &Arc<dyn Agent>,
         state: &Path,
-        journal: Arc<Journal>,
+        event_queue: Arc<EventQueue>,
         usage: Arc<CoordinationUsage>,
     ) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -168,7 +168,7 @@ impl Service {
             epoll::add(&epoll, descriptor.as_fd(), data, epoll::EventFlags::IN)
         };
         add(&listener, LISTENER)?;
-        add(&*journal, JOURNAL)?;
+        add(&*event_queue, EVENT_QUEUE)?;
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         Ok(Self {
@@ -178,7 +178,7 @@ impl Service {
             epoll,
             listener,
             mail: MailSockets::new(runtime),
-            journal,
+            event_queue,
             holdings: usage,
             tokens: Tokens::new(state),
             cached_locks: CachedLocks::default(),
@@ -205,7 +205,7 @@ impl Service {
 
     fn serve_once(&mut self) -> io::Result<()> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
-        self.journal.set_awaited(!self.clients.is_empty());
+        self.event_queue.set_awaited(!self.clients.is_empty());
         let timeout = self.timeout().map(|left| Timespec {
             tv_sec: left.as_secs() as i64,
             tv_nsec: i64::from(left.subsec_nanos()),
@@ -217,13 +217,13 @@ impl Service {
         };
         let now = self.now();
         // Record process events before handling those processes' requests.
-        for (wall_ms, kind, pid, text) in self.journal.take() {
+        for (wall_ms, kind, pid, text) in self.event_queue.take() {
             self.hub.record(Now { wall_ms, ..now }, kind, pid, text);
         }
         let mut accepted = Ok(());
         for event in events.iter() {
             match event.data.u64() {
-                JOURNAL => {}
+                EVENT_QUEUE => {}
                 LISTENER => accepted = accepted.and(self.accept(None)),
                 number if self.mail.is_listener(number) => accepted = accepted.and(self.accept(Some(number))),
                 // Client events are edge-triggered, so handle them even if an accept has failed.

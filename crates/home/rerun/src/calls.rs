@@ -3,7 +3,7 @@
 
 use afield_abi::syscalls::{self, nr};
 
-use crate::{Journal, Severity};
+use crate::{EffectJournal, Severity};
 
 /// System calls that a restarted program may safely repeat. They either only query state or affect only the
 /// program itself.
@@ -28,7 +28,7 @@ pub fn is_query(request: libc::Ioctl) -> bool {
     )
 }
 
-impl Journal {
+impl EffectJournal {
     /// Rules out an automatic restart if a completed system call had a side effect. Restarting the program
     /// after a node failure would repeat the effect. `result` is the call's return value or negative errno.
     pub fn record_call(&self, number: u32, arguments: &[u64; 6], result: i64) {

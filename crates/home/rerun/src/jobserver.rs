@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use afield_home_sys::process;
 use rustix::fs::{FileType, Mode, OFlags};
 
-use crate::Journal;
+use crate::EffectJournal;
 use crate::journal::Word;
 use crate::streams::{FileId, file_id};
 
@@ -41,7 +41,7 @@ impl JobServer {
 
     /// Returns to make's job server the tokens that a program held when its node was lost. The job server's
     /// pipe must still be open under its inherited descriptor numbers.
-    pub fn return_tokens(&self, journal: &Journal) {
+    pub fn return_tokens(&self, journal: &EffectJournal) {
         let held = (journal.word(Word::Tokens).swap(0, SeqCst) as i64).clamp(0, libc::PIPE_BUF as i64);
         let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         if let Ok(pipe) = rustix::fs::open(&self.path, flags, Mode::empty())
@@ -73,7 +73,7 @@ fn path_in(flags: &[u8]) -> Option<OsString> {
     (id(read)? == id(write)?).then(|| format!("/proc/self/fd/{write}").into())
 }
 
-impl Journal {
+impl EffectJournal {
     /// Records that the program has read `tokens` from its job server.
     pub fn took_tokens(&self, tokens: &[u8]) {
         if let Some(&token) = tokens.first() {

@@ -105,12 +105,12 @@ pub(crate) enum Word {
 /// The record of the side effects that a program and its descendants have had at home. It decides whether the
 /// program can run again if its node is lost.
 #[derive(Debug)]
-pub struct Journal {
+pub struct EffectJournal {
     pub(crate) file: File,
     pub(crate) memory: Mapping,
 }
 
-impl Journal {
+impl EffectJournal {
     /// Creates an empty record of a program's side effects in a new memfd. `renumber` may move the memfd to
     /// another descriptor number.
     pub fn create(
@@ -290,7 +290,7 @@ impl Journal {
     }
 }
 
-impl AsFd for Journal {
+impl AsFd for EffectJournal {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }

@@ -2,7 +2,7 @@
 //!
 //! This crate never chooses a machine, uses a link, or removes data without saving it.
 //!
-//! Deputies and the agent record the effects in the program's [`Journal`]. The journal is shared memory owned
+//! Deputies and the agent record the effects in the program's [`EffectJournal`]. The journal is shared memory owned
 //! by the deputy of the program's first process, so it survives a crash of the agent.
 //!
 //! | side effect | handling for a rerun | module |
@@ -31,4 +31,4 @@ mod testing;
 pub mod users;
 mod written;
 
-pub use journal::{Journal, Policy, Severity};
+pub use journal::{EffectJournal, Policy, Severity};

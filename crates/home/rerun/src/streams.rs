@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use afield_linux::Errno;
 
 use crate::journal::{STREAMS_START, Word};
-use crate::{Journal, Severity};
+use crate::{EffectJournal, Severity};
 
 /// Maximum number of inherited pipes, terminals, sockets and files whose data is recorded for restarting a
 /// program. Input and output count separately.
@@ -88,11 +88,11 @@ enum Field {
 /// a restart, it is used to replay the input or to skip repeated output.
 #[derive(Debug, Clone, Copy)]
 pub struct Stream<'a> {
-    journal: &'a Journal,
+    journal: &'a EffectJournal,
     index: usize,
 }
 
-impl Journal {
+impl EffectJournal {
     pub(crate) fn streams(&self) -> impl Iterator<Item = Stream<'_>> {
         (0..STREAMS_MAX).map(|index| Stream { journal: self, index })
     }
@@ -254,13 +254,13 @@ impl<'a> Stream<'a> {
 /// Records a guest's input or output on one inherited file. The data is needed to restart the program if its
 /// node is lost. The `Default` value records nothing.
 #[derive(Debug, Default)]
-pub struct Tap(Option<(Arc<Journal>, usize)>);
+pub struct Tap(Option<(Arc<EffectJournal>, usize)>);
 
 impl Tap {
     /// Creates a recorder for a restartable program's I/O on `file`. It records reads if `is_input` is set,
     /// and writes otherwise. If `file` is not registered in `journal`, nothing is recorded and an automatic
     /// restart is ruled out.
-    pub fn new(journal: &Arc<Journal>, file: BorrowedFd<'_>, is_input: bool) -> Self {
+    pub fn new(journal: &Arc<EffectJournal>, file: BorrowedFd<'_>, is_input: bool) -> Self {
         let stream = file_id(file).and_then(|id| journal.stream(id, is_input));
         if stream.is_none() {
             journal.rule_out(Severity::Noticeable, "it has used a connection or pipe");
@@ -341,7 +341,7 @@ mod tests {
             retries: 0,
             store: None,
         };
-        let journal = Arc::new(Journal::create(&policy, false, |file| file).unwrap());
+        let journal = Arc::new(EffectJournal::create(&policy, false, |file| file).unwrap());
         let (mut reader, writer) = std::io::pipe().unwrap();
         let id = file_id(writer.as_fd()).unwrap();
         journal.add_stream(id, Role::Data);

@@ -162,7 +162,7 @@ impl Entry {
         self.moved_to.as_ref().map_or(&self.path, |path| &path.0)
     }
 
-    /// Returns the entry's keys in `Journal::followed`.
+    /// Returns the entry's keys in `CopyJournal::followed`.
     fn followed(&self) -> Vec<(PathBuf, PathBuf)> {
         let successor = self.successor.iter().map(|path| path.0.as_path());
         successor
@@ -215,7 +215,7 @@ impl Record {
 /// An in-memory index of the log that records which of home's files `--scratch` jobs have copied, replaced or
 /// removed.
 #[derive(Debug, Default)]
-pub struct Journal {
+pub struct CopyJournal {
     /// The records of the paths that jobs have copied, replaced or removed, by parent directory and name. The
     /// root directory has an empty parent and name.
     entries: HashMap<PathBuf, BTreeMap<OsString, Entry>>,
@@ -244,7 +244,7 @@ pub(crate) fn split(path: &Path) -> (&Path, &OsStr) {
     )
 }
 
-impl Journal {
+impl CopyJournal {
     /// Parses the copy-on-write store's log of copied and removed files, ignoring a last line that a crash
     /// has cut short. On failure, returns the number of the first invalid line.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, usize> {

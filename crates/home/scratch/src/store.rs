@@ -21,7 +21,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, Statx};
 use rustix::io::{self, Errno};
 
 use crate::files::{self, Item, errno};
-use crate::journal::{Entry, FileCopy, Initial, Journal, Record, Snapshot, split};
+use crate::journal::{CopyJournal, Entry, FileCopy, Initial, Record, Snapshot, split};
 use crate::keep::plan::Phase;
 use crate::{At, Error};
 
@@ -49,7 +49,7 @@ pub struct Store {
     /// Home's root directory.
     pub(crate) home: Item,
     pub(crate) journal_file: File,
-    journal: RwLock<Journal>,
+    journal: RwLock<CopyJournal>,
     next_number: AtomicU64,
     /// The size of the reserve, or `u64::MAX` if none is maintained.
     reserved_bytes: AtomicU64,
@@ -218,7 +218,7 @@ impl Store {
             .and_then(|item| files::reopen(item.fd, access));
         let journal_file = File::from(file.at(&name)?);
         let text = fs::read(&name).at(&name)?;
-        let mut journal = Journal::parse(&text).map_err(|line| Error::Damaged(name, line))?;
+        let mut journal = CopyJournal::parse(&text).map_err(|line| Error::Damaged(name, line))?;
         let next_number = journal
             .copies
             .keys()
@@ -248,7 +248,7 @@ impl Store {
 
     /// Read-locks and returns the log of files that `--scratch` jobs have copied or removed. Drop the guard
     /// before calling another method on `self`.
-    pub fn journal(&self) -> RwLockReadGuard<'_, Journal> {
+    pub fn journal(&self) -> RwLockReadGuard<'_, CopyJournal> {
         self.journal.read()
     }
 

@@ -14,7 +14,7 @@ use rustix::io;
 
 use crate::encrypted::{iv_name, sidecar};
 use crate::files::{Item, Metadata};
-use crate::journal::{Entry, FileCopy, FileId, Initial, Journal, Snapshot, split, time};
+use crate::journal::{CopyJournal, Entry, FileCopy, FileId, Initial, Snapshot, split, time};
 use crate::selection::below;
 use crate::store::in_tree;
 use crate::{At, Error, Store};
@@ -162,7 +162,7 @@ struct Pair {
 }
 
 struct Surveyor<'a> {
-    journal: &'a Journal,
+    journal: &'a CopyJournal,
     /// The uid of the copy-on-write store's owner. Set only when root inspects another user's store.
     other_user: Option<u32>,
     survey: Survey,

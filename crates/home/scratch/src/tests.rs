@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::files::Item;
-use crate::journal::{Journal, Snapshot};
+use crate::journal::{CopyJournal, Snapshot};
 use crate::store::in_tree;
 use crate::{Conflict, Error, KeepOptions, Store, printable};
 
@@ -240,10 +240,10 @@ fn a_damaged_journal_is_rejected_or_has_only_absolute_paths() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..500 {
         let position = random.usize(..text.len());
-        assert!(Journal::parse(&text[..position]).is_ok(), "cut at {position}");
+        assert!(CopyJournal::parse(&text[..position]).is_ok(), "cut at {position}");
         let mut damaged = text.clone();
         damaged[position] = random.u8(..);
-        if let Ok(journal) = Journal::parse(&damaged) {
+        if let Ok(journal) = CopyJournal::parse(&damaged) {
             assert!(
                 journal.entries().all(|entry| entry.path.is_absolute()),
                 "damage at {position}"

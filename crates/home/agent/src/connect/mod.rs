@@ -22,7 +22,7 @@ use afield_dial::login::{Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, NodeError};
 use afield_dial::pending_sessions::PendingSessions;
 use afield_file_service::coherence::Coherence;
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
@@ -81,7 +81,7 @@ pub(crate) struct Connections {
     pub rejections: Arc<Rejections>,
     pub activity: Activity,
     /// The queue of the event log.
-    pub journal: Arc<Journal>,
+    pub journal: Arc<EventQueue>,
     pub main_thread: Sender<MainRequest>,
     /// Takes the event loop of each new session to the layer that handles its events.
     opened: SyncSender<(Place, EventLoop)>,
@@ -107,7 +107,7 @@ impl Connections {
             instances: Instances::default(),
             logins: Logins::default(),
             activity: Activity::default(),
-            journal: Arc::new(Journal::new()?),
+            journal: Arc::new(EventQueue::new()?),
             main_thread,
             opened,
             coherence: OnceLock::new(),
@@ -344,7 +344,7 @@ impl afield_hub::Agent for Connections {
         &self.options.key
     }
 
-    fn sessions(&self) -> Vec<Arc<dyn afield_hub::Session>> {
+    fn sessions(&self) -> Vec<Arc<dyn afield_hub::GuestControl>> {
         self.sessions
             .all()
             .into_iter()

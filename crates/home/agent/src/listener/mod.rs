@@ -152,7 +152,7 @@ impl Listener {
         let mut request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
         let mut journal = None;
         if let Request::Journal = request {
-            journal = Some(afield_rerun::Journal::open(incoming.take_descriptor()?)?);
+            journal = Some(afield_rerun::EffectJournal::open(incoming.take_descriptor()?)?);
             request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
         }
 
@@ -451,7 +451,7 @@ impl Listener {
         self: &Arc<Self>,
         pid: Pid,
         (mut request, directory): (RunRequest, Option<OwnedFd>),
-        journal: Option<afield_rerun::Journal>,
+        journal: Option<afield_rerun::EffectJournal>,
         channel: OwnedFd,
         incoming: Incoming,
         jailer: Option<Arc<Supervisor>>,

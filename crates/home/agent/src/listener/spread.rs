@@ -9,7 +9,7 @@ use std::time::Duration;
 use afield_confine::grant::Origin;
 use afield_confine::jail::Jail;
 use afield_coordination::events::Kind;
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_link::wire;
 use afield_linux::Pid;
 use afield_proto::activity::LogEntry;
@@ -103,7 +103,7 @@ fn accept_jailed(server: &Arc<Listener>, supervisor: &Arc<Supervisor>, listener:
 }
 
 /// Records the log entries and the demand that a job's supervisor sends, until it disconnects.
-fn read_messages(journal: &Journal, supervisor: &Supervisor, mut incoming: Incoming) {
+fn read_messages(journal: &EventQueue, supervisor: &Supervisor, mut incoming: Incoming) {
     let socket = &supervisor.socket;
     let _ = socket.set_read_timeout(None);
     while let Ok(frame) = incoming.wait_frame(socket.as_fd()) {

@@ -457,7 +457,7 @@ impl Deputy for DeputyEntry {
         self.has_pending_events()
     }
 
-    fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
+    fn journal(&self) -> Option<&Arc<afield_rerun::EffectJournal>> {
         self.job_record.recovery.journal()
     }
 

@@ -10,7 +10,7 @@ use afield_linux::Pid;
 use afield_proto::messages::Holdings;
 use afield_proto::reports::Moved;
 use afield_proto::trips::{Count, Paths, Tally};
-use afield_rerun::Journal;
+use afield_rerun::EffectJournal;
 use afield_rerun::files::DeputyFiles;
 use afield_rerun::outputs::Tracker;
 use afield_streams::table::Exit;
@@ -187,7 +187,7 @@ pub struct JobRecovery {
 impl JobRecovery {
     /// Starts logging the job's file changes, which decide whether it can be restarted. `journal` is the
     /// log shared with the job's deputy; with `None`, nothing is logged.
-    pub fn record_in(&self, journal: Option<Journal>) {
+    pub fn record_in(&self, journal: Option<EffectJournal>) {
         if let Some(journal) = journal {
             let _ = self.tracker.set(Arc::new(Tracker::new(journal)));
         }
@@ -195,7 +195,7 @@ impl JobRecovery {
 
     /// Returns the log of the job's side effects, such as file changes, if one is kept. The log shows whether
     /// the job can still be restarted after a node failure.
-    pub fn journal(&self) -> Option<&Arc<Journal>> {
+    pub fn journal(&self) -> Option<&Arc<EffectJournal>> {
         self.tracker.get().map(|tracker| tracker.journal())
     }
 

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_confine::files::{Files, stored_path};
+use afield_confine::files::{PathOpener, stored_path};
 use afield_confine::processes::Job;
 use afield_confine::requests::{Filter, Verdict, allows_procedure};
 use afield_confine::targets;
@@ -283,8 +283,8 @@ impl Admission {
         Ok(result)
     }
 
-    fn files(&self, deputy: &DeputyEntry) -> Files<'_> {
-        Files {
+    fn files(&self, deputy: &DeputyEntry) -> PathOpener<'_> {
+        PathOpener {
             service: &self.files,
             guard: &self.guard,
             pid: deputy.pid,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use afield_coordination::events::Kind;
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_life::home::Phase;
 use afield_link::stream::Writer;
 use afield_link::wire::Usage;
@@ -23,11 +23,11 @@ pub(crate) struct EventLog {
     name: String,
     number: u64,
     writer: Writer,
-    journal: Arc<Journal>,
+    journal: Arc<EventQueue>,
 }
 
 impl EventLog {
-    pub(super) fn new(name: &str, number: u64, writer: &Writer, journal: &Arc<Journal>) -> Self {
+    pub(super) fn new(name: &str, number: u64, writer: &Writer, journal: &Arc<EventQueue>) -> Self {
         Self {
             name: name.to_owned(),
             number,

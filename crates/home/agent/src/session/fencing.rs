@@ -501,7 +501,7 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         })
 }
 
-impl afield_hub::Session for Session {
+impl afield_hub::GuestControl for Session {
     fn has_guest(&self, pid: Pid) -> bool {
         self.deputy(pid).is_some()
     }

@@ -105,7 +105,7 @@ use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::FileService;
 use afield_file_service::files::prefetch::{PrefetchBudget, Prefetcher};
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
 use afield_link::shared_reader::SharedReader;
 use afield_link::shortcuts::Shortcut;
@@ -302,7 +302,7 @@ pub struct Session {
     transfers: Arc<Transfers>,
     pub(crate) log: EventLog,
     /// The queue through which guests' starts, migrations and exits reach the log that `afield log` shows.
-    pub(crate) journal: Arc<Journal>,
+    pub(crate) journal: Arc<EventQueue>,
     wal_readers: wal_readers::WalReaders,
     load_cache: LoadCache,
     pub(crate) clock: wall_clock::WallClock,
@@ -342,7 +342,7 @@ impl Session {
         connection: Connection,
         embedded_pid: Option<Pid>,
         (coherence, mut budget): (Option<&Arc<Coherence>>, PrefetchBudget),
-        (journal, table): (Arc<Journal>, Weak<Sessions>),
+        (journal, table): (Arc<EventQueue>, Weak<Sessions>),
         confinement: Confinement,
     ) -> Result<Self, SessionError> {
         let Connection {

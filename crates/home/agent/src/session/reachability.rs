@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_link::carrier::Status;
 use afield_link::outage::{format_duration, uptime};
 use afield_link::stream::Writer;
@@ -71,7 +71,7 @@ pub(crate) struct Reachability {
     signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
     name: String,
     writer: Writer,
-    journal: Arc<Journal>,
+    journal: Arc<EventQueue>,
     deputies: Arc<DeputyTable>,
     channels: Channels,
     recovery: Arc<Recovery>,
@@ -113,7 +113,7 @@ impl Reachability {
     pub(super) fn new(
         name: &str,
         writer: &Writer,
-        journal: &Arc<Journal>,
+        journal: &Arc<EventQueue>,
         deputies: &Arc<DeputyTable>,
         channels: &Channels,
         recovery: &Arc<Recovery>,

@@ -16,7 +16,7 @@ use afield_dial::nodes::Connection;
 use afield_file_service::coherence::Coherence;
 use afield_file_service::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::spawn;
-use afield_hub::Journal;
+use afield_hub::EventQueue;
 use afield_link::control::{
     GuestUsage, HOME_INTERFACE, HomeClient, Load, NODE_INTERFACE, Node as Asked, Statistics, dispatch_node,
 };
@@ -281,7 +281,7 @@ impl Node {
             },
             None,
             files,
-            (Arc::new(Journal::new().unwrap()), Weak::new()),
+            (Arc::new(EventQueue::new().unwrap()), Weak::new()),
             Confinement::default(),
         )
         .unwrap();

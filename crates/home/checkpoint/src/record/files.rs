@@ -67,7 +67,7 @@ fn user_xattrs(file: &File) -> rustix::io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
 }
 
 #[derive(Default)]
-pub(super) struct Files {
+pub(super) struct RecordedFiles {
     /// The checkpoint's record of each open or mapped file, paired with an `O_PATH` descriptor of that file.
     entries: Vec<(SavedFile, OwnedFd)>,
     by_inode: HashMap<(u64, u64), usize>,
@@ -75,7 +75,7 @@ pub(super) struct Files {
     pub detached: Vec<Vec<u8>>,
 }
 
-impl Files {
+impl RecordedFiles {
     fn add(&mut self, file: &OwnedFd) -> io::Result<usize> {
         let link = proc_path(file);
         let status = fs::metadata(&link)?;

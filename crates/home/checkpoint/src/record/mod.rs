@@ -20,7 +20,7 @@ use afield_linux::{Pid, pidfd};
 
 use self::descriptions::OpenFile;
 pub use self::files::Digests;
-use self::files::Files;
+use self::files::RecordedFiles;
 pub(crate) use self::files::{digest, proc_path, tail_digest};
 use crate::ReadWatch;
 use crate::error::{Context, Error};
@@ -33,7 +33,7 @@ use crate::{Writer, tree};
 /// [`capture`](Self::capture) while all are stopped, and [`finish`](Self::finish) once they run again.
 pub struct Recorder {
     state: State,
-    files: Files,
+    files: RecordedFiles,
     lenders: Lenders,
     /// Whether the job may resume from the checkpoint, with the open files that its deputy still has.
     is_resumable: bool,
@@ -56,7 +56,7 @@ impl Recorder {
                 taken_us: afield_proto::checkpoint::now_us(),
                 ..State::default()
             },
-            files: Files::default(),
+            files: RecordedFiles::default(),
             lenders: Lenders::default(),
             is_resumable,
             open: Vec::new(),

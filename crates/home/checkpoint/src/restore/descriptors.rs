@@ -14,7 +14,7 @@ use afield_sharing::MemoryFiles;
 use rustix::fs::{CWD, OFlags, SeekFrom, inotify};
 
 use super::Resumption;
-use super::files::{self, Files};
+use super::files::{self, LocatedFiles};
 use super::unnamed::UnnamedFiles;
 use crate::Checkpoint;
 use crate::error::{Context, Error, item};
@@ -46,7 +46,7 @@ pub(super) fn set_aside(state: &State, file: impl AsFd) -> Result<OwnedFd, Error
 /// the tables hold only the files that stay at home with the deputies.
 pub(super) fn open_all(
     checkpoint: &Checkpoint,
-    files: &Files<'_>,
+    files: &LocatedFiles<'_>,
     is_home: bool,
     resumption: Option<&mut Resumption>,
 ) -> Result<Vec<Table>, Error> {
@@ -182,7 +182,7 @@ fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, 
 
 struct Opener<'a> {
     state: &'a State,
-    files: &'a Files<'a>,
+    files: &'a LocatedFiles<'a>,
     unnamed: UnnamedFiles,
     /// The descriptors of the pipes, socket pairs and similar objects recreated so far, by their index in the
     /// checkpoint.

@@ -26,7 +26,7 @@ pub(super) struct Writers {
 /// The open and mapped files of the processes being restored. Files that were already unlinked at the
 /// checkpoint are recreated under temporary names if they must be opened by path.
 /// Dropping this value removes those names.
-pub(super) struct Files<'a> {
+pub(super) struct LocatedFiles<'a> {
     saved: &'a [SavedFile],
     /// The path at which the restore opens each entry of the checkpoint's file table.
     pub paths: Vec<PathBuf>,
@@ -34,7 +34,7 @@ pub(super) struct Files<'a> {
     pub writers: Writers,
 }
 
-impl<'a> Files<'a> {
+impl<'a> LocatedFiles<'a> {
     pub fn locate(checkpoint: &'a Checkpoint, rewind: Rewind, writers: Writers) -> Result<Self, Error> {
         let mut files = Self {
             saved: &checkpoint.state.files,
@@ -78,7 +78,7 @@ impl<'a> Files<'a> {
     }
 }
 
-impl Drop for Files<'_> {
+impl Drop for LocatedFiles<'_> {
     fn drop(&mut self) {
         for (saved, path) in self.saved.iter().zip(&self.paths) {
             if path != as_path(&saved.path)

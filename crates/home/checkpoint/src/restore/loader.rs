@@ -14,7 +14,7 @@ use afield_proto::checkpoint::{self, NewDeputy, RestoreRequest};
 use afield_rerun::files::LogDirectory;
 
 use super::descriptors::first_mapped;
-use super::files::Files;
+use super::files::LocatedFiles;
 use super::ids::ThreadIds;
 use super::skeleton::Report;
 use super::{Options, notify};
@@ -44,7 +44,7 @@ pub(super) fn reword(why: &str) -> Error {
 impl Loader<'_> {
     /// Loads the checkpoint and resumes its programs, at home or on a node. One process has already been
     /// forked for each saved process; this first waits until all of them are ready.
-    pub fn load(&self, mut files: Files<'_>) -> Result<(), Error> {
+    pub fn load(&self, mut files: LocatedFiles<'_>) -> Result<(), Error> {
         let (state, options) = (&self.checkpoint.state, self.options);
         for channel in self.channels {
             // If a process could not be forked, this is the end of file, and its parent reports the reason.
@@ -166,7 +166,7 @@ impl Loader<'_> {
         Ok(restore.finish()?)
     }
 
-    fn load_on_node(&self, ready: &[(Pid, Inventory)], files: &Files<'_>) -> Result<(), Error> {
+    fn load_on_node(&self, ready: &[(Pid, Inventory)], files: &LocatedFiles<'_>) -> Result<(), Error> {
         let deputy = |((pid, inventory), ids): (&(Pid, Inventory), &ThreadIds)| {
             Ok(NewDeputy {
                 pid: *pid,

@@ -38,7 +38,7 @@ use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 
 use self::changes::Changes;
-use self::files::Files;
+use self::files::LocatedFiles;
 use self::groups::Groups;
 pub use self::ids::Pids;
 use self::ids::{Layout, ThreadIds};
@@ -111,7 +111,7 @@ pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infal
     std::env::set_current_dir(directory)
         .context(format_args!("working directory {}", directory.display()))?;
     let mut resumption = options.resumption.take();
-    let files = Files::locate(checkpoint, rewind, writers)?;
+    let files = LocatedFiles::locate(checkpoint, rewind, writers)?;
     let tables = descriptors::open_all(checkpoint, &files, options.nodes.is_empty(), resumption.as_mut())?;
     resumption.inspect(|resumption| resumption.announce(state));
     files.rewind.notices.iter().for_each(|text| notify(text));

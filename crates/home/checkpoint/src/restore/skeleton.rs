@@ -23,7 +23,7 @@ use rustix::net::RecvFlags;
 use rustix::thread::CapabilitySet;
 
 use super::descriptors::{Table, first_mapped, open_pidfd, set_aside};
-use super::files::{self, Files};
+use super::files::{self, LocatedFiles};
 use super::groups::Groups;
 use super::namespaces;
 use crate::error::{Context, Error, item};
@@ -39,7 +39,7 @@ pub(super) type Report = Result<(Pid, Inventory), String>;
 /// reopened files and its settings from this value.
 pub(super) struct Skeletons<'a> {
     state: &'a State,
-    files: &'a Files<'a>,
+    files: &'a LocatedFiles<'a>,
     groups: &'a Groups<'a>,
     /// Each saved process, with its reopened descriptors and a socket to the process that will load its
     /// memory.
@@ -53,7 +53,7 @@ impl<'a> Skeletons<'a> {
     /// each one, to be used by the process that loads their memory.
     pub fn new(
         state: &'a State,
-        files: &'a Files<'a>,
+        files: &'a LocatedFiles<'a>,
         groups: &'a Groups<'a>,
         tables: Vec<Table>,
         is_home: bool,

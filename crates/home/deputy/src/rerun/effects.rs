@@ -7,7 +7,7 @@ use afield_home_sys::{object, proc};
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
 use afield_rerun::streams::file_id;
-use afield_rerun::{Journal, Severity, calls};
+use afield_rerun::{EffectJournal, Severity, calls};
 
 use super::initial::is_inherited;
 use super::{JOB_SERVER, journal};
@@ -36,7 +36,7 @@ pub(crate) fn irreversible(reason: &str) {
     }
 }
 
-fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
+fn rule_out(journal: &EffectJournal, action: &str, operation: &Operation) {
     if journal.is_repeatable() {
         let name = proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())).unwrap_or_default();
         irreversible(&format!("it has {action} {}", String::from_utf8_lossy(&name)));

@@ -24,7 +24,7 @@ use afield_proto::text::strip_os_error_codes;
 pub use afield_rerun::Policy;
 use afield_rerun::jobserver::JobServer;
 use afield_rerun::streams::{Role, file_id};
-use afield_rerun::{Journal, Severity, outputs};
+use afield_rerun::{EffectJournal, Severity, outputs};
 use rustix::fs::FileType;
 
 use crate::{Loss, move_to_high_fd};
@@ -36,7 +36,7 @@ const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The log of the program's side effects, needed to restart it after a node failure, or the error from
 /// creating that log. Forked deputies inherit it.
-static JOURNAL: OnceLock<Result<Journal, String>> = OnceLock::new();
+static JOURNAL: OnceLock<Result<EffectJournal, String>> = OnceLock::new();
 
 /// The `make` jobserver that the program has inherited, if any. Before the program is restarted, the tokens
 /// that it took are returned there.
@@ -47,7 +47,7 @@ static IS_ROUTINE: AtomicBool = AtomicBool::new(false);
 
 /// Returns the log of the program's side effects at home, or `None` if none is kept. It is needed to restart
 /// the program after a node failure.
-pub(crate) fn journal() -> Option<&'static Journal> {
+pub(crate) fn journal() -> Option<&'static EffectJournal> {
     JOURNAL.get()?.as_ref().ok()
 }
 
@@ -61,8 +61,8 @@ pub(crate) fn journal_fd() -> Option<BorrowedFd<'static>> {
 /// inherited `descriptors` in it. A restarted program keeps its existing log.
 pub(crate) fn prepare(policy: &Policy, is_build_step: bool, descriptors: &[Descriptor]) {
     JOURNAL.get_or_init(|| {
-        let journal =
-            Journal::create(policy, is_build_step, move_to_high_fd).map_err(|error| error.to_string())?;
+        let journal = EffectJournal::create(policy, is_build_step, move_to_high_fd)
+            .map_err(|error| error.to_string())?;
         let server = JobServer::inherited().map(|server| JOB_SERVER.get_or_init(|| server).id);
         // After `> FILE 2>&1`, the file holds a program's results. A build step's are elsewhere.
         let messages = file_id(rustix::stdio::stderr())
@@ -93,7 +93,7 @@ pub fn is_routine() -> bool {
 /// Returns whether a restarted program has yet to catch up with its earlier run's I/O. Until then, it needs a
 /// deputy to replay old input and skip output that was already written.
 pub(crate) fn is_replaying() -> bool {
-    journal().is_some_and(Journal::is_replaying)
+    journal().is_some_and(EffectJournal::is_replaying)
 }
 
 /// Returns whether a program may be restarted natively at home after its node has failed. It may not if

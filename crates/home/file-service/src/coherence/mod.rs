@@ -6,7 +6,7 @@
 //! notified of its own changes.
 //!
 //! Request handlers must *mark the inode, then read its state, then declare the result cacheable*. If the
-//! inode changes between the read and the reply, an invalidation follows the reply ([`Session::trailer`]).
+//! inode changes between the read and the reply, an invalidation follows the reply ([`Subscription::trailer`]).
 //!
 //! If the queue overflows or the mark limit is reached, everything is invalidated. A mount or unmount
 //! invalidates the mount point's dentry, or everything if its effects may be wider.
@@ -52,8 +52,8 @@ mod log;
 pub mod mounts;
 mod recalls;
 mod remounts;
-mod session;
 mod sources;
+mod subscription;
 mod sys;
 #[cfg(test)]
 mod tests;
@@ -87,9 +87,9 @@ use log::{Log, NextSequence};
 pub use mounts::{FileSystem, WatchError};
 pub use recalls::{Grant, Holder};
 use remounts::Remounts;
-pub use session::{ChangeGuard, LogPosition, Session};
-pub(crate) use session::{has_no_writers, has_writer};
 use sources::{Interface, Sources};
+pub use subscription::{ChangeGuard, LogPosition, Subscription};
+pub(crate) use subscription::{has_no_writers, has_writer};
 pub(crate) use sys::ignore_lease_signals;
 pub(crate) use unseen::ForeignChange;
 pub use watch::{Mark, Search, Writers};

@@ -41,7 +41,7 @@ impl InodeAccess for TestInodes {
 
 /// Test fixture: a temporary directory and one node's subscription to file changes.
 struct Home {
-    session: Session,
+    session: Subscription,
     piggyback: Arc<dyn Piggyback>,
     known: Arc<TestInodes>,
     directory: PathBuf,

@@ -10,7 +10,7 @@ use afield_link::invalidation;
 use rustix::fs::AtFlags;
 
 use super::event::{Event, Key};
-use super::{Mark, NAME_EVENTS, Session, State, with_descriptor};
+use super::{Mark, NAME_EVENTS, State, Subscription, with_descriptor};
 
 /// A change by another process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -114,7 +114,7 @@ fn record(state: &mut State, key: &Key, author: Option<u32>, change: fn(u64) -> 
     }
 }
 
-impl Session {
+impl Subscription {
     /// Begins to record other processes' changes. Call before the node gets a delegation.
     pub(crate) fn track_unseen(&self) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {

@@ -74,7 +74,7 @@ impl Validity {
 pub struct CachePolicy {
     tree: Arc<Tree>,
     /// The subscription to changes in the files that the node caches; `None` if caching is disabled.
-    session: Option<coherence::Session>,
+    session: Option<coherence::Subscription>,
     mounts: Mounts,
     pub(super) poller: shared::Poller,
     /// The `inotify` events (`IN_*`) that guests watch for.
@@ -101,12 +101,12 @@ impl CachePolicy {
 
     /// Returns whether an idle file may stay open on this mount without getting in the way of an unmount.
     pub(super) fn is_permanent_mount(&self, mount: u64) -> bool {
-        let generation = self.session.as_ref().map_or(0, coherence::Session::resets);
+        let generation = self.session.as_ref().map_or(0, coherence::Subscription::resets);
         self.mounts.is_permanent(mount, generation)
     }
 
     /// Returns the node's subscription to changes in home's files, or `None` if caching is disabled.
-    pub fn coherence(&self) -> Option<&coherence::Session> {
+    pub fn coherence(&self) -> Option<&coherence::Subscription> {
         self.session.as_ref()
     }
 
@@ -326,7 +326,7 @@ impl CachePolicy {
     /// reading an inode's attributes. [`watch_and_stat`](Self::watch_and_stat) uses the number to tell
     /// whether the inode was already watched during the read.
     pub(super) fn stamp(&self) -> u64 {
-        self.session.as_ref().map_or(0, coherence::Session::stamp)
+        self.session.as_ref().map_or(0, coherence::Subscription::stamp)
     }
 
     /// Returns an inode's fanotify mark, creating one if necessary. Returns `None` if the inode cannot be
@@ -412,7 +412,7 @@ impl CachePolicy {
     /// be watched, records that fact and returns `None`.
     fn add_mark(
         &self,
-        session: &coherence::Session,
+        session: &coherence::Subscription,
         inode: &Inode,
         file: BorrowedFd<'_>,
     ) -> Option<Arc<Mark>> {
@@ -448,7 +448,7 @@ impl CachePolicy {
 
     fn add_kernel_mark(
         &self,
-        session: &coherence::Session,
+        session: &coherence::Subscription,
         inode: &Inode,
         file: BorrowedFd<'_>,
     ) -> Option<Arc<Mark>> {

@@ -12,7 +12,7 @@ use rustix::fs::{Mode, OFlags};
 use super::{Kind, Output};
 use crate::files::{Action, Location, Status, Step, Store, Transaction, UndoError, set_attributes, shown};
 use crate::journal::Word;
-use crate::{Journal, Severity, users};
+use crate::{EffectJournal, Severity, users};
 
 /// The time that a dying agent or deputy has to close the lost run's files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,7 +47,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> Obstacle {
     }
 }
 
-impl Journal {
+impl EffectJournal {
     pub(super) fn rule_out_conflict(&self, path: &Path) {
         let reason = format!("another process has changed {}", path.display());
         self.rule_out(Severity::Noticeable, &reason);
@@ -56,7 +56,7 @@ impl Journal {
 
 /// Moves a lost program's unfinished or temporary files to a new directory in `store`, and returns that. If the
 /// files do not allow a rerun, rules one out instead, and moves nothing.
-pub fn set_aside(journal: &Journal, store: Option<&Path>) -> Option<PathBuf> {
+pub fn set_aside(journal: &EffectJournal, store: Option<&Path>) -> Option<PathBuf> {
     let result = intact_outputs(journal).and_then(|outputs| match journal.is_build_step() {
         true => after_build_step(journal, &outputs, store),
         false => after_other_program(journal, &outputs, store),
@@ -69,7 +69,7 @@ pub fn set_aside(journal: &Journal, store: Option<&Path>) -> Option<PathBuf> {
 
 /// Returns the files that are as the program left them. Any other rules out a rerun, except for a build step's
 /// output that is gone.
-fn intact_outputs(journal: &Journal) -> Result<Vec<Output>, Obstacle> {
+fn intact_outputs(journal: &EffectJournal) -> Result<Vec<Output>, Obstacle> {
     let is_exact = journal.get(Word::UnfinishedChanges) == 0;
     if !is_exact && !journal.is_build_step() {
         return Err(Obstacle::Interrupted);
@@ -102,7 +102,7 @@ fn intact_outputs(journal: &Journal) -> Result<Vec<Output>, Obstacle> {
 }
 
 fn after_build_step(
-    journal: &Journal,
+    journal: &EffectJournal,
     outputs: &[Output],
     store: Option<&Path>,
 ) -> Result<Option<PathBuf>, Obstacle> {
@@ -133,7 +133,7 @@ fn after_build_step(
 }
 
 fn after_other_program(
-    journal: &Journal,
+    journal: &EffectJournal,
     outputs: &[Output],
     store: Option<&Path>,
 ) -> Result<Option<PathBuf>, Obstacle> {

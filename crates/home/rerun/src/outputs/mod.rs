@@ -6,7 +6,7 @@
 //! | a [build step](afield_programs::is_build_step) | created and replaced files, and removed former outputs | Its temporary files are moved to the [`Store`](crate::files::Store). What it has written in place gets a modification time of 0, so that it is out of date until it is written again. |
 //! | any other | created files that it still has open | These are moved to the store. |
 //!
-//! The agent lists the program's files in its [`Journal`] ([`Tracker`]), and rules out a rerun at any other change.
+//! The agent lists the program's files in its [`EffectJournal`] ([`Tracker`]), and rules out a rerun at any other change.
 //! After a loss, the deputy compares the list with the file system ([`set_aside`]).
 //!
 //! A step counts as any other program once it has done what compilers do not do:
@@ -32,7 +32,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Journal;
+use crate::EffectJournal;
 use crate::files::Status;
 use crate::journal::{OUTPUTS_START, Word};
 pub use cleanup::set_aside;
@@ -79,7 +79,7 @@ fn position(slot: u64) -> u64 {
     OUTPUTS_START as u64 + slot * SLOT_BYTES as u64
 }
 
-impl Journal {
+impl EffectJournal {
     /// Sets or clears one entry of the list.
     fn put_output(&self, slot: u64, output: Option<&Output>) -> io::Result<()> {
         if slot >= SLOTS_MAX {

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 
 use super::{Tracker, TrackingLayer, set_aside};
 use crate::testing::{Change, Program, tree};
-use crate::{Journal, Policy};
+use crate::{EffectJournal, Policy};
 
 struct Run {
     program: Program,
@@ -26,7 +26,7 @@ impl Run {
             store: None,
         };
         let tracker = Arc::new(Tracker::new(
-            Journal::create(&policy, is_build_step, |file| file).unwrap(),
+            EffectJournal::create(&policy, is_build_step, |file| file).unwrap(),
         ));
         let shared = Arc::clone(&tracker);
         let program = Program::new(TrackingLayer(move |_: Pid| Some(Arc::clone(&shared))));

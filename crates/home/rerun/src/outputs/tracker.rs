@@ -13,12 +13,12 @@ use afield_sync::Mutex;
 use super::{Kind, Output};
 use crate::files::{Identity, Status, moved};
 use crate::journal::Word;
-use crate::{Journal, Severity};
+use crate::{EffectJournal, Severity};
 
 /// Follows the changes to files of one run of a program and its descendants, on any node.
 #[derive(Debug)]
 pub struct Tracker {
-    journal: Arc<Journal>,
+    journal: Arc<EffectJournal>,
     /// The number of reruns before this run.
     attempt: u64,
     state: Mutex<State>,
@@ -45,12 +45,12 @@ struct Tracked {
 
 /// The locked list. Its methods record changes that have happened.
 pub(super) struct List<'a> {
-    pub journal: &'a Journal,
+    pub journal: &'a EffectJournal,
     state: &'a mut State,
 }
 
 /// An unfinished change. If the agent dies before it drops this, the deputy knows that the list is not exact.
-pub(super) struct Unfinished<'a>(Option<&'a Journal>);
+pub(super) struct Unfinished<'a>(Option<&'a EffectJournal>);
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
@@ -82,7 +82,7 @@ impl<F: AsFd> Drop for Changing<'_, F> {
 
 impl Tracker {
     /// Creates the tracker for the run that is about to start.
-    pub fn new(journal: Journal) -> Self {
+    pub fn new(journal: EffectJournal) -> Self {
         Self {
             attempt: journal.reruns(),
             journal: Arc::new(journal),
@@ -90,7 +90,7 @@ impl Tracker {
         }
     }
 
-    pub fn journal(&self) -> &Arc<Journal> {
+    pub fn journal(&self) -> &Arc<EffectJournal> {
         &self.journal
     }
 

@@ -74,7 +74,7 @@ pub trait Deputy: Send + Sync {
     fn has_pending_events(&self) -> bool;
     /// Returns the record of the guest's side effects at home. It is needed to restart the program after a
     /// node failure, and is `None` if restarts are not enabled.
-    fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
+    fn journal(&self) -> Option<&Arc<afield_rerun::EffectJournal>> {
         None
     }
     /// Returns the writer of the undo log, if the job has periodic checkpoints.

@@ -29,12 +29,12 @@ struct Queue {
 /// The input queue of the thread that runs home's lock and message-queue service. Includes an eventfd that is
 /// readable when the thread should take the events.
 #[derive(Debug)]
-pub struct Journal {
+pub struct EventQueue {
     queue: Mutex<Queue>,
     wake: OwnedFd,
 }
 
-impl Journal {
+impl EventQueue {
     /// Creates an empty queue.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
@@ -76,7 +76,7 @@ impl Journal {
     }
 }
 
-impl AsFd for Journal {
+impl AsFd for EventQueue {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.wake.as_fd()
     }
@@ -91,15 +91,15 @@ mod tests {
 
     #[test]
     fn without_clients_only_a_batch_wakes_the_thread() {
-        let journal = Journal::new().unwrap();
-        let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
-        let record = || journal.record(Kind::Start, Pid::new(1), String::new());
+        let queue = EventQueue::new().unwrap();
+        let is_readable = || !ready_for(queue.as_fd(), PollFlags::IN).is_empty();
+        let record = || queue.record(Kind::Start, Pid::new(1), String::new());
         (1..BATCH).for_each(|_| record());
         assert!(!is_readable());
 
-        journal.set_awaited(true);
+        queue.set_awaited(true);
         assert!(is_readable());
-        assert_eq!(journal.take().len(), BATCH - 1);
+        assert_eq!(queue.take().len(), BATCH - 1);
         assert!(!is_readable());
         record();
         assert!(is_readable());
@@ -107,15 +107,15 @@ mod tests {
 
     #[test]
     fn the_queue_is_bounded_and_readable_until_taken() {
-        let journal = Journal::new().unwrap();
-        let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
+        let queue = EventQueue::new().unwrap();
+        let is_readable = || !ready_for(queue.as_fd(), PollFlags::IN).is_empty();
         assert!(!is_readable());
         for _ in 0..=EVENTS_MAX {
-            journal.record(Kind::Start, Pid::new(1), String::new());
+            queue.record(Kind::Start, Pid::new(1), String::new());
         }
         assert!(is_readable());
-        assert_eq!(journal.take().len(), EVENTS_MAX);
+        assert_eq!(queue.take().len(), EVENTS_MAX);
         assert!(!is_readable());
-        assert!(journal.take().is_empty());
+        assert!(queue.take().is_empty());
     }
 }

@@ -22,7 +22,7 @@ use crate::files::PathDescriptor;
 
 impl Coherence {
     /// Subscribes a node to invalidations of its file cache. `table` is home's inode table for that node.
-    pub fn join(self: &Arc<Self>, table: Weak<dyn InodeAccess>) -> Session {
+    pub fn join(self: &Arc<Self>, table: Weak<dyn InodeAccess>) -> Subscription {
         let (end, author) = <(Arc<NextSequence>, Arc<WriteActivity>)>::default();
         let mut state = self.lock();
         let number = state.session_next;
@@ -43,7 +43,7 @@ impl Coherence {
                 notifier: None,
             },
         );
-        Session {
+        Subscription {
             holder: Holder::new(self, number),
             coherence: Arc::clone(self),
             number,
@@ -56,7 +56,7 @@ impl Coherence {
 
 /// A node's subscription to changes in the files that it caches. Dropping this value unsubscribes.
 #[derive(Debug)]
-pub struct Session {
+pub struct Subscription {
     /// The node's delegations.
     pub holder: Arc<Holder>,
     pub(super) coherence: Arc<Coherence>,
@@ -84,7 +84,7 @@ impl Drop for ChangeGuard<'_> {
     }
 }
 
-impl Session {
+impl Subscription {
     /// Returns the current position in the log of file changes. Call before executing a request, to detect
     /// changes that race with it.
     pub fn begin(&self) -> LogPosition {
@@ -491,7 +491,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.holder.take_back();
         let mut state = self.coherence.lock();
@@ -596,7 +596,7 @@ fn append_current_attributes(table: &Weak<dyn InodeAccess>, payload: &mut Vec<u8
 }
 
 /// Tests a regular file for writers with a lease. Returns `None` if no lease is available.
-pub(crate) fn has_writer(session: Option<&Session>, file: BorrowedFd<'_>) -> Option<bool> {
+pub(crate) fn has_writer(session: Option<&Subscription>, file: BorrowedFd<'_>) -> Option<bool> {
     /// NFS, CIFS and SMB2 refuse a lease unless the server has delegated the file.
     const DELEGATING: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
     if DELEGATING.contains(&(rustix::fs::fstatfs(file).ok()?.f_type as u32)) {
@@ -608,7 +608,7 @@ pub(crate) fn has_writer(session: Option<&Session>, file: BorrowedFd<'_>) -> Opt
 
 /// Tests an open file for writers with a lease. If the file `is_writable`, any other open file counts as a writer.
 pub(crate) fn has_no_writers(
-    session: Option<&Session>,
+    session: Option<&Subscription>,
     file: BorrowedFd<'_>,
     is_writable: bool,
 ) -> rustix::io::Result<bool> {
