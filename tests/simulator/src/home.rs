@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader, RequestHeader, WriteRequest, write_flag};
 use afield_file_client::request::header_of;
-use afield_file_service::coherence::{Coherence, Grant};
+use afield_file_service::coherence::{Coherence, DelegationGrant};
 use afield_file_service::files::prefetch::{PrefetchBatch, PrefetchBudget, Prefetcher};
 use afield_file_service::files::{FileService, Occupancy, Options, Outcome, Validity};
 use afield_link::deferred::ASSIGNED;
@@ -351,8 +351,8 @@ impl SimulatedAgent {
 }
 
 /// Recalls delegations, and returns whether any has yet to be returned.
-fn must_wait(grants: &[Grant]) -> bool {
-    grants.iter().filter_map(Grant::recall).count() > 0
+fn must_wait(grants: &[DelegationGrant]) -> bool {
+    grants.iter().filter_map(DelegationGrant::recall).count() > 0
 }
 
 fn collect(batches: &mut Vec<PrefetchBatch>) -> impl FnMut(PrefetchBatch) -> Result<(), Infallible> {

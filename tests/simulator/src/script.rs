@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use afield_file_service::coherence::mounts::Client;
+use afield_file_service::coherence::mounts::Consistency;
 use afield_link::deferred::Scope;
 use afield_link::shortcuts::{Shortcut, Shortcuts};
 use fastrand::Rng;
@@ -75,7 +75,7 @@ pub struct Plan {
     /// The calls that the process at home makes after its script, just before home receives a change that a node has acknowledged.
     pub intrusion: Option<Call>,
     /// How home's client behaves, if the tree is on a shared file system.
-    pub shared: Option<Client>,
+    pub shared: Option<Consistency>,
     pub scopes: [Scope; NODES],
     /// Whether a node's last guest is a build step.
     pub has_step: [bool; NODES],
@@ -145,8 +145,8 @@ impl Plan {
         let mut scripts: Vec<_> = (0..=NODES * GUESTS).map(&mut script).collect();
 
         let shared = match seed % 10 {
-            3 | 4 => Some(Client::Strict),
-            9 => Some(Client::Loose),
+            3 | 4 => Some(Consistency::Strict),
+            9 => Some(Consistency::Loose),
             _ => None,
         };
         scripts.extend(shared.map(|_| (0..12).flat_map(|_| author.episode()).collect()));

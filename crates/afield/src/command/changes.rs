@@ -5,7 +5,9 @@ use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
 use afield_gocryptfs::CONFIG_FILE;
-use afield_scratch::{Change, Conflict, Error, KeepOptions, Recovery, Saved, Store, printable};
+use afield_scratch::{
+    Change, Conflict, Error, FormerVersion, KeepOptions, Recovery, ScratchStore, printable,
+};
 use afield_text::{counted, shell_word};
 use rustix::fs::FileType;
 use serde_json::json;
@@ -24,11 +26,11 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     let modifies = (choice.keep || choice.discard) && !choice.dry_run;
     let was_completed = modifies && recover(&directory).map_err(failure)?;
     if modifies && choice.discard && choice.paths.is_empty() {
-        Store::discard_all(&directory).map_err(failure)?;
+        ScratchStore::discard_all(&directory).map_err(failure)?;
         return Ok(report("discarded all changes"));
     }
 
-    let store = match Store::open(&directory, choice.keep || choice.discard).map_err(failure)? {
+    let store = match ScratchStore::open(&directory, choice.keep || choice.discard).map_err(failure)? {
         Some(store) => store,
         None if choice.json => return output("[]\n").map(|()| 0),
         None => return Ok(report("no changes")),
@@ -68,7 +70,7 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
 
 /// Undoes or completes an interrupted `--keep`. Returns true if it was completed.
 fn recover(directory: &Path) -> Result<bool, Error> {
-    let Some(recovery) = Store::recover(directory)? else {
+    let Some(recovery) = ScratchStore::recover(directory)? else {
         return Ok(false);
     };
     report(&match &recovery {
@@ -80,13 +82,13 @@ fn recover(directory: &Path) -> Result<bool, Error> {
 
 /// Returns true if no change remains at or below `paths`.
 fn is_done(directory: &Path, paths: &[PathBuf]) -> Result<bool, Error> {
-    let changes = Store::open(directory, false)?
+    let changes = ScratchStore::open(directory, false)?
         .map(|store| store.changes())
         .transpose()?;
     Ok(!changes.iter().flatten().any(|change| change.is_within(paths)))
 }
 
-fn keep(store: Store, paths: &[PathBuf], choice: &Changes) -> Result<Vec<Change>, Error> {
+fn keep(store: ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<Vec<Change>, Error> {
     let options = KeepOptions {
         force: choice.force,
         dry_run: choice.dry_run,
@@ -122,7 +124,7 @@ fn report(text: &str) -> u8 {
 
 /// Makes `path` absolute and resolves its symbolic links. A link is not followed if the pending `--scratch`
 /// changes in `store` remove or replace it.
-fn canonical(path: &Path, store: &Store) -> PathBuf {
+fn canonical(path: &Path, store: &ScratchStore) -> PathBuf {
     let mut resolved = PathBuf::new();
     let is_replaced = |path: &Path| store.journal().is_hidden(path);
     for component in absolute(path.to_owned()).components() {
@@ -138,7 +140,7 @@ fn canonical(path: &Path, store: &Store) -> PathBuf {
     resolved
 }
 
-fn list(store: &Store, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failure> {
+fn list(store: &ScratchStore, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failure> {
     if let Err(error) = store.check_not_interrupted() {
         report(&error.to_string());
     }
@@ -253,8 +255,8 @@ fn remedy(conflicts: &[(PathBuf, Conflict)]) -> &'static str {
     }
 }
 
-fn describe_saved(saved: &[Saved]) -> String {
-    let lines = saved.iter().map(|Saved { path, saved_as }| {
+fn describe_saved(saved: &[FormerVersion]) -> String {
+    let lines = saved.iter().map(|FormerVersion { path, saved_as }| {
         format!(
             "\n  {} has changed since; its former version is {}",
             printable(path),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use afield_confine::paths::{protection, resolve};
 use afield_gocryptfs::names::{IV_FILE, new_iv};
 use afield_gocryptfs::{CONFIG_FILE, Config, MasterKey};
-use afield_scratch::Store;
+use afield_scratch::ScratchStore;
 use afield_view::{Encrypted, Scratch, View};
 
 use super::password::Password;
@@ -148,9 +148,9 @@ fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
 /// `--encrypt` directories.
 pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
     if let Some(Scratch { store, .. }) = &view.scratch {
-        Store::create(store).map_err(|error| Failure::internal(format!("--scratch: {error}")))?;
+        ScratchStore::create(store).map_err(|error| Failure::internal(format!("--scratch: {error}")))?;
         if io::stderr().is_terminal()
-            && let Ok(Some(store)) = Store::open(store, false)
+            && let Ok(Some(store)) = ScratchStore::open(store, false)
             && store.changes().is_ok_and(|changes| !changes.is_empty())
         {
             let _ = writeln!(

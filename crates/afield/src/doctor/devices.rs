@@ -1,7 +1,7 @@
 //! Reports which devices this machine can offer to guests, and why any others are unusable.
 
 use afield_daemon::admission::AuthorizedHomes;
-use afield_devices::{Allocation, Grant, Lender};
+use afield_devices::{Allocation, DeviceGrant, Lender};
 use afield_text::printable;
 
 use super::{Finding, Need, Role};
@@ -25,7 +25,7 @@ pub(super) fn findings(settings: &Settings) -> Vec<Finding> {
         }
         .inventory(&[])
     };
-    let all = inventory(Grant::all());
+    let all = inventory(DeviceGrant::all());
     let homes = AuthorizedHomes::load(&settings.authorized_homes());
     let granted: Vec<_> = homes
         .iter()

@@ -4,7 +4,7 @@
 //!
 //! A migration leaves a process's open files with its deputy. A checkpoint must outlive the deputy and home's
 //! kernel, so it also describes the open files. The agent stops the processes and passes their descriptors to
-//! a [`Recorder`], which produces the [`State`]. A [`Writer`] stores this state together with the memory.
+//! a [`StateRecorder`], which produces the [`State`]. A [`Writer`] stores this state together with the memory.
 //! [`restore`] runs in the restoring command, and needs the agent only to reach a node.
 //!
 //! # Differences from Linux
@@ -49,5 +49,5 @@ pub use error::Error;
 pub use programs::Programs;
 pub use read_watch::ReadWatch;
 pub use reading::Checkpoint;
-pub use record::{Digests, Recorder};
+pub use record::{Digests, StateRecorder};
 pub use state::{MemoryRecords, Process, State};

@@ -188,7 +188,7 @@ pub(crate) struct SavedFile {
     pub modified: (i64, i64),
     /// Missing in checkpoints of the first release.
     #[serde(default)]
-    pub identity: Option<afield_rerun::files::Identity>,
+    pub identity: Option<afield_rerun::files::FileIdentity>,
     pub is_unlinked: bool,
     pub is_mapped: bool,
     pub is_written: bool,

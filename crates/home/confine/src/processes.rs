@@ -10,7 +10,7 @@ const GROUP: usize = 5;
 
 /// Decides which processes belong to the same job as a guest, in order to check its calls that name a pid,
 /// such as `kill`.
-pub struct Job<'a> {
+pub struct JobMembership<'a> {
     /// The pid of the guest that makes the request.
     pub caller: Pid,
     /// Tells whether the job has a deputy with a given pid.
@@ -33,7 +33,7 @@ fn number(pid: Pid, field: usize) -> Option<Pid> {
     stat_field(pid, field)?.parse().ok()
 }
 
-impl Job<'_> {
+impl JobMembership<'_> {
     /// Returns whether `pid` belongs to the job; 0 stands for the caller. Fails with `ESRCH` for an unused pid.
     pub(crate) fn contains(&self, pid: Pid) -> Result<bool, Errno> {
         if pid.as_raw() < 0 {

@@ -10,7 +10,7 @@ use afield_linux::{Errno, Pid};
 use afield_view::{Denial, Guard};
 use zerocopy::FromBytes;
 
-use crate::processes::{Job, Recipients};
+use crate::processes::{JobMembership, Recipients};
 
 /// The remote procedures that an untrusted node may call at home. They affect only that node's own guests and
 /// its connection to home.
@@ -96,12 +96,12 @@ pub enum Verdict {
 
 /// Checks one guest's forwarded system calls and descriptor operations against its job's access rules. A
 /// denial is returned as an errno.
-pub struct Filter<'a> {
+pub struct RequestFilter<'a> {
     pub guard: &'a Guard,
-    pub job: Job<'a>,
+    pub job: JobMembership<'a>,
 }
 
-impl Filter<'_> {
+impl RequestFilter<'_> {
     /// Checks whether a confined job may make a forwarded system call. May rewrite the arguments in `payload`
     /// to limit the call's effect.
     pub fn call(&self, payload: &mut [u8]) -> Result<Verdict, Errno> {

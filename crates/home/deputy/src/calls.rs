@@ -7,7 +7,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::{SET_FILE_FLAGS, nr};
 use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
-use afield_home_sys::terminal::Origin;
+use afield_home_sys::terminal::TerminalOrigin;
 use afield_home_sys::{object, process};
 use afield_link::wire::{self, CallContext, CallHeader, WireError};
 use afield_linux::Errno;
@@ -95,7 +95,9 @@ impl Deputy {
             if crate::rerun::effects::needs_deputy(object.file.as_fd()) {
                 continue;
             }
-            if let Some(message) = job_terminals::announcement(&self.open_files, handle, Origin::Inherited) {
+            if let Some(message) =
+                job_terminals::announcement(&self.open_files, handle, TerminalOrigin::Inherited)
+            {
                 self.channel.send_message(0, &message);
             } else if object.is_streamable() {
                 self.channel.send_message(0, &FromDeputy::Inherited { handle });

@@ -5,7 +5,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 
-use afield_home_sys::terminal::{Device, Origin, TerminalId};
+use afield_home_sys::terminal::{Device, TerminalId, TerminalOrigin};
 use afield_proto::messages::FromDeputy;
 
 use crate::handles::{FileKind, Handle};
@@ -69,12 +69,16 @@ fn resolve(open_files: &OpenFiles, object: &Handle) -> Option<(TerminalId, Arc<O
 }
 
 /// Returns the message that announces `handle`, if it is one of the job's terminals.
-pub(crate) fn announcement(open_files: &OpenFiles, handle: u64, origin: Origin) -> Option<FromDeputy> {
+pub(crate) fn announcement(
+    open_files: &OpenFiles,
+    handle: u64,
+    origin: TerminalOrigin,
+) -> Option<FromDeputy> {
     let object = open_files.get(handle)?;
     let (id, file) = resolve(open_files, &object)?;
     let origin = match Arc::ptr_eq(&file, &object.file) {
         true => origin,
-        false => Origin::Controlling,
+        false => TerminalOrigin::Controlling,
     };
     Some(FromDeputy::Terminal { handle, id, origin })
 }

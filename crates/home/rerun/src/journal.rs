@@ -44,7 +44,7 @@ pub struct Policy {
     pub automatic: bool,
     /// Maximum number of times that the program is restarted even if that repeats side effects (`--retry`).
     pub retries: u32,
-    /// The [store](crate::files::Store) for the files that a lost run has not finished, if it is accessible.
+    /// The [store](crate::files::BackupStore) for the files that a lost run has not finished, if it is accessible.
     pub store: Option<PathBuf>,
 }
 

@@ -1,7 +1,7 @@
 //! Saves what a job has written after one of its [deferred requests](afield_link::deferred) has failed.
 //!
 //! The node has reported those writes as successful, but home executes none of them, since they may depend on the
-//! failed request. They go to the [store](Store) instead.
+//! failed request. They go to the [store](BackupStore) instead.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,7 +15,7 @@ use afield_link::deferred::{assigned_id, is_deferred};
 use afield_link::write_ranges;
 use zerocopy::FromBytes;
 
-use crate::files::Store;
+use crate::files::BackupStore;
 
 /// Maximum number of bytes that are saved. It covers a full spool and what was in flight.
 const BYTES_MAX: usize = afield_link::outage::SPOOL_BYTES_MAX + (64 << 20);
@@ -26,7 +26,7 @@ const INODES_MAX: usize = 1 << 14;
 /// The saved data of one job.
 #[derive(Debug)]
 pub struct Salvage {
-    store: Store,
+    store: BackupStore,
     /// The paths that the job has given the files and directories that home has not created, by inode ID.
     paths: HashMap<u64, PathBuf>,
     /// The copies in the store, by inode ID.
@@ -40,7 +40,7 @@ impl Salvage {
     /// # Errors
     /// Fails if that cannot be created.
     pub fn new(root: PathBuf) -> io::Result<Self> {
-        let mut store = Store::new(root);
+        let mut store = BackupStore::new(root);
         store.open()?;
         Ok(Self {
             store,

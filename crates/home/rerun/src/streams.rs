@@ -47,7 +47,7 @@ pub fn file_id(file: BorrowedFd<'_>) -> Option<FileId> {
 
 /// The purpose for which a program uses an inherited descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum DescriptorRole {
     /// The inherited file is a pipe from which the program reads.
     Input = 1,
     /// The program writes output data to the inherited file. If restarted, the program must write the same
@@ -63,7 +63,7 @@ pub enum Role {
 #[derive(Clone, Copy)]
 enum Field {
     /// The field that stores how a program uses an inherited file: for input, output data or diagnostics. The
-    /// value is a `Role`, or 0 if the record is unused.
+    /// value is a `DescriptorRole`, or 0 if the record is unused.
     Role,
     Device,
     Inode,
@@ -99,8 +99,8 @@ impl EffectJournal {
 
     /// Starts recording the program's input from, or output to, the inherited file `id`, for use after a
     /// restart. Does nothing if it is already recorded or no slot is free. Call before the program starts.
-    pub fn add_stream(&self, id: FileId, role: Role) {
-        if self.stream(id, role == Role::Input).is_none()
+    pub fn add_stream(&self, id: FileId, role: DescriptorRole) {
+        if self.stream(id, role == DescriptorRole::Input).is_none()
             && let Some(free) = self.streams().find(|stream| stream.get(Field::Role) == 0)
         {
             for (field, value) in [
@@ -117,7 +117,8 @@ impl EffectJournal {
     /// false, written to it. Returns `None` if that is not being recorded.
     pub fn stream(&self, id: FileId, is_input: bool) -> Option<Stream<'_>> {
         self.streams().find(|stream| {
-            (stream.get(Field::Device), stream.get(Field::Inode)) == id && stream.is(Role::Input) == is_input
+            (stream.get(Field::Device), stream.get(Field::Inode)) == id
+                && stream.is(DescriptorRole::Input) == is_input
         })
     }
 
@@ -153,7 +154,7 @@ impl<'a> Stream<'a> {
         self.field(field).load(SeqCst)
     }
 
-    fn is(self, role: Role) -> bool {
+    fn is(self, role: DescriptorRole) -> bool {
         self.get(Field::Role) == role as u64
     }
 
@@ -161,11 +162,12 @@ impl<'a> Stream<'a> {
     /// different bytes then fails. Diagnostics are exempt, and so is text if `--retry` was given. Repeated lines
     /// are a repeated effect, but two runs' parts of an archive are corrupt.
     fn is_strict(self) -> bool {
-        self.is(Role::Data) && (self.journal.get(Word::Retries) == 0 || self.get(Field::Binary) != 0)
+        self.is(DescriptorRole::Data)
+            && (self.journal.get(Word::Retries) == 0 || self.get(Field::Binary) != 0)
     }
 
     fn rule_out(self, amount: &str) {
-        match self.is(Role::Input) {
+        match self.is(DescriptorRole::Input) {
             true => self
                 .journal
                 .rule_out(Severity::Final, &format!("it has consumed {amount} input")),
@@ -344,7 +346,7 @@ mod tests {
         let journal = Arc::new(EffectJournal::create(&policy, false, |file| file).unwrap());
         let (mut reader, writer) = std::io::pipe().unwrap();
         let id = file_id(writer.as_fd()).unwrap();
-        journal.add_stream(id, Role::Data);
+        journal.add_stream(id, DescriptorRole::Data);
         let Forked::Parent(agent) = process::fork().unwrap() else {
             let agent = Pid::current();
             let _ = Tap::new(&journal, writer.as_fd(), false).write(b"output", |data| {

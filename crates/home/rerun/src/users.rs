@@ -9,7 +9,7 @@ use afield_linux::Pid;
 use afield_linux::proc::{self, Census, Doubt};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev};
 
-use crate::files::Identity;
+use crate::files::FileIdentity;
 
 /// A process that has a file open or mapped, or a directory open or as its working directory.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct User<'a> {
 }
 
 /// Returns the uses of `files` by processes other than the caller.
-pub fn find<'a>(files: &[(&'a Path, Identity)]) -> Result<Vec<User<'a>>, Doubt> {
+pub fn find<'a>(files: &[(&'a Path, FileIdentity)]) -> Result<Vec<User<'a>>, Doubt> {
     if files.is_empty() {
         return Ok(Vec::new());
     }

@@ -10,7 +10,7 @@ use rustix::io;
 use similar::TextDiff;
 
 use crate::files::{self, Item};
-use crate::{At, Change, Error, Store};
+use crate::{At, Change, Error, ScratchStore};
 
 /// Maximum size of a file for which `afield changes` shows a text diff. Larger files are treated as binary,
 /// because a diff needs the old and new contents in memory.
@@ -46,7 +46,7 @@ fn text(file: &Item) -> io::Result<Option<String>> {
         .filter(|text| !text.contains(['\0', '\x1b'])))
 }
 
-impl Store {
+impl ScratchStore {
     /// Describes how a change would alter home's current file: its metadata, followed by a unified diff.
     pub fn diff(&self, change: &Change) -> Result<String, Error> {
         let path = &change.path;

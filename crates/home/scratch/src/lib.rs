@@ -1,6 +1,6 @@
 //! The on-disk store behind `afield run --scratch` and `afield changes`.
 //!
-//! A [`Store`] holds a tree of ordinary files that is laid over home's root directory, and a [`journal`] of
+//! A [`ScratchStore`] holds a tree of ordinary files that is laid over home's root directory, and a [`journal`] of
 //! the files at home that jobs have replaced or removed. `docs/internals/formats.md` specifies the format.
 //!
 //! | module | purpose |
@@ -37,8 +37,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use diff::printable;
-pub use keep::{KeepOptions, Kept, Recovery, Saved};
-pub use store::Store;
+pub use keep::{FormerVersion, KeepOptions, Kept, Recovery};
+pub use store::ScratchStore;
 pub use survey::{Change, Conflict, Kind};
 
 /// An error from the copy-on-write store that holds the file changes of `--scratch` jobs.
@@ -71,7 +71,7 @@ pub enum Error {
     #[error("an `afield changes --keep` of user {0} has not finished; run it again as that user")]
     OtherUser(u32),
     #[error("nothing was applied: {0}")]
-    Undone(Box<Error>, Vec<Saved>),
+    Undone(Box<Error>, Vec<FormerVersion>),
     #[error(
         "{0}; nothing is lost, but `afield changes --keep` has not finished: remove the cause and run it again"
     )]

@@ -13,9 +13,9 @@ use crate::encrypted::iv_name;
 use crate::files::{self, errno};
 use crate::journal::{Entry, FileId, Record, Snapshot, split};
 use crate::store::in_tree;
-use crate::{At, Change, Error, Kind, Store, selection};
+use crate::{At, Change, Error, Kind, ScratchStore, selection};
 
-impl Store {
+impl ScratchStore {
     /// Drops the changes at or below `paths` and the other halves of their renames, and returns them all.
     pub fn discard(self, paths: &[PathBuf], dry_run: bool) -> Result<Vec<Change>, Error> {
         self.check_not_interrupted()?;

@@ -8,11 +8,11 @@ use std::path::Path;
 
 use rustix::io;
 
-use crate::Store;
+use crate::ScratchStore;
 use crate::journal::{Entry, FileId, Record, StoredPath};
 use crate::store::in_tree;
 
-impl Store {
+impl ScratchStore {
     /// Records that jobs have renamed the file or tree at `old` to `new`, or have exchanged the two.
     pub fn note_rename(&self, old: &Path, new: &Path, is_exchange: bool) -> io::Result<()> {
         let mut moves = vec![(old, new)];

@@ -12,7 +12,7 @@ use rustix::fs::FileType;
 
 use crate::encrypted::{iv_name, sidecar};
 use crate::journal::{split, time};
-use crate::{At, Change, Error, Kind, Store};
+use crate::{At, Change, Error, Kind, ScratchStore};
 
 /// The relations of a change to other changes, by index.
 #[derive(Default, Clone)]
@@ -49,7 +49,11 @@ pub(crate) fn below(changes: &[Change], path: &Path) -> Range<usize> {
 }
 
 /// Returns the changes that `--keep PATHS` applies.
-pub(crate) fn to_keep(store: &Store, changes: Vec<Change>, paths: &[PathBuf]) -> Result<Vec<Change>, Error> {
+pub(crate) fn to_keep(
+    store: &ScratchStore,
+    changes: Vec<Change>,
+    paths: &[PathBuf],
+) -> Result<Vec<Change>, Error> {
     if paths.is_empty() {
         return Ok(changes);
     }
@@ -59,7 +63,7 @@ pub(crate) fn to_keep(store: &Store, changes: Vec<Change>, paths: &[PathBuf]) ->
 
 /// Returns the changes that `--discard PATHS` drops. Fails rather than drop data that is not below `paths`.
 pub(crate) fn to_discard(
-    store: &Store,
+    store: &ScratchStore,
     changes: Vec<Change>,
     paths: &[PathBuf],
 ) -> Result<Vec<Change>, Error> {
@@ -88,7 +92,7 @@ fn retain(changes: Vec<Change>, selected: Vec<bool>) -> Vec<Change> {
 }
 
 impl<'a> Selection<'a> {
-    fn new(store: &Store, changes: &'a [Change], paths: &[PathBuf]) -> Result<Self, Error> {
+    fn new(store: &ScratchStore, changes: &'a [Change], paths: &[PathBuf]) -> Result<Self, Error> {
         let mut this = Self {
             changes,
             ties: vec![Ties::default(); changes.len()],

@@ -37,7 +37,7 @@ const RESERVE_BYTES_MIN: u64 = 64 << 10;
 
 /// The opened directory in which a copy-on-write layer (`--scratch`) stores its changes.
 #[derive(Debug)]
-pub struct Store {
+pub struct ScratchStore {
     pub(crate) path: PathBuf,
     /// The copy-on-write store's `format` file, locked to exclude other writers. `None` if the store was
     /// opened only to list its changes.
@@ -126,7 +126,7 @@ fn open_or_create(path: &Path) -> Result<File, Error> {
         .at(path)
 }
 
-impl Store {
+impl ScratchStore {
     /// Creates an empty copy-on-write store for `--scratch` jobs in the directory `path`, unless one exists
     /// there.
     pub fn create(path: &Path) -> Result<(), Error> {

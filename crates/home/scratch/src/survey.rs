@@ -17,7 +17,7 @@ use crate::files::{Item, Metadata};
 use crate::journal::{CopyJournal, Entry, FileCopy, FileId, Initial, Snapshot, split, time};
 use crate::selection::below;
 use crate::store::in_tree;
-use crate::{At, Error, Store};
+use crate::{At, Error, ScratchStore};
 
 /// The way in which jobs have changed a path in the copy-on-write layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,7 +171,7 @@ struct Surveyor<'a> {
     vanished: Vec<Change>,
 }
 
-impl Store {
+impl ScratchStore {
     /// Returns the files that `--scratch` jobs have added, changed or removed compared with home, sorted by
     /// path.
     pub fn changes(&self) -> Result<Vec<Change>, Error> {
@@ -362,7 +362,7 @@ impl Surveyor<'_> {
 
     /// Detects a file that a `--scratch` job modified and then unlinked. If the original has other hard links
     /// at home, they must still get the modification, so it is added to the job's list of changes.
-    fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
+    fn visit_unnamed(&mut self, store: &ScratchStore, copy: &FileCopy) -> io::Result<()> {
         if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
             return Ok(());
         }
@@ -451,7 +451,7 @@ impl Surveyor<'_> {
         })
     }
 
-    fn finish(mut self, store: &Store) -> Result<Survey, Error> {
+    fn finish(mut self, store: &ScratchStore) -> Result<Survey, Error> {
         let changes = &mut self.survey.changes;
         changes.sort_by(|left, right| left.path.cmp(&right.path));
         self.vanished.retain(|Change { path, file_type, .. }| {

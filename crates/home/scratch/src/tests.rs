@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::files::Item;
 use crate::journal::{CopyJournal, Snapshot};
 use crate::store::in_tree;
-use crate::{Conflict, Error, KeepOptions, Store, printable};
+use crate::{Conflict, Error, KeepOptions, ScratchStore, printable};
 
 /// Test fixture: a directory and its copy-on-write store, in on-disk format version 1.
 ///
@@ -84,8 +84,8 @@ impl Sample {
         Self { root, home, store }
     }
 
-    fn open(&self) -> Store {
-        Store::open(&self.store, true).unwrap().unwrap()
+    fn open(&self) -> ScratchStore {
+        ScratchStore::open(&self.store, true).unwrap().unwrap()
     }
 
     fn listing(&self) -> Vec<String> {
@@ -109,7 +109,7 @@ fn version_1_is_listed_and_kept() {
         "removed \"\\xff\"",
     ];
     assert_eq!(sample.listing(), all);
-    drop(Store::open_for_jobs(&sample.store).unwrap());
+    drop(ScratchStore::open_for_jobs(&sample.store).unwrap());
     assert_eq!(sample.listing(), all);
     let store = sample.open();
     assert!(
@@ -131,7 +131,7 @@ fn version_1_is_listed_and_kept() {
     assert_eq!(fs::read(sample.home.join("edited")).unwrap(), b"after\n");
     assert_eq!(inode("new"), renamed);
     assert_eq!(fs::read_dir(&sample.home).unwrap().count(), 3);
-    assert!(Store::open(&sample.store, false).unwrap().is_none());
+    assert!(ScratchStore::open(&sample.store, false).unwrap().is_none());
 }
 
 /// `samples/record` wrote this layer with release 0.1.
@@ -167,7 +167,7 @@ fn a_released_layer_is_listed_and_kept() {
     }
     fs::write(path.join("layer/journal"), journal).unwrap();
 
-    let mut store = Store::open(&path, true).unwrap().unwrap();
+    let mut store = ScratchStore::open(&path, true).unwrap().unwrap();
     store.home = root;
     let name = |path: &Path| printable(path.strip_prefix("/tmp/sample/home").unwrap());
     let changes = store.changes().unwrap();
@@ -224,12 +224,12 @@ fn a_conflict_prevents_all_changes() {
 fn other_directories_and_versions_are_left_alone() {
     let sample = Sample::new();
     assert!(matches!(
-        Store::discard_all(&sample.home),
+        ScratchStore::discard_all(&sample.home),
         Err(Error::NotAStore(_))
     ));
     fs::write(sample.store.join("format"), "afield scratch 2\n").unwrap();
     assert!(matches!(
-        Store::discard_all(&sample.store),
+        ScratchStore::discard_all(&sample.store),
         Err(Error::Version(..))
     ));
 }

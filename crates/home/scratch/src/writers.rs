@@ -13,7 +13,7 @@ use afield_linux::{Pid, lease};
 use rustix::fs::{AtFlags, CWD, FileType, OFlags, StatxFlags};
 
 use crate::files::{self, Item};
-use crate::{At, Change, Conflict, Error, Store};
+use crate::{At, Change, Conflict, Error, ScratchStore};
 
 /// A device's major and minor number, and an inode number.
 type Key = (u32, u32, u64);
@@ -63,7 +63,7 @@ fn search() -> Option<HashMap<Key, Pid>> {
         .then(|| writers.filter_map(entry).collect())
 }
 
-impl Store {
+impl ScratchStore {
     /// Marks the changes to files that are open for writing as conflicts.
     pub(crate) fn mark_open_files(&self, changes: &mut [Change]) -> Result<(), Error> {
         let writers = Writers::default();

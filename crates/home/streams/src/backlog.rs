@@ -51,7 +51,7 @@ pub enum Disposition {
 
 /// A guest's I/O request on a socket, pipe, terminal or file. The fields determine whether it must wait for
 /// earlier writes.
-pub struct Request<'a> {
+pub struct StreamRequest<'a> {
     pub kind: Kind,
     pub id: u64,
     pub payload: &'a [u8],
@@ -74,7 +74,7 @@ impl Flow {
 
     /// Decides whether to defer or fail a guest's I/O request while home has not finished earlier writes to
     /// the same open file. Returns `None` if the request can run without waiting for those writes.
-    pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Disposition> {
+    pub fn hold_up(&mut self, request: &StreamRequest<'_>) -> Option<Disposition> {
         let is_full = !self.is_drained();
         Some(match request.order {
             Order::Unordered if self.lags() || !self.unordered.is_empty() => {

@@ -12,7 +12,7 @@ use afield_file_service::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
 use afield_home_sys::terminal::Device;
 use afield_linux::{Errno, Pid, proc};
-use afield_rerun::files::Recorder;
+use afield_rerun::files::ChangeRecorder;
 use afield_rerun::streams::Tap;
 use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::ReadWriteFlags;
@@ -69,7 +69,7 @@ pub struct Output {
     /// restarted after losing its node.
     pub(crate) tap: Tap,
     /// Set for a regular file of a job with periodic checkpoints.
-    pub(crate) recorder: Option<Arc<Recorder>>,
+    pub(crate) recorder: Option<Arc<ChangeRecorder>>,
 }
 
 impl Output {

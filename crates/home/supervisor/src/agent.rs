@@ -21,7 +21,7 @@ const PENDING_BYTES_MAX: usize = 1 << 20;
 
 /// A connection to the agent, held by the process that assigns a job's programs to machines.
 #[derive(Debug)]
-pub struct Connection {
+pub struct AgentConnection {
     socket: OwnedFd,
     incoming: Incoming,
     outgoing: Outgoing,
@@ -33,7 +33,7 @@ pub fn offer_exit_gate(spread: &Spread, child: Pid) -> std::io::Result<()> {
     let (agent, _) = afield_home_sys::process::peer_of(socket.as_fd())?;
 
     afield_deputy::exit_gate::offer(agent, |tid| {
-        let mut connection = Connection {
+        let mut connection = AgentConnection {
             socket,
             incoming: Incoming::default(),
             outgoing: Outgoing::default(),
@@ -45,7 +45,7 @@ pub fn offer_exit_gate(spread: &Spread, child: Pid) -> std::io::Result<()> {
     })
 }
 
-impl Connection {
+impl AgentConnection {
     /// Connects to the agent, starting it if necessary, and subscribes to its reports about the job's
     /// nodes.
     pub fn open(spread: &Spread) -> Result<Self, String> {

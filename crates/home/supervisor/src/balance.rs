@@ -8,9 +8,9 @@ use afield_linux::Pid;
 use afield_proto::messages::Answer;
 use afield_sched::Ticket;
 
-use crate::agent::Connection;
+use crate::agent::AgentConnection;
 use crate::event_loop::{MOVE, Supervisor};
-use crate::programs::{Role, Running};
+use crate::programs::{Running, Tracking};
 use crate::report::Reason;
 use crate::workers::Counters;
 use crate::{caller, ties};
@@ -38,7 +38,7 @@ struct Move {
     ticket: Ticket,
     /// The index of the target node, or `None` for home.
     node: Option<usize>,
-    agent: Connection,
+    agent: AgentConnection,
 }
 
 impl Default for Balance {
@@ -107,7 +107,7 @@ impl Supervisor {
         };
 
         // A shell is briefly runnable whenever it starts a program, and then waits for it.
-        let may_wait = |running: &Running| running.node.is_none() && running.role != Role::Worker;
+        let may_wait = |running: &Running| running.node.is_none() && running.role != Tracking::Worker;
         if self.running.get(process).is_some_and(may_wait)
             && !self.is_embedded(process)
             && caller::runnable_thread(process).is_none()
@@ -143,13 +143,13 @@ impl Supervisor {
         if self
             .running
             .get(process)
-            .is_some_and(|running| running.role == Role::Worker && running.node.is_none())
+            .is_some_and(|running| running.role == Tracking::Worker && running.node.is_none())
         {
             self.report.remains(process, Reason::Moving);
         }
 
         let loss = self.placing.loss(ticket).filter(|_| node.is_none());
-        match Connection::move_to(&self.spread, process, node, loss) {
+        match AgentConnection::move_to(&self.spread, process, node, loss) {
             Ok(agent) => match self.wait_for(agent.as_fd(), MOVE) {
                 Ok(()) => self.balance.moves.push(Move {
                     process,
@@ -178,7 +178,8 @@ impl Supervisor {
     /// Returns whether `process` calls `execve` as a step of a guest's move home, rather than to start a program.
     /// The deputy does so, and before that its grandchild for a dry run.
     pub(crate) fn is_coming_home(&self, process: Pid) -> bool {
-        let is_remote_worker = |running: &Running| running.role != Role::Program && running.node.is_some();
+        let is_remote_worker =
+            |running: &Running| running.role != Tracking::Program && running.node.is_some();
         let is_awaited = |deputy: Pid| {
             self.running.get(deputy).is_some_and(is_remote_worker)
                 || self
@@ -211,7 +212,7 @@ impl Supervisor {
 
         // The process may already have executed another program.
         let has_moved =
-            |running: &&mut Running| running.role != Role::Program || running.started.elapsed() >= pause;
+            |running: &&mut Running| running.role != Tracking::Program || running.started.elapsed() >= pause;
         let Some(running) = self.running.get_mut(process).filter(has_moved) else {
             return;
         };

@@ -164,7 +164,7 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
     // Start the agent first, so that it does not inherit the filter.
-    let agent = agent::Connection::open(&spread).map_err(afield_linux::features::explain);
+    let agent = agent::AgentConnection::open(&spread).map_err(afield_linux::features::explain);
     // Without an agent the job runs at home, but still under this process.
     if agent.is_err() {
         afield_linux::features::check_supervisor()
@@ -262,7 +262,7 @@ fn serve(
     spread: Spread,
     (child, listener): (Pid, Option<OwnedFd>),
     pass: u64,
-    agent: Option<Result<agent::Connection, String>>,
+    agent: Option<Result<agent::AgentConnection, String>>,
 ) -> ! {
     // Under Yama, the agent reaches the job's processes through this one.
     masks::allow_any_tracer();

@@ -38,7 +38,7 @@ const ANCESTORS_MAX: usize = 4;
 
 /// How the supervisor came to track a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum Tracking {
     /// It has executed a program at home.
     Program,
     /// It was [found](crate::workers), and has hardly computed.
@@ -50,7 +50,7 @@ pub enum Role {
 /// A record of one of a job's running programs, including its machine and resource usage.
 #[derive(Debug)]
 pub struct Running {
-    pub role: Role,
+    pub role: Tracking,
     pub counters: Counters,
     /// The id by which the job's scheduler knows this program.
     pub ticket: Ticket,
@@ -72,7 +72,7 @@ pub struct Running {
 
 /// The job's running programs, by pid.
 #[derive(Debug)]
-pub struct Programs {
+pub struct RunningPrograms {
     running: HashMap<Pid, Running>,
     schedule: BTreeSet<(Instant, Pid)>,
     /// An epoll instance that holds each program's pidfd until the program's resource usage is first sampled.
@@ -81,7 +81,7 @@ pub struct Programs {
     unsampled_epoll: OwnedFd,
 }
 
-impl Programs {
+impl RunningPrograms {
     /// Creates an empty table of running programs.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
@@ -125,7 +125,7 @@ impl Programs {
     pub fn workers(&self) -> impl Iterator<Item = &Running> {
         self.running
             .values()
-            .filter(|running| running.role == Role::Worker)
+            .filter(|running| running.role == Tracking::Worker)
     }
 
     /// Returns the processes at home that have lived long enough to be sampled.
@@ -152,7 +152,7 @@ impl Programs {
         let next_poll = started + SAMPLE_INTERVAL_MIN;
         self.schedule.insert((next_poll, process));
         let running = Running {
-            role: Role::Program,
+            role: Tracking::Program,
             counters: Counters::default(),
             ticket,
             node,
@@ -178,7 +178,10 @@ impl Programs {
         let mut ancestor = process;
         for _ in 0..ANCESTORS_MAX {
             ancestor = caller::parent(ancestor)?;
-            if let Some(running) = self.get(ancestor).filter(|running| running.role != Role::Child) {
+            if let Some(running) = self
+                .get(ancestor)
+                .filter(|running| running.role != Tracking::Child)
+            {
                 return Some(running.ticket);
             }
         }
@@ -249,12 +252,12 @@ impl Programs {
         self.schedule.remove(&(at, process));
         if let Some(running) = self.running.get_mut(&process) {
             let interval_max = match running.role {
-                Role::Worker => WORKER_INTERVAL_MAX,
-                Role::Program | Role::Child => SAMPLE_INTERVAL_MAX,
+                Tracking::Worker => WORKER_INTERVAL_MAX,
+                Tracking::Program | Tracking::Child => SAMPLE_INTERVAL_MAX,
             };
             // A node reports on its guests. Their samples here only begin again when they come home.
             let interval_min = match running.node {
-                Some(_) if running.role == Role::Program => WORKER_INTERVAL_MAX,
+                Some(_) if running.role == Tracking::Program => WORKER_INTERVAL_MAX,
                 _ => SAMPLE_INTERVAL_MIN,
             };
             running.next_sample = now + running.started.elapsed().clamp(interval_min, interval_max);

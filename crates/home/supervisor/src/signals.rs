@@ -15,7 +15,7 @@ use afield_linux::Pid;
 /// Receives the signals sent to a job's parent process, and decides which to forward to the job. The parent
 /// blocks all signals and reads them from a `signalfd`.
 #[derive(Debug)]
-pub struct Signals {
+pub struct SignalForwarder {
     descriptor: OwnedFd,
     witness: Witness,
 }
@@ -32,7 +32,7 @@ pub enum Signal {
     GroupDirected,
 }
 
-impl Signals {
+impl SignalForwarder {
     /// Starts receiving the calling process's signals through a `signalfd`. Also forks a helper that detects
     /// which signals were sent to the whole process group. The caller must be single-threaded and have all
     /// signals blocked.

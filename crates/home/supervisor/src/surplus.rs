@@ -17,7 +17,7 @@ use afield_sched::Ticket;
 
 use crate::event_loop::Supervisor;
 use crate::placing::spare_memory;
-use crate::programs::Role;
+use crate::programs::Tracking;
 use crate::report::Reason;
 use crate::{caller, semaphores, ties};
 
@@ -177,7 +177,7 @@ impl Supervisor {
             let end = running
                 .cpu_at_gate
                 .map_or(running.before + STARTUP_CPU_MAX, |cpu| cpu + SETTLING_TIME);
-            (running.role, running.node) == (Role::Program, None)
+            (running.role, running.node) == (Tracking::Program, None)
                 && ties::is_of_pool(process)
                 && caller::state(process).is_some_and(|(_, used)| used.cpu < end)
         })

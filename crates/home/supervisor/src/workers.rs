@@ -17,7 +17,7 @@ use afield_sched::{Activity, Program, WORKER_CPU_MIN};
 
 use crate::caller::{self, Usage};
 use crate::event_loop::Supervisor;
-use crate::programs::Role;
+use crate::programs::Tracking;
 
 /// Round trips that a worker of a pool needs to take a task and to return its result.
 const TRIPS_PER_TASK: u64 = 12;
@@ -164,7 +164,7 @@ impl Supervisor {
         };
 
         match self.running.begin(process, (ticket, node), Duration::ZERO, pidfd) {
-            Ok(running) => running.role = Role::Child,
+            Ok(running) => running.role = Tracking::Child,
             Err(_) => {
                 self.placing.forget(ticket);
                 return false;
@@ -201,11 +201,11 @@ impl Supervisor {
         let Some(running) = self.running.get_mut(process) else {
             return;
         };
-        if running.role != Role::Child || cpu < WORKER_CPU_MIN {
+        if running.role != Tracking::Child || cpu < WORKER_CPU_MIN {
             return;
         }
 
-        running.role = Role::Worker;
+        running.role = Tracking::Worker;
         self.report.forked(process, running.started.elapsed());
         // On a node, a program such as a compiler's linker counts as a worker too, but is no pool.
         if running.node.is_none() {
@@ -237,12 +237,12 @@ impl Supervisor {
         let (used, ticket, is_child) = (
             used.since(running.before),
             running.ticket,
-            running.role == Role::Child,
+            running.role == Tracking::Child,
         );
         running.used = used;
 
         // A young program will probably exit before it could migrate. An error means that the process has exited.
-        if running.role != Role::Program || running.started.elapsed() >= crate::balance::PERIOD {
+        if running.role != Tracking::Program || running.started.elapsed() >= crate::balance::PERIOD {
             let mut counters = running.counters;
             let pool = || Some((feeder_calls(process)?, self.placing.lock_sharers()));
             if let Ok(activity) = counters.advance(process, used.memory, pool)
@@ -326,7 +326,7 @@ impl Supervisor {
             },
         };
 
-        let is_ready = running.role != Role::Program && guest.is_runnable && before.was_runnable;
+        let is_ready = running.role != Tracking::Program && guest.is_runnable && before.was_runnable;
         self.placing.record_activity(running.ticket, activity);
         self.placing.record_progress(running.ticket, guest.cpu, is_ready);
     }

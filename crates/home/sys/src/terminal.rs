@@ -10,7 +10,7 @@ pub type TerminalId = [u64; 2];
 
 /// How a job has got an open file for a terminal that it has inherited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Origin {
+pub enum TerminalOrigin {
     Inherited,
     /// By the terminal's own name.
     Reopened,

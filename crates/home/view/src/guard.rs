@@ -12,7 +12,7 @@ use afield_linux::Errno;
 
 use afield_linux::Pid;
 
-use crate::{Access, Denial, Restriction, Role, TemporaryNames, View, procfs};
+use crate::{Access, Denial, RepositoryRole, Restriction, TemporaryNames, View, procfs};
 
 /// How long [`Guard::admit_name`] waits for its lock, whose holder may have been stopped.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(10);
@@ -187,14 +187,14 @@ impl Guard {
             && self
                 .view
                 .repositories()
-                .any(|roles| matches!(roles.role(path), Some((Role::Metadata(_), _))))
+                .any(|roles| matches!(roles.role(path), Some((RepositoryRole::Metadata(_), _))))
     }
 
     /// Returns whether the job may create `path` if that completes a bare repository, and reports a denial.
     pub fn permits_repository(&self, path: &Path) -> bool {
         let allows = |restriction: &Restriction| {
             let roles = restriction.repositories.as_ref();
-            roles.is_none_or(|roles| matches!(roles.role(path), Some((Role::Allowed, _))))
+            roles.is_none_or(|roles| matches!(roles.role(path), Some((RepositoryRole::Allowed, _))))
         };
         self.view.is_private(path) || self.permits(allows, || Denial::Repository(path.to_owned()))
     }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub use denial::{Denial, ShownDenials};
 pub use guard::Guard;
 pub use private_tmp::PrivateTmp;
-pub use repositories::{Repositories, Role};
+pub use repositories::{Repositories, RepositoryRole};
 pub use rules::{Access, Rules};
 pub use temporary::TemporaryNames;
 

@@ -18,7 +18,7 @@ const GIT_DATA: &str = "objects refs logs reftable packed-refs head index shared
 
 /// The meaning of a directory tree or file to a version control tool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Role {
+pub enum RepositoryRole {
     /// A directory such as `.git`, in which only history and the state of the working tree may be changed.
     Metadata(Tool),
     /// A hook, a configuration file, or a link that leads to one.
@@ -29,18 +29,19 @@ pub enum Role {
 
 /// The roles that do not follow from names. The role of a path's nearest ancestor applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Repositories(BTreeMap<OsString, Role>);
+pub struct Repositories(BTreeMap<OsString, RepositoryRole>);
 
 impl Repositories {
-    pub fn set(&mut self, path: &Path, role: Role) {
+    pub fn set(&mut self, path: &Path, role: RepositoryRole) {
         self.0.insert(path.into(), role);
     }
 
     /// Returns the role that applies to `path`, and the rest of the path below the ancestor that has it.
-    pub fn role<'a>(&self, path: &'a Path) -> Option<(Role, &'a Path)> {
+    pub fn role<'a>(&self, path: &'a Path) -> Option<(RepositoryRole, &'a Path)> {
         path.ancestors().find_map(|ancestor| {
             let recorded = self.0.get(ancestor.as_os_str()).copied();
-            let by_name = || Tool::of_name(ancestor.file_name()?.as_encoded_bytes()).map(Role::Metadata);
+            let by_name =
+                || Tool::of_name(ancestor.file_name()?.as_encoded_bytes()).map(RepositoryRole::Metadata);
             recorded
                 .or_else(by_name)
                 .and_then(|role| Some((role, path.strip_prefix(ancestor).ok()?)))
@@ -50,9 +51,9 @@ impl Repositories {
     /// Returns whether a node may not create, change or remove `path`.
     pub fn protects(&self, path: &Path) -> bool {
         match self.role(path) {
-            None | Some((Role::Allowed, _)) => false,
-            Some((Role::Setting, _)) => true,
-            Some((Role::Metadata(tool), entry)) => !is_data(tool, entry),
+            None | Some((RepositoryRole::Allowed, _)) => false,
+            Some((RepositoryRole::Setting, _)) => true,
+            Some((RepositoryRole::Metadata(tool), entry)) => !is_data(tool, entry),
         }
     }
 
@@ -62,7 +63,7 @@ impl Repositories {
         self.0
             .range(prefix.clone()..)
             .take_while(move |(path, _)| path.as_encoded_bytes().starts_with(prefix.as_encoded_bytes()))
-            .filter(|(_, role)| **role != Role::Allowed)
+            .filter(|(_, role)| **role != RepositoryRole::Allowed)
             .map(|(path, _)| Path::new(path))
     }
 }

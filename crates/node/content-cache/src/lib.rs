@@ -35,7 +35,7 @@ use thiserror::Error;
 use tracing::{debug, warn};
 
 use direct::DirectAccess;
-use quota::{Quota, Scope};
+use quota::{CacheQuota, Scope};
 use space::Amount;
 
 /// Minimum interval between updates of a cached chunk's last-use time.
@@ -74,7 +74,7 @@ impl Policy {
             return Ok(false);
         }
 
-        let quota = Quota::open(&self.directory, Scope::AllHomes, self.most_bytes)?;
+        let quota = CacheQuota::open(&self.directory, Scope::AllHomes, self.most_bytes)?;
         let mut locked = quota.lock()?;
         let before = locked.bytes;
         locked.make_room(Amount::ZERO)?;
@@ -91,9 +91,9 @@ fn is_private(status: &fs::Metadata) -> bool {
 pub struct Store {
     /// The directory that holds the cached chunks of this home's files.
     directory: PathBuf,
-    quota: Quota,
+    quota: CacheQuota,
     /// The limit for this home alone.
-    share: Option<Quota>,
+    share: Option<CacheQuota>,
     /// Counter for naming temporary files.
     next: AtomicU64,
     /// The files that are not cached, because the node mounts them too.
@@ -120,7 +120,7 @@ impl Store {
         }
 
         let store_quota =
-            Quota::open(&policy.directory, Scope::AllHomes, policy.most_bytes).map_err(|source| {
+            CacheQuota::open(&policy.directory, Scope::AllHomes, policy.most_bytes).map_err(|source| {
                 let path = policy.directory.clone();
                 StoreError::Directory { path, source }
             })?;
@@ -146,7 +146,7 @@ impl Store {
     /// Fails on an I/O error.
     pub fn limit(&mut self, most_bytes: u64) -> Result<(), StoreError> {
         let limited = || {
-            let share = Quota::open(&self.directory, Scope::OneHome, most_bytes)?;
+            let share = CacheQuota::open(&self.directory, Scope::OneHome, most_bytes)?;
             let _all = self.quota.lock()?;
             // Sessions without a limit have not kept the total.
             share.lock()?.enforce()?;
@@ -271,7 +271,7 @@ impl Store {
             return Ok(0);
         }
         let mut quota = self.quota.lock()?;
-        let mut share = self.share.as_ref().map(Quota::lock).transpose()?;
+        let mut share = self.share.as_ref().map(CacheQuota::lock).transpose()?;
         for (count, (path, piece)) in missing.iter().enumerate() {
             if !quota.make_room(Amount::file(piece.len() as u64))? {
                 return Ok(count);

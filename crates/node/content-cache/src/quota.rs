@@ -46,7 +46,7 @@ pub enum Scope {
 
 /// The disk cache's size limit and usage counter.
 #[derive(Debug)]
-pub struct Quota {
+pub struct CacheQuota {
     directory: PathBuf,
     scope: Scope,
     total: File,
@@ -56,7 +56,7 @@ pub struct Quota {
     pub most_bytes: u64,
 }
 
-impl Quota {
+impl CacheQuota {
     /// Opens the file in `directory` that records the disk cache's total size. `most_bytes` is the cache's
     /// size limit.
     pub fn open(directory: &Path, scope: Scope, most_bytes: u64) -> io::Result<Self> {
@@ -101,7 +101,7 @@ impl Quota {
 /// A guard that grants exclusive access for adding data to the disk cache.
 #[derive(Debug)]
 pub struct QuotaGuard<'a> {
-    quota: &'a Quota,
+    quota: &'a CacheQuota,
     pub bytes: u64,
     _turn: MutexGuard<'a, ()>,
 }

@@ -29,7 +29,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use afield_devices::{Allocation, Grant, Lender, Volumes};
+use afield_devices::{Allocation, DeviceGrant, Lender, Volumes};
 use afield_fuse_server::facts::Facts;
 use afield_fuse_server::fs::connections::Connections;
 use afield_fuse_server::fs::{self, Files};
@@ -628,7 +628,7 @@ pub fn serve_embedded(descriptor: OwnedFd, volumes: PathBuf) -> Result<(), Sessi
         // Only the machine owner's programs run here, so use normal priority.
         limits: Limits {
             competes: true,
-            devices: Grant::all(),
+            devices: DeviceGrant::all(),
             ..Limits::default()
         },
         has_account: true,

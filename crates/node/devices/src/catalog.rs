@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use afield_link::devices::{Device, Inventory, NAMES_MAX, Vendor};
 
 use crate::edits::{Bind, Edits, check_path, is_device};
-use crate::{Allocation, Grant, cdi, discovery, entries, name_of, reservations};
+use crate::{Allocation, DeviceGrant, cdi, discovery, entries, name_of, reservations};
 
 /// A device of the node, with the files and settings needed to use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,7 +194,7 @@ impl Catalog {
 
     /// Lists this node's devices for the home whose key fingerprint is `home`. `grant` specifies the devices
     /// that this home may use.
-    pub fn inventory(&self, grant: &Grant, home: &str) -> Inventory {
+    pub fn inventory(&self, grant: &DeviceGrant, home: &str) -> Inventory {
         let mut candidates: Vec<&Definition> = self
             .definitions
             .iter()

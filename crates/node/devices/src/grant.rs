@@ -7,11 +7,11 @@ use crate::catalog::Definition;
 
 /// The devices that a node's owner lets one home use. The default is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Grant {
+pub struct DeviceGrant {
     patterns: Vec<String>,
 }
 
-impl Grant {
+impl DeviceGrant {
     /// Returns permission for a home to use every device that the node daemon's user can open, as with
     /// `devices=all`.
     pub fn all() -> Self {

@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 
 pub use allocation::Allocation;
 pub use directories::DirectoryGrant;
-pub use grant::Grant;
+pub use grant::DeviceGrant;
 pub use install::{InstallError, Sources};
 pub use loan::{Lender, Loan};
 pub use reservations::share_reservations;

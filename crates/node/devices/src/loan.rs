@@ -19,7 +19,7 @@ use crate::directories::Directory;
 use crate::edits::Edits;
 use crate::kernel_files::{self, Overrides};
 use crate::libraries::{self, Library};
-use crate::{Allocation, DirectoryGrant, Grant, Volumes, install, name_of, reservations, volumes};
+use crate::{Allocation, DeviceGrant, DirectoryGrant, Volumes, install, name_of, reservations, volumes};
 
 /// Maximum time to wait for a requested device to be released. Devices stay reserved for a moment after the
 /// job that used them has ended.
@@ -30,7 +30,7 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// the node's owner has allowed it.
 #[derive(Debug, Clone, Default)]
 pub struct Lender {
-    pub grant: Grant,
+    pub grant: DeviceGrant,
     /// The fingerprint of the home's key. It identifies the home in messages to the user.
     pub home: String,
     /// `None` on the embedded node, where each job's own variables describe the machine.

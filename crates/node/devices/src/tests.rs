@@ -7,7 +7,7 @@ use crate::catalog::{Catalog, Definition};
 use crate::edits::check_path;
 use crate::libraries::Library;
 use crate::linker_cache::{self, LinkerCache};
-use crate::{Allocation, Grant, cdi, name_of};
+use crate::{Allocation, DeviceGrant, cdi, name_of};
 
 /// A sample Container Device Interface (CDI) file that defines one GPU with two names, and a second GPU that
 /// is divided into two partitions.
@@ -39,7 +39,7 @@ fn aliases_share_a_grant_and_count_as_one_gpu() {
         ("nvidia.com/gpu=0", [false, true, true, false, false]),
         ("nvidia.com/gpu=1:*", [false, false, false, true, true]),
     ] {
-        let mut grant = Grant::default();
+        let mut grant = DeviceGrant::default();
         grant.add(pattern).unwrap();
         let devices = catalog.inventory(&grant, "").devices;
         assert!(
@@ -83,7 +83,7 @@ fn allocated(known: &[Definition], variable: &str, list: &str) -> Vec<String> {
 
 fn lent(known: &[Definition], allocation: Allocation) -> Vec<String> {
     let catalog = Catalog::new(known.to_vec(), Vec::new()).limited(allocation, known);
-    let inventory = catalog.inventory(&Grant::all(), "");
+    let inventory = catalog.inventory(&DeviceGrant::all(), "");
     let request = DeviceRequest {
         gpus: Some(Gpus::All),
         ..DeviceRequest::default()

@@ -64,7 +64,7 @@ pub struct EnlargedRead {
 
 /// How to serve a read.
 #[derive(Debug)]
-pub enum Step {
+pub enum ReadPlan {
     Reply(Vec<u8>),
     /// Send the request, which has been rewritten.
     Enlarged(EnlargedRead),
@@ -92,7 +92,7 @@ impl ReadAhead {
         request: &mut Request<'_>,
         (changes, now): (u64, Instant),
         is_unmodified_since: impl FnOnce(u64) -> bool,
-    ) -> Option<Step> {
+    ) -> Option<ReadPlan> {
         let read: ReadRequest = request.record().ok()?;
         // Reads without a lock owner fill the pages of a mapping.
         if read.read_flags & READ_LOCK_OWNER == 0 || read.flags & libc::O_DIRECT as u32 != 0 {
@@ -112,7 +112,7 @@ impl ReadAhead {
             && let Some(data) = buffer.data.get(buffer.used..buffer.used + size)
         {
             buffer.used += size;
-            return Some(Step::Reply(data_reply(request.header.unique, &[data])));
+            return Some(ReadPlan::Reply(data_reply(request.header.unique, &[data])));
         }
 
         let is_wasted = stream
@@ -133,7 +133,7 @@ impl ReadAhead {
 
         let original = request.bytes.to_vec();
         request.edit::<ReadRequest>()?.size = read.size << doublings;
-        Some(Step::Enlarged(EnlargedRead {
+        Some(ReadPlan::Enlarged(EnlargedRead {
             original,
             read,
             sent: changes,

@@ -109,7 +109,7 @@ pub use origin::Origin;
 pub use page_buffer::PageBuffer;
 pub use pages::Pages;
 pub use removed::COPY_PREFIX;
-pub use replace::{Program, replace};
+pub use replace::{ExecArguments, replace};
 pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON, Template};
 pub use search::{Stacks, find_words};
 pub use settings::{NodePriorities, OwnPriorities};

@@ -16,7 +16,7 @@ use crate::restore::leave_exec;
 
 /// The arguments of an `execve`.
 #[derive(Debug, Clone, Default)]
-pub struct Program {
+pub struct ExecArguments {
     /// Path of the executable.
     pub path: Vec<u8>,
     /// Command-line arguments, including `argv[0]`.
@@ -43,7 +43,7 @@ pub fn replace(
     threads: &[ThreadId],
     image: &Image,
     kept: &[i32],
-    program: &Program,
+    program: &ExecArguments,
 ) -> Result<Vec<Signal>, Error> {
     let callers: Vec<Caller> = threads
         .iter()
@@ -78,7 +78,7 @@ pub fn replace(
 fn place_arguments(
     injector: &mut Injector,
     leader: &Caller,
-    program: &Program,
+    program: &ExecArguments,
 ) -> Result<(u64, u64, [u64; 3]), Error> {
     let strings = || {
         [&program.path]

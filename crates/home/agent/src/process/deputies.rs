@@ -18,7 +18,7 @@ use afield_proto::channel::{ChannelError, Incoming, Outgoing};
 use afield_proto::messages::ToDeputy;
 use afield_proto::reports::State;
 use afield_proto::trips::{Cause, Operation, Tally};
-use afield_streams::table::Deputy;
+use afield_streams::table::StreamDeputy;
 use afield_sync::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
@@ -444,7 +444,7 @@ pub(crate) fn pending_signals(pid: Pid) -> Option<u64> {
     runs.then_some(status.mask("ShdPnd")? | status.mask("SigPnd")?)
 }
 
-impl Deputy for DeputyEntry {
+impl StreamDeputy for DeputyEntry {
     fn pid(&self) -> Pid {
         self.pid
     }
@@ -461,7 +461,7 @@ impl Deputy for DeputyEntry {
         self.job_record.recovery.journal()
     }
 
-    fn recorder(&self) -> Option<Arc<afield_rerun::files::Recorder>> {
+    fn recorder(&self) -> Option<Arc<afield_rerun::files::ChangeRecorder>> {
         undo::files_of(self).map(|files| Arc::clone(&files.recorder))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use afield_checkpoint::tree;
 use afield_linux::Pid;
-use afield_rerun::files::{DeputyFiles, Recorder};
+use afield_rerun::files::{ChangeRecorder, DeputyFiles};
 use afield_sync::Mutex;
 
 use super::deputies::DeputyEntry;
@@ -54,7 +54,7 @@ pub(crate) fn files_of(deputy: &DeputyEntry) -> Option<&Arc<DeputyFiles>> {
     deputy.job_record.recovery.checkpointed.get()?.as_ref()
 }
 
-pub(crate) fn recorder_of(pid: Pid) -> Option<Arc<Recorder>> {
+pub(crate) fn recorder_of(pid: Pid) -> Option<Arc<ChangeRecorder>> {
     let known = MEMBERS.lock().get(&pid).map(Weak::upgrade);
     // A process that leaves home reopens its files before it is registered.
     known

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
 use afield_confine::files::{PathOpener, stored_path};
-use afield_confine::processes::Job;
-use afield_confine::requests::{Filter, Verdict, allows_procedure};
+use afield_confine::processes::JobMembership;
+use afield_confine::requests::{RequestFilter, Verdict, allows_procedure};
 use afield_confine::targets;
 use afield_file_service::files::FileService;
 use afield_link::control::HOME_INTERFACE;
@@ -111,9 +111,9 @@ impl Admission {
         }
 
         let has_deputy = |pid| self.is_in_job(peers, deputy, pid);
-        let filter = Filter {
+        let filter = RequestFilter {
             guard: &self.guard,
-            job: Job {
+            job: JobMembership {
                 caller: deputy.pid,
                 has_deputy: &has_deputy,
             },

@@ -17,7 +17,7 @@ use rustix::fs::FileType;
 use rustix::net::{self, sockopt};
 use rustix::termios::{self, LocalModes};
 
-use super::Recorder;
+use super::StateRecorder;
 use super::files::proc_path;
 use super::outsiders::{Outsiders, Sharers};
 use crate::ReadWatch;
@@ -278,7 +278,7 @@ impl OpenFile {
 /// other socket's inode.
 type SavedObjects = HashMap<(u64, u64), usize>;
 
-impl Recorder {
+impl StateRecorder {
     /// Adds an open file description to the checkpoint, and returns its index. If the description was already
     /// added through another descriptor, returns the existing index.
     pub(super) fn add_description(&mut self, open: OpenFile) -> Result<usize, Error> {

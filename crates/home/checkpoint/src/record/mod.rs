@@ -31,7 +31,7 @@ use crate::{Writer, tree};
 
 /// Collects the state for one checkpoint. Call [`add`](Self::add) for each process and then
 /// [`capture`](Self::capture) while all are stopped, and [`finish`](Self::finish) once they run again.
-pub struct Recorder {
+pub struct StateRecorder {
     state: State,
     files: RecordedFiles,
     lenders: Lenders,
@@ -47,7 +47,7 @@ pub struct Recorder {
     pub input_losses: Vec<usize>,
 }
 
-impl Recorder {
+impl StateRecorder {
     /// Begins the checkpoint that was requested for process `pid`.
     pub fn new(pid: Pid, is_resumable: bool) -> Self {
         Self {

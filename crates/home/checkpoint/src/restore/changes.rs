@@ -15,7 +15,7 @@ use afield_home_sys::interrupt::Flag;
 use afield_home_sys::object::record_lock;
 use afield_link::wire::Inherited;
 use afield_linux::{Errno, Pid};
-use afield_rerun::files::{Action, Coverage, Log, LogDirectory, Piece, Plan, Status, Step, UndoError};
+use afield_rerun::files::{Action, ChangeLog, Coverage, LogDirectory, Piece, Plan, Status, Step, UndoError};
 use afield_rerun::users;
 use afield_text::counted;
 
@@ -93,7 +93,7 @@ pub(super) struct Changes {
     pub notices: Vec<String>,
     pub writers: Writers,
     /// The undo logs that the restore makes obsolete.
-    pub logs: Vec<Log>,
+    pub logs: Vec<ChangeLog>,
 }
 
 struct Survey<'a> {

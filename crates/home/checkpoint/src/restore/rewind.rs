@@ -17,7 +17,7 @@ use std::path::Path;
 use afield_home_sys::{process, signals};
 use afield_link::wire;
 use afield_proto::channel::{self, Incoming};
-use afield_rerun::files::{LogDirectory, Status, Store, Transaction};
+use afield_rerun::files::{BackupStore, LogDirectory, Status, Transaction};
 use rustix::fs::{CWD, Mode, SeekFrom};
 use serde::{Deserialize, Serialize};
 
@@ -167,7 +167,7 @@ fn guard(changes: &Changes, state: &State, options: &Options, mut socket: &UnixS
         .context("standard error")?
         .identity;
 
-    let mut transaction = Transaction::new(Some(Store::new(options.store.clone())));
+    let mut transaction = Transaction::new(Some(BackupStore::new(options.store.clone())));
     let mut fifos = Vec::new();
     let applied = transaction
         .apply(&changes.steps)
@@ -183,7 +183,7 @@ fn guard(changes: &Changes, state: &State, options: &Options, mut socket: &UnixS
     let saved = transaction
         .store
         .as_ref()
-        .and_then(Store::directory)
+        .and_then(BackupStore::directory)
         .map(|path| path.display().to_string());
     let report = applied.map_or_else(
         |error| Report::Failed(error.to_string()),
@@ -198,7 +198,7 @@ fn guard(changes: &Changes, state: &State, options: &Options, mut socket: &UnixS
             .context(directory.path().display())?;
         return transaction
             .store
-            .map_or(Ok(()), Store::trim)
+            .map_or(Ok(()), BackupStore::trim)
             .context(options.store.display());
     }
 
@@ -220,6 +220,6 @@ fn guard(changes: &Changes, state: &State, options: &Options, mut socket: &UnixS
     transaction
         .store
         .filter(|_| errors.is_empty())
-        .map_or(Ok(()), Store::discard)
+        .map_or(Ok(()), BackupStore::discard)
         .context(options.store.display())
 }

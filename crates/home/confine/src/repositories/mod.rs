@@ -23,7 +23,7 @@ use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use afield_abi::repositories::Tool;
-use afield_view::{Repositories, Role};
+use afield_view::{Repositories, RepositoryRole};
 
 use crate::grant::{Origin, variable};
 use crate::paths::resolve;
@@ -72,7 +72,7 @@ pub(crate) fn survey(origin: &Origin, trees: &[PathBuf], allowed: &[PathBuf]) ->
     if !linked.is_empty() {
         search(trees, |directory, entry| {
             if linked.contains(&entry.ino()) {
-                roles.set(&directory.join(entry.file_name()), Role::Setting);
+                roles.set(&directory.join(entry.file_name()), RepositoryRole::Setting);
             }
         });
     }
@@ -80,11 +80,11 @@ pub(crate) fn survey(origin: &Origin, trees: &[PathBuf], allowed: &[PathBuf]) ->
     // Granting a `.git` allows commits from a linked worktree, and says nothing about its hooks.
     for path in allowed {
         let is_repository =
-            matches!(roles.role(path), Some((Role::Metadata(_), rest)) if rest == Path::new(""));
+            matches!(roles.role(path), Some((RepositoryRole::Metadata(_), rest)) if rest == Path::new(""));
         if roles.protects(path) && !(is_repository && path.is_dir()) {
-            roles.set(path, Role::Allowed);
+            roles.set(path, RepositoryRole::Allowed);
             if path.ends_with("config") {
-                roles.set(&path.with_extension("lock"), Role::Allowed);
+                roles.set(&path.with_extension("lock"), RepositoryRole::Allowed);
             }
         }
     }
@@ -246,7 +246,7 @@ impl Survey<'_> {
             .iter()
             .any(|tree| tree.starts_with(&path) && *tree != path)
         {
-            self.roles.set(&path, Role::Metadata(tool));
+            self.roles.set(&path, RepositoryRole::Metadata(tool));
         }
         path
     }
@@ -267,7 +267,7 @@ impl Survey<'_> {
     fn protect(&mut self, path: &Path) {
         let path = self.protect_links(path);
         if !self.roles.protects(&path) {
-            self.roles.set(&path, Role::Setting);
+            self.roles.set(&path, RepositoryRole::Setting);
         }
     }
 
@@ -277,7 +277,7 @@ impl Survey<'_> {
         resolved
             .links
             .iter()
-            .for_each(|link| self.roles.set(link, Role::Setting));
+            .for_each(|link| self.roles.set(link, RepositoryRole::Setting));
 
         if let Ok(status) = path.metadata()
             && status.is_file()

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use afield_home_sys::terminal::Origin;
+use afield_home_sys::terminal::TerminalOrigin;
 use afield_home_sys::{object, proc};
 use afield_linux::Errno;
 
@@ -59,7 +59,8 @@ pub(crate) fn open(
                 };
                 handle as i64
             });
-            if let Some(message) = job_terminals::announcement(&open_files, handle, Origin::Reopened) {
+            if let Some(message) = job_terminals::announcement(&open_files, handle, TerminalOrigin::Reopened)
+            {
                 channel.send_message(0, &message);
             }
             channel.answer_operation(id, result, &[&[kind][..], &size.to_le_bytes()].concat());

@@ -23,7 +23,7 @@ use afield_proto::messages::{LossCause, Lost};
 use afield_proto::text::strip_os_error_codes;
 pub use afield_rerun::Policy;
 use afield_rerun::jobserver::JobServer;
-use afield_rerun::streams::{Role, file_id};
+use afield_rerun::streams::{DescriptorRole, file_id};
 use afield_rerun::{EffectJournal, Severity, outputs};
 use rustix::fs::FileType;
 
@@ -74,10 +74,12 @@ pub(crate) fn prepare(policy: &Policy, is_build_step: bool, descriptors: &[Descr
             {
                 let kind = rustix::fs::fstat(file).map(|status| FileType::from_raw_mode(status.st_mode));
                 match flags as i32 & libc::O_ACCMODE {
-                    libc::O_RDONLY if kind == Ok(FileType::Fifo) => journal.add_stream(id, Role::Input),
+                    libc::O_RDONLY if kind == Ok(FileType::Fifo) => {
+                        journal.add_stream(id, DescriptorRole::Input)
+                    }
                     libc::O_RDONLY => {}
-                    _ if terminal || Some(id) == messages => journal.add_stream(id, Role::Messages),
-                    _ => journal.add_stream(id, Role::Data),
+                    _ if terminal || Some(id) == messages => journal.add_stream(id, DescriptorRole::Messages),
+                    _ => journal.add_stream(id, DescriptorRole::Data),
                 }
             }
         }

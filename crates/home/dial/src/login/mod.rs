@@ -41,7 +41,7 @@ use afield_proto::place::Shell;
 use rustix::process::Signal;
 
 use messages::Messages;
-use program::Program;
+use program::Executable;
 
 /// Prefix of each line printed by the shell script that starts afield on a node. It distinguishes those lines
 /// from other login output.
@@ -210,7 +210,7 @@ type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
 pub struct Login {
     command: Command,
     stream: TcpStream,
-    program: Program,
+    program: Executable,
     /// The shell script that starts afield on the node, to be written to the login command's standard input.
     /// Empty if the command gets the script as an argument.
     script: String,
@@ -222,7 +222,7 @@ pub struct Login {
 /// connection carries the traffic between home and the node.
 pub struct Bootstrap {
     stream: TcpStream,
-    program: Program,
+    program: Executable,
     failed: Failed,
     pub messages: Messages,
 }
@@ -274,7 +274,7 @@ impl Login {
     /// Prepares to start a node through a user-configured command, such as `srun`. The command must connect
     /// its standard streams to a shell on the node.
     pub fn by_shell(shell: &Shell, environment: &[Vec<u8>], task: Task) -> io::Result<Self> {
-        let program = Program::own()?;
+        let program = Executable::own()?;
         // Two commands may reach different machines that have the same files and host name.
         let apart = apart((&shell.words, shell.instance), &shell.options)?;
         let script = program.script(task, &apart) + "\n";
@@ -298,7 +298,7 @@ impl Login {
 
     fn new(
         mut command: Command,
-        program: Program,
+        program: Executable,
         script: String,
         task: Task,
         failed: Failed,

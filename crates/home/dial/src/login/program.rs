@@ -12,12 +12,12 @@ use ring::digest::{Context, SHA256};
 use super::{SCRIPT, Task};
 
 /// Size and SHA-256 hash of the running executable.
-pub struct Program {
+pub struct Executable {
     bytes: u64,
     hash: String,
 }
 
-impl Program {
+impl Executable {
     pub fn own() -> io::Result<Self> {
         let mut file = File::open("/proc/self/exe")?;
         let mut head = vec![0; 4096];

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use afield_proto::ssh::{Destination, PLAIN};
 
 use super::askpass::UNANSWERED;
-use super::program::Program;
+use super::program::Executable;
 use super::{Login, Refusal, Task, last_lines, user_command};
 
 pub(super) const UNKNOWN_HOST: &str = "Host key verification failed";
@@ -36,7 +36,7 @@ impl Login {
         connection: Connection<'_>,
         task: Task,
     ) -> io::Result<Self> {
-        let program = Program::own()?;
+        let program = Executable::own()?;
         let mut command = user_command("ssh", environment);
         command.args(PLAIN);
         // With `ControlPersist`, ssh discards the messages of a `ProxyCommand`.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use rustix::fs::{self, Access, AtFlags, CWD, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 
 use super::{Attribute, Entry, File, Handle, Intent, Layer, Listed, NameMap, NewFile, Next, Object, Result};
-use crate::files::inodes::{Identity, open_path, stat_descriptor, stat_name};
+use crate::files::inodes::{InodeIdentity, open_path, stat_descriptor, stat_name};
 use crate::files::lock_memory::id_of;
 use crate::files::{proc_path, sys};
 
@@ -64,7 +64,7 @@ fn create_from(
 
     // The spare's own descriptor would have no name in `/proc` and in inotify events.
     let named = open_path(&*entry.directory, &entry.name)?;
-    if Identity::of(&stat_descriptor(&named)?) != Identity::of(&stat_descriptor(spare)?) {
+    if InodeIdentity::of(&stat_descriptor(&named)?) != InodeIdentity::of(&stat_descriptor(spare)?) {
         return Err(rustix::io::Errno::STALE);
     }
     let open = reopen(&named, flags - OFlags::TRUNC)?;
@@ -80,8 +80,8 @@ impl Layer for Host {
         let link = fs::readlinkat(CWD, &*proc_path(file), Vec::new())?;
         // The suffix can also be part of a real name.
         let is_unlinked = link.as_bytes().ends_with(DELETED)
-            && stat_name(CWD, &link).map(|stat| Identity::of(&stat))
-                != Ok(Identity::of(&stat_descriptor(file)?));
+            && stat_name(CWD, &link).map(|stat| InodeIdentity::of(&stat))
+                != Ok(InodeIdentity::of(&stat_descriptor(file)?));
         let mut path = link.into_bytes();
         if is_unlinked {
             path.truncate(path.len() - DELETED.len());

@@ -54,7 +54,7 @@ impl Entry {
 /// A log of the changes to home's files that invalidate one node's cache. All access, except reading
 /// [`NextSequence`], requires the lock in `Coherence`.
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct InvalidationLog {
     /// The most recent changes to files that the node caches, oldest first. The first has sequence number
     /// `end - entries.len()`, where `end` is the next unused number. Each has its time by the wall clock.
     entries: VecDeque<(Entry, u64)>,
@@ -74,7 +74,7 @@ impl NextSequence {
     }
 }
 
-impl Log {
+impl InvalidationLog {
     /// Logs a change to one of home's files, so that the node's cache will be invalidated. Drops the oldest
     /// entry if the log is full.
     pub fn push(&mut self, end: &NextSequence, change: Change<'_>) {
@@ -168,13 +168,13 @@ fn append_all<'a>(payload: &mut Vec<u8>, changes: impl Iterator<Item = Change<'a
 mod tests {
     use super::*;
 
-    fn drain_numbers(log: &mut Log, end: &NextSequence) -> Vec<u64> {
+    fn drain_numbers(log: &mut InvalidationLog, end: &NextSequence) -> Vec<u64> {
         let mut payload = Vec::new();
         log.take_pending(end, &mut payload);
         numbers(&payload)
     }
 
-    fn since(log: &Log, end: &NextSequence, begin: u64) -> Vec<u64> {
+    fn since(log: &InvalidationLog, end: &NextSequence, begin: u64) -> Vec<u64> {
         let mut payload = Vec::new();
         log.since(end, begin, &mut payload);
         numbers(&payload)
@@ -192,8 +192,8 @@ mod tests {
 
     #[test]
     fn changes_are_sent_once_and_replayed_for_older_requests() {
-        let (mut log, end) = (Log::default(), NextSequence::default());
-        let change = |log: &mut Log, inode| log.push(&end, Change::Attributes { inode });
+        let (mut log, end) = (InvalidationLog::default(), NextSequence::default());
+        let change = |log: &mut InvalidationLog, inode| log.push(&end, Change::Attributes { inode });
         assert!(!log.has_pending(&end));
         change(&mut log, 1);
         let began = end.get();
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn log_overflow_invalidates_everything() {
-        let (mut log, end) = (Log::default(), NextSequence::default());
+        let (mut log, end) = (InvalidationLog::default(), NextSequence::default());
         let began = end.get();
         for number in 0..ENTRIES_MAX.get() as u64 {
             log.push(
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn too_many_names_invalidate_only_their_directories() {
-        let (mut log, end) = (Log::default(), NextSequence::default());
+        let (mut log, end) = (InvalidationLog::default(), NextSequence::default());
         for number in 0..10_000 {
             let (directory, name) = (7 + number % 2, format!("{number:0100}"));
             log.push(
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn between_returns_only_the_given_range() {
-        let (mut log, end) = (Log::default(), NextSequence::default());
+        let (mut log, end) = (InvalidationLog::default(), NextSequence::default());
         for inode in 0..4 {
             log.push(&end, Change::Attributes { inode });
         }

@@ -83,9 +83,9 @@ use crate::chain::NameMap;
 use crate::files::proc_path;
 use event::{Event, Key};
 pub use kernel_files::{Candidate, KernelFile};
-use log::{Log, NextSequence};
+use log::{InvalidationLog, NextSequence};
 pub use mounts::{FileSystem, WatchError};
-pub use recalls::{Grant, Holder};
+pub use recalls::{DelegationGrant, Delegations};
 use remounts::Remounts;
 use sources::{Interface, Sources};
 pub use subscription::{ChangeGuard, LogPosition, Subscription};
@@ -192,7 +192,7 @@ struct Record {
 
 /// The state that home needs to send file cache invalidations to one node.
 struct Listener {
-    log: Log,
+    log: InvalidationLog,
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,

@@ -40,16 +40,16 @@ const LOCAL_TYPES: [(&str, u32); 16] = [
 ];
 
 /// The magic numbers of the file system types that other machines can change too.
-const SHARED_TYPES: [(u32, Client); 9] = [
-    (NFS_MAGIC, Client::Strict),
-    (0x0bd0_0bd0, Client::Strict), // Lustre
-    (0x4750_4653, Client::Strict), // GPFS
-    (0x00c3_6400, Client::Strict), // CephFS
-    (0x1983_0326, Client::Loose),  // BeeGFS
-    (0xff53_4d42, Client::Loose),  // CIFS
-    (0xfe53_4d42, Client::Loose),  // SMB2
-    (0x0102_1997, Client::Loose),  // 9p
-    (FUSE_MAGIC, Client::Loose),   // also virtiofs
+const SHARED_TYPES: [(u32, Consistency); 9] = [
+    (NFS_MAGIC, Consistency::Strict),
+    (0x0bd0_0bd0, Consistency::Strict), // Lustre
+    (0x4750_4653, Consistency::Strict), // GPFS
+    (0x00c3_6400, Consistency::Strict), // CephFS
+    (0x1983_0326, Consistency::Loose),  // BeeGFS
+    (0xff53_4d42, Consistency::Loose),  // CIFS
+    (0xfe53_4d42, Consistency::Loose),  // SMB2
+    (0x0102_1997, Consistency::Loose),  // 9p
+    (FUSE_MAGIC, Consistency::Loose),   // also virtiofs
 ];
 
 /// The FUSE types that make up their files' contents or attributes.
@@ -70,7 +70,7 @@ pub(super) fn is_local_type(kind: &str) -> bool {
 
 /// The guarantees of a shared file system's client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Client {
+pub enum Consistency {
     /// A file that has just been opened has current attributes, and a name has one spelling. Inode numbers are unique, and
     /// every change to a file or directory sets its ctime.
     Strict,
@@ -84,7 +84,7 @@ pub enum FileSystem {
     /// Every change raises an event.
     Local,
     /// This machine's changes raise events, and those of other clients show in the attributes.
-    Shared(Client),
+    Shared(Consistency),
     /// NFS, mounted with this option against caching.
     UncachedNfs(&'static str),
     /// Changes may go unnoticed, as on `/proc`.
@@ -100,10 +100,9 @@ impl FileSystem {
         };
 
         Ok(match sys::file_system(file.as_fd())?.0 {
-            _ if is_9p(file.as_fd())? => Self::Shared(Client::Loose),
-            NFS_MAGIC => {
-                find_option(&UNCACHED_NFS_OPTIONS)?.map_or(Self::Shared(Client::Strict), Self::UncachedNfs)
-            }
+            _ if is_9p(file.as_fd())? => Self::Shared(Consistency::Loose),
+            NFS_MAGIC => find_option(&UNCACHED_NFS_OPTIONS)?
+                .map_or(Self::Shared(Consistency::Strict), Self::UncachedNfs),
             FUSE_MAGIC
                 if read_mounts().map(|(mounts, device)| has_type(&mounts, device, &SYNTHETIC_TYPES))? =>
             {
@@ -123,7 +122,7 @@ impl FileSystem {
     }
 
     pub(crate) fn is_loose(self) -> bool {
-        self == Self::Shared(Client::Loose)
+        self == Self::Shared(Consistency::Loose)
     }
 
     pub(super) fn check_watchable(self) -> Result<(), WatchError> {

@@ -26,7 +26,7 @@ struct State {
 
 /// One node's delegations.
 #[derive(Debug)]
-pub struct Holder {
+pub struct Delegations {
     coherence: Weak<Coherence>,
     session: u32,
     state: Mutex<State>,
@@ -35,13 +35,13 @@ pub struct Holder {
 
 /// A delegation that a node has been given, and may have returned since.
 #[derive(Debug, Clone)]
-pub struct Grant {
-    holder: Weak<Holder>,
+pub struct DelegationGrant {
+    holder: Weak<Delegations>,
     epoch: u64,
 }
 
-impl Grant {
-    pub(crate) fn is_of(&self, holder: &Arc<Holder>) -> bool {
+impl DelegationGrant {
+    pub(crate) fn is_of(&self, holder: &Arc<Delegations>) -> bool {
         std::ptr::eq(self.holder.as_ptr(), Arc::as_ptr(holder))
     }
 
@@ -82,7 +82,7 @@ impl Grant {
     }
 }
 
-impl Holder {
+impl Delegations {
     pub(super) fn new(coherence: &Arc<Coherence>, session: u32) -> Arc<Self> {
         Arc::new(Self {
             coherence: Arc::downgrade(coherence),
@@ -93,8 +93,8 @@ impl Holder {
     }
 
     /// Returns the delegation of all files that the node holds.
-    pub fn grant(self: &Arc<Self>) -> Grant {
-        Grant {
+    pub fn grant(self: &Arc<Self>) -> DelegationGrant {
+        DelegationGrant {
             holder: Arc::downgrade(self),
             epoch: self.state.lock().epoch,
         }

@@ -11,12 +11,12 @@ use afield_link::invalidation::{self, Change, FreshAttributes};
 use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
 
-use super::log::{Log, NextSequence};
+use super::log::{InvalidationLog, NextSequence};
 use super::writable_directories::WritableDirectories;
 use super::{
-    Candidate, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, Holder, InodeAccess, Key,
-    LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError, Watcher,
-    WriteActivity, Writers, folds_case, notify_watchers, sys,
+    Candidate, Coherence, DIRECTORY_MASK, Delegations, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess,
+    Key, LINK_MASK, Listener, Mark, PROBES_OPEN_MAX, RESET_INTERVAL, Record, Search, State, WatchError,
+    Watcher, WriteActivity, Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::PathDescriptor;
 
@@ -31,7 +31,7 @@ impl Coherence {
         state.listeners.insert(
             number,
             Listener {
-                log: Log::default(),
+                log: InvalidationLog::default(),
                 end: Arc::clone(&end),
                 author: Arc::clone(&author),
                 inodes: table,
@@ -44,7 +44,7 @@ impl Coherence {
             },
         );
         Subscription {
-            holder: Holder::new(self, number),
+            holder: Delegations::new(self, number),
             coherence: Arc::clone(self),
             number,
             end,
@@ -58,7 +58,7 @@ impl Coherence {
 #[derive(Debug)]
 pub struct Subscription {
     /// The node's delegations.
-    pub holder: Arc<Holder>,
+    pub holder: Arc<Delegations>,
     pub(super) coherence: Arc<Coherence>,
     pub(super) number: u32,
     end: Arc<NextSequence>,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use afield_sync::Mutex;
 
 use super::event::Key;
-use super::{Grant, KernelFile};
+use super::{DelegationGrant, KernelFile};
 
 /// Maximum number of times per `PROBE_WINDOW` that home retests a file for writers. Home retests when an
 /// unidentified process opens the file. The test itself opens the file, so without a limit two afield daemons
@@ -47,7 +47,7 @@ pub struct Mark {
     search: AtomicU8,
     search_generation: AtomicU64,
     /// The latest delegation of the inode.
-    pub(super) grant: Mutex<Option<Grant>>,
+    pub(super) grant: Mutex<Option<DelegationGrant>>,
 }
 
 /// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.
@@ -92,9 +92,9 @@ impl Mark {
     }
 
     /// Returns the delegation of the inode, if a node has it.
-    pub(crate) fn file_grant(&self) -> Option<Grant> {
+    pub(crate) fn file_grant(&self) -> Option<DelegationGrant> {
         let grant = self.grant.lock().clone();
-        grant.filter(Grant::is_held)
+        grant.filter(DelegationGrant::is_held)
     }
 
     /// Returns true if fanotify still watches the inode.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_sync::{Mutex, MutexGuard};
 
-use super::inodes::{Identity, Inode, Pin};
+use super::inodes::{Inode, InodeIdentity, Pin};
 use super::{CachePolicy, Tree};
 use crate::chain::host_file;
 
@@ -52,9 +52,11 @@ impl Aliases {
     /// Fails if `statx` on the file fails.
     pub fn add_alias(&self, file: OwnedFd) -> std::io::Result<u64> {
         let file = self.tree.stored_in(&file).unwrap_or_else(|| host_file(file));
-        let inode = self
-            .tree
-            .enter(Identity::of(&self.tree.layers().stat(&file)?), file.as_fd(), None);
+        let inode = self.tree.enter(
+            InodeIdentity::of(&self.tree.layers().stat(&file)?),
+            file.as_fd(),
+            None,
+        );
         self.lock().push(inode.pin());
         self.tree.inodes.unlinked(&inode);
         self.tree.inodes.cache_descriptor(&inode, file);

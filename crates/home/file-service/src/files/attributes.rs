@@ -12,7 +12,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::cache_policy::{Cacheability, cache_timeout};
-use super::decode::{Reply, Request};
+use super::decode::{Reply, RequestCursor};
 use super::{CachePolicy, OpenFiles, Outcome, Result, Tree};
 use crate::chain::Attribute;
 
@@ -93,7 +93,7 @@ pub(super) fn get_attributes(
     tree: &Tree,
     cache: &CachePolicy,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<()> {
     let record: GetAttributesRequest = request.record()?;
@@ -115,7 +115,7 @@ pub(super) fn statx(
     tree: &Tree,
     cache: &CachePolicy,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<()> {
     let record: StatxRequest = request.record()?;
@@ -176,7 +176,7 @@ pub(super) fn set_attributes(
     tree: &Tree,
     cache: &CachePolicy,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let record: SetAttributesRequest = request.record()?;
@@ -253,14 +253,14 @@ pub(super) fn set_attributes(
     Ok(Outcome::Reply)
 }
 
-pub(super) fn file_system(tree: &Tree, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn file_system(tree: &Tree, request: &RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let descriptor = tree.descriptor(request.header.inode)?;
     reply.record(&file_system_of(&*descriptor)?);
     Ok(())
 }
 
 /// Syncs the file system that contains the request's inode.
-pub(super) fn sync_file_system(tree: &Tree, request: &Request<'_>) -> Result<()> {
+pub(super) fn sync_file_system(tree: &Tree, request: &RequestCursor<'_>) -> Result<()> {
     let descriptor = tree.descriptor(request.header.inode)?;
     let (layers, flags) = (tree.layers(), OFlags::NONBLOCK);
     match tree.inodes.get(request.header.inode)?.identity.kind {

@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::atime::Mounts;
 use super::attributes::attributes;
-use super::devices::Class;
+use super::devices::SizeReliability;
 use super::inodes::{DEPTH_MAX, Inode, PathDescriptor};
 use super::open::OpenFile;
 use super::{Result, Tree, shared};
@@ -426,7 +426,7 @@ impl CachePolicy {
             Err(failure) => failure,
         };
 
-        if self.tree.devices.class(inode.identity.device, file) == Class::Pseudo {
+        if self.tree.devices.class(inode.identity.device, file) == SizeReliability::Pseudo {
             return self
                 .tree
                 .credentials

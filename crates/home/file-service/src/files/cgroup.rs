@@ -16,7 +16,7 @@ use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
 use rustix::io::Errno;
 
 use super::cache_policy::Cacheability;
-use super::inodes::{Identity, Inode, stat_descriptor};
+use super::inodes::{Inode, InodeIdentity, stat_descriptor};
 use super::{Result, Tree, proc_path};
 use crate::chain::host_file;
 
@@ -72,7 +72,9 @@ pub(super) fn find_placeholder(
 
     let descriptor = rustix::io::fcntl_dupfd_cloexec(placeholder, 0)?;
     let stat = stat_descriptor(&descriptor)?;
-    let inode = tree.inodes.enter(Identity::of(&stat), Some((header.inode, name)));
+    let inode = tree
+        .inodes
+        .enter(InodeIdentity::of(&stat), Some((header.inode, name)));
     inode.set_unwatchable();
     tree.inodes.cache_descriptor(&inode, host_file(descriptor));
     tree.inodes.unlinked(&inode);

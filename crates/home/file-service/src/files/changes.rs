@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use afield_abi::fuse::{Opcode, OpenRequest};
 
-use super::decode::Request;
+use super::decode::RequestCursor;
 
 /// Counts the file-modifying requests from one node, to detect those that race with a prefetch.
 #[derive(Debug, Default)]
@@ -16,9 +16,9 @@ pub(super) struct Changes {
 /// Guard that counts a file-modifying request as in progress, so that a concurrent prefetch can detect the
 /// race.
 #[derive(Debug)]
-pub struct ChangeGuard<'a>(&'a Changes);
+pub struct ChangeInProgress<'a>(&'a Changes);
 
-impl Drop for ChangeGuard<'_> {
+impl Drop for ChangeInProgress<'_> {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Ordering::SeqCst);
     }
@@ -26,11 +26,11 @@ impl Drop for ChangeGuard<'_> {
 
 impl Changes {
     /// Returns a guard to hold while executing `request`, if it may modify files.
-    pub(super) fn begin(&self, opcode: Opcode, request: &Request<'_>) -> Option<ChangeGuard<'_>> {
+    pub(super) fn begin(&self, opcode: Opcode, request: &RequestCursor<'_>) -> Option<ChangeInProgress<'_>> {
         changes(opcode, request).then(|| {
             self.begun.fetch_add(1, Ordering::SeqCst);
             fence(Ordering::Release);
-            ChangeGuard(self)
+            ChangeInProgress(self)
         })
     }
 
@@ -46,7 +46,7 @@ impl Changes {
 
 /// Returns true if a FUSE request may modify files. Prefetching must detect such requests, because a node
 /// gets no cache invalidations for its own changes.
-pub(super) fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
+pub(super) fn changes(opcode: Opcode, request: &RequestCursor<'_>) -> bool {
     match opcode {
         Opcode::Open => {
             let mut request = request.clone();

@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, IoSlice, ReadWriteFlags};
 
-use super::decode::{Reply, Request};
+use super::decode::{Reply, RequestCursor};
 use super::inodes::stat_descriptor;
 use super::open::OpenFile;
 use super::{
@@ -27,7 +27,11 @@ use crate::chain::{Contents, Extent, Intent, Next, host_file};
 /// `RWF_NOAPPEND`: write at the offset although the file was opened to append.
 const NO_APPEND: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x20);
 
-pub(super) fn read(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn read(
+    open_files: &OpenFiles,
+    request: &mut RequestCursor<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let record: ReadRequest = request.record()?;
     let file = open_files.open_file(record.handle, request.header.inode)?;
     // The read that finds the end follows a short one, so its offset need not be aligned.
@@ -57,7 +61,7 @@ pub(super) fn read(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mu
 pub(super) fn write(
     tree: &Tree,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
     let record: WriteRequest = request.record()?;
@@ -105,7 +109,7 @@ pub(super) fn write(
     Ok(Outcome::Reply)
 }
 
-pub(super) fn allocate(open_files: &OpenFiles, request: &mut Request<'_>) -> Result<()> {
+pub(super) fn allocate(open_files: &OpenFiles, request: &mut RequestCursor<'_>) -> Result<()> {
     let record: AllocateRequest = request.record()?;
     let file = open_files.open_file(record.handle, request.header.inode)?;
     let mode = FallocateFlags::from_bits_retain(record.mode);
@@ -118,7 +122,11 @@ pub(super) fn allocate(open_files: &OpenFiles, request: &mut Request<'_>) -> Res
     }
 }
 
-pub(super) fn seek(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn seek(
+    open_files: &OpenFiles,
+    request: &mut RequestCursor<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let record: SeekRequest = request.record()?;
     let file = open_files.open_file(record.handle, request.header.inode)?;
     // The node's kernel tracks the file position; the position at home is unused.
@@ -140,7 +148,7 @@ pub(super) fn seek(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mu
 /// the reply format with a 64-bit byte count.
 pub(super) fn copy_range(
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
     wide: bool,
 ) -> Result<()> {
@@ -162,7 +170,7 @@ pub(super) fn copy_range(
     Ok(())
 }
 
-pub(super) fn sync(open_files: &OpenFiles, request: &mut Request<'_>) -> Result<()> {
+pub(super) fn sync(open_files: &OpenFiles, request: &mut RequestCursor<'_>) -> Result<()> {
     let record: SyncRequest = request.record()?;
     let open = open_files.open_any(record.handle, request.header.inode)?;
     if record.flags & SYNC_DATA_ONLY != 0 {
@@ -176,7 +184,7 @@ pub(super) fn ioctl(
     tree: &Tree,
     cache: &CachePolicy,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<()> {
     let record: IoctlRequest = request.record()?;
@@ -210,7 +218,11 @@ pub(super) fn ioctl(
     Ok(())
 }
 
-pub(super) fn poll(open_files: &OpenFiles, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn poll(
+    open_files: &OpenFiles,
+    request: &mut RequestCursor<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let record: PollRequest = request.record()?;
     let open = open_files.open_any(record.handle, request.header.inode)?;
     let events = PollFlags::from_bits_truncate(record.events as u16);

@@ -13,7 +13,7 @@ use super::Result;
 
 /// A cursor that parses a FUSE request sequentially.
 #[derive(Debug, Clone)]
-pub struct Request<'a> {
+pub struct RequestCursor<'a> {
     /// The validated request header.
     pub header: RequestHeader,
     /// The part of the FUSE request's body that has not been parsed yet, without any trailing FUSE
@@ -21,7 +21,7 @@ pub struct Request<'a> {
     body: &'a [u8],
 }
 
-impl<'a> Request<'a> {
+impl<'a> RequestCursor<'a> {
     /// Splits a FUSE request into header and body. Returns `Err(None)` if the header is incomplete, in which
     /// case home cannot even reply with an error.
     pub fn new(bytes: &'a [u8]) -> std::result::Result<Self, Option<RequestHeader>> {

@@ -19,8 +19,8 @@ use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
-use super::decode::Request;
-use super::inodes::Identity;
+use super::decode::RequestCursor;
+use super::inodes::InodeIdentity;
 use super::overlaps::Overlaps;
 use super::{CachePolicy, Result, Tree, write_behind};
 
@@ -103,7 +103,7 @@ impl Deferral {
     /// The request must have been executed [in arrival order](super::FileService::is_in_order). Call before sending the
     /// reply or reading the node's next frame.
     pub fn failure(&self, request: &[u8], reply: &[u8]) -> Option<String> {
-        let request = Request::new(request).ok()?;
+        let request = RequestCursor::new(request).ok()?;
         let opcode = Opcode::from_wire(request.header.opcode).filter(|_| is_deferred(&request.header))?;
 
         // Another process may have come between the check before the request and its execution.
@@ -112,7 +112,7 @@ impl Deferral {
         overlap.or(error)
     }
 
-    fn check_reply(&self, opcode: Opcode, mut request: Request<'_>, reply: &[u8]) -> Option<String> {
+    fn check_reply(&self, opcode: Opcode, mut request: RequestCursor<'_>, reply: &[u8]) -> Option<String> {
         let (header, name) = (request.header, request.clone().entry_name());
         let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
         let errno = afield_linux::Errno::from_raw(-status.error);
@@ -141,7 +141,7 @@ impl Deferral {
     }
 
     /// Corrects what the node has assumed about a request that has succeeded.
-    fn check_success(&self, opcode: Opcode, request: Request<'_>, body: &[u8]) {
+    fn check_success(&self, opcode: Opcode, request: RequestCursor<'_>, body: &[u8]) {
         match (opcode, EntryReply::read_from_prefix(body)) {
             (Opcode::Link, Ok((entry, _))) => {
                 // The node counts this lookup as one of its own.
@@ -161,7 +161,7 @@ impl Deferral {
     fn check_creation(
         &self,
         opcode: Opcode,
-        request: Request<'_>,
+        request: RequestCursor<'_>,
         errno: afield_linux::Errno,
         body: &[u8],
     ) -> Option<afield_linux::Errno> {
@@ -210,7 +210,7 @@ fn keeps_cache(open: &[u8]) -> bool {
 }
 
 /// Returns whether an `OPEN` or `CREATE` is for appending, in which case the node caches no data.
-fn appends(mut request: Request<'_>) -> bool {
+fn appends(mut request: RequestCursor<'_>) -> bool {
     // Both records begin with the flags.
     request
         .record::<u32>()
@@ -223,6 +223,6 @@ pub(super) fn assign_inode(tree: &Tree, header: &RequestHeader, stat: impl FnOnc
     if is_deferred(header)
         && let Ok(stat) = stat()
     {
-        tree.inodes.assign(assigned_id(header), Identity::of(&stat));
+        tree.inodes.assign(assigned_id(header), InodeIdentity::of(&stat));
     }
 }

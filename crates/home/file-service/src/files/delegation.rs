@@ -12,10 +12,10 @@ use afield_linux::{Limit, Pid};
 use afield_sync::Mutex;
 use rustix::io::Errno;
 
-use super::decode::Request;
-use super::inodes::Identity;
+use super::decode::RequestCursor;
+use super::inodes::InodeIdentity;
 use super::{CachePolicy, Result, Tree, changes};
-use crate::coherence::{Grant, Mark};
+use crate::coherence::{DelegationGrant, Mark};
 
 /// Maximum total size of the names in a directory that the user has named.
 const NAMES_BYTES_MAX: Limit = Limit::new(512 << 10, 64);
@@ -99,7 +99,11 @@ impl Delegations {
     }
 
     /// Returns the inodes that a request may change and that other nodes hold.
-    pub(super) fn conflicts(&self, opcode: Opcode, request: &Request<'_>) -> Vec<(Arc<Mark>, Grant)> {
+    pub(super) fn conflicts(
+        &self,
+        opcode: Opcode,
+        request: &RequestCursor<'_>,
+    ) -> Vec<(Arc<Mark>, DelegationGrant)> {
         let session = self.cache.coherence();
         let Some(session) =
             session.filter(|session| changes::changes(opcode, request) && session.has_others())
@@ -114,7 +118,12 @@ impl Delegations {
     }
 
     /// Recalls what other nodes hold of the inodes that a request may change, if it `may_wait`. Returns what they still hold.
-    pub(super) fn recall_for(&self, opcode: Opcode, request: &Request<'_>, may_wait: bool) -> Vec<Arc<Mark>> {
+    pub(super) fn recall_for(
+        &self,
+        opcode: Opcode,
+        request: &RequestCursor<'_>,
+        may_wait: bool,
+    ) -> Vec<Arc<Mark>> {
         // The holder continues until the recall reaches it, so a name may lead to another file after the wait.
         loop {
             let held = self.conflicts(opcode, request);
@@ -145,13 +154,13 @@ pub(super) fn is_owned(tree: &Tree, pid: Pid, directory: u64) -> Option<bool> {
 }
 
 /// Returns the inodes whose names or permissions a request may change, or that it opens.
-pub(super) fn changed_by(tree: &Tree, opcode: Opcode, mut request: Request<'_>) -> Result<Vec<u64>> {
+pub(super) fn changed_by(tree: &Tree, opcode: Opcode, mut request: RequestCursor<'_>) -> Result<Vec<u64>> {
     let inode = request.header.inode;
     let entry = |directory: u64, name: &CStr| {
         let stat = tree
             .layers()
             .stat_entry(&tree.descriptor(directory).ok()?.entry(name));
-        Some(tree.inodes.find(&Identity::of(&stat.ok()?))?.id)
+        Some(tree.inodes.find(&InodeIdentity::of(&stat.ok()?))?.id)
     };
 
     let mut inodes = vec![inode];

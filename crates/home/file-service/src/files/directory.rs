@@ -18,8 +18,8 @@ use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::cache_policy::Cacheability;
-use super::decode::{Reply, Request};
-use super::inodes::{Identity, Inode, PathDescriptor, Pin};
+use super::decode::{Reply, RequestCursor};
+use super::inodes::{Inode, InodeIdentity, PathDescriptor, Pin};
 use super::{CachePolicy, DATA_BYTES_MAX, OpenFiles, Result, Tree, sys};
 use crate::chain::{Level, Listed};
 use crate::coherence::LogPosition;
@@ -191,7 +191,7 @@ pub(super) fn read_directory(
     tree: &Tree,
     cache: &CachePolicy,
     open_files: &OpenFiles,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     reply: &mut Reply<'_>,
     plus: bool,
 ) -> Result<()> {
@@ -293,7 +293,7 @@ fn entry_of(
     }
 
     let place = Some((directory.inode.0.id, name));
-    let identity = Identity::of(&stat);
+    let identity = InodeIdentity::of(&stat);
     let inode = match tree
         .has_ambiguous_numbers(directory.inode.0.id)
         .then(|| tree.layers().lookup(&file.entry(name)))
@@ -333,7 +333,7 @@ fn watch_and_stat_by_name(
         .map(|resident| resident.file.clone())
         .or_else(|| {
             let file = layers.lookup(&directory.entry(name)).ok()?;
-            (Identity::of(&layers.stat(&file).ok()?) == inode.identity).then_some(file)
+            (InodeIdentity::of(&layers.stat(&file).ok()?) == inode.identity).then_some(file)
         });
     let Some(file) = file else {
         return (stat, Cacheability::Uncacheable);

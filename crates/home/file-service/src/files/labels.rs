@@ -17,8 +17,8 @@ use afield_sync::Mutex;
 use rustix::fs::{Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
-use super::decode::{Reply, Request};
-use super::devices::Class;
+use super::decode::{Reply, RequestCursor};
+use super::devices::SizeReliability;
 use super::{Result, Tree, file_system_of, proc_path};
 
 const SELINUXFS_MAGIC: u32 = 0xf97c_ff8c;
@@ -120,7 +120,7 @@ impl Labels {
         &self,
         tree: &Tree,
         opcode: Opcode,
-        mut request: Request<'_>,
+        mut request: RequestCursor<'_>,
         reply: &mut Reply<'_>,
     ) -> Result<bool> {
         let (inode, pid) = (request.header.inode, request.header.pid);
@@ -172,7 +172,7 @@ fn is_fscreate(tree: &Tree, inode: u64, pid: Pid) -> Result<bool> {
     let inode = tree.inodes.get(inode)?;
     let reached = tree.descriptor_of(&inode)?;
     Ok(
-        tree.devices.class(inode.identity.device, &*reached) == Class::Pseudo
+        tree.devices.class(inode.identity.device, &*reached) == SizeReliability::Pseudo
             && tree.layers().path(&reached.file)? == Path::new(&format!("/proc/{pid}/attr/fscreate")),
     )
 }

@@ -18,7 +18,7 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
-use super::decode::{Reply, Request};
+use super::decode::{Reply, RequestCursor};
 use super::inodes::stat_descriptor;
 use super::open::{Open, OpenFile};
 use super::owner_locks::Owner;
@@ -122,7 +122,7 @@ impl LockWait {
 /// Returns whether a FUSE request tests, takes or releases a POSIX record lock. The guest's deputy executes
 /// such requests.
 pub fn is_record_lock(request: &[u8]) -> bool {
-    let Ok(mut request) = Request::new(request) else {
+    let Ok(mut request) = RequestCursor::new(request) else {
         return false;
     };
     let is_lock = matches!(
@@ -137,7 +137,7 @@ pub fn is_record_lock(request: &[u8]) -> bool {
 
 pub(super) fn lock(
     files: &FileService,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     opcode: Opcode,
     reply: &mut Reply<'_>,
 ) -> Result<Outcome> {
@@ -154,7 +154,7 @@ pub(super) fn lock(
 
 fn lock_now(
     FileService { tree, open_files, .. }: &FileService,
-    request: &Request<'_>,
+    request: &RequestCursor<'_>,
     record: LockRequest,
     opcode: Opcode,
     reply: &mut Reply<'_>,
@@ -241,7 +241,7 @@ fn lock_now(
 
 fn flock(
     tree: &Tree,
-    request: &Request<'_>,
+    request: &RequestCursor<'_>,
     record: &LockRequest,
     wait: bool,
     open: Open,

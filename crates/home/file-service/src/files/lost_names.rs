@@ -10,7 +10,7 @@ use std::ffi::{CStr, CString};
 use afield_link::invalidation::Change;
 use rustix::io::Errno;
 
-use super::inodes::{Identity, Inode};
+use super::inodes::{Inode, InodeIdentity};
 use super::{CachePolicy, Tree};
 
 /// Each lookup tests all of a file's other names. A node's cache loses the older ones instead.
@@ -43,7 +43,7 @@ pub(super) fn check(tree: &Tree, cache: &CachePolicy, inode: &Inode) -> u64 {
     for (age, (parent, name)) in names.iter().rev().enumerate() {
         let stat = (tree.descriptor(*parent)).and_then(|it| tree.layers().stat_entry(&it.entry(name)));
         let is_lost = match stat {
-            Ok(stat) => Identity::of(&stat) != inode.identity,
+            Ok(stat) => InodeIdentity::of(&stat) != inode.identity,
             Err(errno) => matches!(errno, Errno::NOENT | Errno::STALE),
         };
         if !is_lost && age < NAMES_MAX {

@@ -98,8 +98,8 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::chain::{Chain, Level};
-use crate::coherence::mounts::Client;
-use crate::coherence::{Coherence, FileSystem, Grant};
+use crate::coherence::mounts::Consistency;
+use crate::coherence::{Coherence, DelegationGrant, FileSystem};
 pub use aliases::Aliases;
 pub use attributes::file_system_of;
 use cache_policy::may_change;
@@ -107,7 +107,7 @@ pub use cache_policy::{CachePolicy, Validity};
 pub use callers::Callers;
 use changes::Changes;
 pub use contents::{load_hashes, save_hashes};
-use decode::{Reply, Request};
+use decode::{Reply, RequestCursor};
 pub use deferred::Deferral;
 use delegation::Delegations;
 pub use descriptor_budget::DescriptorUsage;
@@ -284,13 +284,13 @@ impl FileService {
     }
 
     /// Treats the root's file system as a shared one, for a simulation. Call before the first request.
-    pub fn assume_shared(&self, client: Client) {
+    pub fn assume_shared(&self, client: Consistency) {
         self.tree.devices.assume(FileSystem::Shared(client));
     }
 
     /// Executes a node's FUSE request on home's files, and appends the FUSE reply, if any, to `reply`.
     pub fn handle(&self, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
-        let mut request = match Request::new(request) {
+        let mut request = match RequestCursor::new(request) {
             Ok(request) => request,
             Err(None) => return Outcome::NoReply,
             Err(Some(header)) => {
@@ -346,7 +346,7 @@ impl FileService {
     }
 
     /// Returns whether a request can decide a race with another client of a shared file system.
-    fn is_barrier(&self, mut request: Request<'_>) -> bool {
+    fn is_barrier(&self, mut request: RequestCursor<'_>) -> bool {
         use Opcode::{Link, MakeDirectory, MakeNode, RemoveDirectory, Rename, Rename2, SymbolicLink, Unlink};
 
         let header = request.header;
@@ -390,10 +390,10 @@ impl FileService {
     /// * closes that other processes may be waiting for;
     /// * the request that sets a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
-        Request::new(request).is_ok_and(|request| self.needs_order(request))
+        RequestCursor::new(request).is_ok_and(|request| self.needs_order(request))
     }
 
-    fn needs_order(&self, mut request: Request<'_>) -> bool {
+    fn needs_order(&self, mut request: RequestCursor<'_>) -> bool {
         match Opcode::from_wire(request.header.opcode) {
             _ if is_deferred(&request.header) => true,
             Some(Opcode::NotifyReply) => true,
@@ -429,8 +429,8 @@ impl FileService {
     }
 
     /// Returns the delegations for whose return [`handle`](Self::handle) would wait.
-    pub fn conflicts(&self, request: &[u8]) -> Vec<Grant> {
-        let request = Request::new(request).ok();
+    pub fn conflicts(&self, request: &[u8]) -> Vec<DelegationGrant> {
+        let request = RequestCursor::new(request).ok();
         let opcode = request
             .as_ref()
             .and_then(|request| Opcode::from_wire(request.header.opcode));
@@ -440,7 +440,7 @@ impl FileService {
         })
     }
 
-    fn take_back(&self, request: &mut Request<'_>) -> Result<()> {
+    fn take_back(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let delegation = Delegation::from_wire(request.record()?).ok_or(Errno::INVAL)?;
         let session = self.cache.coherence().ok_or(Errno::INVAL)?;
         match delegation {
@@ -451,7 +451,12 @@ impl FileService {
         Ok(())
     }
 
-    fn execute(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
+    fn execute(
+        &self,
+        opcode: Opcode,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<Outcome> {
         let header = request.header;
         if self.deferral.overlaps.find(opcode, request).is_some() {
             return Err(Errno::BUSY);
@@ -490,7 +495,12 @@ impl FileService {
         Ok(outcome)
     }
 
-    fn dispatch(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
+    fn dispatch(
+        &self,
+        opcode: Opcode,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<Outcome> {
         let (tree, cache, open_files) = (&*self.tree, &*self.cache, &*self.open_files);
         let header = request.header;
         match opcode {

@@ -18,8 +18,8 @@ use rustix::io::Errno;
 
 use super::cache_policy::{Cacheability, cache_timeout};
 use super::credentials::with_umask;
-use super::decode::{Reply, Request};
-use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor};
+use super::decode::{Reply, RequestCursor};
+use super::inodes::{Inode, InodeIdentity, PathDescriptor, open_path, stat_descriptor};
 use super::labels::Labels;
 use super::open::OPEN_FLAGS;
 use super::spares::SpareInodes;
@@ -99,7 +99,7 @@ impl Names {
                     .or_else(pipe)
                     .ok_or(Errno::NOENT)?;
                 let stat = stat_descriptor(&descriptor)?;
-                let identity = Identity::of(&stat);
+                let identity = InodeIdentity::of(&stat);
                 if identity.kind != libc::S_IFIFO {
                     self.tree.devices.preserve_inode_numbers(identity.device);
                 }
@@ -121,7 +121,7 @@ impl Names {
 
         // An inode with a cached descriptor needs only the `statx` above. Others are opened to pin their
         // identity.
-        let identity = Identity::of(&stat);
+        let identity = InodeIdentity::of(&stat);
         self.tree.inodes.supersede(&identity);
         let is_ambiguous = overlay_links::is_ambiguous(directory, &stat);
         if !is_ambiguous
@@ -135,7 +135,7 @@ impl Names {
         let stat = layers.stat(&descriptor)?;
         let identity = match is_ambiguous {
             true => overlay_links::identify_link(&self.tree, &descriptor, &stat, (parent, name)),
-            false => Identity::of(&stat),
+            false => InodeIdentity::of(&stat),
         };
         let inode = self
             .tree
@@ -169,7 +169,7 @@ impl Names {
         }
     }
 
-    pub(super) fn lookup(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn lookup(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let name = request.component()?;
         let parent = self.tree.inodes.get(request.header.inode)?;
         let layers = self.tree.layers_for(request.header.pid);
@@ -206,7 +206,7 @@ impl Names {
                     )?
                 };
                 let stat = layers.stat(&descriptor)?;
-                let inode = self.tree.inodes.enter(Identity::of(&stat), None);
+                let inode = self.tree.inodes.enter(InodeIdentity::of(&stat), None);
                 self.tree.inodes.cache_descriptor(&inode, descriptor);
                 (inode, stat, Cacheability::Uncacheable)
             }
@@ -293,7 +293,7 @@ impl Names {
         let mut stat = stat_descriptor(&**directory)?;
         stat.stx_ino = u64::MAX - self.placeholder_count.fetch_add(1, Ordering::Relaxed);
         stat.stx_mode = (kind | 0o777) as u16;
-        let inode = self.tree.inodes.enter(Identity::of(&stat), None);
+        let inode = self.tree.inodes.enter(InodeIdentity::of(&stat), None);
         reply.record(
             &self
                 .cache
@@ -302,13 +302,13 @@ impl Names {
         Ok(())
     }
 
-    pub(super) fn forget(&self, request: &mut Request<'_>) -> Result<()> {
+    pub(super) fn forget(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let record: ForgetRequest = request.record()?;
         self.cache.forget_inode(request.header.inode, record.lookups);
         Ok(())
     }
 
-    pub(super) fn batch_forget(&self, request: &mut Request<'_>) -> Result<()> {
+    pub(super) fn batch_forget(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let record: BatchForgetRequest = request.record()?;
         for _ in 0..record.count {
             // Stops here if `count` exceeds the number of records.
@@ -318,7 +318,7 @@ impl Names {
         Ok(())
     }
 
-    pub(super) fn read_link(&self, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn read_link(&self, request: &RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let inode = self.tree.inodes.get(request.header.inode)?;
         if inode.identity.kind != libc::S_IFLNK {
             return Err(Errno::INVAL);
@@ -339,7 +339,7 @@ impl Names {
     pub(super) fn create(
         &self,
         labels: &Labels,
-        request: &mut Request<'_>,
+        request: &mut RequestCursor<'_>,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
         let record: CreateRequest = request.record()?;
@@ -408,7 +408,7 @@ impl Names {
     }
 
     /// Gives the file at `name` the ID that the node has chosen, if it has deferred `request`.
-    fn assign_entry(&self, request: &Request<'_>, directory: &PathDescriptor, name: &CStr) {
+    fn assign_entry(&self, request: &RequestCursor<'_>, directory: &PathDescriptor, name: &CStr) {
         let stat = || {
             self.tree
                 .layers_for(request.header.pid)
@@ -417,7 +417,7 @@ impl Names {
         deferred::assign_inode(&self.tree, &request.header, stat);
     }
 
-    pub(super) fn symbolic_link(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn symbolic_link(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let (name, target) = (request.name()?, request.text()?);
         let parent = request.header.inode;
         let directory = self.tree.descriptor(parent)?;
@@ -428,7 +428,7 @@ impl Names {
         self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
-    pub(super) fn make_node(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn make_node(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: MakeNodeRequest = request.record()?;
         let name = request.name()?;
         let parent = request.header.inode;
@@ -445,7 +445,11 @@ impl Names {
         self.reply_created(parent, &directory, name, kind.as_raw_mode(), reply)
     }
 
-    pub(super) fn make_directory(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn make_directory(
+        &self,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<()> {
         let record: MakeDirectoryRequest = request.record()?;
         let name = request.name()?;
         let parent = request.header.inode;
@@ -491,7 +495,7 @@ impl Names {
 
     pub(super) fn remove(
         &self,
-        request: &mut Request<'_>,
+        request: &mut RequestCursor<'_>,
         flags: AtFlags,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
@@ -515,12 +519,12 @@ impl Names {
         Ok(())
     }
 
-    pub(super) fn rename(&self, request: &mut Request<'_>) -> Result<()> {
+    pub(super) fn rename(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let record: RenameRequest = request.record()?;
         self.move_name(request, record.new_directory, RenameFlags::empty())
     }
 
-    pub(super) fn rename2(&self, request: &mut Request<'_>) -> Result<()> {
+    pub(super) fn rename2(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let record: Rename2Request = request.record()?;
         let flags = RenameFlags::from_bits_retain(record.flags);
         // Reject `RENAME_WHITEOUT`, which creates a device that is meaningful only to a mount at home.
@@ -530,7 +534,7 @@ impl Names {
         self.move_name(request, record.new_directory, flags)
     }
 
-    fn move_name(&self, request: &mut Request<'_>, new_parent: u64, flags: RenameFlags) -> Result<()> {
+    fn move_name(&self, request: &mut RequestCursor<'_>, new_parent: u64, flags: RenameFlags) -> Result<()> {
         let (old, new) = (request.name()?, request.name()?);
         let old_parent = request.header.inode;
         let old_directory = self.tree.descriptor(old_parent)?;
@@ -571,7 +575,7 @@ impl Names {
         Ok(())
     }
 
-    pub(super) fn link(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn link(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: LinkRequest = request.record()?;
         let name = request.name()?;
         let parent = request.header.inode;

@@ -12,7 +12,7 @@ use afield_link::deferred::{HOLDS, is_deferred};
 use afield_linux::Pid;
 use afield_sync::Mutex;
 
-use super::decode::Request;
+use super::decode::RequestCursor;
 use super::delegation::{changed_by, is_owned};
 use super::{CachePolicy, Tree};
 use crate::coherence::ForeignChange;
@@ -35,7 +35,7 @@ impl Overlaps {
     }
 
     /// Returns a change that overlaps with a request, if the node has deferred that under a delegation.
-    pub(super) fn find(&self, opcode: Opcode, request: &Request<'_>) -> Option<ForeignChange> {
+    pub(super) fn find(&self, opcode: Opcode, request: &RequestCursor<'_>) -> Option<ForeignChange> {
         let header = request.header;
         let session = self
             .cache
@@ -63,7 +63,7 @@ impl Overlaps {
     }
 
     /// Like [`find`](Self::find), but returns a description for the user.
-    pub(super) fn describe(&self, opcode: Opcode, request: &Request<'_>) -> Option<String> {
+    pub(super) fn describe(&self, opcode: Opcode, request: &RequestCursor<'_>) -> Option<String> {
         let own = |name| self.tree.shown_path(request.header.inode, name);
         let cause = match self.find(opcode, request)? {
             ForeignChange::Unknown => {

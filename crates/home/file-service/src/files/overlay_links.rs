@@ -11,7 +11,7 @@ use afield_sync::Mutex;
 use rustix::fs::Statx;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-use super::inodes::{Identity, PathDescriptor};
+use super::inodes::{InodeIdentity, PathDescriptor};
 use super::{Result, Tree, proc_path};
 use crate::chain::File;
 
@@ -30,8 +30,8 @@ pub(super) fn identify_link(
     file: &File,
     stat: &Statx,
     (parent, name): (u64, &CStr),
-) -> Identity {
-    let shared = Identity::of(stat);
+) -> InodeIdentity {
+    let shared = InodeIdentity::of(stat);
     let own = shared.for_link(parent, name);
 
     let is_separate = tree.inodes.find(&own).is_some()

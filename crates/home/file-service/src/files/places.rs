@@ -12,8 +12,8 @@ use afield_sync::Mutex;
 use rustix::io::Errno;
 
 use super::Tree;
-use super::devices::Class;
-use super::inodes::{Identity, Inode};
+use super::devices::SizeReliability;
+use super::inodes::{Inode, InodeIdentity};
 use super::overlay_links::is_same_inode;
 use crate::coherence::FileSystem;
 
@@ -59,7 +59,9 @@ impl Tree {
             let inode = self.inodes.get(parent)?;
             let directory = self.descriptor_of(&inode)?;
             Ok::<_, Errno>(match self.inodes.classify(&inode, directory.as_fd())? {
-                FileSystem::Other => self.devices.class(inode.identity.device, &directory) == Class::Unknown,
+                FileSystem::Other => {
+                    self.devices.class(inode.identity.device, &directory) == SizeReliability::Unknown
+                }
                 on => on.is_loose(),
             })
         };
@@ -70,7 +72,7 @@ impl Tree {
     /// Finds or adds the inode of `file`, which was found at `place`, and increments its lookup count.
     pub(super) fn enter(
         &self,
-        identity: Identity,
+        identity: InodeIdentity,
         file: BorrowedFd<'_>,
         place: Option<Place<'_>>,
     ) -> Arc<Inode> {
@@ -120,7 +122,7 @@ impl Tree {
     pub(super) fn inode_at(&self, place: Place<'_>) -> Option<Arc<Inode>> {
         let directory = self.descriptor(place.0).ok()?;
         let entry = directory.entry(place.1);
-        let identity = Identity::of(&self.layers().stat_entry(&entry).ok()?);
+        let identity = InodeIdentity::of(&self.layers().stat_entry(&entry).ok()?);
         if !self.has_ambiguous_numbers(place.0) {
             return self.inodes.find(&identity);
         }
@@ -133,13 +135,13 @@ impl Tree {
     }
 
     /// Returns the known inode of the open `file`.
-    pub(super) fn inode_of(&self, identity: &Identity, file: BorrowedFd<'_>) -> Option<Arc<Inode>> {
+    pub(super) fn inode_of(&self, identity: &InodeIdentity, file: BorrowedFd<'_>) -> Option<Arc<Inode>> {
         self.find_same(identity, file)
             .or_else(|| self.inodes.find(identity))
     }
 
     /// Searches for `file` among all inodes that have its number.
-    fn find_same(&self, identity: &Identity, file: BorrowedFd<'_>) -> Option<Arc<Inode>> {
+    fn find_same(&self, identity: &InodeIdentity, file: BorrowedFd<'_>) -> Option<Arc<Inode>> {
         let named: Vec<_> = self
             .places
             .0

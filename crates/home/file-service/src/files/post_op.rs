@@ -17,8 +17,8 @@ use rustix::fs::{OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::decode::Request;
-use super::inodes::Identity;
+use super::decode::RequestCursor;
+use super::inodes::InodeIdentity;
 use super::spares::SpareInodes;
 use super::{CachePolicy, Deferral, Delegations, OpenFiles, Result, Tree};
 
@@ -38,7 +38,13 @@ pub(super) struct PostOp<'a> {
 impl PostOp<'_> {
     /// Appends to a FUSE reply the new attributes of the inodes that the request modified, so that the node
     /// can cache them.
-    pub(super) fn append(&self, opcode: Opcode, mut request: Request<'_>, reply: &mut Vec<u8>, start: usize) {
+    pub(super) fn append(
+        &self,
+        opcode: Opcode,
+        mut request: RequestCursor<'_>,
+        reply: &mut Vec<u8>,
+        start: usize,
+    ) {
         if self.cache.coherence().is_none() {
             return;
         }
@@ -160,7 +166,7 @@ impl PostOp<'_> {
     }
 
     /// Makes the spare inodes that a `CREATE` asks for. `request` must have been parsed up to the name.
-    fn make_spares(&self, request: &mut Request<'_>) -> Vec<PostOpAttributes> {
+    fn make_spares(&self, request: &mut RequestCursor<'_>) -> Vec<PostOpAttributes> {
         let directory = request.header.inode;
         let wanted = request.name().and_then(|_| request.record::<Spares>());
         // A watch would report them.
@@ -290,7 +296,7 @@ impl PostOp<'_> {
     /// up to the old and new names.
     fn after_move(
         &self,
-        request: &mut Request<'_>,
+        request: &mut RequestCursor<'_>,
         to: u64,
     ) -> impl Iterator<Item = PostOpAttributes> + use<> {
         let inode = request.header.inode;
@@ -314,7 +320,7 @@ impl PostOp<'_> {
 
         let moved = inspect(to, new)
             .ok()
-            .and_then(|stat| self.tree.inodes.find(&Identity::of(&stat)))
+            .and_then(|stat| self.tree.inodes.find(&InodeIdentity::of(&stat)))
             .and_then(|moved| self.post_op_attributes(moved.id, 0));
         let to = (to != inode).then(|| self.after_directory(to)).flatten();
         [from, to, moved].into_iter().flatten()

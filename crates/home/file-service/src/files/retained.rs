@@ -16,7 +16,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::decode::{Reply, Request};
+use super::decode::{Reply, RequestCursor};
 use super::inodes::{Inode, stat_descriptor};
 use super::open::OpenFile;
 use super::{CachePolicy, OpenFiles, Outcome, Result, Tree, allows_write_behind, proc_path};
@@ -146,7 +146,7 @@ pub(super) fn write_retained(
 /// series.
 pub(super) fn write_spilled(
     tree: &Tree,
-    request: &mut Request<'_>,
+    request: &mut RequestCursor<'_>,
     record: &WriteRequest,
 ) -> Result<Outcome> {
     let data = request.data(record.size)?;

@@ -16,7 +16,7 @@ use afield_link::outage::{CachedOpens, LATE_MS};
 use afield_link::wall_clock::now_ms;
 use afield_linux::Pid;
 
-use super::inodes::Identity;
+use super::inodes::InodeIdentity;
 use super::{FileService, Tree, proc_path};
 
 /// How much earlier than its change a file's time can be, on the coarsest file systems.
@@ -86,7 +86,7 @@ impl Missed {
             noticed_ms.min(status_ms)
         } else if !renamed.is_empty() {
             noticed_ms
-        } else if Identity::of(&status) != known.identity {
+        } else if InodeIdentity::of(&status) != known.identity {
             // A directory was renamed, and the event is lost.
             contact_ms
         } else {

@@ -16,9 +16,9 @@ use rustix::fs::{Mode, OFlags, Statx};
 
 use super::Result;
 use super::credentials::Credentials;
-use super::decode::Request;
+use super::decode::RequestCursor;
 use super::devices::Devices;
-use super::inodes::{Identity, Inode, InodeTable, PathDescriptor, device_of, stat_descriptor};
+use super::inodes::{Inode, InodeIdentity, InodeTable, PathDescriptor, device_of, stat_descriptor};
 use super::places::Places;
 use crate::chain::{Chain, File, Level, Next};
 use crate::coherence::InodeAccess;
@@ -66,7 +66,7 @@ impl Tree {
     pub(super) fn new(root: &Path, budget: usize, chain: Chain) -> Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = chain.top().root(rustix::fs::open(root, flags, Mode::empty())?)?;
-        let identity = Identity::of(&chain.top().stat(&root)?);
+        let identity = InodeIdentity::of(&chain.top().stat(&root)?);
 
         let devices = Arc::new(Devices::new(identity.device));
         let inodes = Arc::new(InodeTable::new(
@@ -167,7 +167,7 @@ impl Tree {
             Some(file) => self.layers().stat(&file).ok()?,
             None => stat_descriptor(&file).ok()?,
         };
-        Some(self.inode_of(&Identity::of(&status), file.as_fd())?.id)
+        Some(self.inode_of(&InodeIdentity::of(&status), file.as_fd())?.id)
     }
 
     /// Returns true if the node's kernel knew this inode before the latest lookup. That is the case if the
@@ -250,7 +250,7 @@ impl Tree {
             Err(rustix::io::Errno::ACCESS) => {
                 Ok(stat.stx_nlink > 0 && layers.path(&descriptor.file)?.as_os_str().as_bytes() == path)
             }
-            named => Ok(Identity::of(&layers.stat(&named?)?) == Identity::of(&stat)),
+            named => Ok(InodeIdentity::of(&layers.stat(&named?)?) == InodeIdentity::of(&stat)),
         }
     }
 
@@ -286,12 +286,12 @@ impl Tree {
         if !chain.redirects() {
             return None;
         }
-        let wanted = Identity::of(&stat_descriptor(backing).ok()?);
+        let wanted = InodeIdentity::of(&stat_descriptor(backing).ok()?);
         chain.peers.all().iter().find_map(|table| {
             let same = table.find(&wanted).and_then(|inode| inode.resident());
             let found = same.or_else(|| {
                 let mut files = table.residents(wanted.kind).into_iter();
-                files.find(|file| stat_descriptor(file).is_ok_and(|stat| Identity::of(&stat) == wanted))
+                files.find(|file| stat_descriptor(file).is_ok_and(|stat| InodeIdentity::of(&stat) == wanted))
             });
             found.map(|found| found.file.clone())
         })
@@ -307,7 +307,7 @@ impl Tree {
             .resolve(Pid::NONE, path.as_os_str().as_bytes(), false)
             .and_then(|file| layers.stat(&file));
         Some(ShownFile {
-            is_linked: named.is_ok_and(|named| Identity::of(&named) == Identity::of(&stat)),
+            is_linked: named.is_ok_and(|named| InodeIdentity::of(&named) == InodeIdentity::of(&stat)),
             inode: self.shown_inode(&stat),
             path,
         })
@@ -338,7 +338,7 @@ impl Tree {
     pub fn path_of_request(&self, request: &[u8]) -> PathBuf {
         const DEPTH_MAX: usize = 64;
 
-        let Ok(request) = Request::new(request) else {
+        let Ok(request) = RequestCursor::new(request) else {
             return PathBuf::new();
         };
         let mut id = request.header.inode;

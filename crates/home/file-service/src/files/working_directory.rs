@@ -19,8 +19,8 @@ use afield_sync::{Mutex, MutexGuard};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::decode::Request;
-use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor};
+use super::decode::RequestCursor;
+use super::inodes::{Inode, InodeIdentity, Pin, open_path, stat_descriptor};
 use super::{CachePolicy, Outcome, Result, Tree};
 use crate::chain::host_file;
 
@@ -187,8 +187,8 @@ impl StartPaths {
             }
         }
         let leads_there = above.len() > names.len()
-            && Identity::of(&stat_descriptor(&above[names.len()])?)
-                == Identity::of(&stat_descriptor(&directory)?);
+            && InodeIdentity::of(&stat_descriptor(&above[names.len()])?)
+                == InodeIdentity::of(&stat_descriptor(&directory)?);
 
         // Walk up from the working directory until the two walks meet.
         let mut below = vec![directory];
@@ -199,11 +199,11 @@ impl StartPaths {
             };
             let from_above = above
                 .get(parent_index)
-                .map(|parent| Ok::<_, Errno>(Identity::of(&stat_descriptor(parent)?)))
+                .map(|parent| Ok::<_, Errno>(InodeIdentity::of(&stat_descriptor(parent)?)))
                 .transpose()?;
             match (open_path(&below[below.len() - 1], c".."), from_above) {
                 (Ok(parent), identity) => {
-                    let found = Identity::of(&stat_descriptor(&parent)?);
+                    let found = InodeIdentity::of(&stat_descriptor(&parent)?);
                     if identity == Some(found) {
                         break parent_index;
                     }
@@ -223,7 +223,7 @@ impl StartPaths {
             _ => {
                 let inode = self
                     .tree
-                    .enter(Identity::of(&stat_descriptor(&held)?), held.as_fd(), None);
+                    .enter(InodeIdentity::of(&stat_descriptor(&held)?), held.as_fd(), None);
                 self.tree.inodes.cache_descriptor(&inode, host_file(held));
                 let id = inode.id;
                 // The node will look this directory up; until then its inode ID must stay the same.
@@ -238,7 +238,7 @@ impl StartPaths {
         };
         for (name, directory) in names[meeting..].iter().zip(below.into_iter().rev()) {
             held = directory;
-            let identity = Identity::of(&stat_descriptor(&held)?);
+            let identity = InodeIdentity::of(&stat_descriptor(&held)?);
             let inode = self.tree.enter(identity, held.as_fd(), Some((parent, name)));
             self.tree.inodes.cache_descriptor(&inode, host_file(held));
             let step = Step {
@@ -258,7 +258,7 @@ impl StartPaths {
     }
 }
 
-pub(super) fn access(tree: &Tree, request: &mut Request<'_>) -> Result<Outcome> {
+pub(super) fn access(tree: &Tree, request: &mut RequestCursor<'_>) -> Result<Outcome> {
     let record: AccessRequest = request.record()?;
     let pid = request.header.pid;
     let inode = tree.inodes.get(request.header.inode)?;

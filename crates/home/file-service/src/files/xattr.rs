@@ -4,12 +4,12 @@ use afield_abi::fuse::{GetExtendedReply, GetExtendedRequest, SetExtendedRequest}
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
-use super::decode::{Reply, Request};
+use super::decode::{Reply, RequestCursor};
 use super::{EXTENDED_BYTES_MAX, Result, Tree};
 
 /// Handles a FUSE `SETXATTR` request. The request has the longer `FUSE_SETXATTR_EXT` layout, which is
 /// negotiated in `INIT`.
-pub(super) fn set_extended(tree: &Tree, request: &mut Request<'_>) -> Result<()> {
+pub(super) fn set_extended(tree: &Tree, request: &mut RequestCursor<'_>) -> Result<()> {
     let record: SetExtendedRequest = request.record()?;
     let name = request.text()?;
     let value = request.data(record.size)?;
@@ -19,7 +19,11 @@ pub(super) fn set_extended(tree: &Tree, request: &mut Request<'_>) -> Result<()>
         .set_xattr(&descriptor.file, name, value, flags)
 }
 
-pub(super) fn get_extended(tree: &Tree, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn get_extended(
+    tree: &Tree,
+    request: &mut RequestCursor<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let record: GetExtendedRequest = request.record()?;
     let name = request.text()?;
     let descriptor = tree.descriptor(request.header.inode)?;
@@ -29,7 +33,11 @@ pub(super) fn get_extended(tree: &Tree, request: &mut Request<'_>, reply: &mut R
     })
 }
 
-pub(super) fn list_extended(tree: &Tree, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+pub(super) fn list_extended(
+    tree: &Tree,
+    request: &mut RequestCursor<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let record: GetExtendedRequest = request.record()?;
     let descriptor = tree.descriptor(request.header.inode)?;
     let layers = tree.layers_for(request.header.pid);
@@ -38,7 +46,7 @@ pub(super) fn list_extended(tree: &Tree, request: &mut Request<'_>, reply: &mut 
     })
 }
 
-pub(super) fn remove_extended(tree: &Tree, request: &mut Request<'_>) -> Result<()> {
+pub(super) fn remove_extended(tree: &Tree, request: &mut RequestCursor<'_>) -> Result<()> {
     let name = request.text()?;
     let descriptor = tree.descriptor(request.header.inode)?;
     tree.layers_for(request.header.pid)

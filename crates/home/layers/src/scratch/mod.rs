@@ -1,6 +1,6 @@
 //! The copy-on-write layer of `--scratch`.
 //!
-//! As in overlayfs, a *lower* file is home's and an *upper* file is in the [`Store`]. A lower file is *copied
+//! As in overlayfs, a *lower* file is home's and an *upper* file is in the [`ScratchStore`]. A lower file is *copied
 //! up* before its first change, and home's kernel then executes the request on the copy, with the guest's
 //! credentials. Unlike in overlayfs, a copy takes over the original's inode number, other hard links and
 //! open descriptors.
@@ -30,7 +30,7 @@ use std::sync::{Arc, Weak};
 use afield_file_service::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Result, host_file,
 };
-use afield_scratch::Store;
+use afield_scratch::ScratchStore;
 use afield_scratch::files::optional;
 use afield_sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use afield_view::View;
@@ -49,7 +49,7 @@ const SHARED_MEMORY: &str = "/dev/shm";
 
 pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
     if let Some(options) = &view.scratch {
-        let store = Store::open_for_jobs(&options.store).map_err(io::Error::other)?;
+        let store = ScratchStore::open_for_jobs(&options.store).map_err(io::Error::other)?;
         let layer = Arc::new_cyclic(|this| Scratch {
             this: Weak::clone(this),
             options: options.clone(),
@@ -70,7 +70,7 @@ struct Scratch {
     options: afield_view::Scratch,
     /// The file service's user ID.
     user: u32,
-    store: Store,
+    store: ScratchStore,
     /// Write-locked while both the copy-on-write store's directory tree and its log are being updated, so
     /// that no path lookup sees only one of the two updates.
     names: RwLock<()>,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use afield_home_sys::stream::ConnectionSnapshot;
-use afield_home_sys::terminal::{Origin, TerminalId};
+use afield_home_sys::terminal::{TerminalId, TerminalOrigin};
 use afield_link::control::DescriptorChange;
 use afield_link::wire::{Descriptor, Inherited, SpawnError, Usage};
 use afield_linux::{Errno, Pid};
@@ -383,7 +383,7 @@ pub enum FromDeputy {
     Terminal {
         handle: u64,
         id: TerminalId,
-        origin: Origin,
+        origin: TerminalOrigin,
     },
     /// Reply to [`ToDeputy::ReadAhead`] (same `id`). Passes an open file's descriptor and current state to
     /// the agent.

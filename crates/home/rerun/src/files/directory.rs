@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Log, Status};
+use super::{ChangeLog, Status};
 
 /// The directory that holds a checkpoint file's undo logs. It need not exist.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl LogDirectory {
     }
 
     /// Begins a log of the changes after the checkpoint taken at `taken_us`.
-    pub fn begin(&self, taken_us: u64) -> io::Result<Log> {
+    pub fn begin(&self, taken_us: u64) -> io::Result<ChangeLog> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let sequence = self.list()?.last().map_or(0, |(last, ..)| last.saturating_add(1));
         let directory = self.0.join(format!("{sequence}-{taken_us}"));
@@ -62,14 +62,14 @@ impl LogDirectory {
 
         // A log without a header would spoil the earlier ones.
         let (temporary, path) = (directory.join("new"), directory.join("log"));
-        let mut log = Log::new(Arc::new(File::create_new(&temporary)?), directory);
+        let mut log = ChangeLog::new(Arc::new(File::create_new(&temporary)?), directory);
         log.initialize()?;
         fs::rename(temporary, path)?;
         Ok(log)
     }
 
     /// Opens the logs of the changes after the checkpoint taken at `taken_us`, if there are any.
-    pub fn open(&self, taken_us: u64) -> io::Result<Vec<Log>> {
+    pub fn open(&self, taken_us: u64) -> io::Result<Vec<ChangeLog>> {
         let mut logs = Vec::new();
         for (.., directory) in self
             .list()?
@@ -78,7 +78,7 @@ impl LogDirectory {
         {
             match File::open(directory.join("log")) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                file => logs.push(Log::new(Arc::new(file?), directory)),
+                file => logs.push(ChangeLog::new(Arc::new(file?), directory)),
             }
         }
         Ok(logs)
@@ -94,7 +94,7 @@ impl LogDirectory {
     }
 
     /// Removes logs whose changes have been undone.
-    pub fn remove(&self, logs: &[Log]) -> io::Result<()> {
+    pub fn remove(&self, logs: &[ChangeLog]) -> io::Result<()> {
         self.remove_each(logs.iter().map(|log| log.directory.clone()))
     }
 

@@ -21,14 +21,14 @@ use zerocopy::FromBytes;
 
 use super::location::proc_path;
 use super::record::Changing;
-use super::{Recorder, Status};
+use super::{ChangeRecorder, Status};
 
 type Changes = Vec<Changing<Arc<OwnedFd>>>;
 
 /// The regular files that a job's deputies hold.
 #[derive(Debug, Default)]
 pub struct DeputyFiles {
-    pub recorder: Arc<Recorder>,
+    pub recorder: Arc<ChangeRecorder>,
     by_handle: Mutex<HashMap<u64, Arc<OwnedFd>>>,
     /// The unanswered operations, by pid and request id.
     pending: Mutex<HashMap<(Pid, u64), Changes>>,

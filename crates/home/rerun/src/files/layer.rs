@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::log::Record;
 use super::record::{State, Writer};
-use super::{Recorder, Status};
+use super::{ChangeRecorder, Status};
 use crate::written::{Observer, observe};
 
 impl Writer {
@@ -36,7 +36,7 @@ impl Writer {
     }
 }
 
-impl Recorder {
+impl ChangeRecorder {
     /// Logs the record that `describe` returns, runs `change`, and withdraws the record if that fails.
     fn announce<T>(
         &self,
@@ -92,7 +92,7 @@ impl Recorder {
     }
 }
 
-impl Observer for Recorder {
+impl Observer for ChangeRecorder {
     fn before_change<'a>(self: &'a Arc<Self>, file: BorrowedFd<'a>, extent: Extent) -> impl Send + 'a {
         self.changing(file, extent)
     }
@@ -107,8 +107,8 @@ impl<F> fmt::Debug for RecordingLayer<F> {
     }
 }
 
-impl<F: Fn(Pid) -> Option<Arc<Recorder>>> RecordingLayer<F> {
-    fn recorder(&self, next: Next<'_>) -> Option<Arc<Recorder>> {
+impl<F: Fn(Pid) -> Option<Arc<ChangeRecorder>>> RecordingLayer<F> {
+    fn recorder(&self, next: Next<'_>) -> Option<Arc<ChangeRecorder>> {
         self.0(next.pid())
     }
 
@@ -126,7 +126,7 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>>> RecordingLayer<F> {
     }
 }
 
-impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer<F> {
+impl<F: Fn(Pid) -> Option<Arc<ChangeRecorder>> + Send + Sync> Layer for RecordingLayer<F> {
     fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
         let recorder = (Intent::of_open(flags) == Intent::Change).then(|| self.recorder(next));
         let Some(recorder) = recorder.flatten() else {

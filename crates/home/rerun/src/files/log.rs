@@ -14,7 +14,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, Status};
+use super::{FileIdentity, Status};
 
 const MAGIC: [u8; 8] = *b"AFIELDU1";
 
@@ -59,13 +59,13 @@ pub(super) enum Record {
         is_new: bool,
     },
     /// A name that the file has at this point.
-    Named(OsString, Identity),
+    Named(OsString, FileIdentity),
     /// The data is the file's former contents at this offset, or its link target.
-    Data(Identity, u64),
+    Data(FileIdentity, u64),
     /// The file has a hard link with this number in the log's directory.
-    Retained(Identity, u64),
+    Retained(FileIdentity, u64),
     Creating(OsString),
-    Created(OsString, Identity),
+    Created(OsString, FileIdentity),
     Removed(OsString),
     Renamed {
         from: OsString,
@@ -75,7 +75,7 @@ pub(super) enum Record {
     /// The preceding change has happened.
     Done,
     /// The name and value of an extended attribute of a file that is being removed.
-    Xattr(Identity, Vec<u8>, Vec<u8>),
+    Xattr(FileIdentity, Vec<u8>, Vec<u8>),
 }
 
 /// The state in which the job has left a file.
@@ -152,7 +152,7 @@ fn boot_id() -> io::Result<String> {
 
 /// The changes of one interval between checkpoints.
 #[derive(Debug)]
-pub struct Log {
+pub struct ChangeLog {
     file: Arc<File>,
     /// The place for hard links to removed files.
     pub(super) directory: PathBuf,
@@ -160,7 +160,7 @@ pub struct Log {
     header: Header,
 }
 
-impl Log {
+impl ChangeLog {
     pub(super) fn new(file: Arc<File>, directory: PathBuf) -> Self {
         let header = Header {
             magic: MAGIC,

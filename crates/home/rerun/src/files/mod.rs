@@ -1,8 +1,8 @@
 //! The undo log of a job's changes to home's files since a checkpoint, in a [`LogDirectory`].
 //!
-//! The agent logs each change before making it ([`Recorder`]). For a restore, the log is compared with the file
+//! The agent logs each change before making it ([`ChangeRecorder`]). For a restore, the log is compared with the file
 //! system, which yields a [`Plan`] or a conflict. A [`Transaction`] executes the plan, and can revert it. Whatever it
-//! removes goes to a [`Store`].
+//! removes goes to a [`BackupStore`].
 //!
 //! Removed files over 1 MiB, or with other links or extended attributes, are retained by a hard link, which
 //! counts in `st_nlink`. Others, and those on another file system than the log, come back as copies. Other
@@ -33,10 +33,10 @@ pub use directory::LogDirectory;
 pub use handles::DeputyFiles;
 pub use layer::RecordingLayer;
 pub(crate) use location::{Location, set_attributes};
-pub use log::{Coverage, Log, Piece};
+pub use log::{ChangeLog, Coverage, Piece};
 pub use plan::Plan;
-pub use record::Recorder;
-pub use store::Store;
+pub use record::ChangeRecorder;
+pub use store::BackupStore;
 pub use transaction::{Action, Step, Transaction};
 
 /// Why changes to files were not undone.
@@ -67,14 +67,14 @@ pub(crate) fn is_setting(path: &Path) -> bool {
 
 /// Identifies a file. The birth time is included because inode numbers are reused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Identity {
+pub struct FileIdentity {
     pub device: u64,
     pub inode: u64,
     /// Zero if the file system does not record it.
     pub born: (i64, u32),
 }
 
-impl Identity {
+impl FileIdentity {
     /// Compares files of the same path. Device numbers differ between boots, and between clients of NFS.
     pub fn matches(&self, other: &Self) -> bool {
         (self.inode, self.born) == (other.inode, other.born)
@@ -84,7 +84,7 @@ impl Identity {
 /// The attributes of a file that are compared or restored.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Status {
-    pub identity: Identity,
+    pub identity: FileIdentity,
     pub mode: u32,
     /// The uid and gid.
     pub owner: (u32, u32),
@@ -96,7 +96,7 @@ pub struct Status {
 impl Status {
     pub(crate) fn new(stat: Statx) -> Self {
         Self {
-            identity: Identity {
+            identity: FileIdentity {
                 device: rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor),
                 inode: stat.stx_ino,
                 born: (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec),

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use super::location::Xattrs;
 use super::log::{Latest, Record, damaged};
 use super::steps::Sequence;
-use super::{Action, Identity, Log, Piece, Status, Step, UndoError, moved};
+use super::{Action, ChangeLog, FileIdentity, Piece, Status, Step, UndoError, moved};
 
 /// If the agent or a deputy died during a change, a modification time this soon after is that change's.
 const CHANGE_SECONDS_MAX: i64 = 2;
@@ -89,7 +89,7 @@ pub struct Plan {
     /// Those of the message files that others have changed too. They are left alone.
     pub shared: Vec<PathBuf>,
     inodes: Vec<Inode>,
-    by_identity: HashMap<Identity, usize>,
+    by_identity: HashMap<FileIdentity, usize>,
     names: BTreeMap<PathBuf, Name>,
     events: Vec<(PathBuf, Event)>,
     /// The first name that another process took or replaced between two of the job's changes.
@@ -105,7 +105,7 @@ fn find(path: &Path) -> Result<Option<Status>, UndoError> {
 
 impl Plan {
     /// Plans the return to a checkpoint. `messages` are files to which others may have printed as well.
-    pub fn for_checkpoint(logs: &[Log], messages: &[&Path]) -> Result<Self, UndoError> {
+    pub fn for_checkpoint(logs: &[ChangeLog], messages: &[&Path]) -> Result<Self, UndoError> {
         Self::default().build(logs, messages)
     }
 
@@ -138,7 +138,7 @@ impl Plan {
         }))
     }
 
-    fn build(mut self, logs: &[Log], messages: &[&Path]) -> Result<Self, UndoError> {
+    fn build(mut self, logs: &[ChangeLog], messages: &[&Path]) -> Result<Self, UndoError> {
         logs.iter()
             .try_for_each(|log| self.replay(log))
             .map_err(UndoError::Log)?;
@@ -163,11 +163,11 @@ impl Plan {
         self.names.get(path)?.link
     }
 
-    fn index(&self, file: Identity) -> io::Result<usize> {
+    fn index(&self, file: FileIdentity) -> io::Result<usize> {
         self.by_identity.get(&file).copied().ok_or_else(damaged)
     }
 
-    fn replay(&mut self, log: &Log) -> io::Result<()> {
+    fn replay(&mut self, log: &ChangeLog) -> io::Result<()> {
         let (mut entries, mut creating) = (log.read()?.into_iter().peekable(), None);
         while let Some((record, data)) = entries.next() {
             match record {

@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::location::{link, proc_path, read_xattrs, reopen};
 use super::log::{Latest, Record, slot};
-use super::{Coverage, Identity, Log, Status, is_setting};
+use super::{ChangeLog, Coverage, FileIdentity, Status, is_setting};
 
 /// The limits of a log. At a quarter of either, it asks for an early checkpoint.
 const DISK_BYTES_MAX: u64 = 4 << 30;
@@ -29,7 +29,7 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// Logs the changes of all of a job's processes, on any node.
 #[derive(Debug, Default)]
-pub struct Recorder {
+pub struct ChangeRecorder {
     /// Locked during each change to names, so that those are logged in order.
     state: Mutex<State>,
 }
@@ -45,8 +45,8 @@ pub(super) struct State {
 /// A log, and what it holds so far.
 #[derive(Debug)]
 pub(super) struct Writer {
-    pub log: Log,
-    files: HashMap<Identity, Tracked>,
+    pub log: ChangeLog,
+    files: HashMap<FileIdentity, Tracked>,
     entries: u64,
     retained_bytes: u64,
 }
@@ -67,7 +67,7 @@ struct Tracked {
 }
 
 impl Writer {
-    fn new(log: Log) -> Self {
+    fn new(log: ChangeLog) -> Self {
         Self {
             log,
             files: HashMap::new(),
@@ -307,9 +307,9 @@ impl Writer {
     }
 }
 
-impl Recorder {
+impl ChangeRecorder {
     /// Continues in another log, or stops recording. The job must be stopped.
-    pub fn switch_to(&self, log: Option<Log>) {
+    pub fn switch_to(&self, log: Option<ChangeLog>) {
         let mut state = self.state.lock();
         *state = State {
             writer: log.map(Writer::new),
@@ -376,7 +376,7 @@ impl Recorder {
 #[derive(Debug)]
 #[must_use]
 pub struct Changing<F: AsFd> {
-    recorder: Option<Arc<Recorder>>,
+    recorder: Option<Arc<ChangeRecorder>>,
     interval: u64,
     file: F,
 }

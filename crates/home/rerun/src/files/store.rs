@@ -24,14 +24,14 @@ const AGE_MIN: Duration = Duration::from_secs(24 * 3600);
 
 /// One restore's or rerun's part of the store. Its directory is created on first use.
 #[derive(Debug)]
-pub struct Store {
+pub struct BackupStore {
     root: PathBuf,
     /// The directory and its index, which is locked against trimming.
     open: Option<(PathBuf, File)>,
     count: u64,
 }
 
-impl Store {
+impl BackupStore {
     pub fn new(root: PathBuf) -> Self {
         Self {
             root,

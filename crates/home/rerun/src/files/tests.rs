@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use afield_linux::Pid;
 
-use super::{Action, LogDirectory, Plan, Recorder, RecordingLayer, Step, Store, Transaction, UndoError};
+use super::{
+    Action, BackupStore, ChangeRecorder, LogDirectory, Plan, RecordingLayer, Step, Transaction, UndoError,
+};
 use crate::testing::{Change, Program, tree};
 
 /// Returns a program that has just had a checkpoint, and its recorder.
-fn checkpointed() -> (Program, Arc<Recorder>) {
-    let recorder = Arc::new(Recorder::default());
+fn checkpointed() -> (Program, Arc<ChangeRecorder>) {
+    let recorder = Arc::new(ChangeRecorder::default());
     let shared = Arc::clone(&recorder);
     let program = Program::new(RecordingLayer(move |_: Pid| Some(Arc::clone(&shared))));
     recorder.switch_to(Some(LogDirectory::beside(&program.root).begin(1).unwrap()));
@@ -42,7 +44,7 @@ fn a_restore_can_fail_at_any_step_and_be_repeated() {
             _ => format!("/dev/shm/afield-undo-{}", std::process::id()).into(),
         };
         fs::create_dir(&store).unwrap();
-        let mut transaction = Transaction::new(Some(Store::new(store.clone())));
+        let mut transaction = Transaction::new(Some(BackupStore::new(store.clone())));
         transaction
             .apply(&steps[..fastrand::Rng::with_seed(seed).usize(..=steps.len())])
             .unwrap();
@@ -118,7 +120,7 @@ fn the_store_drops_only_its_old_directories() {
     let (program, _) = checkpointed();
     for _ in 0..2 {
         fs::create_dir_all(program.root.join("d/1000")).unwrap();
-        let mut store = Store::new(program.root.join("d"));
+        let mut store = BackupStore::new(program.root.join("d"));
         store.reserve("/file".as_ref(), None).unwrap();
         store.trim().unwrap();
     }

@@ -1,5 +1,5 @@
 //! Changes files so that the changes can be reverted. Before each step, the bytes that it removes go into a
-//! [`Store`], and the opposite step is noted.
+//! [`BackupStore`], and the opposite step is noted.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use super::location::{
     Location, Xattrs, link, proc_path, read_xattrs, reopen, set_attributes, with_access, write_xattrs,
 };
-use super::{Identity, Piece, Status, Store, UndoError, shown};
+use super::{BackupStore, FileIdentity, Piece, Status, UndoError, shown};
 
 /// One change to the file system.
 #[derive(Debug)]
@@ -97,16 +97,16 @@ impl fmt::Display for Step {
 #[derive(Debug)]
 pub struct Transaction {
     /// Without a store, nothing is saved, and nothing can be reverted.
-    pub store: Option<Store>,
+    pub store: Option<BackupStore>,
     opposites: Vec<Step>,
     /// The files that may need further names, by their logged identity.
-    linkable: HashMap<Identity, OwnedFd>,
+    linkable: HashMap<FileIdentity, OwnedFd>,
 }
 
 impl Step {
     /// Writes the file that this step creates, without giving it a name. Returns `None` if the step links a file or
     /// makes no regular one, or if the file system has no unnamed files.
-    fn stage(&self, linkable: &HashMap<Identity, OwnedFd>) -> io::Result<Option<OwnedFd>> {
+    fn stage(&self, linkable: &HashMap<FileIdentity, OwnedFd>) -> io::Result<Option<OwnedFd>> {
         let Action::Create {
             status,
             pieces,
@@ -193,7 +193,7 @@ fn complete(file: &OwnedFd, status: &Status, pieces: &[Piece]) -> io::Result<()>
 }
 
 impl Transaction {
-    pub fn new(store: Option<Store>) -> Self {
+    pub fn new(store: Option<BackupStore>) -> Self {
         Self {
             store,
             opposites: Vec::new(),
@@ -248,7 +248,7 @@ impl Transaction {
 
     /// Reverts all steps, and returns the failures. Files that have changed again are left alone, except for
     /// `messages`, to which the caller prints.
-    pub fn revert(&mut self, messages: Option<Identity>) -> Vec<UndoError> {
+    pub fn revert(&mut self, messages: Option<FileIdentity>) -> Vec<UndoError> {
         let (mut reversal, mut errors) = (Self::new(None), Vec::new());
         reversal.linkable = std::mem::take(&mut self.linkable);
         while let Some(mut step) = self.opposites.pop() {

@@ -10,7 +10,9 @@ use afield_linux::{Pid, lease};
 use rustix::fs::{Mode, OFlags};
 
 use super::{Kind, Output};
-use crate::files::{Action, Location, Status, Step, Store, Transaction, UndoError, set_attributes, shown};
+use crate::files::{
+    Action, BackupStore, Location, Status, Step, Transaction, UndoError, set_attributes, shown,
+};
 use crate::journal::Word;
 use crate::{EffectJournal, Severity, users};
 
@@ -187,7 +189,7 @@ fn save<'a>(outputs: impl Iterator<Item = &'a Output>, store: &Path) -> Result<O
     let mut steps: Vec<Step> = outputs.map(removal).collect();
     steps.sort_by(|one, other| other.path.cmp(&one.path));
 
-    let mut transaction = Transaction::new(Some(Store::new(store.into())));
+    let mut transaction = Transaction::new(Some(BackupStore::new(store.into())));
     if let Err(error) = transaction.apply(&steps) {
         // A file that cannot be put back is still in the store.
         for error in transaction.revert(None) {
@@ -199,9 +201,9 @@ fn save<'a>(outputs: impl Iterator<Item = &'a Output>, store: &Path) -> Result<O
     let saved = transaction
         .store
         .as_ref()
-        .and_then(Store::directory)
+        .and_then(BackupStore::directory)
         .map(Path::to_owned);
-    if let Some(Err(error)) = transaction.store.map(Store::trim) {
+    if let Some(Err(error)) = transaction.store.map(BackupStore::trim) {
         tracing::debug!("{} is not trimmed: {error}", store.display());
     }
     Ok(saved)

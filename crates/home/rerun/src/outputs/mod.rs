@@ -3,7 +3,7 @@
 //!
 //! | program | may have | before it runs again |
 //! |---|---|---|
-//! | a [build step](afield_programs::is_build_step) | created and replaced files, and removed former outputs | Its temporary files are moved to the [`Store`](crate::files::Store). What it has written in place gets a modification time of 0, so that it is out of date until it is written again. |
+//! | a [build step](afield_programs::is_build_step) | created and replaced files, and removed former outputs | Its temporary files are moved to the [`Store`](crate::files::BackupStore). What it has written in place gets a modification time of 0, so that it is out of date until it is written again. |
 //! | any other | created files that it still has open | These are moved to the store. |
 //!
 //! The agent lists the program's files in its [`EffectJournal`] ([`Tracker`]), and rules out a rerun at any other change.

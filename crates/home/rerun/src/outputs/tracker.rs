@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use afield_sync::Mutex;
 
 use super::{Kind, Output};
-use crate::files::{Identity, Status, moved};
+use crate::files::{FileIdentity, Status, moved};
 use crate::journal::Word;
 use crate::{EffectJournal, Severity};
 
@@ -26,7 +26,7 @@ pub struct Tracker {
 
 #[derive(Debug, Default)]
 struct State {
-    files: HashMap<Identity, Tracked>,
+    files: HashMap<FileIdentity, Tracked>,
     /// The slots of the entries of [`Kind::Removed`].
     removed: HashMap<PathBuf, u64>,
     free_slots: Vec<u64>,
@@ -163,7 +163,7 @@ impl List<'_> {
     }
 
     /// Returns the entry of a file that the program has created or truncated.
-    pub fn get(&self, file: Identity) -> Option<&Output> {
+    pub fn get(&self, file: FileIdentity) -> Option<&Output> {
         self.state.files.get(&file).map(|file| &file.output)
     }
 
@@ -200,7 +200,7 @@ impl List<'_> {
     }
 
     /// Drops the entry of a file that has lost its name.
-    pub fn forget(&mut self, file: Identity) -> io::Result<()> {
+    pub fn forget(&mut self, file: FileIdentity) -> io::Result<()> {
         let slot = self.state.files.remove(&file).map(|file| file.slot);
         self.free(slot)
     }
@@ -216,7 +216,7 @@ impl List<'_> {
         slot.map_or(Ok(()), |slot| self.journal.put_output(slot, None))
     }
 
-    fn modify(&mut self, file: Identity, change: impl FnOnce(&mut Tracked)) -> io::Result<()> {
+    fn modify(&mut self, file: FileIdentity, change: impl FnOnce(&mut Tracked)) -> io::Result<()> {
         // The file may have been removed while it was open.
         self.state.files.get_mut(&file).map_or(Ok(()), |file| {
             change(file);
@@ -236,7 +236,7 @@ impl List<'_> {
     }
 
     /// Records that the program has opened its own file for writing again.
-    pub fn reopen(&mut self, file: Identity) -> io::Result<()> {
+    pub fn reopen(&mut self, file: FileIdentity) -> io::Result<()> {
         self.modify(file, |Tracked { output, .. }| {
             output.writers += 1;
             if output.kind == Kind::Published {
@@ -246,7 +246,7 @@ impl List<'_> {
     }
 
     /// Records that a handle for writing has been closed.
-    pub fn close(&mut self, file: Identity) -> io::Result<()> {
+    pub fn close(&mut self, file: FileIdentity) -> io::Result<()> {
         if self.state.is_lost {
             return Ok(());
         }

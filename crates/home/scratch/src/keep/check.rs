@@ -14,7 +14,7 @@ use super::update::Update;
 use crate::files::Item;
 use crate::journal::{FileId, Snapshot, StoredPath, split, time};
 use crate::survey::Source;
-use crate::{At, Change, Conflict, Error, Store};
+use crate::{At, Change, Conflict, Error, ScratchStore};
 
 /// A file to create in a work directory.
 pub(super) struct NewFile<'a> {
@@ -35,7 +35,7 @@ pub(super) struct Checked<'a> {
     pub originals: HashSet<FileId>,
 }
 
-impl Store {
+impl ScratchStore {
     pub(super) fn check_conflicts(
         &self,
         changes: &mut [Change],
@@ -65,7 +65,11 @@ impl Store {
 
 impl<'a> Checked<'a> {
     /// Plans `changes`, which are sorted by path. `equal` has the files that home already has.
-    pub fn new(store: &Store, changes: &'a [Change], equal: &HashMap<u64, PathBuf>) -> Result<Self, Error> {
+    pub fn new(
+        store: &ScratchStore,
+        changes: &'a [Change],
+        equal: &HashMap<u64, PathBuf>,
+    ) -> Result<Self, Error> {
         let mut checked = Self {
             placed: equal.clone(),
             ..Self::default()
@@ -88,7 +92,7 @@ impl<'a> Checked<'a> {
     /// Decides whether home's inode is reused for a change. `names` has a path of each affected inode.
     fn plan_update(
         &mut self,
-        store: &Store,
+        store: &ScratchStore,
         change: &Change,
         names: &HashMap<FileId, &Path>,
     ) -> io::Result<()> {
@@ -146,7 +150,7 @@ impl<'a> Checked<'a> {
         Ok(())
     }
 
-    fn plan_swaps(&mut self, store: &Store, changes: &'a [Change]) -> Result<(), Error> {
+    fn plan_swaps(&mut self, store: &ScratchStore, changes: &'a [Change]) -> Result<(), Error> {
         let occupied = occupied(store, changes)?;
         let mut slots = HashMap::new();
         // The outermost swapped path that is at or above the current change.
@@ -202,7 +206,7 @@ impl<'a> Checked<'a> {
     }
 
     /// Checks that the plan is permitted, and records the modes of the read-only directories that it changes.
-    fn check_permissions(&mut self, store: &Store, changes: &[Change]) -> Result<(), Error> {
+    fn check_permissions(&mut self, store: &ScratchStore, changes: &[Change]) -> Result<(), Error> {
         let (mut unwritable, mut modes) = (BTreeSet::new(), BTreeMap::new());
         for Swap { path, old, .. } in &self.plan.swaps {
             let (above, name) = split(path);
@@ -255,7 +259,7 @@ impl<'a> Checked<'a> {
 
 /// Returns the removed directories that stay because they hold files that no job has seen, which even
 /// `--force` does not remove. Fails if such a directory cannot stay.
-fn occupied<'a>(store: &Store, changes: &'a [Change]) -> Result<HashSet<&'a Path>, Error> {
+fn occupied<'a>(store: &ScratchStore, changes: &'a [Change]) -> Result<HashSet<&'a Path>, Error> {
     let (mut gone, mut occupied) = (HashSet::<&Path>::new(), HashSet::new());
     for change in changes.iter().rev().filter(|change| !change.merges) {
         let path = &*change.path;

@@ -27,7 +27,7 @@ use crate::files::{self, Item};
 use crate::journal::{FileId, Record, Snapshot, StoredPath};
 use crate::selection::{self, check_selection};
 use crate::writers::Writers;
-use crate::{At, Change, Error, Store, store};
+use crate::{At, Change, Error, ScratchStore, store};
 use check::Checked;
 use plan::{Phase, Plan};
 
@@ -37,7 +37,7 @@ const SYNCED_FILES_MAX: usize = 256;
 /// Losing a race need not mean a conflict: two layers may both add a directory.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// The options of [`Store::keep`].
+/// The options of [`ScratchStore::keep`].
 #[derive(Debug, Default)]
 pub struct KeepOptions {
     /// Overwrites conflicting changes at home.
@@ -49,7 +49,7 @@ pub struct KeepOptions {
     pub project: Option<PathBuf>,
 }
 
-/// The result of [`Store::keep`].
+/// The result of [`ScratchStore::keep`].
 #[derive(Debug)]
 pub struct Kept {
     pub changes: Vec<Change>,
@@ -61,19 +61,19 @@ pub struct Kept {
 
 /// A former version of a file that could not be put back, because its path has changed again.
 #[derive(Debug)]
-pub struct Saved {
+pub struct FormerVersion {
     pub path: PathBuf,
     pub saved_as: PathBuf,
 }
 
-/// The result of [`Store::recover`].
+/// The result of [`ScratchStore::recover`].
 #[derive(Debug)]
 pub enum Recovery {
     Completed,
-    Undone(Vec<Saved>),
+    Undone(Vec<FormerVersion>),
 }
 
-impl Store {
+impl ScratchStore {
     /// Applies the changes at or below `paths` and those that they depend on, and removes them from the
     /// store. An empty list selects all.
     pub fn keep(self, paths: &[PathBuf], options: &KeepOptions) -> Result<Kept, Error> {

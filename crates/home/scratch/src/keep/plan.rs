@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::swap::{Staged, Swap};
 use super::update::Update;
 use crate::journal::StoredPath;
-use crate::{At, Error, Store, files};
+use crate::{At, Error, ScratchStore, files};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -54,13 +54,13 @@ impl Phase {
         Self::of(store)?.map_or(Ok(()), |_| Err(Error::Interrupted(store.to_owned())))
     }
 
-    pub fn advance(self, store: &Store, next: Self) -> Result<(), Error> {
+    pub fn advance(self, store: &ScratchStore, next: Self) -> Result<(), Error> {
         let layer = &store.layer;
         rustix::fs::renameat(&layer.fd, self.file_name(), &layer.fd, next.file_name()).at(&store.path)?;
         layer.sync().at(&store.path)
     }
 
-    pub fn end(self, store: &Store) -> Result<(), Error> {
+    pub fn end(self, store: &ScratchStore) -> Result<(), Error> {
         store.layer.remove(self.file_name().as_ref()).at(&store.path)
     }
 }
@@ -107,18 +107,18 @@ impl Plan {
         self.swaps.iter().map(|swap| &swap.path).chain(updated)
     }
 
-    pub fn save(&self, store: &Store) -> Result<(), Error> {
+    pub fn save(&self, store: &ScratchStore) -> Result<(), Error> {
         append(store, self, OFlags::CREATE | OFlags::EXCL)
             .map(drop)
             .at(&store.path)
     }
 
-    pub fn save_staged(&self, store: &Store) -> Result<(), Error> {
+    pub fn save_staged(&self, store: &ScratchStore) -> Result<(), Error> {
         let file = append(store, &self.staged, OFlags::APPEND).at(&store.path)?;
         file.sync_data().at(&store.path)
     }
 
-    pub fn load(store: &Store, phase: Phase) -> Result<Self, Error> {
+    pub fn load(store: &ScratchStore, phase: Phase) -> Result<Self, Error> {
         let path = store.path.join("layer").join(phase.file_name());
         let file = store.layer.get(phase.file_name().as_ref()).at(&path)?;
         // A user cannot undo root's steps, and root must not execute steps that `afield changes` does not list.
@@ -145,7 +145,7 @@ impl Plan {
     }
 }
 
-fn append(store: &Store, value: &impl Serialize, flags: OFlags) -> std::io::Result<File> {
+fn append(store: &ScratchStore, value: &impl Serialize, flags: OFlags) -> std::io::Result<File> {
     let flags = flags | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let name = Phase::Preparing.file_name();
     let mut file = File::from(rustix::fs::openat(

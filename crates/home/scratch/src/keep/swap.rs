@@ -12,14 +12,14 @@ use rustix::fs::{Mode, RenameFlags};
 use rustix::io::{self, Errno};
 use serde::{Deserialize, Serialize};
 
-use super::Saved;
+use super::FormerVersion;
 use super::check::Checked;
 use super::plan::Plan;
 use crate::files::{self, Item, as_owner, optional};
 use crate::journal::{Initial, Snapshot, split, stored_path};
 use crate::survey::Source;
 use crate::writers::Writers;
-use crate::{At, Error, Store};
+use crate::{At, Error, ScratchStore};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Swap {
@@ -49,7 +49,7 @@ struct Place {
 
 impl Place {
     /// Fails with `ENOENT` unless the parent of `path` is a directory.
-    fn new(store: &Store, path: &Path) -> io::Result<Self> {
+    fn new(store: &ScratchStore, path: &Path) -> io::Result<Self> {
         let (parent, name) = split(path);
         Ok(Self {
             directory: store
@@ -113,7 +113,7 @@ impl Place {
 }
 
 /// Creates the work directories, and durably writes the new files into their slots.
-pub(super) fn stage(store: &Store, checked: &mut Checked<'_>) -> Result<(), Error> {
+pub(super) fn stage(store: &ScratchStore, checked: &mut Checked<'_>) -> Result<(), Error> {
     let plan = &mut checked.plan;
     for path in plan.anchors() {
         let anchor = store.home.get(path).at(path)?;
@@ -158,7 +158,12 @@ pub(super) fn stage(store: &Store, checked: &mut Checked<'_>) -> Result<(), Erro
 }
 
 /// Creates `path` as a hard link to `existing` or else as a copy of `source`. Returns true for a copy.
-fn create(store: &Store, source: &Source, path: &Path, existing: Option<&PathBuf>) -> io::Result<bool> {
+fn create(
+    store: &ScratchStore,
+    source: &Source,
+    path: &Path,
+    existing: Option<&PathBuf>,
+) -> io::Result<bool> {
     let place = Place::new(store, path)?;
     if let Some(existing) = existing {
         match place.link(&store.home.get(existing)?) {
@@ -220,14 +225,14 @@ impl Swap {
         })
     }
 
-    pub fn apply(&self, store: &Store, plan: &Plan) -> Result<(), Error> {
+    pub fn apply(&self, store: &ScratchStore, plan: &Plan) -> Result<(), Error> {
         match self.exchange(store, plan) {
             Err(Errno::EXIST | Errno::NOENT | Errno::NOTEMPTY) => Err(Error::Raced(self.path.clone())),
             result => result.at(&self.path),
         }
     }
 
-    fn exchange(&self, store: &Store, plan: &Plan) -> io::Result<()> {
+    fn exchange(&self, store: &ScratchStore, plan: &Plan) -> io::Result<()> {
         let (home, slot) = (
             Place::new(store, &self.path)?,
             Place::new(store, &self.slot(plan))?,
@@ -260,7 +265,7 @@ impl Swap {
     }
 
     /// Returns home's former file, if it is in the work directory.
-    fn displaced(&self, store: &Store, plan: &Plan) -> io::Result<Option<(Place, Item)>> {
+    fn displaced(&self, store: &ScratchStore, plan: &Plan) -> io::Result<Option<(Place, Item)>> {
         let new = plan.staged.get(&self.number).map(|staged| staged.inode);
         for path in [self.slot(plan), self.spare(plan)] {
             if let Some(place) = optional(Place::new(store, &path))?
@@ -273,7 +278,7 @@ impl Swap {
     }
 
     /// Checks the displaced file again, now that no process can open it by its name.
-    pub fn verify(&self, store: &Store, plan: &Plan, writers: Option<&Writers>) -> Result<(), Error> {
+    pub fn verify(&self, store: &ScratchStore, plan: &Plan, writers: Option<&Writers>) -> Result<(), Error> {
         let old = self.displaced(store, plan).at(&self.path)?.map(|(_, file)| file);
         let is_open = old.as_ref().and_then(|old| writers?.conflict(old)).is_some();
         match !is_open && self.expects(old.as_ref()).at(&self.path)? {
@@ -286,17 +291,18 @@ impl Swap {
     /// stays, and the former one is added to `saved`. Can be repeated.
     pub fn undo(
         &self,
-        store: &Store,
+        store: &ScratchStore,
         plan: &Plan,
         writers: &Writers,
-        saved: &mut Vec<Saved>,
+        saved: &mut Vec<FormerVersion>,
     ) -> io::Result<()> {
         let Some(slot) = optional(Place::new(store, &self.slot(plan)))? else {
             return Ok(());
         };
 
         // Entries follow their directory if that was saved under another name.
-        let moved = |above: &Saved| Some(above.saved_as.join(self.path.strip_prefix(&above.path).ok()?));
+        let moved =
+            |above: &FormerVersion| Some(above.saved_as.join(self.path.strip_prefix(&above.path).ok()?));
         let path = saved
             .iter()
             .filter(|above| above.path != self.path)
@@ -331,7 +337,7 @@ impl Swap {
 
         if store.home.find(&saved_as)?.is_some() {
             let path = self.path.clone();
-            saved.push(Saved { path, saved_as });
+            saved.push(FormerVersion { path, saved_as });
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use rustix::io;
 use super::Kept;
 use crate::files::{self, Item};
 use crate::journal::{Snapshot, Time, split, time};
-use crate::{At, Error, Store};
+use crate::{At, Error, ScratchStore};
 
 /// Names that mark a directory as part of a project.
 const PROJECT_FILES: [&str; 7] = [
@@ -37,7 +37,7 @@ const ENTRIES_MAX: usize = 100_000;
 /// A file with a null byte within this length is not text.
 const TEXT_PROBE_BYTES: u64 = 8 << 10;
 
-impl Store {
+impl ScratchStore {
     pub(super) fn adjust_times(&self, kept: &mut Kept, working_directory: &Path) -> Result<(), Error> {
         let changed: HashSet<&Path> = kept.changes.iter().map(|change| &*change.path).collect();
         let (mut projects, mut newest, mut edits) = (HashMap::new(), HashMap::new(), Vec::new());

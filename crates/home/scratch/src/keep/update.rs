@@ -12,12 +12,12 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::{self, Errno};
 use serde::{Deserialize, Serialize};
 
-use super::Saved;
+use super::FormerVersion;
 use super::plan::Plan;
 use crate::files::{self, Item, Metadata, as_owner};
 use crate::journal::{Snapshot, StoredPath, Time, stored_path, time};
 use crate::writers::Writers;
-use crate::{At, Error, Store};
+use crate::{At, Error, ScratchStore};
 
 /// The agent keeps a file open for some seconds after a guest has read it.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ impl Update {
         format!("keep.{}.{}", self.number, if has_begun { "undo" } else { "copy" }).into()
     }
 
-    fn mark(&self, store: &Store, has_begun: bool) -> io::Result<()> {
+    fn mark(&self, store: &ScratchStore, has_begun: bool) -> io::Result<()> {
         let layer = &store.layer.fd;
         rustix::fs::renameat(
             layer,
@@ -58,7 +58,7 @@ impl Update {
         store.layer.sync()
     }
 
-    pub fn back_up(&self, store: &Store) -> io::Result<()> {
+    pub fn back_up(&self, store: &ScratchStore) -> io::Result<()> {
         if self.data.is_none() {
             return Ok(());
         }
@@ -68,13 +68,13 @@ impl Update {
         backup.sync()
     }
 
-    pub fn remove_backup(&self, store: &Store) -> io::Result<()> {
+    pub fn remove_backup(&self, store: &ScratchStore) -> io::Result<()> {
         store.layer.remove(&self.backup_name(false))?;
         store.layer.remove(&self.backup_name(true))
     }
 
     /// Finds the file in its place, or where a swap has put it.
-    fn find(&self, store: &Store) -> io::Result<Option<Item>> {
+    fn find(&self, store: &ScratchStore) -> io::Result<Option<Item>> {
         for path in [&self.original, &self.path, &self.path.with_extension("old")] {
             if let Some(file) = store
                 .home
@@ -88,7 +88,7 @@ impl Update {
     }
 
     /// With `writers`, fails if another process has changed the file or could do so meanwhile.
-    pub fn apply(&self, store: &Store, writers: Option<&Writers>) -> Result<(), Error> {
+    pub fn apply(&self, store: &ScratchStore, writers: Option<&Writers>) -> Result<(), Error> {
         let path = &self.original;
         let raced = || Error::Raced(path.clone());
         let home = self.find(store).at(path)?.ok_or_else(raced)?;
@@ -124,7 +124,7 @@ impl Update {
         }
     }
 
-    fn write(&self, store: &Store, home: &Item, file: Option<&File>) -> io::Result<()> {
+    fn write(&self, store: &ScratchStore, home: &Item, file: Option<&File>) -> io::Result<()> {
         if let (Some(StoredPath(data)), Some(file)) = (&self.data, file) {
             let upper = store.layer.get(data)?;
             self.mark(store, true)?;
@@ -149,7 +149,7 @@ impl Update {
     }
 
     /// Restores what the update has changed, except what another process has changed since. Can be repeated.
-    pub fn undo(&self, store: &Store, plan: &Plan) -> io::Result<Option<Saved>> {
+    pub fn undo(&self, store: &ScratchStore, plan: &Plan) -> io::Result<Option<FormerVersion>> {
         let home = self.find(store)?;
         let backup = store.layer.child(&self.backup_name(true))?;
         if let (Some(backup), Some(StoredPath(data))) = (&backup, &self.data) {
@@ -195,7 +195,7 @@ impl Update {
     }
 
     /// Moves the backup to where emptying the store does not delete it.
-    fn save(&self, store: &Store, plan: &Plan) -> io::Result<Saved> {
+    fn save(&self, store: &ScratchStore, plan: &Plan) -> io::Result<FormerVersion> {
         let saved_as = store.path.join(plan.saved_name(self.number));
         rustix::fs::renameat(
             &store.layer.fd,
@@ -204,11 +204,11 @@ impl Update {
             &saved_as,
         )?;
         let path = self.original.clone();
-        Ok(Saved { path, saved_as })
+        Ok(FormerVersion { path, saved_as })
     }
 
     /// Records that the completed update is no conflict for the changes that remain in the store.
-    pub fn accept(&self, store: &Store) -> io::Result<()> {
+    pub fn accept(&self, store: &ScratchStore) -> io::Result<()> {
         match self.find(store)?.map(|home| Snapshot::of(&home.stat)) {
             Some(now) if now.mtime == self.mtime && !now.is_directory() => store.accept(&self.old, now),
             _ => Ok(()),

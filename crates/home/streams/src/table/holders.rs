@@ -9,7 +9,7 @@ use std::time::Instant;
 use afield_linux::Pid;
 use rustix::event::epoll;
 
-use super::{Deputy, Entry, Holder, StreamTable, Streams, TRANSFERS_MIN};
+use super::{Entry, Holder, StreamDeputy, StreamTable, Streams, TRANSFERS_MIN};
 
 impl Streams {
     /// Records that guest `pid` has the connected socket or the FIFO `handle` open. `local` is the socket's
@@ -84,7 +84,7 @@ impl Streams {
 
     /// Registers a guest's deputy, so that it can be checked for pending signals. Home makes that check
     /// before it sends socket, pipe or terminal data to the node.
-    pub fn joined(&self, deputy: &Arc<impl Deputy + 'static>) {
+    pub fn joined(&self, deputy: &Arc<impl StreamDeputy + 'static>) {
         let deputies = &mut self.table.lock().deputies;
         deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
     }

@@ -67,7 +67,7 @@ use crate::flow::Flow;
 pub use crate::output::OutputKind;
 
 /// The process at home that holds a guest's descriptors and receives its signals.
-pub trait Deputy: Send + Sync {
+pub trait StreamDeputy: Send + Sync {
     fn pid(&self) -> Pid;
     fn parent(&self) -> Option<Pid>;
     /// Returns whether a signal or readiness event has yet to be forwarded to the guest.
@@ -78,7 +78,7 @@ pub trait Deputy: Send + Sync {
         None
     }
     /// Returns the writer of the undo log, if the job has periodic checkpoints.
-    fn recorder(&self) -> Option<Arc<afield_rerun::files::Recorder>> {
+    fn recorder(&self) -> Option<Arc<afield_rerun::files::ChangeRecorder>> {
         None
     }
 }
@@ -167,7 +167,7 @@ struct StreamTable {
     /// The handles of the entries that receive from each FIFO or socket, oldest first.
     readers: HashMap<ChannelId, Vec<u64>>,
     /// The guests' deputies, by pid.
-    deputies: HashMap<Pid, Weak<dyn Deputy>>,
+    deputies: HashMap<Pid, Weak<dyn StreamDeputy>>,
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,

@@ -16,7 +16,7 @@ use afield_linux::Pid;
 use rustix::net::Shutdown;
 
 use super::{Entry, Holder, Ordering, OutputKind, StreamTable, Streams, TRANSFERS_MIN};
-use crate::backlog::{DeferredFrame, Disposition, Request};
+use crate::backlog::{DeferredFrame, Disposition, StreamRequest};
 
 /// Says how far a guest's queued I/O request had progressed when it was cancelled. Home queues a request
 /// until earlier writes to the same socket or file have finished, and then forwards it to the deputy.
@@ -80,7 +80,7 @@ impl Streams {
             self.table.lock().unpair(handle);
         }
 
-        let request = Request {
+        let request = StreamRequest {
             kind: Kind::Call,
             id,
             payload,
@@ -132,7 +132,7 @@ impl Streams {
         );
         let waits = header.flags.get() & libc::O_NONBLOCK as u32 == 0
             && (op != HandleOp::Send || header.argument.get() & libc::MSG_DONTWAIT as u64 == 0);
-        let request = Request {
+        let request = StreamRequest {
             kind: Kind::Handle,
             id,
             payload,
@@ -157,7 +157,7 @@ impl Streams {
         failed.map_or(passing, Disposition::Failed)
     }
 
-    fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Disposition {
+    fn pass(&self, handle: u64, request: &StreamRequest<'_>, note: impl FnOnce(&mut Entry)) -> Disposition {
         let mut known = self.table.lock();
         let known = &mut *known;
         let waited_in = known.sibling(handle, |flow| flow.freed == Some(request.id));

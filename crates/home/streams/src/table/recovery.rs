@@ -6,15 +6,15 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-use afield_home_sys::terminal::Origin;
+use afield_home_sys::terminal::TerminalOrigin;
 use afield_linux::Pid;
 use afield_rerun::streams::{Tap, file_id};
 
-use super::{Deputy, Holder, StreamTable, Streams};
+use super::{Holder, StreamDeputy, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    fn deputies_of(&self, handle: u64) -> impl Iterator<Item = Arc<dyn Deputy>> + Clone {
+    fn deputies_of(&self, handle: u64) -> impl Iterator<Item = Arc<dyn StreamDeputy>> + Clone {
         let holders = self
             .entries
             .get(&handle)
@@ -57,7 +57,7 @@ impl Streams {
     /// Returns whether `handle` is a pipe, terminal or file that a job has inherited.
     pub fn is_inherited(&self, handle: u64) -> bool {
         self.terminal(handle)
-            .is_none_or(|terminal| terminal.origin == Origin::Inherited)
+            .is_none_or(|terminal| terminal.origin == TerminalOrigin::Inherited)
             && self
                 .table
                 .lock()

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
-use afield_home_sys::terminal::Origin;
+use afield_home_sys::terminal::TerminalOrigin;
 use rustix::event::epoll;
 use tracing::debug;
 
@@ -105,7 +105,7 @@ impl Streams {
         let Some(mut flow) = flow else { return };
         known.attach_tap(handle, &mut flow);
         if let (Some(output), Some(terminal)) = (&mut flow.output, known.terminals.known.get(&handle)) {
-            output.is_substitute = terminal.origin == Origin::Controlling;
+            output.is_substitute = terminal.origin == TerminalOrigin::Controlling;
         }
 
         let flags = match &flow.output {

@@ -12,7 +12,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
 use afield_home_sys::object;
-use afield_home_sys::terminal::{Device, Origin, TerminalId};
+use afield_home_sys::terminal::{Device, TerminalId, TerminalOrigin};
 use afield_link::streams::{self, Head, TERMINAL, TerminalState, WITHHELD};
 use afield_linux::Pid;
 use rustix::event::epoll;
@@ -34,7 +34,7 @@ const INPUT: u64 = u64::MAX;
 pub struct JobTerminal {
     pub job: Pid,
     pub id: TerminalId,
-    pub origin: Origin,
+    pub origin: TerminalOrigin,
 }
 
 #[derive(Debug)]
@@ -68,7 +68,9 @@ impl Terminals {
                 Some(_) => *samples.entry(id).or_insert_with(|| sample(id, file)),
                 None => sample(id, file),
             };
-            let flags = object::flags(file).ok().filter(|_| origin != Origin::Controlling);
+            let flags = object::flags(file)
+                .ok()
+                .filter(|_| origin != TerminalOrigin::Controlling);
             let state = common.map(|common| TerminalState {
                 flags: flags.map_or(-1, |flags| flags as i32).into(),
                 foreground: watch.leader.foreground(id).unwrap_or(0).into(),

@@ -10,7 +10,7 @@ use afield_proto::messages::LossCause;
 use afield_sched::Program;
 
 use super::Supervisor;
-use crate::agent::Connection;
+use crate::agent::AgentConnection;
 use crate::caller;
 use crate::report::Reason;
 use crate::rerun::{ANSWER_BYTES, Question, is_failure_of_node};
@@ -71,7 +71,7 @@ impl Supervisor {
                 && self
                     .agent
                     .as_ref()
-                    .and_then(Connection::agent)
+                    .and_then(AgentConnection::agent)
                     .is_some_and(is_exiting)
             {
                 self.without_agent("the agent died");

@@ -27,17 +27,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use crate::Spread;
 use crate::abandoned::Abandoned;
 use crate::accounting::Accounting;
-use crate::agent::Connection;
+use crate::agent::AgentConnection;
 use crate::balance::Balance;
 use crate::caller::{self, ProcessContext};
 use crate::lending::Loan;
 use crate::order::Dispatch;
 use crate::placing::Placer;
-use crate::programs::{Programs, Role, Running};
+use crate::programs::{Running, RunningPrograms, Tracking};
 use crate::redirect::Undo;
 use crate::report::{Reason, Reporter};
 use crate::semaphores::Semaphores;
-use crate::signals::{Signal, Signals};
+use crate::signals::{Signal, SignalForwarder};
 use crate::standby::{self, Standby};
 use crate::surplus::Pools;
 use crate::sys::{self, WaitEvent};
@@ -145,8 +145,8 @@ pub struct Supervisor {
     checked_tools: Vec<&'static str>,
     bypass_token: u64,
     epoll: OwnedFd,
-    signals: Signals,
-    pub(crate) agent: Option<Connection>,
+    signals: SignalForwarder,
+    pub(crate) agent: Option<AgentConnection>,
     agent_next: Option<Instant>,
     /// The path through which the job's processes can execute the afield binary. The path is valid as long as
     /// the current process runs.
@@ -157,7 +157,7 @@ pub struct Supervisor {
     /// The resource usage reported for programs that ran on nodes, by pid. Each entry is kept until the
     /// program's exit is observed at home.
     used: HashMap<Pid, RemoteUsage>,
-    pub(crate) running: Programs,
+    pub(crate) running: RunningPrograms,
     pub(crate) balance: Balance,
     traced: HashMap<Pid, Traced>,
     pub(crate) report: Reporter,
@@ -175,9 +175,9 @@ impl Supervisor {
         spread: Spread,
         (child, listener): (Pid, Option<OwnedFd>),
         pass: u64,
-        agent: Option<Result<Connection, String>>,
+        agent: Option<Result<AgentConnection, String>>,
     ) -> io::Result<Self> {
-        let signals = Signals::take()?;
+        let signals = SignalForwarder::take()?;
         let program = match &spread.jail {
             Some(jail) => jail.program(),
             None => format!("/proc/{}/exe", std::process::id()).into(),
@@ -232,7 +232,7 @@ impl Supervisor {
             placing,
             used: HashMap::new(),
             nodes,
-            running: Programs::new()?,
+            running: RunningPrograms::new()?,
             balance: Balance::default(),
             traced: HashMap::new(),
             report: Reporter::new(&spread),
@@ -325,7 +325,7 @@ impl Supervisor {
         }
         let own = [
             Some(self.epoll.as_fd()),
-            self.agent.as_ref().map(Connection::as_fd),
+            self.agent.as_ref().map(AgentConnection::as_fd),
         ];
         let own = own
             .into_iter()
@@ -566,7 +566,7 @@ impl Supervisor {
             let is_program = self
                 .running
                 .get(process)
-                .is_some_and(|running| running.role == Role::Program);
+                .is_some_and(|running| running.role == Tracking::Program);
             if is_first
                 && is_program
                 && let Some(parent) = self.running.get(parent)
@@ -599,7 +599,7 @@ impl Supervisor {
         self.report
             .run_timers(self.agent.as_mut(), |process| self.running.get(process).is_some());
         if self.agent_next.is_some_and(|at| at <= now) {
-            self.connected(Connection::open(&self.spread));
+            self.connected(AgentConnection::open(&self.spread));
         }
     }
 

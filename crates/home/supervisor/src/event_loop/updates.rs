@@ -8,7 +8,7 @@ use afield_proto::messages::ToSupervisor;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AGENT, Supervisor};
-use crate::agent::Connection;
+use crate::agent::AgentConnection;
 use crate::placing::Placer;
 
 /// Maximum number of stored resource usage reports from nodes. A program's report is kept until the program's
@@ -20,7 +20,7 @@ const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 impl Supervisor {
     /// Handles the result of an attempt to connect to the agent.
-    pub(super) fn connected(&mut self, agent: Result<Connection, String>) {
+    pub(super) fn connected(&mut self, agent: Result<AgentConnection, String>) {
         self.agent_next = None;
         match agent {
             Ok(agent) => match self.wait_for(agent.as_fd(), AGENT) {

@@ -39,7 +39,7 @@ pub struct Machine {
 
 /// The event with which a program began running on a machine: an `execve`, a fork or a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum RunStart {
     /// A process at home called `execve`, and afield's scheduler chose this machine for the program.
     Placed,
     /// The process was forked on this machine, and has not yet called `execve`.
@@ -58,7 +58,7 @@ pub struct Run {
     /// The machine on which the program ran, as an index into the job's list of machines. Home is 0.
     pub machine: usize,
     pub reason: Reason,
-    pub origin: Origin,
+    pub origin: RunStart,
     pub start: Duration,
     /// The time at which the program's startup or migration finished, relative to the job's start.
     pub ready: Duration,
@@ -86,7 +86,7 @@ impl Run {
             command,
             machine,
             reason,
-            origin: Origin::Placed,
+            origin: RunStart::Placed,
             start: now,
             ready: now,
             end: now,
@@ -141,7 +141,7 @@ impl Ledger {
     /// same process was running before.
     pub fn begin(&mut self, run: Run) {
         self.end(run.pid, None, run.start);
-        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+        if matches!(run.origin, RunStart::Placed | RunStart::Executed) {
             self.machines[run.machine].programs += 1;
         }
         self.running.insert(run.pid, run);
@@ -150,7 +150,7 @@ impl Ledger {
     /// Corrects the record of a program that runs at home although it was assigned to a node.
     pub fn stayed(&mut self, pid: Pid, reason: Reason) -> Option<&Run> {
         let run = self.running.get_mut(&pid).filter(|run| run.machine != 0)?;
-        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+        if matches!(run.origin, RunStart::Placed | RunStart::Executed) {
             self.machines[run.machine].programs -= 1;
             self.machines[0].programs += 1;
         }
@@ -179,7 +179,7 @@ impl Ledger {
     /// program will restart elsewhere. Returns the program's command line.
     pub fn lost(&mut self, pid: Pid) -> Option<String> {
         let run = self.running.get(&pid)?;
-        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+        if matches!(run.origin, RunStart::Placed | RunStart::Executed) {
             self.machines[run.machine].programs -= 1;
         }
         Some(run.command.clone())
@@ -197,7 +197,7 @@ impl Ledger {
         if run.machine == 0 {
             explain(&mut self.home_cpu, &mut run);
         }
-        if run.is_fork && (run.cpu >= WORKER_CPU_MIN || run.origin != Origin::Forked) {
+        if run.is_fork && (run.cpu >= WORKER_CPU_MIN || run.origin != RunStart::Forked) {
             self.machines[run.machine].workers += 1;
         }
         if let Some(finished) = self.finished.as_mut().filter(|runs| runs.len() < RUNS_MAX) {
@@ -225,7 +225,7 @@ impl Ledger {
         // The event's time comes from a clock that can be set.
         let (machine, now) = (run.machine, now.max(run.ready));
         let next = |command, origin, start| Run {
-            is_fork: origin == Origin::Forked,
+            is_fork: origin == RunStart::Forked,
             origin,
             ..Run::new(pid, command, machine, Reason::Inherited, start)
         };
@@ -233,11 +233,11 @@ impl Ledger {
             GuestEvent::Started => run.ready = now,
             GuestEvent::Forked(_) => {
                 run.has_children = true;
-                let child = next(run.command.clone(), Origin::Forked, now);
+                let child = next(run.command.clone(), RunStart::Forked, now);
                 self.begin(child);
             }
-            GuestEvent::Executed(command) if run.origin == Origin::Forked => {
-                (run.command, run.origin, run.is_fork) = (command, Origin::Executed, false);
+            GuestEvent::Executed(command) if run.origin == RunStart::Forked => {
+                (run.command, run.origin, run.is_fork) = (command, RunStart::Executed, false);
                 self.machines[machine].programs += 1;
             }
             GuestEvent::Executed(command) => {
@@ -245,12 +245,12 @@ impl Ledger {
                 let cpu = std::mem::take(&mut run.cpu);
                 self.begin(Run {
                     cpu,
-                    ..next(command, Origin::Executed, now)
+                    ..next(command, RunStart::Executed, now)
                 });
             }
             GuestEvent::Moved { to, pause, node, .. } => {
                 let start = now.saturating_sub(pause).max(run.ready);
-                let mut moved = next(run.command.clone(), Origin::Moved(machine), start);
+                let mut moved = next(run.command.clone(), RunStart::Moved(machine), start);
                 moved.is_fork = std::mem::take(&mut run.is_fork);
                 (moved.machine, moved.reason, moved.ready) = (
                     node.map_or_else(|| self.machine(to), |node| node + 1),

@@ -26,9 +26,9 @@ use afield_proto::activity::{GuestEvent, LogEntry, Traffic, location, outcome, p
 use afield_proto::messages::Capacity;
 use afield_proto::text::strip_os_error_codes;
 
-use crate::agent::Connection;
+use crate::agent::AgentConnection;
 use crate::{Spread, caller, sys};
-use ledger::{Ledger, Machine, Origin, RUNS_MAX, Run};
+use ledger::{Ledger, Machine, RUNS_MAX, Run, RunStart};
 pub use reason::Reason;
 use status_line::StatusLine;
 
@@ -186,7 +186,7 @@ impl Reporter {
         self.log_placement(pid, 0, &format!("a forked worker: {command}"));
         let run = Run::new(pid, command, 0, Reason::Forked, self.now().saturating_sub(age));
         self.ledger.begin(Run {
-            origin: Origin::Forked,
+            origin: RunStart::Forked,
             is_fork: true,
             ..run
         });
@@ -212,7 +212,9 @@ impl Reporter {
     /// whose parent may ignore its status and its standard error.
     pub fn lost(&mut self, pid: Pid) -> Option<String> {
         let run = self.ledger.running.get(&pid);
-        let machine = run.filter(|run| matches!(run.origin, Origin::Moved(_)))?.machine;
+        let machine = run
+            .filter(|run| matches!(run.origin, RunStart::Moved(_)))?
+            .machine;
         self.guest(pid, GuestEvent::Lost, Duration::ZERO);
 
         let Machine { name, lost, .. } = &self.ledger.machines[machine];
@@ -264,7 +266,7 @@ impl Reporter {
             .ledger
             .running
             .get(&pid)
-            .is_some_and(|run| matches!(run.origin, Origin::Moved(_)))
+            .is_some_and(|run| matches!(run.origin, RunStart::Moved(_)))
         {
             self.ledger.refusal = Some(Reason::SharesMemory.diagnosis().to_owned());
         }
@@ -334,7 +336,7 @@ impl Reporter {
         self.log_due = Some(self.log_due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    fn send_log(&mut self, agent: Option<&mut Connection>) {
+    fn send_log(&mut self, agent: Option<&mut AgentConnection>) {
         self.log_due = None;
         if let Some(agent) = agent {
             agent.log(&self.log);
@@ -358,7 +360,7 @@ impl Reporter {
     ///
     /// Also polls for the exits of processes that migrated home, since some of those exits raise no event.
     /// `is_watched` returns true for pids that need no polling.
-    pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(Pid) -> bool) {
+    pub fn run_timers(&mut self, agent: Option<&mut AgentConnection>, is_watched: impl Fn(Pid) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {
             return;
@@ -366,7 +368,7 @@ impl Reporter {
         let moved = self
             .ledger
             .running_on(0)
-            .filter(|run| matches!(run.origin, Origin::Moved(_)));
+            .filter(|run| matches!(run.origin, RunStart::Moved(_)));
         let is_gone = |pid: &Pid| !is_watched(*pid) && proc::start_time(*pid).is_none();
         for pid in moved.map(|run| run.pid).filter(is_gone).collect::<Vec<_>>() {
             self.ended(pid, None);
@@ -391,7 +393,7 @@ impl Reporter {
     /// Reports the end of a job to the user. Removes the terminal's status line, prints a summary of where
     /// programs ran, and writes the timeline file if one was requested. If the summary is disabled but
     /// `verbose` is set, only the summary's first line is printed.
-    pub fn finish(&mut self, status: i32, spread: &Spread, child: Pid, agent: Option<&mut Connection>) {
+    pub fn finish(&mut self, status: i32, spread: &Spread, child: Pid, agent: Option<&mut AgentConnection>) {
         self.line = None;
         self.ledger.end_all(self.now());
         self.ledger.add_unseen(caller::children_cpu());

@@ -12,7 +12,7 @@ use std::time::Duration;
 use afield_proto::activity::{outcome, program_name};
 use serde_json::{Value, json};
 
-use super::ledger::{Ledger, Origin, Run};
+use super::ledger::{Ledger, Run, RunStart};
 
 /// Number of rows reserved for each machine in a job's timeline. The first half is for programs that compute,
 /// and the second half for programs that mostly wait.
@@ -115,7 +115,7 @@ pub fn write(ledger: &Ledger, queued: Duration, mut out: impl Write) -> io::Resu
         trace.bar(track, (run.start, run.end), describe(ledger, run))?;
         let name = &ledger.machines[run.machine].name;
         let previous = last_tracks.insert(run.pid, track);
-        if let (Origin::Moved(from), Some(previous)) = (run.origin, previous) {
+        if let (RunStart::Moved(from), Some(previous)) = (run.origin, previous) {
             let name = format!("move from {} to {name}", ledger.machines[from].name);
             trace.bar(
                 track,

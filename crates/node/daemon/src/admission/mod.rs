@@ -78,7 +78,7 @@ pub struct Limits {
     /// The node's directories and volumes that the home's jobs may use.
     pub directories: afield_devices::DirectoryGrant,
     /// The node's devices that the home's jobs may use.
-    pub devices: afield_devices::Grant,
+    pub devices: afield_devices::DeviceGrant,
     /// The node's directories from which it may read the home's files.
     pub direct: Vec<PathBuf>,
     /// Whether the home's jobs may connect from the node.

@@ -51,8 +51,8 @@ impl Client {
             .read_ahead
             .read(&mut exchange.request, (caches.changes, self.now), is_unmodified)?
         {
-            read_ahead::Step::Reply(reply) => Some(Step::Reply(reply)),
-            read_ahead::Step::Enlarged(read) => {
+            read_ahead::ReadPlan::Reply(reply) => Some(Step::Reply(reply)),
+            read_ahead::ReadPlan::Enlarged(read) => {
                 exchange.forwarded.as_mut()?.purpose = Purpose::Enlarged(read);
                 self.forward(exchange)
             }

@@ -20,7 +20,7 @@ const DECAY: f64 = 0.9;
 
 /// The state of the link when a fetch was sent.
 #[derive(Debug, Clone, Copy)]
-pub struct Departure {
+pub struct BandwidthSample {
     time: Instant,
     received_bytes: u64,
 }
@@ -34,14 +34,14 @@ pub struct Bandwidth {
 }
 
 impl Bandwidth {
-    pub fn sent(&self, time: Instant) -> Departure {
-        Departure {
+    pub fn sent(&self, time: Instant) -> BandwidthSample {
+        BandwidthSample {
             time,
             received_bytes: self.received_bytes,
         }
     }
 
-    pub fn received(&mut self, sent: Departure, bytes: usize, now: Instant) {
+    pub fn received(&mut self, sent: BandwidthSample, bytes: usize, now: Instant) {
         self.received_bytes += bytes as u64;
         let time = now
             .saturating_duration_since(sent.time)

@@ -110,7 +110,7 @@ pub(crate) struct Reader {
 
 /// The state of the link when a fetch was sent.
 #[derive(Debug, Clone, Copy)]
-pub struct Departure(bandwidth::Departure, afield_link::window::Departure);
+pub struct Departure(bandwidth::BandwidthSample, afield_link::window::Departure);
 
 /// How to serve a read.
 #[derive(Debug)]

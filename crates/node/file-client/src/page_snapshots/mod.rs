@@ -18,7 +18,7 @@ use afield_fuse_device::tables::HashMap;
 use afield_linux::Limit;
 
 pub use self::storage::{Disk, Page};
-use self::storage::{Place, Storage};
+use self::storage::{Place, SnapshotStorage};
 use crate::request::Request;
 
 /// The unit of a snapshot. The kernel fills and drops a larger page as a whole, and so as several of these.
@@ -63,7 +63,7 @@ pub struct PageSnapshots {
     /// The blocks by inode and index.
     files: HashMap<u64, BTreeMap<u64, Box<Block>>>,
     block_count: usize,
-    storage: Storage,
+    storage: SnapshotStorage,
 }
 
 impl PageSnapshots {

@@ -53,14 +53,14 @@ impl Slots {
 }
 
 #[derive(Debug, Default)]
-pub struct Storage {
+pub struct SnapshotStorage {
     memory: HashMap<u32, Box<Page>>,
     memory_slots: Slots,
     pub disk: Option<Box<dyn Disk>>,
     disk_slots: Slots,
 }
 
-impl Storage {
+impl SnapshotStorage {
     /// Returns whether memory holds pages that the disk has refused.
     pub fn is_overfull(&self) -> bool {
         self.memory.len() > MEMORY_PAGES_MAX.get()

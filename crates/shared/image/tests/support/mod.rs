@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use afield_image::{
-    Image, MappedFile, Pages, Program, Restore, SKELETON, StoppedProcess, ThreadId, Tracking, capture,
+    ExecArguments, Image, MappedFile, Pages, Restore, SKELETON, StoppedProcess, ThreadId, Tracking, capture,
     replace,
 };
 use afield_linux::Pid;
@@ -263,16 +263,16 @@ impl Running {
         let script = format!("read go < {0}/go; . {0}/return", directory.0.path().display());
         let go = Command::new("mkfifo").arg(directory.0.path().join("go")).status();
         assert!(go.unwrap().success());
-        let program = Program {
+        let program = ExecArguments {
             path: b"/bin/bash".to_vec(),
             arguments: ["deputy", "-c", &script]
                 .map(|text| text.as_bytes().to_vec())
                 .to_vec(),
             environment: vec![b"DEPUTY=1".to_vec()],
         };
-        let nowhere = Program {
+        let nowhere = ExecArguments {
             path: b"/nowhere".to_vec(),
-            ..Program::default()
+            ..ExecArguments::default()
         };
         // A failed `replace` must leave the process unchanged.
         assert!(replace(&held.threads, &image, &[], &nowhere).is_err());

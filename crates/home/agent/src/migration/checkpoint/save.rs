@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use afield_abi::state::process as rows;
-use afield_checkpoint::{Digests, MemoryRecords, Programs, Recorder, Writer, tree};
+use afield_checkpoint::{Digests, MemoryRecords, Programs, StateRecorder, Writer, tree};
 use afield_home_sys::{proc, process};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
@@ -234,9 +234,13 @@ impl<'a> Series<'a> {
 
     /// Captures the state of the processes stopped for a checkpoint. Also appends to `output` the memory that
     /// was not copied while they ran.
-    fn record(&self, members: &mut Members<'_>, output: &mut Output<'_, '_>) -> Result<Recorder, Refusal> {
+    fn record(
+        &self,
+        members: &mut Members<'_>,
+        output: &mut Output<'_, '_>,
+    ) -> Result<StateRecorder, Refusal> {
         let (mut recorder, order) = (
-            Recorder::new(self.request.pid, self.scheduled.is_some()),
+            StateRecorder::new(self.request.pid, self.scheduled.is_some()),
             output.report.pids.clone(),
         );
         let mut handles = Vec::new();

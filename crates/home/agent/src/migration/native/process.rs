@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use afield_abi::state::process as rows;
 use afield_deputy::run::stand_in::{self, DeputyHandoff};
-use afield_image::{Image, Injection, Program, Restore, StoppedProcess, check_confinement, replace};
+use afield_image::{ExecArguments, Image, Injection, Restore, StoppedProcess, check_confinement, replace};
 use afield_link::migration::Refusal;
 use afield_linux::arch::{Call, nr, page_bytes};
 use afield_linux::inject::{self, Caller, Injector};
@@ -180,7 +180,7 @@ impl Process {
         let environment = environment
             .split(|&byte| byte == 0)
             .filter(|entry| !entry.is_empty());
-        let program = Program {
+        let program = ExecArguments {
             path,
             arguments: vec![
                 b"afield".to_vec(),

@@ -16,7 +16,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use super::caller::Caller;
 use super::{Broker, Outcome, defer, errno};
-use crate::processes::{Job, Recipients};
+use crate::processes::{JobMembership, Recipients};
 use crate::requests::F_SETOWN_EX;
 
 /// Makes afield ignore Landlock's scopes, so that tests can simulate older kernels.
@@ -96,7 +96,7 @@ impl Broker {
             None => (arguments[2], 0),
         };
 
-        let job = Job {
+        let job = JobMembership {
             caller: caller.process()?,
             has_deputy: &|pid| self.jail.contains(pid),
         };

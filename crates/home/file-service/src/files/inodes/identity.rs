@@ -16,7 +16,7 @@ const STATX_WANTED: StatxFlags = StatxFlags::BASIC_STATS
 /// Uniquely identifies an inode. The mount is included because permitted operations and submounts differ
 /// between mounts of one file system. The birth time distinguishes inodes that reuse a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Identity {
+pub struct InodeIdentity {
     /// The ID of the mount through which home reached the inode (`stx_mnt_id`).
     pub mount: u64,
     /// The file system's device number, with the major number in the upper 32 bits.
@@ -30,7 +30,7 @@ pub struct Identity {
     pub(super) link: u64,
 }
 
-impl Identity {
+impl InodeIdentity {
     pub fn of(stat: &Statx) -> Self {
         Self {
             mount: stat.stx_mnt_id,

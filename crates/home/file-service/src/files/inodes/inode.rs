@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use afield_sync::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
-use super::{DescriptorBudget, Identity, Result};
+use super::{DescriptorBudget, InodeIdentity, Result};
 use crate::chain::{self, File, NameMap};
 use crate::coherence::{KernelFile, Mark, WatchError};
 use crate::files::lost_names::OtherNames;
-use crate::files::open::{OpenFile, Program};
+use crate::files::open::{ExecutedVersion, OpenFile};
 
 /// An `O_PATH` descriptor that home's file server holds for an inode. Until dropped, it counts against the
 /// limit on cached descriptors.
@@ -86,7 +86,7 @@ impl std::fmt::Debug for Watch {
 #[derive(Debug)]
 pub struct Inode {
     pub id: u64,
-    pub identity: Identity,
+    pub identity: InodeIdentity,
     pub(super) location: Mutex<Option<Location>>,
     /// Locked after `location`.
     pub other_names: Mutex<OtherNames>,
@@ -104,7 +104,7 @@ pub struct Inode {
     /// closed first.
     pub(super) touched: AtomicU64,
     watch: Mutex<Watch>,
-    pub program: Program,
+    pub program: ExecutedVersion,
     /// The most recent read-only open of this inode.
     pub(super) reader: Mutex<Weak<OpenFile>>,
     /// The open file with which a guest has created this inode.
@@ -117,7 +117,7 @@ pub struct Inode {
     unwatchable: AtomicBool,
     /// Whether the backing file was on a shared file system when it was last opened or watched.
     pub(super) is_shared: AtomicBool,
-    /// Whether that file system has a [loose](crate::coherence::mounts::Client::Loose) client.
+    /// Whether that file system has a [loose](crate::coherence::mounts::Consistency::Loose) client.
     pub(super) is_loose: AtomicBool,
     /// The errno from a failed write-back of this temporary file from the node to home. It is 0 if no
     /// write-back has failed, or once the error has been reported to the node.
@@ -130,7 +130,7 @@ pub struct Inode {
 impl Inode {
     pub(super) fn new(
         id: u64,
-        identity: Identity,
+        identity: InodeIdentity,
         place: Option<Location>,
         open: &Arc<OpenDirectories>,
     ) -> Self {
@@ -148,7 +148,7 @@ impl Inode {
             nameless: AtomicBool::new(false),
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
-            program: Program::default(),
+            program: ExecutedVersion::default(),
             reader: Mutex::default(),
             creator: Mutex::default(),
             is_retainable: AtomicBool::new(false),

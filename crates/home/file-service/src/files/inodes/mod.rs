@@ -1,6 +1,6 @@
 //! The table of inodes known to a node's kernel.
 //!
-//! Each inode has one [`Inode`], keyed by its [`Identity`], however many hard links it has. The entry lives
+//! Each inode has one [`Inode`], keyed by its [`InodeIdentity`], however many hard links it has. The entry lives
 //! until its lookup count drops to zero, and its ID is never reused. The inode is accessed through an
 //! `O_PATH` descriptor, so a file that was looked up can still be opened after a rename or unlink.
 
@@ -29,7 +29,7 @@ use crate::chain::{Chain, File, NameMap};
 use crate::coherence::InodeAccess;
 pub use descriptors::{DEPTH_MAX, open_path};
 use identity::stat_cached;
-pub use identity::{Identity, device_of, stat_descriptor, stat_name, sync_attributes};
+pub use identity::{InodeIdentity, device_of, stat_descriptor, stat_name, sync_attributes};
 pub use inode::{Inode, PathDescriptor, Pin};
 use inode::{Location, OpenDirectories};
 
@@ -48,7 +48,7 @@ pub struct InodeTable {
     /// information about the node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
-    by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
+    by_identity: [Mutex<HashMap<InodeIdentity, Arc<Inode>, Mixing>>; SHARDS],
     /// Maps each directory to the inode IDs of the files last seen in it. A thread that also needs an inode's
     /// `location` lock must take that lock first.
     by_directory: [Mutex<Directories>; SHARDS],
@@ -71,7 +71,13 @@ pub struct InodeTable {
 impl InodeTable {
     /// Creates an inode table that contains only the root directory. The table caches up to about `budget`
     /// `O_PATH` descriptors.
-    pub fn new(root: File, identity: Identity, budget: usize, devices: Arc<Devices>, chain: Chain) -> Self {
+    pub fn new(
+        root: File,
+        identity: InodeIdentity,
+        budget: usize,
+        devices: Arc<Devices>,
+        chain: Chain,
+    ) -> Self {
         let inodes = Self {
             chain,
             owner: OnceLock::new(),
@@ -95,7 +101,10 @@ impl InodeTable {
         &self.by_id[id as usize % SHARDS]
     }
 
-    fn identities(&self, identity: &Identity) -> MutexGuard<'_, HashMap<Identity, Arc<Inode>, Mixing>> {
+    fn identities(
+        &self,
+        identity: &InodeIdentity,
+    ) -> MutexGuard<'_, HashMap<InodeIdentity, Arc<Inode>, Mixing>> {
         self.by_identity[identity.inode as usize % SHARDS].lock()
     }
 
@@ -158,7 +167,7 @@ impl InodeTable {
 
     /// Finds or adds an inode in the table, and increments its FUSE lookup count. `place` holds the parent
     /// directory's inode ID and the file's name.
-    pub fn enter(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
+    pub fn enter(&self, identity: InodeIdentity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
         if place.is_some() {
             self.supersede(&identity);
         }
@@ -192,7 +201,7 @@ impl InodeTable {
     }
 
     /// Like [`enter`](Self::enter) for a file that differs from any known one, even if that has the same `identity`.
-    pub fn enter_distinct(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
+    pub fn enter_distinct(&self, identity: InodeIdentity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
         self.identities(&identity).remove(&identity);
         self.enter(identity, place)
     }
@@ -200,7 +209,7 @@ impl InodeTable {
     /// Registers a file under the FUSE inode ID that the node has chosen, with a lookup count of 1. Returns
     /// `None` if that ID is in use. An earlier ID of the file stays valid, but later lookups return the new
     /// one.
-    pub fn assign(&self, id: u64, identity: Identity) -> Option<Arc<Inode>> {
+    pub fn assign(&self, id: u64, identity: InodeIdentity) -> Option<Arc<Inode>> {
         let mut shard = self.identities(&identity);
         let mut ids = self.ids(id).write();
         let Entry::Vacant(entry) = ids.entry(id) else {
@@ -225,14 +234,14 @@ impl InodeTable {
         inode.lookups.fetch_add(1, Ordering::AcqRel);
     }
 
-    pub fn find(&self, identity: &Identity) -> Option<Arc<Inode>> {
+    pub fn find(&self, identity: &InodeIdentity) -> Option<Arc<Inode>> {
         self.identities(identity).get(identity).cloned()
     }
 
     /// The ids of the regular files with this device and inode number, on any mount.
     pub fn with_number(&self, device: u64, number: u64) -> Vec<u64> {
         let shard = self.by_identity[number as usize % SHARDS].lock();
-        let is_it = |of: &Identity| (of.device, of.inode, of.kind) == (device, number, libc::S_IFREG);
+        let is_it = |of: &InodeIdentity| (of.device, of.inode, of.kind) == (device, number, libc::S_IFREG);
         shard
             .values()
             .filter(|inode| is_it(&inode.identity))
@@ -243,7 +252,7 @@ impl InodeTable {
     /// Keeps a new inode from being mistaken for a deleted one. devpts and NFS reuse the numbers of inodes that
     /// are still referenced, and have no birth times, so both can have the same `identity`. After this call, the
     /// deleted inode can be found only by its FUSE inode ID.
-    pub fn supersede(&self, identity: &Identity) {
+    pub fn supersede(&self, identity: &InodeIdentity) {
         if (identity.birth_seconds, identity.birth_nanoseconds) != (0, 0) {
             return;
         }
@@ -272,7 +281,7 @@ impl InodeTable {
 
     /// Returns the inode that `identity` identifies, and increments its FUSE lookup count. Returns `None`
     /// unless the inode is in this table and has a cached `O_PATH` descriptor.
-    pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Inode>> {
+    pub fn enter_resident(&self, identity: &InodeIdentity, place: (u64, &CStr)) -> Option<Arc<Inode>> {
         let shard = self.identities(identity);
         let inode = Arc::clone(shard.get(identity)?);
         if inode.descriptor.lock().is_none() {

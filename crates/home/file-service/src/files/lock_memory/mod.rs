@@ -22,7 +22,7 @@ use afield_sync::{Mutex, RwLock};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::decode::Request;
+use super::decode::RequestCursor;
 use super::inodes::Inode;
 use super::open::OpenFile;
 use super::{FileService, Result, Tree, proc_path};
@@ -116,7 +116,7 @@ impl LockMemory {
 }
 
 /// Gives a handle a description that no other has, before it takes a `flock` or OFD lock. May wait for the lease.
-pub(super) fn prepare_lock(files: &FileService, mut request: Request<'_>) -> Result<()> {
+pub(super) fn prepare_lock(files: &FileService, mut request: RequestCursor<'_>) -> Result<()> {
     let record: LockRequest = request.record()?;
     if record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 || record.lock.kind as i32 == libc::F_UNLCK {
         return Ok(());

@@ -23,7 +23,7 @@ use afield_loader::alignment;
 use afield_programs::{SNAP_ADVICE, starts_snaps};
 use rustix::io::Errno;
 
-use super::{Identity, Inode, Result, Tree};
+use super::{Inode, InodeIdentity, Result, Tree};
 use crate::chain::Handle;
 
 const REGISTRY: &str = "/proc/sys/fs/binfmt_misc";
@@ -103,7 +103,7 @@ fn has_name(tree: &Tree, inode: &Inode, is_wanted: impl Fn(&[u8]) -> bool) -> bo
         );
         target
             .and_then(|file| tree.layers().stat(&file))
-            .is_ok_and(|stat| Identity::of(&stat) == inode.identity)
+            .is_ok_and(|stat| InodeIdentity::of(&stat) == inode.identity)
     };
     is_named(inode)
         || tree

@@ -160,7 +160,7 @@ impl AsFd for Open {
 
 /// The table of open files and directories. A handle is valid only together with its inode ID.
 #[derive(Debug)]
-pub struct Handles {
+pub struct HandleTable {
     pub(super) table: RwLock<HashMap<u64, Slot, Mixing>>,
     pub(super) next: AtomicU64,
     /// The node has already been asked to stop caching the handles below this one.
@@ -185,7 +185,7 @@ impl Slot {
     }
 }
 
-impl Handles {
+impl HandleTable {
     pub fn new() -> Self {
         Self {
             table: RwLock::default(),

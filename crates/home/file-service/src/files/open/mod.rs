@@ -26,18 +26,18 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::cache_policy::{Cacheability, Validity, has_watched_entries};
 use super::contents::ContentHashes;
 use super::credentials::with_umask;
-use super::decode::{Reply, Request};
-use super::devices::Class;
+use super::decode::{Reply, RequestCursor};
+use super::devices::SizeReliability;
 use super::directory::OpenDirectory;
-use super::inodes::{Identity, Inode, Pin, stat_descriptor, sync_attributes};
+use super::inodes::{Inode, InodeIdentity, Pin, stat_descriptor, sync_attributes};
 use super::lock_memory::{Description, LockMemory};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
 pub use formats::formats_for_node;
-use handles::{Handles, Slot, SuspendedHandle};
+use handles::{HandleTable, Slot, SuspendedHandle};
 pub use handles::{Open, OpenFile};
 pub use offers::Offer;
-pub use programs::Program;
+pub use programs::ExecutedVersion;
 
 /// The flags of a FUSE open or create request that home passes to `open`. Creation flags are omitted because
 /// the opcode implies them, and symlink flags because the node's kernel has handled them.
@@ -65,7 +65,7 @@ pub(super) enum Tenure {
 pub struct OpenFiles {
     pub owner_locks: super::owner_locks::OwnerLocks,
     /// Dropped first, so that the files are closed before their layers.
-    handles: Handles,
+    handles: HandleTable,
     offers: Mutex<Vec<offers::OfferedFile>>,
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
@@ -84,7 +84,7 @@ impl OpenFiles {
             tree: Arc::clone(tree),
             cache: Arc::clone(cache),
             contents: ContentHashes::new(tree, cache, options.clone()),
-            handles: Handles::new(),
+            handles: HandleTable::new(),
             owner_locks: Default::default(),
             lock_memory: LockMemory::default(),
             offers: Mutex::default(),
@@ -287,9 +287,11 @@ impl OpenFiles {
 
         let direct = match self.tree.devices.class(pin.0.identity.device, &descriptor) {
             // Appends bypass the cache, because the node's kernel does not know the current end of the file.
-            Class::Real => flags.contains(OFlags::APPEND) && flags & OFlags::RWMODE == OFlags::WRONLY,
-            Class::Pseudo => true,
-            Class::Unknown => !fresh && stat_descriptor(&descriptor)?.stx_size == 0,
+            SizeReliability::Real => {
+                flags.contains(OFlags::APPEND) && flags & OFlags::RWMODE == OFlags::WRONLY
+            }
+            SizeReliability::Pseudo => true,
+            SizeReliability::Unknown => !fresh && stat_descriptor(&descriptor)?.stx_size == 0,
         };
         let mut open_flags = if direct { open_reply_flag::DIRECT_IO } else { 0 };
         let waits = OFlags::SYNC | OFlags::DSYNC | OFlags::DIRECT;
@@ -412,7 +414,7 @@ impl OpenFiles {
         Ok(open)
     }
 
-    pub(super) fn open(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn open(&self, request: &mut RequestCursor<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: OpenRequest = request.record()?;
         let inode = self.tree.inodes.get(request.header.inode)?;
         if request.header.unique == super::PREFETCH_ID && self.lock_memory.covers(&self.tree, &inode) {
@@ -468,7 +470,7 @@ impl OpenFiles {
         let (answer, _) = ReplyHeader::read_from_prefix(reply).ok()?;
         let explain = formats::reason(-answer.error)?;
 
-        let mut request = Request::new(request).ok()?;
+        let mut request = RequestCursor::new(request).ok()?;
         if Opcode::from_wire(request.header.opcode) != Some(Opcode::Open)
             || request.record::<OpenRequest>().ok()?.flags & OPEN_FOR_EXECUTION == 0
         {
@@ -488,7 +490,11 @@ impl OpenFiles {
         Some((path, why))
     }
 
-    pub(super) fn temporary_file(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn temporary_file(
+        &self,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<()> {
         let record: CreateRequest = request.record()?;
         let directory = self.tree.descriptor(request.header.inode)?;
         let asked = OFlags::from_bits_retain(record.flags);
@@ -511,7 +517,7 @@ impl OpenFiles {
         reply: &mut Reply<'_>,
     ) -> Result<()> {
         let stat = self.tree.layers().stat(&reached)?;
-        let inode = self.tree.enter(Identity::of(&stat), reached.as_fd(), place);
+        let inode = self.tree.enter(InodeIdentity::of(&stat), reached.as_fd(), place);
         let pin = inode.pin();
         let reached = self.tree.inodes.cache_descriptor(&inode, reached);
         let opened = self.opened(pin, file, flags, true, None);
@@ -552,7 +558,11 @@ impl OpenFiles {
         }
     }
 
-    pub(super) fn open_directory(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    pub(super) fn open_directory(
+        &self,
+        request: &mut RequestCursor<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<()> {
         let record: OpenRequest = request.record()?;
         let inode = self.tree.inodes.get(request.header.inode)?;
         if !inode.is_directory() {
@@ -607,7 +617,7 @@ impl OpenFiles {
         drop(self.handles.remove(handle));
     }
 
-    pub(super) fn release(&self, request: &mut Request<'_>) -> Result<()> {
+    pub(super) fn release(&self, request: &mut RequestCursor<'_>) -> Result<()> {
         let record: ReleaseRequest = request.record()?;
         if record.release_flags & release_flag::SUSPEND != 0 {
             return self.suspend(record.handle, request.header.inode, Tenure::Indefinite);
@@ -640,7 +650,7 @@ impl OpenFiles {
     /// Returns true if a FUSE release request must run in arrival order. Order matters when other processes
     /// can observe the close: it releases a lock, ends a write access that blocks `execve`, triggers a
     /// guest's inotify watch, or lets NFS remove the file.
-    pub(super) fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
+    pub(super) fn closes_in_order(&self, request: &mut RequestCursor<'_>) -> bool {
         if self.cache.guests_watch(libc::IN_CLOSE_NOWRITE) {
             return true;
         }
@@ -658,7 +668,7 @@ impl OpenFiles {
             || file.writes && stat_descriptor(&file.handle).map_or(true, |status| status.stx_nlink > 0)
     }
 
-    pub(super) fn flush(&self, request: &mut Request<'_>) -> Result<Outcome> {
+    pub(super) fn flush(&self, request: &mut RequestCursor<'_>) -> Result<Outcome> {
         let record: FlushRequest = request.record()?;
         let file = match self.handles.find(record.handle, request.header.inode)? {
             Ok(Open::File(file)) => Some(file),
@@ -730,7 +740,7 @@ impl OpenFiles {
     /// stale because home buffered them during an earlier request.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
-        let Ok(mut request) = Request::new(request) else {
+        let Ok(mut request) = RequestCursor::new(request) else {
             return Some(validity);
         };
 

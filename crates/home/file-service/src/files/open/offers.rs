@@ -11,12 +11,12 @@ use afield_abi::fuse::OpenReply;
 use afield_linux::Pid;
 use rustix::fs::OFlags;
 
-use super::{Identity, Inode, OPEN_FLAGS, OpenFile, OpenFiles, Result, stat_descriptor};
+use super::{Inode, InodeIdentity, OPEN_FLAGS, OpenFile, OpenFiles, Result, stat_descriptor};
 
 #[derive(Debug)]
 pub(super) struct OfferedFile {
     pid: Pid,
-    identity: Identity,
+    identity: InodeIdentity,
     flags: OFlags,
     file: OwnedFd,
 }
@@ -26,7 +26,7 @@ pub(super) struct OfferedFile {
 pub struct Offer {
     open_files: Arc<OpenFiles>,
     pid: Pid,
-    identity: Identity,
+    identity: InodeIdentity,
     is_committed: bool,
 }
 
@@ -116,7 +116,7 @@ impl OpenFiles {
     /// Offers `file`, which only the stopped process `pid` has open, for the node's next equivalent `OPEN` on its behalf.
     pub fn offer(self: &Arc<Self>, pid: Pid, file: OwnedFd) -> std::io::Result<Offer> {
         let (identity, flags) = (
-            Identity::of(&stat_descriptor(&file)?),
+            InodeIdentity::of(&stat_descriptor(&file)?),
             rustix::fs::fcntl_getfl(&file)?,
         );
         self.offers.lock().push(OfferedFile {

@@ -21,9 +21,9 @@ const BLOCK_BYTES: usize = 256 << 10;
 
 /// The version of a file that was last opened for `execve`.
 #[derive(Debug, Default)]
-pub struct Program(Mutex<Option<Version>>);
+pub struct ExecutedVersion(Mutex<Option<Version>>);
 
-impl Program {
+impl ExecutedVersion {
     /// Records that the node is sent this size. A truncation destroys a process's initialized data, even if the same bytes are
     /// written again.
     pub fn note_size(&self, size: u64) {

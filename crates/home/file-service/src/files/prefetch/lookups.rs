@@ -17,7 +17,7 @@ use super::order::{Entries, Order};
 use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
 use super::scans::{Scans, Step, Visit};
 use super::{ENTRIES_PER_MISS, PAYLOAD_BYTES, PrefetchBatch, Prefetcher};
-use crate::files::decode::Request;
+use crate::files::decode::RequestCursor;
 
 /// Number of lookups in a directory after which home reads its names.
 const MISSES_MIN: usize = 4;
@@ -135,7 +135,7 @@ impl Prefetcher {
 
     /// Returns the directory and name of a lookup that has found a cacheable file, new to the node.
     fn found_name<'a>(&self, request: &'a [u8], reply: &[u8]) -> Option<(u64, &'a [u8])> {
-        let mut request = Request::new(request).ok()?;
+        let mut request = RequestCursor::new(request).ok()?;
         if request.header.opcode != Opcode::Lookup as u32 {
             return None;
         }

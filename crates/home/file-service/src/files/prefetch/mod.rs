@@ -70,13 +70,13 @@ use rustix::fs::OFlags;
 use tracing::trace;
 use zerocopy::FromBytes;
 
-use super::decode::Request;
+use super::decode::RequestCursor;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
 use round::{ATTRIBUTES_MAX, Round};
 pub use traces::Program;
-use traces::{Operation, TraceEntry, Traces};
+use traces::{TraceEntry, TracedOperation, Traces};
 
 /// Number of bytes of prefetched FUSE replies that home collects before sending them to the node as one
 /// batch.
@@ -319,7 +319,7 @@ impl Prefetcher {
         if self.is_off() || ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0) {
             return None;
         }
-        let mut request = Request::new(request).ok()?;
+        let mut request = RequestCursor::new(request).ok()?;
         let opens = Opcode::from_wire(request.header.opcode) == Some(Opcode::Open);
         let flags = request.record::<OpenRequest>().ok().filter(|_| opens)?.flags;
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.inode))?
@@ -359,10 +359,10 @@ impl Prefetcher {
             return Ok(());
         };
 
-        if let Operation::Open { .. } | Operation::Listing = ask.operation {
+        if let TracedOperation::Open { .. } | TracedOperation::Listing = ask.operation {
             self.note_open(inode);
         }
-        if let Operation::Open { .. } = ask.operation {
+        if let TracedOperation::Open { .. } = ask.operation {
             let mut opened = self.opened.lock();
             if opened.len() >= OPENED_MAX {
                 opened.clear();
@@ -375,10 +375,10 @@ impl Prefetcher {
 
         // Record each chunk separately, so that trace entries do not depend on read sizes.
         match ask.operation {
-            Operation::Pieces(first, end) => {
+            TracedOperation::Pieces(first, end) => {
                 let mut traces = TRACES.lock();
                 for piece in first..end {
-                    let operation = Operation::Pieces(piece, piece + 1);
+                    let operation = TracedOperation::Pieces(piece, piece + 1);
                     let path = ask.path.clone();
                     traces.add(program, TraceEntry { path, operation });
                 }
@@ -391,7 +391,7 @@ impl Prefetcher {
     /// Converts a FUSE request to a form that names the file by path. Unlike inode IDs, paths remain valid
     /// when home replays the request to prefetch for another node.
     fn trace_entry(&self, request: &[u8], reply: &[u8]) -> Option<TraceEntry> {
-        let mut request = Request::new(request).ok()?;
+        let mut request = RequestCursor::new(request).ok()?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
         let errno = header.error.saturating_neg();
         let opcode = Opcode::from_wire(request.header.opcode)?;
@@ -400,22 +400,22 @@ impl Prefetcher {
         }
 
         let operation = match opcode {
-            Opcode::Lookup => Operation::Name,
-            Opcode::ReadLink => Operation::Link,
+            Opcode::Lookup => TracedOperation::Name,
+            Opcode::ReadLink => TracedOperation::Link,
             Opcode::Open => {
                 let OpenRequest { flags, .. } = request.record().ok()?;
                 if flags & !SHARED_FLAGS != 0 {
                     return None;
                 }
-                Operation::Open {
+                TracedOperation::Open {
                     executes: flags & OPEN_FOR_EXECUTION != 0,
                 }
             }
-            Opcode::OpenDirectory => Operation::Listing,
+            Opcode::OpenDirectory => TracedOperation::Listing,
             Opcode::Access => {
                 let AccessRequest { mask, .. } = request.record().ok()?;
                 let asks = mask & !(libc::R_OK | libc::X_OK) as u32 == 0;
-                (asks && matches!(errno, 0 | libc::EACCES)).then_some(Operation::Access(mask))?
+                (asks && matches!(errno, 0 | libc::EACCES)).then_some(TracedOperation::Access(mask))?
             }
             Opcode::GetExtended => {
                 let _: GetExtendedRequest = request.record().ok()?;
@@ -424,7 +424,7 @@ impl Prefetcher {
                     .ok()
                     .filter(|name| *name != afield_link::prefetch::ANY_XATTR)?;
                 matches!(errno, libc::ENODATA | libc::EOPNOTSUPP)
-                    .then(|| Operation::Extended(name.to_bytes().into()))?
+                    .then(|| TracedOperation::Extended(name.to_bytes().into()))?
             }
             Opcode::Read => {
                 let is_data = |read: &ReadRequest| read.read_flags & afield_abi::fuse::READ_HASHES == 0;
@@ -433,13 +433,13 @@ impl Prefetcher {
                 let [first, end] = [offset / CHUNK_BYTES as u64, end.div_ceil(CHUNK_BYTES as u64)];
                 let end = u32::try_from(end).ok()?;
                 (first < u64::from(end) && end <= CHUNK_MAX)
-                    .then_some(Operation::Pieces(first as u32, end))?
+                    .then_some(TracedOperation::Pieces(first as u32, end))?
             }
             _ => return None,
         };
 
         let mut path = self.path_of(request.header.inode)?.to_vec();
-        if let Operation::Name = operation {
+        if let TracedOperation::Name = operation {
             let name = request.component().ok()?.to_bytes();
             if matches!(name, b"." | b"..") || self.files.tree.inodes.chain.has(Level::Translate) {
                 return None;
@@ -522,7 +522,7 @@ impl Prefetcher {
             && let Some(mut round) = Round::new(self, Shortcut::Symlinks)
         {
             // Record the link in the trace now, since the node will not request it.
-            note(found, Operation::Link);
+            note(found, TracedOperation::Link);
             round.follow(header.inode, found);
             round.finish(&mut send)?;
         }
@@ -554,7 +554,7 @@ impl Prefetcher {
                 false => _ = round.list_within(inode, 1..=ENTRIES_PER_MISS),
             }
             if !round.answers.payload.is_empty() {
-                note(inode, Operation::Names);
+                note(inode, TracedOperation::Names);
                 send(round.take_batch())?;
             }
         }

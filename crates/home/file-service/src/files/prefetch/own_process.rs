@@ -7,14 +7,14 @@ use afield_link::shortcuts::Shortcut;
 use zerocopy::FromBytes;
 
 use super::round::Round;
-use super::{PrefetchBatch, Prefetcher, Request};
+use super::{PrefetchBatch, Prefetcher, RequestCursor};
 
 const NAME: &[u8] = b"cgroup";
 
 impl Prefetcher {
     /// Returns the replies to send ahead of `reply`, if an earlier guest has read that file.
     pub(super) fn own_cgroup(&self, request: &[u8], reply: &[u8]) -> Option<PrefetchBatch> {
-        let mut request = Request::new(request).ok().filter(|_| !self.is_off())?;
+        let mut request = RequestCursor::new(request).ok().filter(|_| !self.is_off())?;
         let header = request.header;
         if Opcode::from_wire(header.opcode)? != Opcode::Lookup {
             return None;

@@ -14,7 +14,7 @@ use afield_loader::startup;
 use tracing::debug;
 
 use super::round::{Round, merge_adjacent};
-use super::traces::{Operation, Program, TraceEntry};
+use super::traces::{Program, TraceEntry, TracedOperation};
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, evict_expired, is_due};
 
 /// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
@@ -199,13 +199,13 @@ fn predict_trace(program: &[u8]) -> Vec<TraceEntry> {
         };
 
         match operation {
-            startup::Operation::Name => add(Operation::Name),
-            startup::Operation::Link => add(Operation::Link),
-            startup::Operation::Open { executes } => add(Operation::Open { executes }),
+            startup::Operation::Name => add(TracedOperation::Name),
+            startup::Operation::Link => add(TracedOperation::Link),
+            startup::Operation::Open { executes } => add(TracedOperation::Open { executes }),
             startup::Operation::Read => {
                 let bytes = std::fs::metadata(OsStr::from_bytes(&path)).map_or(0, |found| found.len());
                 let pieces = bytes.min(WANTED_BYTES).div_ceil(CHUNK_BYTES as u64) as u32;
-                (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));
+                (0..pieces).for_each(|piece| add(TracedOperation::Pieces(piece, piece + 1)));
             }
         }
     }

@@ -21,7 +21,7 @@ use afield_linux::Errno;
 use rustix::fs::OFlags;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::traces::{Operation, TraceEntry};
+use super::traces::{TraceEntry, TracedOperation};
 use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget, Prefetcher};
 use crate::files::open::Tenure;
 use crate::files::{FileService, Outcome, quiet};
@@ -228,25 +228,25 @@ impl<'a> Round<'a> {
             let may_hang = |name: &[u8]| self.files.tree.may_hang(name);
             let is_skipped =
                 self.shared_mount.is_none() && ask.path.split(|byte| *byte == b'/').any(may_hang);
-            if ask.operation != Operation::Name && !is_skipped {
+            if ask.operation != TracedOperation::Name && !is_skipped {
                 self.obsolete.insert(Arc::clone(ask));
             }
             return;
         };
 
         match &ask.operation {
-            Operation::Name => {}
-            Operation::Link => {
+            TracedOperation::Name => {}
+            TracedOperation::Link => {
                 let directory = self.resolve(parent(&ask.path), DEPTH_MAX);
                 if !directory.is_some_and(|directory| self.follow(directory, inode)) {
                     self.obsolete.insert(Arc::clone(ask));
                 }
             }
             // Check the listing itself: the node may know the directory but none of its entries.
-            Operation::Names if self.prefetcher.is_listed(inode) => {}
-            Operation::Names => self.list(inode),
-            Operation::Access(mask) => self.access(inode, *mask),
-            Operation::Extended(name) => {
+            TracedOperation::Names if self.prefetcher.is_listed(inode) => {}
+            TracedOperation::Names => self.list(inode),
+            TracedOperation::Access(mask) => self.access(inode, *mask),
+            TracedOperation::Extended(name) => {
                 let record = GetExtendedRequest::default();
                 let result = self.execute(Opcode::GetExtended, inode, [record.as_bytes(), name, &[0]]);
                 if let Err(errno @ (Errno::ENODATA | Errno::EOPNOTSUPP)) = result {
@@ -254,18 +254,18 @@ impl<'a> Round<'a> {
                     self.push_reply(inode, request, Err(errno));
                 }
             }
-            Operation::Open { executes } => {
+            TracedOperation::Open { executes } => {
                 self.open(inode, Opcode::Open, *executes);
             }
-            Operation::Listing => {
+            TracedOperation::Listing => {
                 // This spares the entries below from listing it again.
                 self.prefetcher.is_listed(inode);
                 self.list(inode);
                 self.open(inode, Opcode::OpenDirectory, false);
             }
             // The trace file may be corrupt, and the node would reject an invalid range.
-            Operation::Pieces(first, end) if first >= end || *end > CHUNK_MAX => {}
-            Operation::Pieces(first, end) => {
+            TracedOperation::Pieces(first, end) if first >= end || *end > CHUNK_MAX => {}
+            TracedOperation::Pieces(first, end) => {
                 let (first, end) = (*first, *end);
                 self.push([inode, 0], &Item::Chunks { inode, first, end });
             }
@@ -666,12 +666,12 @@ fn resolve_target(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
 /// `None` otherwise.
 pub(super) fn merge_adjacent(ask: &TraceEntry, next: &TraceEntry) -> Option<TraceEntry> {
     match (&ask.operation, &next.operation) {
-        (Operation::Pieces(first, end), Operation::Pieces(begin, until))
+        (TracedOperation::Pieces(first, end), TracedOperation::Pieces(begin, until))
             if end == begin && ask.path == next.path =>
         {
             Some(TraceEntry {
                 path: ask.path.clone(),
-                operation: Operation::Pieces(*first, *until),
+                operation: TracedOperation::Pieces(*first, *until),
             })
         }
         _ => None,

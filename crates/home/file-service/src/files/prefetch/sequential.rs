@@ -20,10 +20,10 @@ use zerocopy::FromBytes;
 use super::order::{Entries, Order};
 use super::round::{Reading, Round};
 use super::scans::{Step, Visit};
-use super::traces::{Operation, Program, TraceEntry};
+use super::traces::{Program, TraceEntry, TracedOperation};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due};
 use crate::files::READING;
-use crate::files::decode::Request;
+use crate::files::decode::RequestCursor;
 use crate::files::inodes::stat_descriptor;
 
 /// Maximum sum of the windows of directories that are read in turn. Beyond the capacity of the node's cache, each
@@ -111,7 +111,7 @@ impl Prefetcher {
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let failed = ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0);
-        let Ok(mut request) = Request::new(request) else {
+        let Ok(mut request) = RequestCursor::new(request) else {
             return Ok(());
         };
         if self.is_off() || failed {
@@ -358,11 +358,11 @@ impl Prefetcher {
             };
 
             let Some(pieces) = sent.pieces else {
-                add(Operation::Listing);
+                add(TracedOperation::Listing);
                 continue;
             };
-            add(Operation::Open { executes: false });
-            (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));
+            add(TracedOperation::Open { executes: false });
+            (0..pieces).for_each(|piece| add(TracedOperation::Pieces(piece, piece + 1)));
         }
     }
 }

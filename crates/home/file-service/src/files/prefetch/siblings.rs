@@ -27,7 +27,7 @@ use super::order::Order;
 use super::round::Round;
 use super::scans::{Scans, Step, Visit};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher};
-use crate::files::decode::Request;
+use crate::files::decode::RequestCursor;
 use crate::files::inodes::Inode;
 
 /// Maximum number of files for which a new habit is answered at once.
@@ -112,7 +112,7 @@ impl Prefetcher {
         request: &[u8],
         mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Ok(mut request) = Request::new(request) else {
+        let Ok(mut request) = RequestCursor::new(request) else {
             return Ok(());
         };
         let each = match Opcode::from_wire(request.header.opcode) {

@@ -68,7 +68,7 @@ pub fn write(path: &Path, traces: &Traces) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::traces::Operation;
+    use super::super::traces::TracedOperation;
     use super::*;
 
     #[test]
@@ -81,7 +81,7 @@ mod tests {
         let program: Program = (*b"/bin/p").into();
         let ask = TraceEntry {
             path: (*b"/etc/hosts").into(),
-            operation: Operation::Pieces(0, 3),
+            operation: TracedOperation::Pieces(0, 3),
         };
         traces.add(&program, ask.clone());
         write(&path, &traces).unwrap();

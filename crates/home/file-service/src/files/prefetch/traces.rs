@@ -28,7 +28,7 @@ pub type Program = Arc<[u8]>;
 
 /// The operation that a recorded file request performs on its path.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Operation {
+pub enum TracedOperation {
     /// Prefetch the lookup of the path's last component, whether or not that file exists.
     Name,
     /// Prefetch the symbolic link's target.
@@ -57,13 +57,13 @@ pub struct TraceEntry {
     /// Absolute path in which only the last component may be a symlink.
     pub path: Box<[u8]>,
     /// What the program did with the file at `path`, such as looking it up, opening it or reading it.
-    pub operation: Operation,
+    pub operation: TracedOperation,
 }
 
 impl TraceEntry {
     fn bytes(&self) -> usize {
         let more = match &self.operation {
-            Operation::Extended(name) => name.len(),
+            TracedOperation::Extended(name) => name.len(),
             _ => 0,
         };
         // Counted twice, for the list and the set.
@@ -194,7 +194,7 @@ mod tests {
     fn name(path: &str) -> TraceEntry {
         TraceEntry {
             path: path.as_bytes().into(),
-            operation: Operation::Name,
+            operation: TracedOperation::Name,
         }
     }
 

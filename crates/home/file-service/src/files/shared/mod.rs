@@ -9,7 +9,7 @@
 //! The file system's client answers from its own cache while that is valid, so nodes learn of a change about
 //! when processes at home do.
 //!
-//! On a [loose](crate::coherence::mounts::Client::Loose) file system, attributes vouch for nothing else. A round also
+//! On a [loose](crate::coherence::mounts::Consistency::Loose) file system, attributes vouch for nothing else. A round also
 //! repeats each cached lookup, listings are not cached, and an open reloads the contents.
 //!
 //! SMB, 9p, BeeGFS, virtiofs and FUSE are loose. While a node has guests, a prefetched file that is removed
@@ -34,7 +34,7 @@ use afield_sync::{Condvar, Mutex};
 use rustix::io::Errno;
 
 use self::record::{Name, Record, Version};
-use super::inodes::{Identity, Inode};
+use super::inodes::{Inode, InodeIdentity};
 use super::{CachePolicy, Result, Tree};
 
 /// Minimum pause between two rounds of polling.
@@ -153,7 +153,7 @@ impl Poller {
         &self,
         directory: &Inode,
         name: &CStr,
-        found: Option<Identity>,
+        found: Option<InodeIdentity>,
         begun: Instant,
     ) -> bool {
         if !directory.is_loose() {
@@ -286,7 +286,7 @@ impl Poller {
                 .and_then(|directory| self.tree.layers().stat_entry(&directory.entry(name)));
             let mut records = self.records.lock();
             let Some(record) = records.get_mut(&id) else { break };
-            if stat.map(|stat| Identity::of(&stat)) != cached.found.ok_or(Errno::NOENT) {
+            if stat.map(|stat| InodeIdentity::of(&stat)) != cached.found.ok_or(Errno::NOENT) {
                 record.names.remove(name);
                 self.invalidate_name(id, name);
             }

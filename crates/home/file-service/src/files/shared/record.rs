@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::fs::Statx;
 
 use super::TIMESTAMP_RESOLUTION;
-use crate::files::inodes::Identity;
+use crate::files::inodes::InodeIdentity;
 
 /// On a loose file system, every open reloads a file up to this size. That takes no round trip if its hashes are the same.
 const RELOAD_BYTES_MAX: u64 = 256 << 10;
@@ -50,7 +50,7 @@ impl Version {
 /// The result of a lookup that the node may have cached.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Name {
-    pub found: Option<Identity>,
+    pub found: Option<InodeIdentity>,
     /// The number of rounds for locks since the node last asked.
     pub idle_rounds: u32,
 }

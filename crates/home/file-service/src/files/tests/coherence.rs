@@ -107,7 +107,7 @@ fn a_lookup_reveals_another_clients_rename() {
     client.service = super::service(&client.home.0, 10_000, Some(&coherence));
     client
         .service
-        .assume_shared(crate::coherence::mounts::Client::Strict);
+        .assume_shared(crate::coherence::mounts::Consistency::Strict);
     run_external(&client, "echo > task; ln task link");
     let lost_names = |name| client.lookup(ROOT_INODE, name).unwrap().generation;
     assert_eq!(["task", "link", "task", "link"].map(lost_names), [0; 4]);
