@@ -497,8 +497,9 @@ impl<'a> World<'a> {
 
         // The root stays, and may be open.
         let session = &self.machines[index].session;
-        match session.files.counts() {
-            (inodes @ 2.., handles, _) | (inodes, handles @ 2.., _) if session.failure.is_none() => Err((
+        let counts = session.files.counts();
+        match (counts.inodes, counts.handles) {
+            (inodes @ 2.., handles) | (inodes, handles @ 2..) if session.failure.is_none() => Err((
                 self.events,
                 format!("node {index}: home still has {inodes} inodes and {handles} handles"),
             )),

@@ -20,13 +20,17 @@ use crate::failure::Failure;
 /// slow because the first ssh login copies afield to the node.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
-/// Chooses a node for a job that needs devices. Returns the node, its name and the devices to request from
-/// it. If `priority` is set, first waits in the job queue for exclusive use of the devices.
-pub fn place(
-    command: &[OsString],
-    priority: Option<i32>,
-    options: &Options,
-) -> Result<(Target, String, DeviceRequest), Failure> {
+/// The machine for a job that needs devices.
+pub struct Assignment {
+    pub target: Target,
+    pub name: String,
+    /// What to request from that machine.
+    pub devices: DeviceRequest,
+}
+
+/// Chooses a node for a job that needs devices. If `priority` is set, first waits in the job queue for
+/// exclusive use of the devices.
+pub fn place(command: &[OsString], priority: Option<i32>, options: &Options) -> Result<Assignment, Failure> {
     let (mut settings, request) = (Settings::load(options)?, options.view.devices.request());
     let mut choice = None;
     if settings.is_choice() {
@@ -46,7 +50,11 @@ pub fn place(
     let mut candidates = target.clone().places(&name);
     if candidates.iter().any(is_provided) {
         // The launcher does the queueing. A session for our queue's queries would hold the job's allocation.
-        return Ok((target, name, request));
+        return Ok(Assignment {
+            target,
+            name,
+            devices: request,
+        });
     }
     let mut is_fixed = matches!(settings.on.source, Source::Option(_) | Source::Environment(_));
     if !is_fixed {
@@ -57,7 +65,11 @@ pub fn place(
         candidates = if is_fixed { candidates } else { known };
     }
     if is_fixed && priority.is_none() {
-        return Ok((target, name, request));
+        return Ok(Assignment {
+            target,
+            name,
+            devices: request,
+        });
     }
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
@@ -75,22 +87,26 @@ pub fn choose(
     settings: &Settings,
     nodes: &[(Place, String)],
     request: DeviceRequest,
-) -> Result<(Target, String, DeviceRequest), Failure> {
+) -> Result<Assignment, Failure> {
     let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
     let Some(priority) = priority else {
         let (place, name) = candidates.swap_remove(0);
-        return Ok((Target::Node(place), name, request));
+        return Ok(Assignment {
+            target: Target::Node(place),
+            name,
+            devices: request,
+        });
     };
-    let (target, name, names) = queue::wait(command, priority, settings, (candidates, false), request)?;
-    Ok((
-        target,
-        name,
-        DeviceRequest {
-            names,
+    let turn = queue::wait(command, priority, settings, (candidates, false), request)?;
+    Ok(Assignment {
+        target: turn.target,
+        name: turn.name,
+        devices: DeviceRequest {
+            names: turn.devices,
             gpus: None,
             is_exclusive: true,
         },
-    ))
+    })
 }
 
 /// Returns the nodes that can provide the devices in `request`, starting with those whose devices are not in

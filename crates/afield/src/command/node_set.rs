@@ -33,7 +33,11 @@ pub fn set(choice: &NodeSet, options: &Options) -> Result<u8, Failure> {
             Some(node) if !keys.is_empty() => new_tables.push((name, node.address.as_str())),
             Some(_) => {}
         }
-        changes.extend(keys.into_iter().map(|(key, value)| (name.as_str(), key, value)));
+        changes.extend(keys.into_iter().map(|(key, value)| edit::KeyChange {
+            node: name,
+            key,
+            value,
+        }));
     }
 
     // A configured node without a trusted key has no session.
@@ -48,7 +52,7 @@ pub fn set(choice: &NodeSet, options: &Options) -> Result<u8, Failure> {
     edit::set_keys(&file, &changes)?;
     let mut report: String = changes
         .iter()
-        .map(|(name, key, value)| format!("node {name}: {key} = {value}\n"))
+        .map(|edit::KeyChange { node, key, value }| format!("node {node}: {key} = {value}\n"))
         .collect();
     if let (true, [name]) = (choice.default, &names[..]) {
         edit::set_default(&file, name)?;

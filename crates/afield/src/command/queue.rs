@@ -108,7 +108,7 @@ pub fn await_turn(
     };
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
-    let (target, name, _) = wait(
+    let Turn { target, name, .. } = wait(
         command,
         priority,
         &settings,
@@ -118,16 +118,23 @@ pub fn await_turn(
     Ok((target, name))
 }
 
+/// The machine on which a queued job may start.
+pub struct Turn {
+    pub target: Target,
+    pub name: String,
+    /// The names of the devices that the job has for itself.
+    pub devices: Vec<String>,
+}
+
 /// Waits in the job queue until `command` may start on one of the nodes in `places`, or at home if
-/// `home_helps` is set. Returns the chosen machine, its name, and the names of the devices assigned to the
-/// job. The agent must be running.
+/// `home_helps` is set. The agent must be running.
 pub fn wait(
     command: &[OsString],
     priority: i32,
     settings: &Settings,
     (places, home_helps): (Vec<(Place, String)>, bool),
     devices: DeviceRequest,
-) -> Result<(Target, String, Vec<String>), Failure> {
+) -> Result<Turn, Failure> {
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
     let request = QueueRequest {
         priority,
@@ -143,9 +150,24 @@ pub fn wait(
     let turn = client::await_turn(&settings.runtime(), request, |position| line.show(position));
     line.end();
     match turn? {
-        QueueStatus::Begin(None) => Ok((Target::Home, "home".to_owned(), Vec::new())),
-        QueueStatus::Begin(Some((place, name))) => Ok((Target::Node(place), name, Vec::new())),
-        QueueStatus::BeginWithDevices { node, devices } => Ok((Target::Node(node.0), node.1, devices)),
+        QueueStatus::Begin(None) => Ok(Turn {
+            target: Target::Home,
+            name: "home".to_owned(),
+            devices: Vec::new(),
+        }),
+        QueueStatus::Begin(Some((place, name))) => Ok(Turn {
+            target: Target::Node(place),
+            name,
+            devices: Vec::new(),
+        }),
+        QueueStatus::BeginWithDevices {
+            node: (place, name),
+            devices,
+        } => Ok(Turn {
+            target: Target::Node(place),
+            name,
+            devices,
+        }),
         QueueStatus::Full { limit, lacks_files } => {
             let remedy = match lacks_files {
                 true => ", or start the agent with a higher limit on open files (`ulimit -Hn`)",

@@ -12,6 +12,7 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, start};
 
+use super::devices::Assignment;
 use crate::config::{Options, Settings, Target};
 use crate::failure::Failure;
 
@@ -118,7 +119,11 @@ pub fn run_again_with_devices(
                 let chosen =
                     super::devices::choose(&job.command, priority, settings, &nodes, request.clone());
                 (job.place, job.place_name, job.view.devices) = match chosen {
-                    Ok((Target::Node(place), name, devices)) => (place, name, devices),
+                    Ok(Assignment {
+                        target: Target::Node(place),
+                        name,
+                        devices,
+                    }) => (place, name, devices),
                     Ok(_) => break,
                     Err(failure) => rerun::give_up(&why, &name, &failure.message),
                 };

@@ -11,6 +11,7 @@ use afield_proto::messages::{Holdings, Remedies};
 use afield_proto::place::Place;
 use afield_supervisor::{Jobs, Reporting, Spread, SpreadError};
 
+use super::devices::Assignment;
 use super::view;
 use crate::cli::reporting::ReportOptions;
 use crate::config::{Options, Settings, Source, Target};
@@ -68,7 +69,11 @@ pub fn run(
     reporting.summarize = Some(super::summary::lines);
     let (target, place_name) = match queue {
         _ if !view.devices.is_empty() => {
-            let (target, name, devices) = super::devices::place(&command, queue, options)?;
+            let Assignment {
+                target,
+                name,
+                devices,
+            } = super::devices::place(&command, queue, options)?;
             view.devices = devices;
             (target, name)
         }
@@ -233,8 +238,11 @@ fn start(mut job: Job, queue: Option<i32>, settings: &Settings, options: &Option
                 return Err(natively(&job.command));
             }
             AlternativeStart::Requeue => {
-                if let (Target::Node(place), name, devices) =
-                    super::devices::place(&job.command, queue, options)?
+                if let Assignment {
+                    target: Target::Node(place),
+                    name,
+                    devices,
+                } = super::devices::place(&job.command, queue, options)?
                 {
                     view::share_temporary(settings, std::iter::once(&place))?;
                     (job.place, job.place_name, job.view.devices) = (place, name, devices);

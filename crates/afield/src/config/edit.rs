@@ -88,13 +88,21 @@ fn with_item(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Res
         })
 }
 
-/// Sets keys in the tables of the named nodes, all or none. The values are in TOML syntax. `address` and `command`
-/// replace each other.
-pub fn set_keys(path: &Path, changes: &[(&str, &str, String)]) -> Result<(), ConfigError> {
+/// A new value for a key in a node's table.
+#[derive(Debug)]
+pub struct KeyChange<'a> {
+    pub node: &'a str,
+    pub key: &'a str,
+    /// In TOML syntax.
+    pub value: String,
+}
+
+/// Sets keys in the tables of the named nodes, all or none. `address` and `command` replace each other.
+pub fn set_keys(path: &Path, changes: &[KeyChange<'_>]) -> Result<(), ConfigError> {
     files::change_with(path, OthersAccess::Anything, |text| {
         let mut text = text.to_owned();
-        for (name, key, value) in changes {
-            text = with_value(path, &text, name, key, value)?;
+        for KeyChange { node, key, value } in changes {
+            text = with_value(path, &text, node, key, value)?;
         }
         Ok((text, ()))
     })

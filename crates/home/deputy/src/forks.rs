@@ -65,7 +65,7 @@ impl Deputy {
                 // These lock guards belong to the parent.
                 std::mem::forget((alone, sending));
                 let channel = process::adopt(childs.as_raw_fd());
-                let mut keep: Vec<_> = inventory.iter().map(|&(_, number, ..)| number).collect();
+                let mut keep: Vec<_> = inventory.iter().map(|handle| handle.number).collect();
                 keep.push(channel.as_raw_fd());
                 keep.extend(afield_home_sys::proc::saved_dir());
                 keep.extend(caller_group::reports());

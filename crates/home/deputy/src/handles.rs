@@ -101,6 +101,15 @@ fn identity(file: BorrowedFd<'_>) -> rustix::io::Result<(u64, u64)> {
     rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
 }
 
+/// A [`Handle`] as a forked deputy finds it.
+#[derive(Debug, Clone, Copy)]
+pub struct InheritedHandle {
+    pub id: u64,
+    pub number: RawFd,
+    pub kind: FileKind,
+    pub guest_created: bool,
+}
+
 /// The open files that a deputy holds for its guest. Each is keyed by its handle, the id by which the node
 /// refers to it.
 #[derive(Debug, Default)]
@@ -203,37 +212,42 @@ impl Handles {
 
     /// Lists the deputy's open files, so that a forked child can rebuild this table. Call before the fork,
     /// and use the result only in the child.
-    pub fn inventory(&self) -> Vec<(u64, RawFd, FileKind, bool)> {
+    pub fn inventory(&self) -> Vec<InheritedHandle> {
         self.open
             .iter()
-            .map(|(&id, handle)| {
-                (
-                    id,
-                    handle.file.as_fd().as_raw_fd(),
-                    handle.kind,
-                    handle.guest_created,
-                )
+            .map(|(&id, handle)| InheritedHandle {
+                id,
+                number: handle.file.as_fd().as_raw_fd(),
+                kind: handle.kind,
+                guest_created: handle.guest_created,
             })
             .collect()
     }
 
     /// Rebuilds a deputy's table of open files in a forked child. Takes ownership of the inherited
     /// descriptors listed in `inventory`.
-    pub fn from_inventory(inventory: &[(u64, RawFd, FileKind, bool)]) -> Self {
+    pub fn from_inventory(inventory: &[InheritedHandle]) -> Self {
         let open = inventory
             .iter()
-            .map(|&(id, number, sort, own)| {
-                let file = Arc::new(process::adopt(number));
-                (
-                    id,
-                    Handle {
-                        file,
-                        kind: sort,
-                        guest_created: own,
-                        pending_error: Arc::default(),
-                    },
-                )
-            })
+            .map(
+                |&InheritedHandle {
+                     id,
+                     number,
+                     kind,
+                     guest_created,
+                 }| {
+                    let file = Arc::new(process::adopt(number));
+                    (
+                        id,
+                        Handle {
+                            file,
+                            kind,
+                            guest_created,
+                            pending_error: Arc::default(),
+                        },
+                    )
+                },
+            )
             .collect();
 
         Self {

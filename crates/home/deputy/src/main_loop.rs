@@ -303,8 +303,13 @@ impl MainLoop {
                         &deputy.signals,
                         &deputy.workers,
                         &deputy.locks,
-                        (id, handle, file),
-                        ((!is_open).then_some(flags), offset),
+                        open::OpenRequest {
+                            id,
+                            handle,
+                            file,
+                            flags: (!is_open).then_some(flags),
+                            offset,
+                        },
                     ),
                     Err(errno) => deputy.channel.answer_operation(id, Err(errno), &[]),
                 }

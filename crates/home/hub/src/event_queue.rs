@@ -14,12 +14,19 @@ const EVENTS_MAX: usize = 16_384;
 /// Number of queued events at which the thread is woken even if it has no clients.
 const BATCH: usize = 1024;
 
-/// Time in milliseconds since the Unix epoch, kind, pid and description.
-type Event = (u64, Kind, u32, String);
+/// An event that has yet to be logged.
+#[derive(Debug)]
+pub struct QueuedEvent {
+    /// Milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    pub kind: Kind,
+    pub pid: u32,
+    pub text: String,
+}
 
 #[derive(Debug, Default)]
 struct Queue {
-    events: Vec<Event>,
+    events: Vec<QueuedEvent>,
     /// Whether a client may be waiting for events. Otherwise they can stay here until one connects.
     is_awaited: bool,
     /// Whether the eventfd is readable.
@@ -47,7 +54,12 @@ impl EventQueue {
     pub fn record(&self, kind: Kind, pid: Pid, text: String) {
         let mut queue = self.queue.lock();
         if queue.events.len() < EVENTS_MAX {
-            queue.events.push((super::wall_ms(), kind, pid.get(), text));
+            queue.events.push(QueuedEvent {
+                wall_ms: super::wall_ms(),
+                kind,
+                pid: pid.get(),
+                text,
+            });
         }
         self.wake_if_due(&mut queue);
     }
@@ -67,7 +79,7 @@ impl EventQueue {
     }
 
     /// Removes and returns all queued events, oldest first.
-    pub(super) fn take(&self) -> Vec<Event> {
+    pub(super) fn take(&self) -> Vec<QueuedEvent> {
         let mut queue = self.queue.lock();
         if std::mem::take(&mut queue.is_due) {
             let _ = rustix::io::read(&self.wake, &mut [0; 8]);

@@ -217,7 +217,13 @@ impl Service {
         };
         let now = self.now();
         // Record process events before handling those processes' requests.
-        for (wall_ms, kind, pid, text) in self.event_queue.take() {
+        for event_queue::QueuedEvent {
+            wall_ms,
+            kind,
+            pid,
+            text,
+        } in self.event_queue.take()
+        {
             self.hub.record(Now { wall_ms, ..now }, kind, pid, text);
         }
         let mut accepted = Ok(());
@@ -277,7 +283,7 @@ impl Service {
     fn accept(&mut self, listener: Option<u64>) -> io::Result<()> {
         loop {
             let socket = match listener.map(|number| self.mail.listener(number)) {
-                Some(Some((socket, _, _))) => socket.as_fd(),
+                Some(Some(mail)) => mail.socket.as_fd(),
                 Some(None) => return Ok(()),
                 None => self.listener.as_fd(),
             };
@@ -293,7 +299,7 @@ impl Service {
                 continue;
             }
             let (mailbox, role) = match listener.and_then(|number| self.mail.listener(number)) {
-                Some((_, mailbox, role)) => (Some(mailbox), role),
+                Some(mail) => (Some(Arc::clone(&mail.mailbox)), mail.role),
                 None => (None, Role::Protocol),
             };
             let number = self.next_number;

@@ -36,11 +36,20 @@ pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("serve", Role::Server),
 ];
 
+/// One of a mailbox's listening sockets.
+#[derive(Debug)]
+pub struct MailListener {
+    pub socket: OwnedFd,
+    pub mailbox: Arc<str>,
+    /// The role of the socket's clients.
+    pub role: Role,
+}
+
 /// The listening sockets of all mailboxes (named message queues), by epoll token.
 #[derive(Debug)]
 pub(super) struct MailSockets {
     directory: PathBuf,
-    listeners: HashMap<u64, (OwnedFd, Arc<str>, Role)>,
+    listeners: HashMap<u64, MailListener>,
 }
 
 impl MailSockets {
@@ -60,11 +69,9 @@ impl MailSockets {
         self.listeners.contains_key(&number)
     }
 
-    /// Looks up a message queue's listening socket by epoll token. Also returns the queue's name and the role
-    /// of the socket's clients.
-    pub fn listener(&self, number: u64) -> Option<(&OwnedFd, Arc<str>, Role)> {
-        let (socket, mailbox, role) = self.listeners.get(&number)?;
-        Some((socket, Arc::clone(mailbox), *role))
+    /// Looks up a message queue's listening socket by epoll token.
+    pub fn listener(&self, number: u64) -> Option<&MailListener> {
+        self.listeners.get(&number)
     }
 
     /// Creates the Unix sockets of the mailbox (message queue) `name`, unless they exist. Returns their
@@ -76,7 +83,7 @@ impl MailSockets {
             ));
         }
         let directory = self.directory.join(name);
-        if self.listeners.values().any(|(_, mailbox, _)| **mailbox == *name) {
+        if self.listeners.values().any(|listener| *listener.mailbox == *name) {
             return Ok(directory);
         }
         if self.listeners.len() >= OPEN_MAX * SOCKETS.len() {
@@ -91,7 +98,14 @@ impl MailSockets {
                 let socket = listen(&directory.join(file))?;
                 let data = epoll::EventData::new_u64(number);
                 epoll::add(epoll, &socket, data, epoll::EventFlags::IN)?;
-                self.listeners.insert(number, (socket, name.into(), role));
+                self.listeners.insert(
+                    number,
+                    MailListener {
+                        socket,
+                        mailbox: name.into(),
+                        role,
+                    },
+                );
             }
             Ok(())
         };

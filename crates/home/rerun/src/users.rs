@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use afield_linux::Pid;
-use afield_linux::proc::{self, Census, Doubt};
+use afield_linux::proc::{self, AccessMode, Census, Doubt};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev};
 
 use crate::files::FileIdentity;
@@ -67,7 +67,7 @@ pub fn find<'a>(files: &[(&'a Path, FileIdentity)]) -> Result<Vec<User<'a>>, Dou
         add(target(format!("/proc/{pid}/cwd").as_ref()), false, true);
         for open in census.references.iter().filter(|open| open.pid == pid) {
             if let Some(path) = target(open.path().as_ref())
-                && let (reads, writes) = open.access()
+                && let AccessMode { reads, writes } = open.access()
                 && (reads || writes)
             {
                 add(Some(path), writes, false);

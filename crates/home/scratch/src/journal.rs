@@ -90,9 +90,21 @@ impl Snapshot {
             && (self.is_directory() || (self.size, self.mtime) == (now.size, now.mtime))
     }
 
-    pub(crate) fn permissions(&self) -> (u16, u32, u32) {
-        (self.mode, self.uid, self.gid)
+    pub(crate) fn permissions(&self) -> Permissions {
+        Permissions {
+            mode: self.mode,
+            uid: self.uid,
+            gid: self.gid,
+        }
     }
+}
+
+/// A file's mode, owner and group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Permissions {
+    pub mode: u16,
+    pub uid: u32,
+    pub gid: u32,
 }
 
 /// The mode, owner and extended attributes with which a copy-on-write copy was created. They can differ from
@@ -126,12 +138,12 @@ impl Initial {
     /// Translates a copied file's mode, uid and gid into the values that jobs should see. Copy-on-write
     /// cannot always preserve these; for example, the copy may get another owner. Each value that is
     /// unchanged since the copy was made is therefore replaced with that of `original`.
-    pub fn translate(&self, original: &Snapshot, (mode, uid, gid): (u16, u32, u32)) -> (u16, u32, u32) {
-        (
-            if mode == self.mode { original.mode } else { mode },
-            if uid == self.uid { original.uid } else { uid },
-            if gid == self.gid { original.gid } else { gid },
-        )
+    pub fn translate(&self, original: &Snapshot, Permissions { mode, uid, gid }: Permissions) -> Permissions {
+        Permissions {
+            mode: if mode == self.mode { original.mode } else { mode },
+            uid: if uid == self.uid { original.uid } else { uid },
+            gid: if gid == self.gid { original.gid } else { gid },
+        }
     }
 }
 

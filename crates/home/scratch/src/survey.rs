@@ -402,7 +402,8 @@ impl Surveyor<'_> {
         if let Some((original, initial)) = origin {
             is_pristine = *initial == Initial::of(&metadata)
                 && (upper.is_directory() || (now.size, now.mtime) == (original.size, original.mtime));
-            (metadata.mode, metadata.uid, metadata.gid) = initial.translate(original, now.permissions());
+            let shown = initial.translate(original, now.permissions());
+            (metadata.mode, metadata.uid, metadata.gid) = (shown.mode, shown.uid, shown.gid);
         } else if let Some(owner) = pair.new_owner {
             (metadata.uid, metadata.gid) = owner;
         }

@@ -56,7 +56,7 @@ fn search() -> Option<HashMap<Key, Pid>> {
     };
 
     // The lowest pid is inserted last.
-    let writers = census.references.iter().rev().filter(|open| open.access().1);
+    let writers = census.references.iter().rev().filter(|open| open.access().writes);
     census
         .doubt(|_| false)
         .is_none()

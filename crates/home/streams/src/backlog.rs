@@ -79,7 +79,7 @@ impl Flow {
         Some(match request.order {
             Order::Unordered if self.lags() || !self.unordered.is_empty() => {
                 self.unordered.insert(request.id);
-                self.keep((request.kind, request.id, request.payload))
+                self.keep(request.kind, request.id, request.payload)
             }
             // Outputs are stricter: file attributes and terminal settings must be ordered after earlier
             // writes.
@@ -90,13 +90,13 @@ impl Flow {
             _ if is_full && request.is_nonblocking && self.awaited.is_empty() => {
                 Disposition::Failed(Errno::EAGAIN)
             }
-            _ => self.keep((request.kind, request.id, request.payload)),
+            _ => self.keep(request.kind, request.id, request.payload),
         })
     }
 
     /// Queues a guest's I/O request until earlier writes and requests on this open file have completed.
     /// Rejects the request if the queue is full.
-    pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Disposition {
+    pub fn keep(&mut self, kind: Kind, id: u64, payload: &[u8]) -> Disposition {
         self.waiting_bytes += payload.len();
         if self.waiting_bytes > BUFFERED_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
             // No guest has this much in flight.

@@ -434,7 +434,10 @@ impl Flow {
                 | if held { WITHHELD } else { 0 }
                 | if self.input.is_some() { streams::PIPE } else { 0 }
                 | if positions.is_some() { LOOPBACK } else { 0 };
-            let (written, received) = positions.unwrap_or_default();
+            let stream::Positions {
+                written,
+                read: received,
+            } = positions.unwrap_or_default();
             let head = Head {
                 written: written.into(),
                 received: received.into(),

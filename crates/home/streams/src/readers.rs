@@ -58,8 +58,8 @@ impl OtherReaders {
         for ends in census.references.chunk_by(|one, other| one.pid == other.pid) {
             let pid = ends[0].pid;
             match (
-                ends.iter().any(|end| end.access().0),
-                ends.iter().any(|end| end.access().1),
+                ends.iter().any(|end| end.access().reads),
+                ends.iter().any(|end| end.access().writes),
             ) {
                 (false, _) => {}
                 (_, true) => return None,

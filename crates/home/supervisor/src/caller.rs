@@ -35,16 +35,21 @@ const EXECUTE_BITS: u32 = 0o111;
 /// cannot be sent to a node: the agent would misinterpret its paths and ids.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
+/// What an `execve` is about to run.
+#[derive(Debug)]
+pub struct Invocation {
+    pub path: Vec<u8>,
+    pub program: Program,
+    pub file: Metadata,
+    /// The truncated command line.
+    pub command: String,
+}
+
 /// Describes the program that an intercepted `execve` is about to run. The call's arguments are read from the
 /// calling process's memory.
 ///
-/// Returns the executable's path, a `Program` for the scheduler, the executable's metadata and the truncated
-/// command line. If `with_files` returns true, the `Program` also lists the input and output files named in
-/// the arguments.
-pub fn program(
-    call: &Notification,
-    with_files: impl FnOnce(&Program) -> bool,
-) -> Option<(Vec<u8>, Program, Metadata, String)> {
+/// If `with_files` returns true, the `Program` also lists the input and output files named in the arguments.
+pub fn program(call: &Notification, with_files: impl FnOnce(&Program) -> bool) -> Option<Invocation> {
     let (directory, path, arguments) = match call.number as u32 {
         nr::EXECVE => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
         _ => (call.arguments[0] as i32, call.arguments[1], call.arguments[2]),
@@ -78,12 +83,12 @@ pub fn program(
     }
     let mut command = arguments.join(&b' ');
     command.truncate(COMMAND_BYTES_MAX);
-    Some((
+    Some(Invocation {
         path,
         program,
-        status,
-        String::from_utf8_lossy(&command).into_owned(),
-    ))
+        file: status,
+        command: String::from_utf8_lossy(&command).into_owned(),
+    })
 }
 
 /// Returns true if a command line has a CPU-dependent option such as `-march=native`. `arguments` is

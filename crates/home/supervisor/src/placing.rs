@@ -69,6 +69,15 @@ impl Node {
     }
 }
 
+/// The machine that has been chosen for a program.
+#[derive(Debug)]
+pub struct Choice {
+    pub ticket: Ticket,
+    /// The node's index, or `None` for home.
+    pub node: Option<usize>,
+    pub reason: Reason,
+}
+
 /// Chooses a machine for each of a job's programs. It supplies the scheduling algorithm with the time, the
 /// machines' loads and the programs' past resource usage.
 #[derive(Debug)]
@@ -251,9 +260,8 @@ impl Placer {
         self.nodes.iter().map(Node::cpus)
     }
 
-    /// Chooses a machine for a program. Returns the scheduler's ID for the program, the chosen node's index
-    /// (`None` for home), and the reason for the choice.
-    pub fn place(&mut self, program: Program, parent: Option<Ticket>) -> (Ticket, Option<usize>, Reason) {
+    /// Chooses a machine for a program.
+    pub fn place(&mut self, program: Program, parent: Option<Ticket>) -> Choice {
         let placement = match parent {
             Some(parent) => self.planner.place_child(program, parent, self.began.elapsed()),
             None => self.planner.place(program, self.began.elapsed()),
@@ -271,7 +279,11 @@ impl Placer {
             PlacementReason::Soonest { home, .. } if node.is_none() && home < SHORT => Reason::Short,
             PlacementReason::Soonest { home, node } => Reason::Estimated { home, node },
         };
-        (placement.ticket, node, reason)
+        Choice {
+            ticket: placement.ticket,
+            node,
+            reason,
+        }
     }
 
     fn lack_of_nodes(&self) -> Reason {

@@ -7,6 +7,7 @@ use afield_linux::Errno;
 use afield_linux::arch::{PAGE_BYTES_MIN, page_bytes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
+use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
 
 use crate::stream;
@@ -179,15 +180,25 @@ pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
         && (upper == 0 || protocol[0] == 0)
 }
 
-/// A snapshot of a connection for detecting changes: bytes received, TCP state and readiness.
-pub type ConnectionSnapshot = (u64, u8, u16);
+/// A snapshot of a connection, for detecting changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionSnapshot {
+    received_bytes: u64,
+    tcp_state: u8,
+    /// The `poll` events that are ready.
+    ready: u16,
+}
 
 /// Returns a connection's total bytes received and TCP state, together with the readiness bits `ready`.
 pub fn snapshot(socket: BorrowedFd<'_>, ready: u16) -> ConnectionSnapshot {
     // For a Unix socket the kernel reports only the unread bytes.
     let (received, state) =
         progress(socket).unwrap_or_else(|_| (unread_bytes(socket).unwrap_or(0) as u64, 0));
-    (received, state, ready)
+    ConnectionSnapshot {
+        received_bytes: received,
+        tcp_state: state,
+        ready,
+    }
 }
 
 /// Returns the total bytes received on a TCP connection, and its state.
@@ -210,8 +221,15 @@ pub fn received(socket: BorrowedFd<'_>) -> Result<u64, Errno> {
     progress(socket).map(|(received, _)| received)
 }
 
+/// The total bytes that have been written to and read from a connection.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Positions {
+    pub written: u64,
+    pub read: u64,
+}
+
 /// Returns the total bytes that have been written to and read from an established TCP connection.
-pub fn positions(socket: BorrowedFd<'_>) -> Option<(u64, u64)> {
+pub fn positions(socket: BorrowedFd<'_>) -> Option<Positions> {
     /// Indices of `tcpi_bytes_received`, `tcpi_notsent_bytes`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` among
     /// the words of `struct tcp_info`.
     const FIELDS: [usize; 4] = [16, 18, 25, 26];
@@ -225,7 +243,7 @@ pub fn positions(socket: BorrowedFd<'_>) -> Option<(u64, u64)> {
         let read = arrived.checked_sub(unread_bytes(socket).ok()? as u64)?;
 
         let is_consistent = length == size_of_val(&info) && received(socket) == Ok(arrived);
-        (is_consistent && is_established(socket)).then_some((written, read))
+        (is_consistent && is_established(socket)).then_some(Positions { written, read })
     })
 }
 

@@ -302,16 +302,17 @@ impl Keeper {
             .unwrap_or_default();
 
         // A session that has contact belongs to its agent. It takes a while to be sure of that.
-        state.doubted = (requests.0 && silence.is_none()).then(|| state.doubted.unwrap_or_else(Instant::now));
-        requests.0 &= state.doubted.is_none_or(|since| since.elapsed() >= LONG_SILENCE);
-        state.is_orphan = silence.is_some() && (state.is_orphan || requests.0);
+        state.doubted =
+            (requests.is_orphan && silence.is_none()).then(|| state.doubted.unwrap_or_else(Instant::now));
+        requests.is_orphan &= state.doubted.is_none_or(|since| since.elapsed() >= LONG_SILENCE);
+        state.is_orphan = silence.is_some() && (state.is_orphan || requests.is_orphan);
         if let Some(silence) = silence {
             self.mount
                 .files
                 .receipts
                 .ledger()
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
-            state.ended.extend(&requests.1);
+            state.ended.extend(&requests.jobs);
             if state.is_orphan && is_due {
                 state.ended.extend(state.survey.stuck_jobs(&self.mount));
             }
@@ -337,12 +338,12 @@ impl Keeper {
         };
 
         if silence.is_some() && saved.is_ok() && self.mount.files.receipts.is_enabled() {
-            let (used, free) = self.directory.usage()?;
+            let usage = self.directory.usage()?;
             // Half, because writes have been accepted since the save, and other sessions have the same room.
             let room = self
                 .bytes_max
-                .saturating_sub(used)
-                .min(free.saturating_sub(FREE_BYTES_MIN))
+                .saturating_sub(usage.used_bytes)
+                .min(usage.free_bytes.saturating_sub(FREE_BYTES_MIN))
                 / 2;
             self.mount.files.spool.set_disk_room(room as usize);
         }

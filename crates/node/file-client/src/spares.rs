@@ -37,6 +37,17 @@ pub struct SpareInodes {
     epoch: u64,
 }
 
+/// What a file creation takes from the spares.
+#[derive(Debug)]
+pub struct Creation {
+    /// The record for home.
+    pub record: Spares,
+    /// The spare, with the times that the new file has at least.
+    pub spare: Option<PostOpAttributes>,
+    /// To be passed back with the reply.
+    pub order: Order,
+}
+
 /// A request for more spares.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Order {
@@ -52,9 +63,8 @@ impl SpareInodes {
         self.is_needed = true;
     }
 
-    /// Prepares a creation in a directory with this origin. Returns the record for home, the spare with the times that
-    /// the new file has at least, and the order to pass to [`received`](Self::received).
-    pub fn take(&mut self, origin: u64, now: Instant) -> (Spares, Option<PostOpAttributes>, Order) {
+    /// Prepares a creation in a directory with this origin.
+    pub fn take(&mut self, origin: u64, now: Instant) -> Creation {
         let index = self.unused.iter().position(|spare| spare.origin == origin);
         let spare = index
             .and_then(|index| self.unused.remove(index))
@@ -70,7 +80,11 @@ impl SpareInodes {
             wanted: count as u64,
         };
         let epoch = self.epoch;
-        (record, spare, Order { count, origin, epoch })
+        Creation {
+            record,
+            spare,
+            order: Order { count, origin, epoch },
+        }
     }
 
     /// Records that a spare has saved a wait.

@@ -132,6 +132,22 @@ struct Directory {
     expired: HashMap<Box<[u8]>, u64>,
 }
 
+/// The effect of a `FORGET`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Forgotten {
+    /// Whether the lookup count has reached zero.
+    pub is_gone: bool,
+    /// How many lookups home must forget. That excludes those that were answered without asking it.
+    pub home_lookups: u64,
+}
+
+/// The revalidations that surround a batch of invalidations.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Revalidations {
+    pub before: Vec<Invalidation>,
+    pub after: Vec<Invalidation>,
+}
+
 /// The record of the inodes and directory entries that the kernel caches.
 #[derive(Debug, Default)]
 pub struct KernelCache {
@@ -445,12 +461,13 @@ impl KernelCache {
         self.inodes.get(&inode).is_some_and(|known| known.watched)
     }
 
-    /// Handles a FUSE `FORGET` by subtracting `lookups` from the lookup count of `inode`. Returns
-    /// whether the count reached zero, and how many lookups home must forget. The latter excludes lookups
-    /// that were answered without asking home.
-    pub fn forget(&mut self, inode: u64, lookups: u64) -> (bool, u64) {
+    /// Handles a FUSE `FORGET` by subtracting `lookups` from the lookup count of `inode`.
+    pub fn forget(&mut self, inode: u64, lookups: u64) -> Forgotten {
         let Some(known) = self.inodes.get_mut(&inode) else {
-            return (false, lookups);
+            return Forgotten {
+                is_gone: false,
+                home_lookups: lookups,
+            };
         };
 
         known.lookups = known.lookups.saturating_sub(lookups);
@@ -458,7 +475,10 @@ impl KernelCache {
         known.own_lookups -= own;
         let lookups = lookups - own;
         if known.lookups > 0 {
-            return (false, lookups);
+            return Forgotten {
+                is_gone: false,
+                home_lookups: lookups,
+            };
         }
 
         let gone = self.inodes.remove(&inode);
@@ -478,7 +498,10 @@ impl KernelCache {
         if let Some(directory) = self.directories.remove(&inode) {
             self.count -= directory.names.len();
         }
-        (true, lookups)
+        Forgotten {
+            is_gone: true,
+            home_lookups: lookups,
+        }
     }
 
     /// Returns the numbers of cached directory entries and inodes.
@@ -585,11 +608,11 @@ impl KernelCache {
     ///
     /// Returns two lists of updates:
     ///
-    /// - Run the first before invalidating the kernel's caches. It corrects sizes that were already stale. An
+    /// - Run `before` ahead of invalidating the kernel's caches. It corrects sizes that were already stale. An
     ///   invalidation makes the kernel ignore attribute replies in flight, so a concurrent `stat` could
     ///   otherwise return such a size.
-    /// - Run the second after invalidating. It sets the new sizes before any guest can learn of the changes.
-    pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
+    /// - Run `after` after invalidating. It sets the new sizes before any guest can learn of the changes.
+    pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> Revalidations {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes { inode, attributes } in now {
             let Some(known) = self.inodes.get_mut(&inode) else {
@@ -611,7 +634,7 @@ impl KernelCache {
                 known.length = SizeState::Stale;
             }
         }
-        (before, after)
+        Revalidations { before, after }
     }
 
     /// Applies a change reported by home and appends the resulting kernel invalidations to `notices`.
@@ -662,6 +685,13 @@ fn sorted<T: Ord>(keys: impl Iterator<Item = T>) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn forgotten(is_gone: bool, home_lookups: u64) -> Forgotten {
+        Forgotten {
+            is_gone,
+            home_lookups,
+        }
+    }
 
     fn changed(kept: &mut KernelCache, change: Change<'_>) -> Vec<Invalidation> {
         let mut notices = Vec::new();
@@ -780,7 +810,7 @@ mod tests {
         // A mount point is known on two connections.
         kept.count(5, None, true);
         kept.add_connection(5, 3);
-        assert_eq!(kept.forget(5, 1), (false, 1));
+        assert_eq!(kept.forget(5, 1), forgotten(false, 1));
         assert!(kept.connections(5).has(0) && kept.connections(5).has(3) && !kept.connections(5).has(1));
     }
 
@@ -793,13 +823,13 @@ mod tests {
         kept.count(6, Some(5), true);
         assert!(kept.cache_entry(5, b"a", 6));
         assert!(kept.cache_entry(5, b"b", 0));
-        assert_eq!(kept.forget(5, 1), (false, 1));
+        assert_eq!(kept.forget(5, 1), forgotten(false, 1));
         assert_eq!(kept.counts().0, 2);
-        assert_eq!(kept.forget(6, 1), (true, 1));
+        assert_eq!(kept.forget(6, 1), forgotten(true, 1));
         assert_eq!(kept.counts(), (1, 1));
-        assert_eq!(kept.forget(5, 1), (true, 1));
+        assert_eq!(kept.forget(5, 1), forgotten(true, 1));
         assert_eq!(kept.counts(), (0, 0));
-        assert_eq!(kept.forget(5, 1), (false, 1));
+        assert_eq!(kept.forget(5, 1), forgotten(false, 1));
     }
 
     #[test]
@@ -867,21 +897,22 @@ mod tests {
             vec![Invalidation::Revalidate { inode, attributes }]
         };
         let none = Vec::new;
+        let around = |before, after| Revalidations { before, after };
         // An attribute change leaves the kernel's cached size valid.
         changed(&mut kept, Change::Attributes { inode: 5 });
-        assert_eq!(kept.revalidations(now(1)), (none(), none()));
+        assert_eq!(kept.revalidations(now(1)), around(none(), none()));
         changed(&mut kept, Change::Contents { inode: 5 });
-        assert_eq!(kept.revalidations(now(2)), (none(), revalidate(2)));
+        assert_eq!(kept.revalidations(now(2)), around(none(), revalidate(2)));
         // Home sent no attributes, so the next invalidation must be preceded by a revalidation.
         changed(&mut kept, Change::Contents { inode: 5 });
-        assert_eq!(kept.revalidations(Vec::new()), (none(), none()));
+        assert_eq!(kept.revalidations(Vec::new()), around(none(), none()));
         changed(&mut kept, Change::Attributes { inode: 5 });
-        assert_eq!(kept.revalidations(now(3)), (revalidate(3), revalidate(3)));
+        assert_eq!(kept.revalidations(now(3)), around(revalidate(3), revalidate(3)));
         changed(&mut kept, Change::Attributes { inode: 5 });
-        assert_eq!(kept.revalidations(now(3)), (none(), none()));
+        assert_eq!(kept.revalidations(now(3)), around(none(), none()));
         // Home counts neither revalidation lookups nor their forgets.
         assert!(kept.count_own(5, 0) && kept.count_own(5, 0) && !kept.count_own(6, 0));
-        assert_eq!(kept.forget(5, 1), (false, 0));
-        assert_eq!(kept.forget(5, 2), (true, 1));
+        assert_eq!(kept.forget(5, 1), forgotten(false, 0));
+        assert_eq!(kept.forget(5, 2), forgotten(true, 1));
     }
 }

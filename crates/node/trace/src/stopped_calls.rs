@@ -221,7 +221,7 @@ impl StoppedCalls {
             return Ok(false);
         };
         // If a later filter traces the call too, the stop has that filter's data.
-        let (arch, call, data) = ptrace::seccomp_stop(tid)?;
+        let ptrace::SeccompStop { arch, call, data } = ptrace::seccomp_stop(tid)?;
         if data != STOP_FOR_LISTENER && !filter::always_notifies(call.number, &call.arguments) {
             return Ok(false);
         }

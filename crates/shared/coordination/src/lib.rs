@@ -34,3 +34,11 @@ pub struct Connection(pub u64);
 /// The ID of a client request that the coordination server answers asynchronously. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
+
+/// An outcome of the request `ticket`, which the hub must send to `connection`.
+#[derive(Debug)]
+pub struct Notice<T> {
+    pub ticket: Ticket,
+    pub connection: Connection,
+    pub outcome: T,
+}

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Connection, Ticket, Time};
+use crate::{Connection, Notice, Ticket, Time};
 
 /// Maximum number of concurrent lock requests, waiting or granted.
 pub const REQUESTS_MAX: usize = 65_536;
@@ -108,7 +108,7 @@ pub struct LockTable {
     claims: HashMap<Ticket, Claim>,
     by_connection: BTreeSet<(Connection, Ticket)>,
     deadlines: BTreeMap<(Time, Ticket), ()>,
-    outcomes: VecDeque<(Ticket, Connection, Outcome)>,
+    outcomes: VecDeque<Notice<Outcome>>,
     /// Number of requests that currently hold a lock.
     held: usize,
     /// The fencing tokens that are still available.
@@ -281,14 +281,17 @@ impl LockTable {
                 Some(_) => Outcome::Lost,
                 None => Outcome::TimedOut,
             };
-            self.outcomes
-                .push_back((ticket, claim.request.connection, outcome));
+            self.outcomes.push_back(Notice {
+                ticket,
+                connection: claim.request.connection,
+                outcome,
+            });
             self.remove(now, ticket);
         }
     }
 
     /// Returns the next pending outcome of a lock request.
-    pub fn poll(&mut self) -> Option<(Ticket, Connection, Outcome)> {
+    pub fn poll(&mut self) -> Option<Notice<Outcome>> {
         self.outcomes.pop_front()
     }
 
@@ -384,7 +387,11 @@ impl LockTable {
                 && !std::mem::replace(&mut claim.is_notified, true)
             {
                 let connection = claim.request.connection;
-                self.outcomes.push_back((*ticket, connection, Outcome::Wanted));
+                self.outcomes.push_back(Notice {
+                    ticket: *ticket,
+                    connection,
+                    outcome: Outcome::Wanted,
+                });
             }
         }
     }
@@ -421,8 +428,11 @@ impl LockTable {
                 self.deadlines.remove(&(before, ticket));
             }
             let connection = claim.request.connection;
-            self.outcomes
-                .push_back((ticket, connection, Outcome::Granted(token)));
+            self.outcomes.push_back(Notice {
+                ticket,
+                connection,
+                outcome: Outcome::Granted(token),
+            });
         }
     }
 }

@@ -21,7 +21,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Connection, Ticket, Time};
+use crate::{Connection, Notice, Ticket, Time};
 
 /// Maximum size of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -144,9 +144,13 @@ struct QueuedMessage {
 impl QueuedMessage {
     /// Builds a notification of `outcome` for this message's sender. The tuple holds the sender's request ID,
     /// its connection and `outcome`. Returns `None` if the sender is not waiting for a result.
-    fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
+    fn outcome(&self, outcome: Outcome) -> Option<Notice<Outcome>> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
-        wants.then_some((self.message.ticket, self.message.connection, outcome))
+        wants.then_some(Notice {
+            ticket: self.message.ticket,
+            connection: self.message.connection,
+            outcome,
+        })
     }
 
     fn is_call(&self) -> bool {
@@ -184,7 +188,7 @@ pub struct Mailboxes {
     /// Maps each unreachable client to the time at which it will be treated as having exited.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
-    outcomes: VecDeque<(Ticket, Connection, Outcome)>,
+    outcomes: VecDeque<Notice<Outcome>>,
     all_bytes: usize,
 }
 
@@ -344,8 +348,11 @@ impl Mailboxes {
                 }
             };
             if let Some(receiver) = self.receivers.get(&ticket) {
-                self.outcomes
-                    .push_back((ticket, receiver.connection, Outcome::Nothing));
+                self.outcomes.push_back(Notice {
+                    ticket,
+                    connection: receiver.connection,
+                    outcome: Outcome::Nothing,
+                });
             } else if let Some(letter) = self.messages.get(&ticket) {
                 let outcome = match (letter.is_stored, letter.receiver, letter.message.keep) {
                     (false, None, true) => Outcome::Full,
@@ -359,7 +366,7 @@ impl Mailboxes {
     }
 
     /// Removes and returns the next result of a send or receive on a mailbox (message queue).
-    pub fn poll(&mut self) -> Option<(Ticket, Connection, Outcome)> {
+    pub fn poll(&mut self) -> Option<Notice<Outcome>> {
         self.outcomes.pop_front()
     }
 
@@ -469,7 +476,11 @@ impl Mailboxes {
             is_call: letter.is_call(),
             is_repeated: letter.is_repeated,
         };
-        self.outcomes.push_back((ticket, receiver.connection, outcome));
+        self.outcomes.push_back(Notice {
+            ticket,
+            connection: receiver.connection,
+            outcome,
+        });
         true
     }
 

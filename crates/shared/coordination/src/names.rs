@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::{Connection, Ticket, Time};
+use crate::{Connection, Notice, Ticket, Time};
 
 /// Maximum number of registered services. The same limit applies separately to clients' subscriptions to
 /// service names.
@@ -101,7 +101,7 @@ struct Registered {
 pub struct Names {
     services: BTreeMap<u64, Registered>,
     watches: BTreeSet<Watch>,
-    changes: VecDeque<(Connection, Ticket, Change)>,
+    changes: VecDeque<Notice<Change>>,
     last_lookup: u64,
 }
 
@@ -233,7 +233,7 @@ impl Names {
     }
 
     /// Returns the next pending notification for a watcher.
-    pub fn poll(&mut self) -> Option<(Connection, Ticket, Change)> {
+    pub fn poll(&mut self) -> Option<Notice<Change>> {
         self.changes.pop_front()
     }
 
@@ -258,8 +258,11 @@ impl Names {
     fn notify_watchers(&mut self, service: &Service, change: fn(Service) -> Change) {
         let hears = |watch: &&Watch| watch.key == service.key && service.is_visible_to(watch.home.as_deref());
         let watching = self.watches.iter().filter(hears);
-        self.changes
-            .extend(watching.map(|watch| (watch.connection, watch.ticket, change(service.clone()))));
+        self.changes.extend(watching.map(|watch| Notice {
+            ticket: watch.ticket,
+            connection: watch.connection,
+            outcome: change(service.clone()),
+        }));
     }
 }
 
@@ -325,7 +328,8 @@ mod tests {
     fn watchers_see_exits_and_lost_machines() {
         let mut names = Names::default();
         names.watch(&"db".into(), Connection(9), Ticket(1), None);
-        let reported = |names: &mut Names| match names.poll() {
+        let reported = |names: &mut Names| match names.poll().map(|it| (it.connection, it.ticket, it.outcome))
+        {
             Some((Connection(9), Ticket(1), Change::Added(service))) => service.id as i64,
             Some((Connection(9), Ticket(1), Change::Removed(service))) => -(service.id as i64),
             other => panic!("{other:?}"),

@@ -15,7 +15,9 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::arch::{self, ADDRESS_END, ExtendedState};
 use crate::credentials::Ids;
 use crate::error::{Error, Refusal, Step};
-use crate::image::{Disposition, Image, SIGNALS_MAX, Signal, Thread, ThreadId, Timer};
+use crate::image::{
+    AlternateStack, Disposition, Image, SIGNALS_MAX, SequenceArea, Signal, Thread, ThreadId, Timer,
+};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
 use crate::numa::{self, MemoryPolicy};
 use crate::origin::{self, Origin};
@@ -640,8 +642,16 @@ fn capture_threads(
             settings,
             blocked: *blocked,
             pending: pending(tid, false)?,
-            alternate_stack: (stack, flags as i32, size),
-            sequences: sequences.map(|area| (area.address, area.size, area.signature)),
+            alternate_stack: AlternateStack {
+                address: stack,
+                flags: flags as i32,
+                size,
+            },
+            sequences: sequences.map(|area| SequenceArea {
+                address: area.address,
+                size: area.size,
+                signature: area.signature,
+            }),
             robust_list: ptrace::robust_list(tid).step("robust futexes")?,
             clear_tid,
             cpus: crate::affinity::restriction(tid),

@@ -80,7 +80,7 @@ impl Image {
 
         let stacks = self.threads.iter().map(|thread| thread.alternate_stack);
         let smallest = stacks
-            .filter_map(|(_, flags, size)| (flags & libc::SS_DISABLE == 0).then_some(size))
+            .filter_map(|stack| (stack.flags & libc::SS_DISABLE == 0).then_some(stack.size))
             .min();
         if !force
             && target.adds_registers_to(&self.origin.cpu)

@@ -226,6 +226,22 @@ impl Timer {
     }
 }
 
+/// A thread's `sigaltstack`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlternateStack {
+    pub address: u64,
+    pub flags: i32,
+    pub size: u64,
+}
+
+/// A thread's registration with `rseq`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SequenceArea {
+    pub address: u64,
+    pub size: u32,
+    pub signature: u32,
+}
+
 /// The saved state of a thread.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thread {
@@ -243,10 +259,9 @@ pub struct Thread {
     pub blocked: u64,
     /// Signals pending for this thread only.
     pub pending: Vec<Signal>,
-    /// `sigaltstack`: address, flags and size.
-    pub alternate_stack: (u64, i32, u64),
-    /// Address, size and signature of the thread's rseq area.
-    pub sequences: Option<(u64, u32, u32)>,
+    pub alternate_stack: AlternateStack,
+    /// The thread's area for restartable sequences.
+    pub sequences: Option<SequenceArea>,
     /// Head and length of the thread's robust futex list.
     pub robust_list: (u64, u64),
     /// Address that the kernel clears when the thread exits (`set_tid_address`).

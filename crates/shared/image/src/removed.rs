@@ -74,7 +74,7 @@ fn find_writer(file: &MappedFile) -> std::io::Result<bool> {
         }
     }
 
-    let writes = |open: &Reference| open.link == shown && open.access().1;
+    let writes = |open: &Reference| open.link == shown && open.access().writes;
     Ok(Census::of_machine(|_| true).find(writes, |_| false) != Holders::None)
 }
 

@@ -11,7 +11,7 @@ use afield_linux::inject::Injector;
 use afield_linux::memory::Span;
 
 use crate::error::Error;
-use crate::image::Image;
+use crate::image::{Image, SequenceArea};
 use crate::maps::{Content, flags};
 use crate::pages::{self, Pages, ScanRange};
 use crate::restore::Filler;
@@ -36,7 +36,7 @@ impl Swap {
         // The kernel accesses a thread's rseq area during injected calls.
         let areas = image.threads.iter().filter_map(|thread| thread.sequences);
         let mut areas: Vec<Span> = areas
-            .map(|(address, size, _)| Span {
+            .map(|SequenceArea { address, size, .. }| Span {
                 start: address / page_bytes() * page_bytes(),
                 end: (address + u64::from(size)).next_multiple_of(page_bytes()),
             })

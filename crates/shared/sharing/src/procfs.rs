@@ -208,8 +208,17 @@ pub fn may_share(tid: Pid) -> bool {
         || Census::of([(tid, tid)]).find(|open| shown(open).is_ipc(), |_| false) != Holders::None
 }
 
-/// Returns, for each mapping of thread `tid`, its object, its resident KiB if it is shared, and an upper bound of its proportional share.
-pub(crate) fn resident(tid: Pid) -> std::io::Result<Vec<(ObjectId, u64, u64)>> {
+/// The resident memory of one mapping.
+pub(crate) struct Residency {
+    pub object: ObjectId,
+    /// Zero for a private mapping.
+    pub shared_kib: u64,
+    /// An upper bound of the process's proportional share.
+    pub proportional_kib: u64,
+}
+
+/// Returns the resident memory of each mapping of thread `tid`.
+pub(crate) fn resident(tid: Pid) -> std::io::Result<Vec<Residency>> {
     let text = afield_linux::proc::bytes(&format!("{tid}/smaps"))?;
     let (mut all, mut is_shared) = (Vec::new(), false);
 
@@ -224,12 +233,16 @@ pub(crate) fn resident(tid: Pid) -> std::io::Result<Vec<(ObjectId, u64, u64)>> {
                 .ok()
         };
         if let Some(entry) = MapsEntry::parse(line) {
-            all.push(((entry.device, entry.inode), 0, 0));
+            all.push(Residency {
+                object: (entry.device, entry.inode),
+                shared_kib: 0,
+                proportional_kib: 0,
+            });
             is_shared = entry.is_shared;
-        } else if let Some((_, whole, share)) = all.last_mut() {
-            *whole += size("Rss:").filter(|_| is_shared).unwrap_or(0);
+        } else if let Some(last) = all.last_mut() {
+            last.shared_kib += size("Rss:").filter(|_| is_shared).unwrap_or(0);
             // The kernel rounds down.
-            *share += size("Pss:").map_or(0, |size| size + 1 + (size >> 12));
+            last.proportional_kib += size("Pss:").map_or(0, |size| size + 1 + (size >> 12));
         }
     }
     Ok(all)

@@ -182,9 +182,12 @@ impl Survey {
     pub fn mapped_elsewhere<'a>(&self, objects: &[&'a Object]) -> std::io::Result<Option<&'a Object>> {
         let mut totals = HashMap::<ObjectId, (u64, u64)>::new();
         for user in self.users.iter().filter(|user| user.is_member) {
-            for (id, whole, share) in procfs::resident(user.process.tid)? {
-                let total = totals.entry(id).or_default();
-                *total = (total.0.max(whole), total.1 + share);
+            for mapping in procfs::resident(user.process.tid)? {
+                let total = totals.entry(mapping.object).or_default();
+                *total = (
+                    total.0.max(mapping.shared_kib),
+                    total.1 + mapping.proportional_kib,
+                );
             }
         }
         Ok(objects.iter().copied().find(|object| {

@@ -164,13 +164,13 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns the bytes that the directory's files take, and those that are free on its file system.
-    pub fn usage(&self) -> io::Result<(u64, u64)> {
+    /// Measures the directory and its file system.
+    pub fn usage(&self) -> io::Result<DiskUsage> {
         let figures = rustix::fs::statvfs(&self.0)?;
-        Ok((
-            used_bytes(&self.0)?,
-            figures.f_bavail.saturating_mul(figures.f_frsize),
-        ))
+        Ok(DiskUsage {
+            used_bytes: used_bytes(&self.0)?,
+            free_bytes: figures.f_bavail.saturating_mul(figures.f_frsize),
+        })
     }
 
     /// Gives a session its place in the directory.
@@ -253,6 +253,22 @@ impl OpenFile {
         }
         Ok(())
     }
+}
+
+/// The space that the directory takes, and that is left on its file system.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskUsage {
+    pub used_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// What other sessions ask of one whose home is away.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Requests {
+    /// Whether one has declared it an orphan.
+    pub is_orphan: bool,
+    /// The jobs to end.
+    pub jobs: Vec<Pid>,
 }
 
 /// The files of one session.
@@ -370,18 +386,21 @@ impl Claim {
         Ok(())
     }
 
-    /// Returns whether another session has declared this one an orphan, and the jobs that it wants ended.
-    pub fn requests(&self) -> io::Result<(bool, Vec<Pid>)> {
+    /// Returns what other sessions have asked of this one.
+    pub fn requests(&self) -> io::Result<Requests> {
         let prefix = format!("{}.", self.header.session);
         let ends = names(&self.directory.0, ".end")?;
         let jobs = ends
             .iter()
             .filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
-        Ok((self.file("orphan")?.exists(), jobs.collect()))
+        Ok(Requests {
+            is_orphan: self.file("orphan")?.exists(),
+            jobs: jobs.collect(),
+        })
     }
 
     /// Tells the other session that these [requests](Self::requests) have been carried out.
-    pub fn acknowledge(&self, (is_orphan, jobs): &(bool, Vec<Pid>)) -> io::Result<()> {
+    pub fn acknowledge(&self, Requests { is_orphan, jobs }: &Requests) -> io::Result<()> {
         let mut extensions = jobs
             .iter()
             .map(|job| format!("{job}.end"))

@@ -5,7 +5,6 @@
 //! machine that was replaced therefore counts as unreachable.
 
 use std::io;
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,7 +13,7 @@ use std::time::{Duration, Instant};
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
-use afield_dial::login::{Bootstrap, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
+use afield_dial::login::{Bootstrap, Bridge, Login, Refusal, TERMINATE_TIME_MAX, Task, abbreviated};
 use afield_dial::nodes::{Connector, GONE, NodeError};
 use afield_link::secure::Fingerprint;
 use afield_linux::Pid;
@@ -157,7 +156,7 @@ impl Connections {
                 });
             }
 
-            let (stream, key, locator) = outcome.map_err(|refusal| NodeError::Login {
+            let Bridge { stream, key, locator } = outcome.map_err(|refusal| NodeError::Login {
                 node: name.clone(),
                 refusal,
             })?;
@@ -202,11 +201,7 @@ struct Running {
 impl Running {
     /// Runs ssh or the configured command to reach the node. First terminates the process started for the
     /// previous connection.
-    fn connect(
-        &self,
-        login: io::Result<Login>,
-        waiters: Option<&Waiters>,
-    ) -> Result<(TcpStream, Fingerprint, String), Refusal> {
+    fn connect(&self, login: io::Result<Login>, waiters: Option<&Waiters>) -> Result<Bridge, Refusal> {
         let gone = || Refusal::from("the agent is shutting down".to_owned());
         let failed = |error: io::Error| Refusal::from(error.to_string());
         self.replace(None);

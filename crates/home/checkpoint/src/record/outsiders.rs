@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 
 use afield_home_sys::proc;
 use afield_linux::Pid;
-use afield_linux::proc::{Census, FileClass, Holders, Reference};
+use afield_linux::proc::{AccessMode, Census, FileClass, Holders, Reference};
 
 use super::descriptions::OpenFile;
 use crate::error::{Context, Error};
@@ -75,7 +75,12 @@ impl Outsiders {
         // Without `kcmp`, the access mode at least rules out a reader of a log.
         let is_same_file = |other: &Reference| {
             other.may_share(own, class)
-                && (!is_file || other.access() == (reads(open.flags), writes(open.flags)))
+                && (!is_file
+                    || other.access()
+                        == AccessMode {
+                            reads: reads(open.flags),
+                            writes: writes(open.flags),
+                        })
         };
         let shares = |other: &Reference| {
             other.link == open.link && (is_same_file(other) || is_unnamed && is_same_inode(other))

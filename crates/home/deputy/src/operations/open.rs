@@ -15,6 +15,17 @@ use crate::signals::Signals;
 use crate::workers::{Worker, Workers};
 use crate::{connections, job_terminals};
 
+/// The file that a deputy is to open for its guest.
+pub(crate) struct OpenRequest {
+    /// The operation to answer.
+    pub id: u64,
+    pub handle: u64,
+    pub file: OwnedFd,
+    /// `None` if `file` is already open.
+    pub flags: Option<u32>,
+    pub offset: i64,
+}
+
 /// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
 /// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
 /// since opening a file such as a FIFO may block. The reply has a byte for the file's kind, and then its size.
@@ -24,9 +35,15 @@ pub(crate) fn open(
     signals: &Arc<Signals>,
     workers: &Arc<Workers>,
     locks: &Arc<RecordLocks>,
-    (id, handle, file): (u64, u64, OwnedFd),
-    (flags, offset): (Option<u32>, i64),
+    request: OpenRequest,
 ) {
+    let OpenRequest {
+        id,
+        handle,
+        file,
+        flags,
+        offset,
+    } = request;
     let work = {
         let (channel, open_files, locks, signals) = (
             Arc::clone(channel),

@@ -218,6 +218,16 @@ pub struct Login {
     failed: Failed,
 }
 
+/// A connection to a node daemon through a login.
+#[derive(Debug)]
+pub struct Bridge {
+    pub stream: TcpStream,
+    /// The fingerprint of the daemon's key.
+    pub key: Fingerprint,
+    /// Lets a later login find the same daemon.
+    pub locator: String,
+}
+
 /// A connection to a remote shell, used to upload afield and start the node's daemon. Afterwards, the same
 /// connection carries the traffic between home and the node.
 pub struct Bootstrap {
@@ -467,9 +477,8 @@ impl Bootstrap {
         Ok(report)
     }
 
-    /// Starts the node daemon through the remote shell, uploading the afield executable if needed. Returns
-    /// the connection to the daemon, the fingerprint of its key, and its locator.
-    pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint, String), Refusal> {
+    /// Starts the node daemon through the remote shell, uploading the afield executable if needed.
+    pub fn finish(mut self, progress: Progress<'_>) -> Result<Bridge, Refusal> {
         let mut line = self.install(progress)?;
         let key = match line.strip_prefix("key ").map(str::parse) {
             Some(Ok(key)) => key,
@@ -489,7 +498,11 @@ impl Bootstrap {
             .set_read_timeout(None)
             .and_then(|()| self.stream.set_write_timeout(None));
         free.map_err(|error| error.to_string())?;
-        Ok((self.stream, key, locator.to_owned()))
+        Ok(Bridge {
+            stream: self.stream,
+            key,
+            locator: locator.to_owned(),
+        })
     }
 
     /// Uploads the afield executable to the node, and returns the number of bytes sent.

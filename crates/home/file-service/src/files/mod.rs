@@ -223,6 +223,15 @@ pub struct Options {
     pub node_page_bytes: u64,
 }
 
+/// What a [`FileService`] holds for its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    pub inodes: usize,
+    pub handles: usize,
+    /// The cached descriptors of inodes.
+    pub descriptors: usize,
+}
+
 /// Decodes one session's FUSE requests and dispatches them. Each part uses only those listed before it.
 #[derive(Debug)]
 pub struct FileService {
@@ -374,13 +383,13 @@ impl FileService {
         }
     }
 
-    /// Returns the numbers of known inodes, open handles and cached inode descriptors.
-    pub fn counts(&self) -> (usize, usize, usize) {
-        (
-            self.tree.inodes.count(),
-            self.open_files.count(),
-            self.tree.inodes.open_count(),
-        )
+    /// Returns the sizes of the tables, with which tests detect leaks.
+    pub fn counts(&self) -> Counts {
+        Counts {
+            inodes: self.tree.inodes.count(),
+            handles: self.open_files.count(),
+            descriptors: self.tree.inodes.open_count(),
+        }
     }
 
     /// Returns true for asynchronous FUSE requests that must be executed in arrival order:

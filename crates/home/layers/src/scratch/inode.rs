@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use afield_file_service::chain::{Entry, File, Listed, Next, Object, Result, host_file};
 use afield_scratch::files::{file_type, optional};
-use afield_scratch::journal::{FileId, Snapshot, time};
+use afield_scratch::journal::{FileId, Permissions, Snapshot, time};
 use afield_sync::Mutex;
 use rustix::fs::{FileType, Statx};
 use rustix::io::Errno;
@@ -237,7 +237,11 @@ impl Scratch {
             return Ok(stat);
         };
         let mut stat = next.stat(upper)?;
-        let mut permissions = (stat.stx_mode, stat.stx_uid, stat.stx_gid);
+        let mut permissions = Permissions {
+            mode: stat.stx_mode,
+            uid: stat.stx_uid,
+            gid: stat.stx_gid,
+        };
         let lower = inode
             .merged()
             .filter(|_| inode.is_directory())
@@ -261,7 +265,7 @@ impl Scratch {
             stat.stx_nlink = stat.stx_nlink.saturating_sub(1)
                 + copy.original.links.saturating_sub(journal.hidden_links(&id));
         }
-        (stat.stx_mode, stat.stx_uid, stat.stx_gid) = permissions;
+        (stat.stx_mode, stat.stx_uid, stat.stx_gid) = (permissions.mode, permissions.uid, permissions.gid);
         (stat.stx_mnt_id, stat.stx_ino) = (mount, id.inode);
         (stat.stx_dev_major, stat.stx_dev_minor) = id.device;
         (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec) = id.birth;

@@ -51,7 +51,7 @@ impl Flow {
     }
 
     /// Decides whether the node may deliver data. If so, returns the total bytes written, and those sent to the node or read.
-    pub(super) fn grant_delivery(&mut self) -> Option<(u64, u64)> {
+    pub(super) fn grant_delivery(&mut self) -> Option<stream::Positions> {
         let (loopback, socket) = (self.loopback.as_mut()?, self.file.as_fd());
         let is_allowed = self.backlog.is_empty()
             && self.waiting.is_empty()
@@ -62,7 +62,10 @@ impl Flow {
 
         let positions = is_allowed.then(|| stream::positions(socket)).flatten();
         loopback.is_direct = positions.is_some();
-        positions.map(|(written, read)| (written, read + self.pushed as u64))
+        positions.map(|positions| stream::Positions {
+            read: positions.read + self.pushed as u64,
+            ..positions
+        })
     }
 
     /// Records that the node has added `count` bytes to its read-ahead data, and has woken the pollers.

@@ -215,7 +215,7 @@ impl Streams {
             let is_last = entry.holders.len() <= 1;
             if !is_last || !flow.is_orphaned() {
                 // Closes are too few to matter for the limit.
-                return flow.keep((Kind::Handle, 0, payload)) == Disposition::Kept;
+                return flow.keep(Kind::Handle, 0, payload) == Disposition::Kept;
             }
             known.free.push_back(handle);
             self.wake_event_loop();
@@ -250,7 +250,7 @@ impl Streams {
             if let Some(flow) = entry.and_then(|entry| entry.flow.as_mut())
                 && flow.keeps(id)
             {
-                return Ok(Some(flow.keep((Kind::Handle, id, payload))));
+                return Ok(Some(flow.keep(Kind::Handle, id, payload)));
             }
         }
         Ok(None)

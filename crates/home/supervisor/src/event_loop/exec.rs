@@ -18,7 +18,7 @@ use afield_sched::{Program, Ticket};
 use super::{Step, Supervisor, Traced};
 use crate::jobs::parallel;
 use crate::order::SUBCOMMAND;
-use crate::placing::Placer;
+use crate::placing::{Choice, Placer};
 use crate::redirect::TRACE_OPTIONS;
 use crate::report::Reason;
 use crate::servers::Tool;
@@ -94,8 +94,12 @@ impl Supervisor {
     }
 
     pub(super) fn handle_exec(&mut self, call: &Notification) {
-        let Some((path, program, file, command)) =
-            caller::program(call, |program| self.placing.considers_files(program))
+        let Some(caller::Invocation {
+            path,
+            program,
+            file,
+            command,
+        }) = caller::program(call, |program| self.placing.considers_files(program))
         else {
             return;
         };
@@ -190,7 +194,11 @@ impl Supervisor {
         }
 
         let needs_node = self.needs_node(&program);
-        let (ticket, mut node, reason) = self.placing.place(program, self.running.ancestor_of(process));
+        let Choice {
+            ticket,
+            mut node,
+            reason,
+        } = self.placing.place(program, self.running.ancestor_of(process));
         if needs_node
             && matches!(
                 reason,

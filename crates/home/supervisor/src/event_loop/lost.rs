@@ -12,8 +12,17 @@ use afield_sched::Program;
 use super::Supervisor;
 use crate::agent::AgentConnection;
 use crate::caller;
+use crate::placing::Choice;
 use crate::report::Reason;
 use crate::rerun::{ANSWER_BYTES, Question, is_failure_of_node};
+
+/// A deputy's request for a machine to replace its lost node.
+pub(super) struct RerunRequest {
+    pub question: Question,
+    pub cause: LossCause,
+    /// Whether the user is not told of the loss.
+    pub is_routine: bool,
+}
 
 impl Supervisor {
     /// Returns the wait status to report for the job. Its first process may have ignored lost or terminated ones.
@@ -32,13 +41,18 @@ impl Supervisor {
     /// Decodes `call` as a deputy's request for a machine to replace its lost node. The deputy sends this
     /// request as a dummy `execve` with a magic number as the fourth argument. Returns `None` for a real
     /// `execve`.
-    pub(super) fn question_in(&self, call: &Notification) -> Option<(Question, LossCause, bool)> {
+    pub(super) fn question_in(&self, call: &Notification) -> Option<RerunRequest> {
         LossCause::ALL
             .into_iter()
             .flat_map(|cause| [(Question::Best, cause), (Question::AnyNode, cause)])
             .flat_map(|(question, cause)| [(question, cause, false), (question, cause, true)])
             .find(|&(question, cause, is_routine)| {
                 call.arguments[3] == !self.bypass_token ^ question.code(cause, is_routine)
+            })
+            .map(|(question, cause, is_routine)| RerunRequest {
+                question,
+                cause,
+                is_routine,
             })
     }
 
@@ -50,10 +64,15 @@ impl Supervisor {
     pub(super) fn place_again(
         &mut self,
         call: &Notification,
-        (question, cause, is_routine): (Question, LossCause, bool),
+        request: RerunRequest,
         program: Program,
         pidfd: OwnedFd,
     ) {
+        let RerunRequest {
+            question,
+            cause,
+            is_routine,
+        } = request;
         self.handle_agent_messages();
         let lost = self.running.get(call.tid).and_then(|running| running.node);
         let why = caller::read_string(call.tid, call.arguments[4]).unwrap_or_default();
@@ -95,7 +114,7 @@ impl Supervisor {
         if let Some(running) = self.running.take(call.tid) {
             self.placing.forget(running.ticket);
         }
-        let (ticket, mut node, _) = self.placing.place(program, None);
+        let Choice { ticket, mut node, .. } = self.placing.place(program, None);
         // At home, the step gets the error itself.
         if cause == LossCause::FailedWrite && node.take().is_some() {
             self.placing.stayed(ticket);

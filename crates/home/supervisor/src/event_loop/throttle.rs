@@ -75,15 +75,16 @@ impl Supervisor {
         if is_placed || !self.spread.avoids_home && !self.placing.has_shrunk(self.spread.jobs) {
             return false;
         }
-        let may_compute = caller::program(call, |_| false).is_some_and(|(_, program, file, _)| {
-            !self.context.is_own_program(&file)
-                && match (self.spread.avoids_home, self.question_in(call)) {
-                    // The first question releases the program's CPU on the lost node.
-                    (true, Some((question, ..))) => question == Question::AnyNode,
-                    (true, None) => self.needs_node(&program),
-                    (false, _) => !self.placing.is_short(&program),
-                }
-        });
+        let may_compute =
+            caller::program(call, |_| false).is_some_and(|caller::Invocation { program, file, .. }| {
+                !self.context.is_own_program(&file)
+                    && match (self.spread.avoids_home, self.question_in(call)) {
+                        // The first question releases the program's CPU on the lost node.
+                        (true, Some(request)) => request.question == Question::AnyNode,
+                        (true, None) => self.needs_node(&program),
+                        (false, _) => !self.placing.is_short(&program),
+                    }
+            });
         if !may_compute {
             return false;
         }

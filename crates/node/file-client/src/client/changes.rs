@@ -36,10 +36,10 @@ impl Client {
         self.close(handles);
         self.release(resources);
 
-        let (before, after) = self.caches.kernel_cache.revalidations(current);
+        let revalidations = self.caches.kernel_cache.revalidations(current);
         if self.can_revalidate {
-            invalidations.splice(..0, before);
-            invalidations.extend(after);
+            invalidations.splice(..0, revalidations.before);
+            invalidations.extend(revalidations.after);
         }
         self.gate.invalidate(invalidations);
 

@@ -187,10 +187,10 @@ impl Deferral<'_, '_> {
             && self.header.extension_length == 0
             && self.client.uses(Shortcut::SpareInodes)
         {
-            let record;
-            (record, spare, self.order) = self.client.spares.take(origin, self.now);
+            let creation = self.client.spares.take(origin, self.now);
+            (spare, self.order) = (creation.spare, creation.order);
             create.open_flags |= CREATE_SPARES;
-            self.body.extend_from_slice(record.as_bytes());
+            self.body.extend_from_slice(creation.record.as_bytes());
         }
         if spare.is_some() || !is_idempotent {
             create.flags |= libc::O_EXCL as u32;

@@ -174,8 +174,8 @@ impl Client {
     /// Handles the kernel's `FORGET` for one inode. Returns the number of lookups to [pass on](Self::send_forgets),
     /// which excludes those that the node has answered itself.
     pub fn handle_forget(&mut self, inode: u64, lookups: u64) -> u64 {
-        let (is_gone, lookups) = self.caches.kernel_cache.forget(inode, lookups);
-        if is_gone {
+        let forgotten = self.caches.kernel_cache.forget(inode, lookups);
+        if forgotten.is_gone {
             self.own_sizes.forget(inode);
             let handles = self.caches.forget(inode);
             self.close(handles);
@@ -187,6 +187,6 @@ impl Client {
                 .for_each(|contents| contents.forget(inode));
             self.locks.forget(inode);
         }
-        lookups
+        forgotten.home_lookups
     }
 }

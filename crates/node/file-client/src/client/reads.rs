@@ -10,7 +10,7 @@ use super::outbox::for_home;
 use super::stages::{Exchange, Step};
 use super::{Client, Event};
 use crate::contents::{
-    self, CachedRead, Chunks, Departure, Digest, Fetch, Load, LoadPurpose, Reader, Waiter,
+    self, CachedRead, Chunks, Departure, Digest, DueFetch, Fetch, Load, LoadPurpose, Reader, Waiter,
 };
 use crate::read_ahead;
 use crate::request::Request;
@@ -190,7 +190,8 @@ impl Client {
 
     /// Sends the queued fetches for which the link has capacity.
     pub(super) fn send_fetches(&mut self) {
-        while let Some((fetch, reader, sent)) = self.contents.as_mut().and_then(|it| it.poll_fetch(self.now))
+        while let Some(DueFetch { fetch, reader, sent }) =
+            self.contents.as_mut().and_then(|it| it.poll_fetch(self.now))
         {
             let unique = self.table.new_id();
             self.outbox.push_back(fetch.request(reader, unique));

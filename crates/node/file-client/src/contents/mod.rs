@@ -108,6 +108,14 @@ pub(crate) struct Reader {
     pub job: afield_linux::Pid,
 }
 
+/// A fetch for which the link has capacity.
+#[derive(Debug)]
+pub(crate) struct DueFetch {
+    pub fetch: Fetch,
+    pub reader: Reader,
+    pub sent: Departure,
+}
+
 /// The state of the link when a fetch was sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Departure(bandwidth::BandwidthSample, afield_link::window::Departure);
@@ -501,12 +509,12 @@ impl Contents {
     }
 
     /// Returns the next fetch to send.
-    pub fn poll_fetch(&mut self, now: Instant) -> Option<(Fetch, Reader, Departure)> {
+    pub fn poll_fetch(&mut self, now: Instant) -> Option<DueFetch> {
         loop {
             let (fetch, reader) = self.schedule.pop()?;
             if current(&mut self.files, fetch.version).is_some() {
                 let sent = Departure(self.bandwidth.sent(now), self.schedule.sent(&fetch, now));
-                return Some((fetch, reader, sent));
+                return Some(DueFetch { fetch, reader, sent });
             }
             self.release(&fetch);
         }

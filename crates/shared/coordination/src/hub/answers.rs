@@ -9,7 +9,7 @@ use crate::locks::{self, Mode};
 use crate::mailboxes;
 use crate::names::{Change, Missing, Service};
 use crate::protocol::LineWriter;
-use crate::{Connection, Ticket};
+use crate::{Connection, Notice, Ticket};
 
 /// Approximate limit on the size of the events in one `log` reply. Clients send another request for more.
 const LOG_BYTES_MAX: usize = 512 << 10;
@@ -18,16 +18,31 @@ impl Hub {
     /// Turns the results of clients' requests into reply messages. Covers requests for locks, mailboxes
     /// (message queues), service names and the event log.
     pub(super) fn flush_outcomes(&mut self, now: Now) {
-        while let Some((ticket, connection, outcome)) = self.locks.poll() {
+        while let Some(Notice {
+            ticket,
+            connection,
+            outcome,
+        }) = self.locks.poll()
+        {
             self.send_lock_outcome(now, ticket, connection, outcome);
         }
-        while let Some((ticket, connection, outcome)) = self.mailboxes.poll() {
+        while let Some(Notice {
+            ticket,
+            connection,
+            outcome,
+        }) = self.mailboxes.poll()
+        {
             self.send_mail_outcome(now, ticket, connection, outcome);
         }
         if !self.finding.is_empty() {
             self.answer_finding(now);
         }
-        while let Some((connection, ticket, change)) = self.names.poll() {
+        while let Some(Notice {
+            ticket,
+            connection,
+            outcome: change,
+        }) = self.names.poll()
+        {
             let (verb, service) = match change {
                 Change::Added(service) => ("came", service),
                 Change::Removed(service) => ("gone", service),

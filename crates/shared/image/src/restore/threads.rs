@@ -8,7 +8,7 @@ use zerocopy::IntoBytes;
 
 use crate::error::{Error, Refusal, Step};
 use crate::ids::transfer_lock;
-use crate::image::{Signal, Thread, ThreadId};
+use crate::image::{AlternateStack, Signal, Thread, ThreadId};
 use crate::restore::Restore;
 use crate::waits;
 use crate::{procfs, settings};
@@ -209,7 +209,11 @@ impl Restore {
     /// Restores a thread's name, robust futex list, signal stack, rseq area and `clear_child_tid` address.
     fn restore_thread_state(&mut self, thread: &Thread, caller: &Caller) -> Result<(), Error> {
         let place = self.layout.data();
-        let (stack, flags, size) = thread.alternate_stack;
+        let AlternateStack {
+            address: stack,
+            flags,
+            size,
+        } = thread.alternate_stack;
         let name_place = place + 24;
         let mut name = [0; NAME_BYTES as usize];
         for (place, byte) in name.iter_mut().zip(&thread.name) {
@@ -227,8 +231,11 @@ impl Restore {
         if flags & libc::SS_DISABLE == 0 {
             calls.push(Call::new(nr::SIGALTSTACK, [place, 0]));
         }
-        if let Some((area, bytes, signature)) = thread.sequences {
-            calls.push(Call::new(nr::RSEQ, [area, bytes.into(), 0, signature.into()]));
+        if let Some(area) = thread.sequences {
+            calls.push(Call::new(
+                nr::RSEQ,
+                [area.address, area.size.into(), 0, area.signature.into()],
+            ));
         }
 
         let results = self.injector.run(caller, &calls)?;

@@ -134,10 +134,10 @@ impl Handshake {
         };
         match &mut self.side {
             Side::HomeNew => {
-                let (agreed, session, secret) = read::<Begun>(message)?.accept()?;
-                let mut step = done(&[], agreed);
+                let session = read::<Begun>(message)?.accept()?;
+                let mut step = done(&[], session.agreed);
                 if let Some(outcome) = &mut step.outcome {
-                    outcome.new_session = Some((session, secret));
+                    outcome.new_session = Some((session.id, session.secret));
                 }
                 Ok(step)
             }

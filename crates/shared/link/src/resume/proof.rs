@@ -138,6 +138,14 @@ impl Begin {
     }
 }
 
+/// What home learns on its first connection. It needs the id and the secret to reconnect.
+#[derive(Debug)]
+pub struct NewSession {
+    pub agreed: ConnectionParameters,
+    pub id: SessionId,
+    pub secret: Secret,
+}
+
 impl Begun {
     /// Creates the handshake message in which a node grants home a new session.
     pub fn new(limits: &Limits, session: SessionId, secret: Secret) -> Self {
@@ -149,16 +157,19 @@ impl Begun {
         }
     }
 
-    /// Validates the node's handshake reply on home's first connection. Returns the connection parameters,
-    /// and the id and secret that home needs to reconnect.
-    pub fn accept(&self) -> Result<(ConnectionParameters, SessionId, Secret), ProtocolError> {
+    /// Validates the node's handshake reply on home's first connection.
+    pub fn accept(&self) -> Result<NewSession, ProtocolError> {
         expect(self.kind, BEGUN)?;
         let agreed = ConnectionParameters {
             epoch: ConnectionParameters::EPOCH_FIRST,
             received: 0,
             window: self.window.get(),
         };
-        Ok((agreed, SessionId(self.session), Secret(self.secret)))
+        Ok(NewSession {
+            agreed,
+            id: SessionId(self.session),
+            secret: Secret(self.secret),
+        })
     }
 }
 

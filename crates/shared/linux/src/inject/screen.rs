@@ -41,7 +41,7 @@ pub(super) fn check(tid: Pid) -> io::Result<()> {
         return Ok(());
     };
 
-    let (arch, call, _) = ptrace::seccomp_stop(tid)?;
+    let ptrace::SeccompStop { arch, call, .. } = ptrace::seccomp_stop(tid)?;
     let is_same = |clone| arch == AUDIT_ARCH && with_flags(tid, call) == Some(clone);
     if policy(arch, call) || CLONE.take().is_some_and(is_same) {
         return Ok(());

@@ -15,6 +15,13 @@ use std::io;
 use super::{FdInfo, FileClass, Maps, MapsEntry, empty_if_gone};
 use crate::{Errno, Pid, kcmp};
 
+/// What a descriptor is open for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AccessMode {
+    pub reads: bool,
+    pub writes: bool,
+}
+
 /// One descriptor of one process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
@@ -32,11 +39,14 @@ impl Reference {
         format!("/proc/{}/fd/{}", self.tid, self.number)
     }
 
-    /// Returns whether the descriptor is open for reading, and for writing. Both are true if that is unknown.
-    pub fn access(&self) -> (bool, bool) {
+    /// Returns the access mode of the descriptor. If that is unknown, it counts as both reading and writing.
+    pub fn access(&self) -> AccessMode {
         let mode = rustix::fs::lstat(self.path()).map(|link| link.st_mode);
         let mode = empty_if_gone(mode.map_err(io::Error::from)).unwrap_or(u32::MAX);
-        (mode & libc::S_IRUSR != 0, mode & libc::S_IWUSR != 0)
+        AccessMode {
+            reads: mode & libc::S_IRUSR != 0,
+            writes: mode & libc::S_IWUSR != 0,
+        }
     }
 
     /// Returns whether this may refer to the same object as the descriptor `own` of `class`. For a pipe, either end counts. Files
@@ -239,11 +249,13 @@ mod tests {
         let mut census = Census::of([(own, own)]);
         census.hidden.push(Pid::INIT);
 
-        let with = |access| move |end: &Reference| end.class == class && end.access() == access;
-        assert!(matches!(census.find(with((false, true)), |_| true), Holders::Some(end) if end.pid == own));
-        assert_eq!(census.find(with((true, true)), |_| false), Holders::None);
+        let with = |reads, writes| {
+            move |end: &Reference| end.class == class && end.access() == AccessMode { reads, writes }
+        };
+        assert!(matches!(census.find(with(false, true), |_| true), Holders::Some(end) if end.pid == own));
+        assert_eq!(census.find(with(true, true), |_| false), Holders::None);
         assert_eq!(
-            census.find(with((true, true)), |_| true),
+            census.find(with(true, true), |_| true),
             Holders::Unknown(Doubt::Hidden(Pid::INIT))
         );
     }

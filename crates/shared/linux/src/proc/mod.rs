@@ -33,7 +33,7 @@ use crate::Pid;
 pub use class::{FileClass, MEMORY_DEVICES, memory_device};
 pub use descriptors::{FdInfo, Registration, descriptors, links};
 pub use fields::Fields;
-pub use holders::{Census, Doubt, Holders, Reference, has_queued_descriptors};
+pub use holders::{AccessMode, Census, Doubt, Holders, Reference, has_queued_descriptors};
 pub use limits::{limits_of, soft_limit};
 pub use locks::FileLock;
 pub use maps::{Maps, MapsEntry};

@@ -107,8 +107,18 @@ pub fn event_message(tid: Pid) -> io::Result<u64> {
     Ok(message)
 }
 
-/// Returns the `AUDIT_ARCH_*` value, the call and the `SECCOMP_RET_DATA` of a thread in a seccomp stop.
-pub fn seccomp_stop(tid: Pid) -> io::Result<(u32, crate::arch::Call, u32)> {
+/// A call that a seccomp filter has passed to the tracer.
+#[derive(Debug, Clone, Copy)]
+pub struct SeccompStop {
+    /// The `AUDIT_ARCH_*` value.
+    pub arch: u32,
+    pub call: crate::arch::Call,
+    /// The filter's `SECCOMP_RET_DATA`.
+    pub data: u32,
+}
+
+/// Describes the call of a thread in a seccomp stop.
+pub fn seccomp_stop(tid: Pid) -> io::Result<SeccompStop> {
     // `struct ptrace_syscall_info`, on a little-endian machine.
     let mut info = [0u64; 11];
     request(
@@ -119,11 +129,11 @@ pub fn seccomp_stop(tid: Pid) -> io::Result<(u32, crate::arch::Call, u32)> {
     )?;
 
     let [head, _, _, number, arguments @ .., data] = info;
-    Ok((
-        (head >> 32) as u32,
-        crate::arch::Call::new(number as u32, arguments),
-        data as u32,
-    ))
+    Ok(SeccompStop {
+        arch: (head >> 32) as u32,
+        call: crate::arch::Call::new(number as u32, arguments),
+        data: data as u32,
+    })
 }
 
 /// Reads a register set. `kind` is an ELF note type such as `NT_PRSTATUS`.

@@ -155,7 +155,7 @@ fn entries_include_their_inodes() {
         client.forget(one.entry.inode, 1);
         assert_eq!(client.attributes(one.entry.inode), Err(Errno::ESTALE));
     }
-    assert_eq!(client.service.counts().0, 1);
+    assert_eq!(client.service.counts().inodes, 1);
 }
 
 #[test]

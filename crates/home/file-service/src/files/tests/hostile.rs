@@ -156,7 +156,7 @@ fn random_changes_do_no_harm() {
         }
     }
     client.attributes(ROOT_INODE).unwrap();
-    assert!(client.service.counts().2 < 2000);
+    assert!(client.service.counts().descriptors < 2000);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use afield_linux::Errno;
 use zerocopy::IntoBytes;
 
 use super::{Client, z};
+use crate::files::Counts;
 
 #[test]
 fn inodes_are_dropped_when_all_lookups_are_forgotten() {
@@ -42,7 +43,7 @@ fn batch_forget() {
         };
         ones.extend_from_slice(one.as_bytes());
     }
-    assert_eq!(client.service.counts().0, 11);
+    assert_eq!(client.service.counts().inodes, 11);
     // A count that is too large does no harm.
     let record = BatchForgetRequest {
         count: u32::MAX,
@@ -51,7 +52,7 @@ fn batch_forget() {
     client
         .call(Opcode::BatchForget, ROOT_INODE, &[record.as_bytes(), &ones])
         .unwrap();
-    assert_eq!(client.service.counts().0, 1);
+    assert_eq!(client.service.counts().inodes, 1);
 }
 
 #[test]
@@ -69,12 +70,14 @@ fn listing_costs_no_descriptors() {
     client
         .with(Opcode::ReadDirectoryPlus, ROOT_INODE, &request)
         .unwrap();
-    let (inodes, _, descriptors) = client.service.counts();
+    let Counts {
+        inodes, descriptors, ..
+    } = client.service.counts();
     assert_eq!((inodes, descriptors), (51, 1));
     for number in 0..50 {
         client.attributes(client.inode(&number.to_string())).unwrap();
     }
-    assert_eq!(client.service.counts().2, 51);
+    assert_eq!(client.service.counts().descriptors, 51);
 }
 
 #[test]
@@ -98,14 +101,16 @@ fn descriptors_are_bounded_and_found_again() {
         client.release(file, open.handle);
         assert_eq!(client.lookup(directory, "f").unwrap().inode, file);
     }
-    let (_, handles, descriptors) = client.service.counts();
+    let Counts {
+        handles, descriptors, ..
+    } = client.service.counts();
     assert_eq!(handles, 0);
     assert!(descriptors <= 80, "{descriptors} descriptors");
     client.lookup(ROOT_INODE, "d0").unwrap();
     for _ in 0..4 {
         client.service.tree.trim();
     }
-    assert_eq!(client.service.counts().2, 1);
+    assert_eq!(client.service.counts().descriptors, 1);
     for (depth, &(_, file)) in inodes.iter().enumerate() {
         assert_eq!(client.attributes(file).unwrap().size, depth as u64);
     }
@@ -222,7 +227,11 @@ fn threads_share_the_service() {
             });
         }
     });
-    let (inodes, handles, descriptors) = client.service.counts();
+    let Counts {
+        inodes,
+        handles,
+        descriptors,
+    } = client.service.counts();
     assert_eq!((inodes, handles, descriptors), (1, 0, 1));
     assert_eq!(std::fs::metadata(client.path("0")).unwrap().nlink(), 2);
 }

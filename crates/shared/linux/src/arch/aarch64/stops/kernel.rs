@@ -74,7 +74,7 @@ impl Stop {
         ptrace::set_signal_info(self.tid, &info)?;
         let shown = ptrace::seccomp_stop(self.tid);
         ptrace::set_signal_info(self.tid, &self.info)?;
-        Ok(shown?.1.arguments[0])
+        Ok(shown?.call.arguments[0])
     }
 }
 
