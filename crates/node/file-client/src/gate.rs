@@ -36,6 +36,10 @@ impl Gate {
 
     /// Returns a frame that has just arrived, unless it has to wait.
     pub fn admit(&mut self, frame: Frame, may_overtake: bool) -> Result<Option<Frame>, WireError> {
+        debug_assert!(
+            self.is_behind || self.waiting.is_empty(),
+            "a new frame would pass the queued ones"
+        );
         self.is_behind |= self.is_invalidating();
         if !self.is_behind || may_overtake {
             return Ok(Some(frame));

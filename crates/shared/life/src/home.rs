@@ -285,7 +285,24 @@ impl<M> Life<M> {
 impl<M> Life<M> {
     pub fn handle(&mut self, event: Event<M>) -> Result<Vec<Effect<M>>, Rejection> {
         let is_drained = matches!(event, Event::Drained);
-        let mut effects = Vec::from_iter(self.transition(event)?);
+        let may_change_owner = match event {
+            Event::Assigned(_) | Event::Commit | Event::Landed => true,
+            // A move home can fail after its commit.
+            Event::Resume => matches!(self.location, Location::Landing { .. }),
+            _ => false,
+        };
+        let (owner, before) = (self.owner(), (self.phase, self.location));
+
+        let result = self.transition(event);
+        debug_assert!(
+            may_change_owner || self.owner() == owner,
+            "a process changes its owner without a commit"
+        );
+        debug_assert!(
+            result.is_ok() || (self.phase, self.location) == before,
+            "a rejected event has had an effect"
+        );
+        let mut effects = Vec::from_iter(result?);
 
         if !self.control.is_needed() {
             effects.extend(self.control.untrace());
@@ -306,6 +323,10 @@ impl<M> Life<M> {
         };
 
         let step = self.drain.check(check)?;
+        debug_assert!(
+            !self.awaits_writes(),
+            "a drain ends while the guest can still change files"
+        );
         if let Step::Release { .. } = step {
             self.phase = Phase::Killed { had_started };
         }

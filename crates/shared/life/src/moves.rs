@@ -98,6 +98,7 @@ impl Move {
             self.pause += now.saturating_sub(begun);
         }
 
+        let previous = self.step;
         self.step = self.step.and_then(|step| match outcome {
             Outcome::Done => self.after(step),
             // Shared memory is not tracked.
@@ -108,6 +109,20 @@ impl Move {
             }
             failure => self.after_failure(step, failure),
         });
+
+        let is_committed = matches!(
+            previous,
+            Some(Step::Commit(1..) | Step::Install(_) | Step::Kill(_))
+        );
+        let proceeds = matches!(
+            self.step,
+            Some(Step::Commit(_) | Step::Install(_) | Step::Kill(_) | Step::Run)
+        );
+        debug_assert!(proceeds || !is_committed, "a committed move is rolled back");
+        debug_assert!(
+            self.step != Some(Step::Discard) || previous == Some(Step::Resume),
+            "a copy is removed while it has the deputy"
+        );
     }
 
     fn after(&self, step: Step) -> Option<Step> {

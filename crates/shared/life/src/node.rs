@@ -182,6 +182,14 @@ impl Guest {
             (stage, _) => (stage, &[]),
         };
 
+        debug_assert!(
+            self.stage != Left || matches!(stage, Left | Absent),
+            "a process that has left runs in two places"
+        );
+        debug_assert!(
+            stage == Running || !effects.contains(&Resume),
+            "a copy resumes before home has decided"
+        );
         self.stage = stage;
         effects.to_vec()
     }

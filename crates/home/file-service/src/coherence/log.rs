@@ -80,6 +80,12 @@ impl InvalidationLog {
     pub fn push(&mut self, end: &NextSequence, change: Change<'_>) {
         let entry = Entry::of(change);
         let number = end.get();
+        debug_assert!(self.sent <= number, "a new change would count as sent");
+        debug_assert!(
+            self.entries.len() as u64 <= number,
+            "each entry has a number of its own"
+        );
+
         self.entries.push_back((entry, now_ms() as u64));
         if self.entries.len() > ENTRIES_MAX.get() {
             self.entries.pop_front();

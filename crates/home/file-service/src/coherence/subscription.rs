@@ -315,6 +315,11 @@ impl Subscription {
         inode: u64,
         new: impl FnOnce(Key, u64) -> (Mark, bool),
     ) -> Arc<Mark> {
+        debug_assert!(
+            state.listeners.contains_key(&self.number),
+            "a node caches a file without a log for its changes"
+        );
+
         let record = state.records.entry(key).or_insert_with_key(|key| {
             self.coherence.marks.fetch_add(1, Ordering::SeqCst);
             let (mark, may_fold_case) = new(key.clone(), self.coherence.stamp.fetch_add(1, Ordering::SeqCst));
@@ -562,6 +567,11 @@ impl Piggyback for InvalidationSource {
         if let Some(unseen) = &mut listener.unseen {
             unseen.append_recall(&mut news.changes);
         }
+
+        debug_assert!(
+            !listener.log.has_pending(&listener.end),
+            "a frame leaves before an invalidation"
+        );
     }
 }
 

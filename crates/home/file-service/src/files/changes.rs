@@ -20,7 +20,11 @@ pub struct ChangeInProgress<'a>(&'a Changes);
 
 impl Drop for ChangeInProgress<'_> {
     fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::SeqCst);
+        let ended = self.0.ended.fetch_add(1, Ordering::SeqCst);
+        debug_assert!(
+            ended < self.0.begun.load(Ordering::SeqCst),
+            "a change ends once, after it has begun"
+        );
     }
 }
 

@@ -229,7 +229,12 @@ impl Client {
         let request = self.table.forwarded(frame.id & !FILE_ID);
         let waits_for_lock = request.is_some_and(|request| matches!(request.purpose, Purpose::Lock { .. }));
         let may_overtake = frame.kind == Kind::FileReply && !waits_for_lock;
-        self.gate.admit(frame, may_overtake)
+        let admitted = self.gate.admit(frame, may_overtake)?;
+        debug_assert!(
+            admitted.is_none() || may_overtake || !self.is_invalidating(),
+            "a frame passes an invalidation"
+        );
+        Ok(admitted)
     }
 
     /// Returns the next batch for the kernel, unless it is still applying one.
@@ -251,6 +256,9 @@ impl Client {
     /// the guests that were [stopped](Treatment::Stop) may resume.
     pub fn poll_frame(&mut self) -> Option<Frame> {
         let frame = self.gate.next_frame()?;
+        debug_assert!(!self.is_invalidating(), "a queued frame passes an invalidation");
+        debug_assert!(self.gate.is_behind(), "a queued frame is taken for a current one");
+
         self.read_ahead.invalidate();
         self.caches.begin_frame();
         Some(frame)

@@ -106,6 +106,10 @@ impl Inbox {
     pub fn next_frame(&mut self) -> Option<Frame> {
         let frame = self.ready.pop_front()?;
         self.taken_bytes += (HEADER_BYTES + frame.payload.len()) as u64;
+        debug_assert!(
+            self.taken_bytes <= self.begun_bytes,
+            "a frame frees only the window that it took"
+        );
         Some(frame)
     }
 
@@ -127,6 +131,10 @@ impl Inbox {
 
     /// Records that all received fragments have been acknowledged.
     pub fn mark_acknowledged(&mut self) {
+        debug_assert!(
+            self.acknowledged <= self.received,
+            "an acknowledgement is never withdrawn"
+        );
         self.acknowledged = self.received;
         self.is_timed = false;
     }
@@ -134,6 +142,10 @@ impl Inbox {
     /// Records that the peer has been sent an up-to-date acknowledgement and receive window update.
     pub fn mark_credited(&mut self) {
         self.mark_acknowledged();
+        debug_assert!(
+            self.credited_bytes <= self.taken_bytes,
+            "credit is never withdrawn"
+        );
         self.credited_bytes = self.taken_bytes;
     }
 

@@ -184,6 +184,10 @@ impl Outbox {
             && self.fits_window(length)
         {
             // Common case: no later frame can overtake this one, so fragment it immediately.
+            debug_assert_eq!(
+                self.ordered_in, self.ordered_out,
+                "a frame overtakes an ordered one"
+            );
             self.ordered_in += 1;
             self.ordered_out += 1;
             self.begun_bytes += length as u64;
@@ -312,12 +316,17 @@ impl Outbox {
                     let Some(mut frame) = self.ordered.pop_front() else {
                         break;
                     };
+                    debug_assert!(
+                        frame.after <= self.ordered_out,
+                        "a frame overtakes an ordered one"
+                    );
                     let length = self.next_fragment(&mut frame, received);
                     self.ordered_bytes -= length;
                     self.ordered_deficit = self.ordered_deficit.saturating_sub(length);
                     if frame.rest() > 0 {
                         self.ordered.push_front(frame);
                     } else if frame.ordered {
+                        debug_assert_eq!(frame.after, self.ordered_out, "ordered frames leave as they came");
                         self.ordered_out += 1;
                     }
                 }
@@ -329,6 +338,7 @@ impl Outbox {
                     let Some(mut frame) = stream.frames.pop_front() else {
                         continue;
                     };
+                    debug_assert!(frame.after <= self.ordered_out, "data overtakes an ordered frame");
                     let length = self.next_fragment(&mut frame, received);
                     self.data_bytes -= length;
                     if frame.rest() > 0 {
@@ -347,6 +357,13 @@ impl Outbox {
                 }
             }
         }
+
+        debug_assert_eq!(
+            self.is_idle(),
+            self.waiting_bytes() == 0,
+            "each queued byte is counted once"
+        );
+        self.check_retained();
     }
 
     /// Chooses the queue that sends the next fragment. There is one queue for frames that must stay in order,
@@ -419,6 +436,10 @@ impl Outbox {
         let length = frame.rest().min(self.fragment_bytes());
         let mut flags = 0;
         if frame.fragmented_bytes == 0 {
+            debug_assert!(
+                self.fits_window(frame.bytes.len()),
+                "the peer has room for all of a frame that starts"
+            );
             flags |= FIRST;
             self.begun_bytes += frame.bytes.len() as u64;
         }
@@ -522,7 +543,29 @@ impl Outbox {
         // The acknowledgement may be outdated, or cover fragments that are being retransmitted.
         let count = received.saturating_sub(self.base).min(self.sent as u64);
         self.discard_acknowledged(count as usize);
+        self.check_retained();
         Ok(())
+    }
+
+    /// Asserts that every fragment is retained until the peer has acknowledged it.
+    fn check_retained(&self) {
+        let (next, end) = (
+            self.base + self.sent as u64,
+            self.base + self.lengths.len() as u64,
+        );
+        debug_assert!(
+            next <= self.sent_end && self.sent_end <= end,
+            "a fragment was skipped, or discarded unsent"
+        );
+        debug_assert!(
+            self.sent_bytes + self.sent_part <= self.send_buffer.len(),
+            "more was sent than is retained"
+        );
+        debug_assert_eq!(
+            self.lengths.is_empty(),
+            self.send_buffer.len() == 0,
+            "fragments are discarded whole"
+        );
     }
 
     fn discard_acknowledged(&mut self, count: usize) {
@@ -562,6 +605,12 @@ impl Outbox {
         // The new connection may take a different route.
         self.flight = Flight::new(self.flight.now);
         self.window = window.min(self.limits.window_bytes as u64);
+
+        debug_assert_eq!(
+            self.base, received,
+            "sending resumes at the first fragment that the peer lacks"
+        );
+        self.check_retained();
         Ok(())
     }
 }
