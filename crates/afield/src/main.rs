@@ -24,15 +24,15 @@
 //! | the files that a job holds, and their recall | `file_client::caches::holdings`, `file_client::spares`, `file_client::client::delegation`, `file_service::files::delegation`, `file_service::coherence::recalls` |
 //! | reading written data back | `file_client::caches::written` |
 //! | locks on new files | `file_service::files::locks` |
-//! | private temporary files | `layers::private_tmp`, `fuse_server::fs::home::retained`, `file_service::files::retained` |
-//! | mapped files | `fuse_server::fs::mapped`, `file_client::page_snapshots` |
+//! | private temporary files | `layers::private_tmp`, `fuse_server::home::retained`, `file_service::files::retained` |
+//! | mapped files | `fuse_server::mapped`, `file_client::page_snapshots` |
 //! | hard links on overlayfs; ambiguous inode numbers | `file_service::files::{overlay_links, places}` |
-//! | a guest's own `/proc` and cgroup | `fuse_server::fs::proc::own`, `file_client::caches::fixed_entries`, `fuse_server::fs::home::cgroup` |
+//! | a guest's own `/proc` and cgroup | `fuse_server::proc::own`, `file_client::caches::fixed_entries`, `fuse_server::home::cgroup` |
 //! | home's `/sys` and `/proc` | `file_service::coherence::kernel_files` |
 //! | files that cannot be cached, or kept open | `file_client::read_ahead`, `file_client::caches::opens` |
-//! | the content cache | `store`, `file_client::contents`, `fuse_server::fs::contents`, `file_service::files::contents` |
+//! | the content cache | `content_cache`, `file_client::contents`, `fuse_server::contents`, `file_service::files::contents` |
 //! | prefetching | `file_service::files::prefetch`, `file_client::caches::prefetch` |
-//! | process groups, limits and names cached on the node | `fuse_server::facts`, `agent::process::facts` |
+//! | process groups, limits and names cached on the node | `context::facts`, `agent::process::facts` |
 //! | users and capabilities | `daemon::sandbox`, `fuse_device::owners`, `intercept::credentials` |
 //! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::explain`, `agent::placement::advice` |
 //! | the status line, summary, timeline and event log | `supervisor::report`, `agent::session::event_log` |
@@ -54,7 +54,7 @@
 //! | tracing descendants under Yama | `image::yama` |
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
 //! | semaphores that stay at home | `abi::semaphore`, `supervisor::semaphores`, `trace::semaphores`, `deputy::semaphores` |
-//! | undelivered writes, orphaned jobs | `undelivered`, `fuse_server::fs::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
+//! | undelivered writes, orphaned jobs | `undelivered`, `context::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
 //! | reruns | `rerun`, `agent::recovery`, `agent::session::fencing`, `deputy::rerun`, `supervisor::rerun` |
 //! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::admission` |
 //! | keys, logins and control requests | `link::{secure, control}`, `dial::{trust, login}`, `daemon::{admission, bridge}` |

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use afield_context::threads;
 use afield_guests::contained::Job;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_linux::cgroup::Groups;
@@ -38,7 +39,7 @@ pub(crate) fn are_in_effect() -> bool {
 /// Starts the thread that answers a job's `setsid` calls. It ends when the returned queue is dropped.
 pub(crate) fn start(job: Arc<Job>, listener: Arc<Listener>) -> io::Result<SyncSender<Notification>> {
     let (sender, calls) = sync_channel(CALLS_QUEUED_MAX);
-    crate::session::start("autogroups", move || {
+    threads::start("autogroups", move || {
         let mut next: Result<Notification, _> = Err(RecvTimeoutError::Timeout);
         loop {
             for pid in job.processes().into_iter().filter(|pid| competes(*pid)) {

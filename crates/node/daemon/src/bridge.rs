@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_content_cache::Policy;
+use afield_context::threads::start;
 use afield_devices::Allocation;
 use afield_guests::sys::process::place;
 use afield_guests::sys::signals;
@@ -45,7 +46,6 @@ use tracing::{debug, warn};
 
 use crate::listener::{self, Idle, Options};
 use crate::locator::Locator;
-use crate::session::start;
 use crate::{admission, journal, login_scope, logind, obstacles, shutdown};
 
 /// How long a node daemon started over ssh waits without connections before it exits.

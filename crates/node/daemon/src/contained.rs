@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::Usage;
-use afield_fuse_server::fs::handles::members;
+use afield_context::threads;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::drain_requests;
 use afield_guests::contained::{Channel, FromInit, Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::sys::seccomp::{Answer, Listener};
@@ -39,6 +41,7 @@ pub(crate) fn channel() -> io::Result<(Channel<ToInit, FromInit>, OwnedFd)> {
 
 struct Monitor {
     supervisor: Arc<SupervisorState>,
+    files: Arc<FuseServer>,
     job: Arc<Job>,
     relay: Pid,
     listener: Arc<Listener>,
@@ -53,6 +56,7 @@ struct Monitor {
 /// Starts a job whose relay is ready.
 pub(crate) fn start(
     supervisor: &Arc<SupervisorState>,
+    files: &Arc<FuseServer>,
     (spawn, inherited): (&Spawn, HashSet<u64>),
     channel: Channel<ToInit, FromInit>,
     (limits, quota): (&Limits, &Quota),
@@ -85,10 +89,11 @@ pub(crate) fn start(
         .installer
         .add_listener(listener.try_clone()?)?;
     let listener = Arc::new(Listener::new(listener, number, None));
-    supervisor.mount.files.mount_points.add_copies(&mounts);
-    supervisor.mount.files.handles.expect_missed_seeks();
+    supervisor.tree.mounts.add_copies(&mounts);
+    supervisor.proxies.handles().expect_missed_seeks();
     let mut monitor = Monitor {
         supervisor: Arc::clone(supervisor),
+        files: Arc::clone(files),
         job: Arc::clone(&job),
         relay: spawn.pid,
         listener: Arc::clone(&listener),
@@ -114,7 +119,7 @@ pub(crate) fn start(
         held: Default::default(),
     }
     .start()?;
-    crate::session::start("contained", move || {
+    threads::start("contained", move || {
         let Err(error) = monitor.run();
         debug!("the init of job {} has ended: {error}", monitor.relay);
     })?;
@@ -181,7 +186,7 @@ impl Monitor {
         match message {
             FromInit::MemoryMount(_) | FromInit::Ready => Err(Errno::EPROTO.into()),
             FromInit::MakeRoom { bytes, inodes } => {
-                if let Some(cache) = &self.supervisor.mount.files.contents
+                if let Some(cache) = self.files.contents()
                     && let Err(error) = cache
                         .store
                         .make_room(afield_content_cache::space::Amount { bytes, inodes })
@@ -191,9 +196,9 @@ impl Monitor {
                 Ok(())
             }
             FromInit::Exited(status) => {
-                afield_fuse_server::fs::receipts::note_exit(&self.supervisor.mount, relay, status);
+                afield_context::receipts::note_exit(&self.supervisor.context, relay, status);
                 self.supervisor
-                    .mount
+                    .context
                     .home
                     .keep_stderr(relay)
                     .map_err(io::Error::other)
@@ -204,7 +209,7 @@ impl Monitor {
             }
             FromInit::Notice(text) => self
                 .supervisor
-                .mount
+                .context
                 .home
                 .notice(relay, text)
                 .map_err(io::Error::other),
@@ -229,7 +234,8 @@ impl Monitor {
     }
 
     fn finish(&mut self, outcome: (i32, Usage), heir: Option<Pid>) -> io::Result<()> {
-        let (relay, mount) = (self.relay, &self.supervisor.mount);
+        let relay = self.relay;
+        let proxies = &self.supervisor.proxies;
         if let Some(heir) = heir {
             if !in_tracer(&self.supervisor, move |tracer| {
                 tracer.relays.transfer(relay, heir)
@@ -239,9 +245,9 @@ impl Monitor {
             self.relay = heir;
 
             // Requests that have been attributed to the relay are then in the tables.
-            afield_fuse_server::fs::drain_requests(mount)?;
-            members::transfer(mount, (relay, heir), &self.inherited)?;
-            while members::restart_operations(mount, relay)
+            drain_requests(&self.files)?;
+            proxies.pass_to_heir((relay, heir), &self.inherited)?;
+            while proxies.restart_operations(relay)
                 | self.supervisor.calls.restart_calls(relay, &self.listener)
             {
                 std::thread::sleep(RESTART_INTERVAL);
@@ -273,7 +279,7 @@ impl Monitor {
                         limit_message(most)
                     );
                     self.supervisor
-                        .mount
+                        .context
                         .home
                         .notice(self.relay, text)
                         .map_err(io::Error::other)?;
@@ -289,10 +295,6 @@ impl Drop for Monitor {
     /// A relay whose init has died exits with status 125.
     fn drop(&mut self) {
         self.job.kill();
-        self.supervisor
-            .mount
-            .files
-            .mount_points
-            .remove_copies(&self.mounts);
+        self.supervisor.tree.mounts.remove_copies(&self.mounts);
     }
 }

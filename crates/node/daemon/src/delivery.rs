@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
-use afield_fuse_server::fs;
-use afield_fuse_server::fs::delivery::Delivery;
-use afield_fuse_server::fs::notifier::NotifierDescriptors;
-use afield_fuse_server::session::Shared;
+use afield_context::threads::start;
+use afield_fuse_device::notifier::NotifierDescriptors;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::delivery::Delivery;
 use afield_intercept::MemoryTask;
 use afield_link::control::dispatch_node;
 use afield_link::frame::{FILE_ID, Frame, Kind};
@@ -19,7 +19,7 @@ use afield_linux::Errno;
 use afield_rpc::endpoint::Endpoint;
 
 use crate::server::Server;
-use crate::session::{SessionError, start};
+use crate::session::SessionError;
 
 /// Number of threads that take turns reading frames from the connection to home.
 const READERS: usize = 3;
@@ -35,7 +35,7 @@ pub fn read(
     let turns = Arc::new(SharedReader::new(reader)?);
     let free = Arc::new(AtomicUsize::new(READERS));
     let server = Arc::new(server);
-    let opens = start_notifier(&server.supervisor.mount, notices)?;
+    let opens = start_notifier(&server.files, notices)?;
     let (ended, end) = channel();
 
     for index in 1..=READERS {
@@ -82,7 +82,7 @@ pub fn read(
     })?;
 
     let ended = end.recv();
-    fs::home::disconnect(&server.supervisor.mount);
+    afield_fuse_server::home::disconnect(&server.files);
     match ended {
         Ok(SessionError::Link(LinkError::Closed)) | Err(_) => Ok(()),
         Ok(error) => Err(error),
@@ -92,15 +92,18 @@ pub fn read(
 /// Starts the thread that sends FUSE cache invalidations to the kernel. The returned channel signals when
 /// pending invalidations have been applied. Frames from home that were queued behind them may then be
 /// delivered.
-fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<Receiver<()>, SessionError> {
+fn start_notifier(
+    files: &Arc<FuseServer>,
+    notices: NotifierDescriptors,
+) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
-    let (telling, numbers) = (Arc::clone(shared), notices.numbers());
+    let (telling, numbers) = (Arc::clone(files), notices.numbers());
     start("notifier", move || {
         let own = NotifierDescriptors::keep_only(&numbers);
         let _ = apart.send(own.as_ref().err().map(Errno::from));
         if let Ok(own) = own {
-            telling.files.run_notifier(own, &open);
+            telling.run_notifier(own, &open);
         }
     })?;
     // The shared table's copies of the descriptors may be closed only after this.
@@ -120,7 +123,7 @@ fn take(
     endpoint: &Arc<Endpoint<Writer>>,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
-    let mut delivery = Delivery::begin(&server.supervisor.mount);
+    let mut delivery = Delivery::begin(&server.files);
     match delivery.admit(frame)? {
         Some(frame) => deliver(server, endpoint, &mut delivery, frame),
         None => Ok(None),
@@ -131,7 +134,7 @@ fn take(
 /// has applied that invalidation. Stops at the next invalidation in the queue.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let supervisor = &server.supervisor;
-    let mut delivery = Delivery::begin(&supervisor.mount);
+    let mut delivery = Delivery::begin(&server.files);
     delivery.invalidated();
     while let Some(frame) = delivery.next_waiting() {
         if let Some(task) = deliver(server, endpoint, &mut delivery, frame)? {
@@ -148,13 +151,9 @@ fn deliver(
     delivery: &mut Delivery<'_>,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
-    let (supervisor, shared) = (&server.supervisor, &server.supervisor.mount);
+    let (supervisor, proxies) = (&server.supervisor, &server.supervisor.proxies);
     match frame.kind {
-        Kind::Streams => shared
-            .files
-            .handles
-            .streams
-            .apply_updates(shared, &frame.payload)?,
+        Kind::Streams => proxies.apply_updates(&frame.payload)?,
         Kind::CallReply => return Ok(supervisor.calls.reply(frame.id, frame.payload)?),
         Kind::FileReply => delivery.reply(frame)?,
         Kind::Invalidate => delivery.changes(&frame)?,
@@ -162,9 +161,7 @@ fn deliver(
         Kind::HandleReply if frame.id & FILE_ID == 0 => {
             return Ok(supervisor.calls.handle_reply(frame.id, frame.payload)?);
         }
-        Kind::HandleReply => shared
-            .files
-            .handle_replied(shared, frame.id & !FILE_ID, &frame.payload)?,
+        Kind::HandleReply => proxies.handle_replied(frame.id & !FILE_ID, &frame.payload)?,
         Kind::Memory => server.moves.fill(frame.id, frame.payload)?,
         Kind::CachedMemory => server.moves.fill_cached(frame.id, &frame.payload)?,
         Kind::Control => {

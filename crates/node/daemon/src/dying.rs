@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::threads;
 use afield_guests::Guests;
 use afield_guests::sys::signals::{STOPS, State, bit};
 use afield_linux::Pid;
@@ -38,9 +39,9 @@ const SIGNALS_QUEUED_MAX: usize = 1024;
 pub struct Dying(SyncSender<(Pid, i32)>);
 
 impl Dying {
-    pub fn start(shared: Arc<Shared>, booster: Booster) -> io::Result<Self> {
+    pub fn start(context: Arc<Context>, booster: Booster) -> io::Result<Self> {
         let (sender, signals) = sync_channel(SIGNALS_QUEUED_MAX);
-        crate::session::start("dying", move || follow(&shared.guests, &booster, &signals))?;
+        threads::start("dying", move || follow(&context.guests, &booster, &signals))?;
         Ok(Self(sender))
     }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::mapped_files::Use;
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::{drain_requests, mapped};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::{drain_requests, mapped};
 use afield_image::MappedLocks;
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
@@ -16,6 +16,7 @@ use afield_linux::Pid;
 use afield_linux::proc::{self, Census, Holders, Reference, Status, empty_if_gone};
 use afield_sync::Mutex;
 use afield_trace::{Order, Pause};
+use afield_tree::Tree;
 
 /// Maximum time for the threads to stop, and the interval at which they are checked.
 const STOP_TIME_MAX: Duration = Duration::from_secs(20);
@@ -40,21 +41,21 @@ impl Thaws {
 }
 
 /// Lists the node's processes, each after the guest for which it acts.
-fn processes(mount: &Shared) -> Vec<(Pid, Pid)> {
+fn processes(context: &Context) -> Vec<(Pid, Pid)> {
     let of_guest = |(pid, _)| {
-        mount
+        context
             .guests
             .processes_of(pid)
             .into_iter()
             .map(move |process| (pid, process))
     };
-    mount.guests.leaders().into_iter().flat_map(of_guest).collect()
+    context.guests.leaders().into_iter().flat_map(of_guest).collect()
 }
 
 /// Returns the guests that map `file` for writing.
-pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>> {
+pub(crate) fn mappers(context: &Context, file: MappedInode) -> io::Result<Vec<Pid>> {
     let mut found = Vec::new();
-    for (pid, leader) in processes(mount) {
+    for (pid, leader) in processes(context) {
         let writable = Census::mappings(leader, |entry| {
             (entry.is_shared && entry.is_writable() && file.has_number(entry.inode)).then_some(())
         })?;
@@ -67,10 +68,9 @@ pub(crate) fn mappers(mount: &Shared, file: MappedInode) -> io::Result<Vec<Pid>>
 }
 
 /// Returns whether a process maps `file` or has it open. Home may already have permitted a mapping that does not exist yet.
-fn uses(mount: &Shared, leader: Pid, file: MappedInode) -> io::Result<bool> {
+fn uses(tree: &Tree, leader: Pid, file: MappedInode) -> io::Result<bool> {
     // In this order, a process that maps and closes the file meanwhile is found.
-    let is_file =
-        |open: &Reference| inode_of(mount, open.tid, &format!("fd/{}", open.number)) == Some(file.id);
+    let is_file = |open: &Reference| tree.inode_of(open.tid, &format!("fd/{}", open.number)) == Some(file.id);
     // A guest is hidden only while it exits.
     match Census::of([(leader, leader)]).find(is_file, |_| false) {
         Holders::Some(_) => return Ok(true),
@@ -87,18 +87,20 @@ fn uses(mount: &Shared, leader: Pid, file: MappedInode) -> io::Result<bool> {
 /// Pauses the users of `file`, and sends their stores and writes home.
 pub(crate) fn freeze(
     supervisor: &SupervisorState,
+    files: &Arc<FuseServer>,
     file: MappedInode,
     Ticket(thaws, count): &Ticket,
 ) -> Result<Vec<FileUser>, Refusal> {
-    let (mount, deadline) = (&supervisor.mount, Instant::now() + STOP_TIME_MAX);
+    let (context, tree) = (&supervisor.context, &supervisor.tree);
+    let deadline = Instant::now() + STOP_TIME_MAX;
     let mut frozen = Vec::new();
 
     // A user may fork until it is paused, and then exit.
     let mut is_settled = false;
     loop {
         let mut new = Vec::new();
-        for guest in processes(mount) {
-            if !frozen.contains(&guest) && uses(mount, guest.1, file)? {
+        for guest in processes(context) {
+            if !frozen.contains(&guest) && uses(tree, guest.1, file)? {
                 new.push(guest);
             }
         }
@@ -119,15 +121,15 @@ pub(crate) fn freeze(
         supervisor.tracer.run(|_| ())?;
         // The init of a contained job stops its processes in its own time.
         new.iter()
-            .filter_map(|(pid, _)| mount.guests.job(*pid))
+            .filter_map(|(pid, _)| context.guests.job(*pid))
             .try_for_each(|job| job.await_hold(deadline))?;
         new.iter()
             .try_for_each(|(_, leader)| await_stop(*leader, deadline))?;
         frozen.extend(new);
     }
 
-    mapped::flush(mount, None);
-    drain_requests(mount).map_err(io::Error::from)?;
+    mapped::flush(files, None);
+    drain_requests(files).map_err(io::Error::from)?;
 
     let describe = |(pid, leader)| {
         let locks = empty_if_gone(locks_of(supervisor, leader))?;
@@ -171,7 +173,7 @@ fn locks_of(supervisor: &SupervisorState, leader: Pid) -> io::Result<MappedLocks
 
 /// Returns the owner fields in mapped files that must be corrected if the threads of stopped guest `pid` get other ids.
 pub(crate) fn lock_owners(supervisor: &SupervisorState, pid: Pid) -> Result<Vec<(u64, Pid)>, Refusal> {
-    let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let leader = supervisor.context.guests.leader_of(pid).ok_or("it has ended")?;
     let locks = locks_of(supervisor, leader)?;
     match locks.obstacle {
         None => Ok(locks.owners),

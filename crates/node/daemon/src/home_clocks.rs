@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::threads;
 use afield_image::Clocks;
 use afield_link::wire::Hello;
 use afield_linux::Pid;
@@ -18,15 +19,15 @@ const QUERIES_MAX: u32 = 4;
 /// The time namespace offsets of the latest job.
 #[derive(Debug, Clone)]
 pub struct HomeClocks {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     latest: Arc<Mutex<Clocks>>,
 }
 
 impl HomeClocks {
-    pub(crate) fn new(mount: &Arc<Shared>, hello: &Hello) -> Self {
+    pub(crate) fn new(context: &Arc<Context>, hello: &Hello) -> Self {
         let readings = Clocks([hello.monotonic_ns as i64, hello.boottime_ns as i64]);
         Self {
-            mount: Arc::clone(mount),
+            context: Arc::clone(context),
             latest: Arc::new(Mutex::new(readings.minus(Clocks::of_kernel()))),
         }
     }
@@ -47,7 +48,7 @@ impl HomeClocks {
         }
 
         let clocks = self.clone();
-        crate::session::start("clocks", move || {
+        threads::start("clocks", move || {
             let offsets = clocks.ask(pid, offsets);
             *clocks.latest.lock() = offsets;
             start(offsets);
@@ -57,7 +58,7 @@ impl HomeClocks {
     fn ask(&self, pid: Pid, mut offsets: Clocks) -> Clocks {
         for _ in 0..QUERIES_MAX {
             let asked = Instant::now();
-            let reply = self.mount.home.clocks(pid);
+            let reply = self.context.home.clocks(pid);
             let Ok(Some(readings)) =
                 reply.inspect_err(|error| tracing::debug!("reading home's clocks: {error}"))
             else {

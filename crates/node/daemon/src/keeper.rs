@@ -13,14 +13,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use afield_fuse_server::fs::spool::SILENCE_MAX;
-use afield_fuse_server::fs::{exits, receipts};
-use afield_fuse_server::session::{Shared, start};
+use afield_context::spool::SILENCE_MAX;
+use afield_context::threads::start;
+use afield_context::{Context, exits};
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::receipts;
 use afield_guests::sys::signals;
 use afield_link::undelivered::{Action, Detached, Job, LISTED_MAX, Leftovers, Target};
 use afield_link::wire::Hello;
 use afield_linux::{Pid, pidfd, proc};
 use afield_sync::Mutex;
+use afield_tree::Tree;
 use afield_undelivered::directory::{Claim, Directory};
 use afield_undelivered::format::Header;
 use afield_undelivered::ledger::Batch;
@@ -131,7 +134,9 @@ struct State {
 
 pub struct Keeper {
     pub directory: Directory,
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    tree: Arc<Tree>,
+    files: Arc<FuseServer>,
     init: OwnedFd,
     header: Header,
     /// The session's description, without times and jobs.
@@ -148,7 +153,9 @@ pub struct Keeper {
 impl Keeper {
     /// Returns `None` for the embedded node.
     pub fn start(
-        mount: &Arc<Shared>,
+        context: &Arc<Context>,
+        tree: &Arc<Tree>,
+        files: &Arc<FuseServer>,
         hello: &Hello,
         terms: &SessionOptions,
         init: Pid,
@@ -165,7 +172,9 @@ impl Keeper {
 
         let keeper = Arc::new(Self {
             directory,
-            mount: Arc::clone(mount),
+            context: Arc::clone(context),
+            tree: Arc::clone(tree),
+            files: Arc::clone(files),
             init: pidfd::open(init)?,
             header: Header {
                 session: id.clone(),
@@ -208,8 +217,8 @@ impl Keeper {
         let mut last = Leftovers::default();
         for step in 1.. {
             std::thread::sleep(STEP);
-            receipts::refresh(&self.mount);
-            exits::refresh(&self.mount);
+            receipts::refresh(&self.files);
+            exits::refresh(&self.context);
 
             let period = if last.is_empty() && step > IDLE_STEPS {
                 IDLE_STEPS
@@ -225,7 +234,7 @@ impl Keeper {
             now.now_ms = 0;
             now.sessions.retain(|session| !session.has_contact);
             if now != last
-                && let Err(error) = self.mount.home.leftovers_changed()
+                && let Err(error) = self.context.home.leftovers_changed()
             {
                 return debug!("notifying home: {error}");
             }
@@ -235,7 +244,7 @@ impl Keeper {
 
     /// Returns the time since the last contact, if home is away.
     fn silence(&self) -> Option<Duration> {
-        let status = self.mount.writer.status()?;
+        let status = self.context.writer.status()?;
         (status.down.is_some() || status.silent >= SILENCE_MAX).then_some(status.silent)
     }
 
@@ -257,7 +266,7 @@ impl Keeper {
             }
 
             let is_idle =
-                self.silence().is_some() && state.lost.is_empty() && exits::are_complete(&self.mount);
+                self.silence().is_some() && state.lost.is_empty() && exits::are_complete(&self.context);
             state.idle = is_idle.then(|| state.idle.unwrap_or_else(Instant::now));
             if state
                 .idle
@@ -275,7 +284,7 @@ impl Keeper {
     fn advance(&self, state: &mut State) {
         let result = self.step(state);
         if let Err(error) = &result {
-            self.mount.files.spool.set_disk_room(0);
+            self.context.spool.set_disk_room(0);
             if state.last_error != Some(error.kind()) {
                 warn!(
                     "cannot keep writes in {}: {error}",
@@ -307,20 +316,21 @@ impl Keeper {
         requests.is_orphan &= state.doubted.is_none_or(|since| since.elapsed() >= LONG_SILENCE);
         state.is_orphan = silence.is_some() && (state.is_orphan || requests.is_orphan);
         if let Some(silence) = silence {
-            self.mount
-                .files
+            self.context
                 .receipts
                 .ledger()
                 .note_outage(silence >= LONG_SILENCE || state.is_orphan);
             state.ended.extend(&requests.jobs);
             if state.is_orphan && is_due {
-                state.ended.extend(state.survey.stuck_jobs(&self.mount));
+                state
+                    .ended
+                    .extend(state.survey.stuck_jobs(&self.context, &self.tree, &self.files));
             }
             state
                 .ended
                 .iter()
-                .for_each(|job| receipts::note_kill(&self.mount, *job));
-            orphans::kill_jobs(&self.mount, &state.ended);
+                .for_each(|job| receipts::note_kill(&self.files, *job));
+            orphans::kill_jobs(&self.context, &state.ended);
         } else {
             state.ended.clear();
         }
@@ -337,7 +347,7 @@ impl Keeper {
             return saved;
         };
 
-        if silence.is_some() && saved.is_ok() && self.mount.files.receipts.is_enabled() {
+        if silence.is_some() && saved.is_ok() && self.context.receipts.is_enabled() {
             let usage = self.directory.usage()?;
             // Half, because writes have been accepted since the save, and other sessions have the same room.
             let room = self
@@ -345,12 +355,11 @@ impl Keeper {
                 .saturating_sub(usage.used_bytes)
                 .min(usage.free_bytes.saturating_sub(FREE_BYTES_MIN))
                 / 2;
-            self.mount.files.spool.set_disk_room(room as usize);
+            self.context.spool.set_disk_room(room as usize);
         }
         if state.is_orphan && requests != Default::default() {
             let ends = claim.finish()?;
-            self.mount
-                .files
+            self.context
                 .receipts
                 .ledger()
                 .forget(|target| ends.get(&target).copied().unwrap_or(0));
@@ -379,10 +388,10 @@ impl Keeper {
     }
 
     fn jobs(&self, state: &State) -> Vec<Job> {
-        let pids = self.mount.guests.lock().pids();
+        let pids = self.context.guests.lock().pids();
         let jobs: BTreeSet<_> = pids
             .into_iter()
-            .filter_map(|pid| receipts::job_of(&self.mount, pid))
+            .filter_map(|pid| afield_context::receipts::job_of(&self.context, pid))
             .collect();
         jobs.into_iter()
             .filter(|job| !state.ended.contains(&job.pid))
@@ -400,8 +409,8 @@ impl Keeper {
 
     /// Saves the lost writes, and the unconfirmed ones if home `is_away` or is still catching up.
     fn save(&self, state: &mut State, is_away: bool) -> io::Result<()> {
-        receipts::note_closes(&self.mount);
-        let mut ledger = self.mount.files.receipts.ledger();
+        receipts::note_closes(&self.files);
+        let mut ledger = self.context.receipts.ledger();
         state.lost.extend(ledger.take_lost());
         let mut unconfirmed = match &state.claim {
             Some(claim) if claim.open_bytes() > 0 => ledger.unconfirmed(|target| claim.end_of(target)),
@@ -426,11 +435,11 @@ impl Keeper {
         }
         // Home may have been executing writes for as long as it can be silent.
         let cutoff_ms = state.contact_ms.unwrap_or_else(now_ms) + SILENCE_MAX.as_millis() as u64;
-        let cutoff_ms = self.mount.files.receipts.time_at_home(cutoff_ms);
+        let cutoff_ms = self.context.receipts.time_at_home(cutoff_ms);
         for Batch { description, .. } in state.lost.iter_mut().chain(&mut unconfirmed) {
             description.cutoff_ms.get_or_insert(cutoff_ms);
             if let (Target::Inode(inode), []) = (description.target, &description.path[..]) {
-                let cached = || self.mount.files.home.cached().path_of(inode);
+                let cached = || self.tree.cached().path_of(inode);
                 description
                     .path
                     .clone_from(state.paths.entry(inode).or_insert_with(cached));
@@ -467,14 +476,14 @@ impl Keeper {
 
     /// Kills the guests, and leaves their undelivered writes for home's next contact.
     pub fn finish(&self) {
-        let guests = self.mount.guests.lock().pids();
+        let guests = self.context.guests.lock().pids();
         guests
             .into_iter()
-            .for_each(|pid| receipts::note_kill(&self.mount, pid));
+            .for_each(|pid| receipts::note_kill(&self.files, pid));
         if let Err(errno) = pidfd_send_signal(&self.init, Signal::KILL) {
             debug!("killing init: {errno}");
         }
-        self.mount.files.receipts.close();
+        self.context.receipts.close();
 
         let state = &mut *self.state.lock();
         if std::mem::replace(&mut state.is_finished, true) {

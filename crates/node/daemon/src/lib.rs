@@ -48,6 +48,7 @@ mod migration;
 pub mod obstacles;
 mod open_files;
 mod outage;
+mod parts;
 mod priority;
 mod sandbox;
 mod server;

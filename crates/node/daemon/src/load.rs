@@ -3,7 +3,7 @@
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_link::control::{Availability, GuestUsage, Load};
@@ -73,7 +73,7 @@ impl CpuUse {
 /// Answers home's queries about this node's CPU and memory usage until `questions` is closed. Usage is
 /// sampled only when home asks.
 pub fn serve(
-    Shared { guests, writer, .. }: &Shared,
+    Context { guests, writer, .. }: &Context,
     (limits, quota): (&Limits, &Quota),
     init: Pid,
     questions: &Receiver<LoadQuery>,

@@ -9,13 +9,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
 
-use afield_fuse_server::fs::{HANDLE, RESERVED_BITS, SPECIAL};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::{HANDLE, RESERVED_BITS, SPECIAL};
+use afield_fuse_server::FuseServer;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, PROGRAM};
 use afield_link::wire::Inherited;
 use afield_linux::{Pid, proc};
+use afield_proxies::Proxies;
 use afield_rpc::CallError;
+use afield_tree::Tree;
+use std::sync::Arc;
 
 /// A guest's open files as last reported to home.
 #[derive(Debug, Default)]
@@ -38,8 +42,16 @@ impl ReportedFiles {
     /// # Errors
     ///
     /// Fails if the connection to home fails.
-    pub fn report_changes(&mut self, shared: &Shared, pid: Pid, thread: Pid) -> Result<(), CallError> {
-        let Some(mut now) = held_by(shared, thread) else {
+    pub fn report_changes(
+        &mut self,
+        context: &Context,
+        tree: &Tree,
+        proxies: &Proxies,
+        files: &Arc<FuseServer>,
+        pid: Pid,
+        thread: Pid,
+    ) -> Result<(), CallError> {
+        let Some(mut now) = held_by(tree, proxies, files, thread) else {
             return Ok(());
         };
 
@@ -70,13 +82,18 @@ impl ReportedFiles {
             return Ok(());
         }
         self.reported = now;
-        shared.home.descriptors(pid, changes)
+        context.home.descriptors(pid, changes)
     }
 }
 
 /// Returns a guest's open files by descriptor number, or `None` if it has exited. Objects that exist only on
 /// the node, such as local pipes, are omitted.
-fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, Inherited>> {
+fn held_by(
+    tree: &Tree,
+    proxies: &Proxies,
+    files: &Arc<FuseServer>,
+    thread: Pid,
+) -> Option<BTreeMap<u32, Inherited>> {
     let path = |rest: &str| CString::new(format!("/proc/{thread}/{rest}")).unwrap_or_default();
     let mut held = BTreeMap::new();
     let numbers = proc::descriptors(thread).ok()?.into_iter();
@@ -84,9 +101,7 @@ fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, Inherited>> {
         // Skip descriptors that were just closed and node-local objects.
         let file = path(&format!("fd/{number}"));
         let what = match fuse_inode(&file) {
-            Some((mount, node)) if shared.files.mount_points.is_mount(mount) => {
-                home_counterpart(shared, node)
-            }
+            Some((mount, node)) if tree.mounts.is_mount(mount) => home_counterpart(proxies, files, node),
             Some(_) => None,
             None => device(&file, 0),
         };
@@ -95,7 +110,7 @@ fn held_by(shared: &Shared, thread: Pid) -> Option<BTreeMap<u32, Inherited>> {
         }
     }
     if let Some((mount, node)) = fuse_inode(&path("exe"))
-        && shared.files.mount_points.is_mount(mount)
+        && tree.mounts.is_mount(mount)
         && node & (HANDLE | SPECIAL | RESERVED_BITS) == 0
     {
         held.insert(PROGRAM, Inherited::inode(node));
@@ -111,12 +126,12 @@ pub(crate) fn device(path: impl rustix::path::Arg, flags: u32) -> Option<Inherit
 
 /// Returns what the FUSE inode `node` stands for at home. That is either a file in home's tree or a
 /// descriptor held by a deputy.
-fn home_counterpart(shared: &Shared, node: u64) -> Option<Inherited> {
+fn home_counterpart(proxies: &Proxies, files: &Arc<FuseServer>, node: u64) -> Option<Inherited> {
     match node {
-        _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(Inherited::Held),
+        _ if node & (HANDLE | SPECIAL) != 0 => proxies.object_of(node).map(Inherited::Held),
         _ if node & RESERVED_BITS != 0 => None,
         // A process that opened the file through the deputy would read zeros.
-        _ if shared.files.home.retained.has(node) => None,
+        _ if files.retained().has(node) => None,
         _ => Some(Inherited::inode(node)),
     }
 }

@@ -12,15 +12,20 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use afield_fuse_server::fs::spool::{self, SILENCE_MAX};
-use afield_fuse_server::session::{Shared, start};
+use afield_context::Context;
+use afield_context::spool::SILENCE_MAX;
+use afield_context::threads::start;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::outage;
 use afield_guests::Guests;
 use afield_guests::status::name_of;
+use afield_intercept::SupervisorState;
 use afield_link::carrier::Status;
 use afield_link::outage::{LEASE_THREAD, SPOOL_BYTES_MAX, WaitingCall, uptime};
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, Stat, call_now};
 use afield_linux::{Pid, machine};
+use afield_proxies::Proxies;
 use afield_rpc::CallError;
 use afield_sync::Mutex;
 use afield_trace::{Handle, Order, Pause};
@@ -82,7 +87,9 @@ struct Survey {
 }
 
 struct Watcher {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    proxies: Arc<Proxies>,
+    files: Arc<FuseServer>,
     tracer: Arc<Handle>,
     holders: Arc<LeaseHolders>,
     memory_bytes: Option<u64>,
@@ -92,19 +99,21 @@ struct Watcher {
 
 /// Starts the thread that handles outages, if the link can have any. `memory_bytes` is the guests' limit.
 pub fn watch(
-    mount: &Arc<Shared>,
-    tracer: &Arc<Handle>,
+    supervisor: &SupervisorState,
+    files: &Arc<FuseServer>,
     memory_bytes: Option<u64>,
 ) -> io::Result<Arc<LeaseHolders>> {
     let holders = Arc::default();
     let watcher = Watcher {
-        mount: Arc::clone(mount),
-        tracer: Arc::clone(tracer),
+        context: Arc::clone(&supervisor.context),
+        proxies: Arc::clone(&supervisor.proxies),
+        files: Arc::clone(files),
+        tracer: Arc::clone(&supervisor.tracer),
         holders: Arc::clone(&holders),
         memory_bytes,
         began: uptime(),
     };
-    if mount.writer.status().is_some() {
+    if supervisor.context.writer.status().is_some() {
         start("outages", move || {
             if let Err(error) = watcher.run() {
                 debug!("notifying home: {error}");
@@ -116,7 +125,7 @@ pub fn watch(
 
 impl Watcher {
     fn run(&self) -> Result<(), CallError> {
-        let writer = &self.mount.writer;
+        let writer = &self.context.writer;
         let mut is_catching_up = false;
         while let Some(status) = writer.status() {
             if status.silent >= SILENCE_MAX {
@@ -137,21 +146,21 @@ impl Watcher {
 
     /// Returns when home is back.
     fn bridge(&self, status: &Status) -> Result<(), CallError> {
-        let mount = &self.mount;
+        let (context, files) = (&self.context, &self.files);
         let available = machine::memory().1.min(self.memory_bytes.unwrap_or(u64::MAX));
         let bytes = SPOOL_BYTES_MAX.min((available / MEMORY_SHARE) as usize);
         let rate = status.traffic.bytes_per_second.max(GROWTH_BYTES_PER_SECOND_MIN);
         info!(bytes, rate, "home is away");
 
         self.pause_lease_holders();
-        mount.writer.set_spool_bytes(bytes + HEADROOM_BYTES);
-        mount.writer.expect_urgent();
-        mount.home.spooling(true)?;
-        spool::open(mount, bytes);
+        context.writer.set_spool_bytes(bytes + HEADROOM_BYTES);
+        context.writer.expect_urgent();
+        context.home.spooling(true)?;
+        outage::open(files, bytes);
 
         let mut survey = Survey::default();
         let while_away = std::iter::from_fn(|| {
-            mount
+            context
                 .writer
                 .status()
                 .filter(|status| status.silent >= SILENCE_MAX)
@@ -159,12 +168,11 @@ impl Watcher {
         for (step, status) in (0..).zip(while_away) {
             if step % GROWTH_STEPS == 0 {
                 let carried = rate.saturating_mul(status.silent.as_secs()) as usize;
-                mount
-                    .files
+                context
                     .spool
                     .allow(bytes.min(carried), status.traffic.waiting_bytes);
             }
-            spool::take_waiting_calls(mount);
+            outage::take_waiting_calls(files);
             if step % SURVEY_STEPS == 0 {
                 self.pause_lease_holders();
                 self.report_waits(&mut survey)?;
@@ -173,13 +181,13 @@ impl Watcher {
         }
 
         info!("home is back");
-        spool::close(mount);
+        outage::close(files);
         self.tracer.send(Order::Unpause(Pause::Lease));
-        mount.home.spooling(false)
+        context.home.spooling(false)
     }
 
     fn pause_lease_holders(&self) {
-        let (threads, holders) = (threads(&self.mount), self.holders.0.lock().clone());
+        let (threads, holders) = (threads(&self.context), self.holders.0.lock().clone());
         let holds = |thread: &&Thread| {
             holders.contains(&thread.pid)
                 || name_of(thread.tid).is_some_and(|name| name == LEASE_THREAD.as_bytes())
@@ -195,12 +203,12 @@ impl Watcher {
 
     /// Tells home of the calls that have waited since the previous survey. The node completes others from its caches.
     fn report_waits(&self, survey: &mut Survey) -> Result<(), CallError> {
-        let mount = &self.mount;
-        let mut requests: HashMap<_, _> = spool::waiting_threads(mount).into_iter().collect();
+        let context = &self.context;
+        let mut requests: HashMap<_, _> = outage::waiting_threads(&self.files).into_iter().collect();
         let since = std::mem::replace(&mut survey.time, uptime()).saturating_sub(self.began);
         let counts = std::mem::take(&mut survey.sleep_counts);
 
-        for thread in threads(mount) {
+        for thread in threads(context) {
             let (earlier, request) = (
                 survey.reported.entry(thread.job).or_default(),
                 requests.remove(&thread.tid),
@@ -222,7 +230,7 @@ impl Watcher {
                 // The child's own call says more.
                 Some(nr::WAIT4 | nr::WAITID) => false,
                 Some(nr::WRITE | nr::WRITEV | nr::PWRITE64 | nr::PWRITEV | nr::PWRITEV2)
-                    if mount.files.spool.is_pacing() =>
+                    if context.spool.is_pacing() =>
                 {
                     false
                 }
@@ -234,16 +242,16 @@ impl Watcher {
                     request.is_some()
                         || thread
                             .call
-                            .is_some_and(|id| !mount.files.handles.streams.is_withheld(id))
+                            .is_some_and(|id| !self.proxies.streams().is_withheld(id))
                 }
             };
             if waits {
                 earlier.push(thread.tid);
-                mount.home.waits(WaitingCall {
+                context.home.waits(WaitingCall {
                     pid: thread.pid,
                     number,
                     file: request.flatten(),
-                    is_spool_full: mount.files.spool.is_full(),
+                    is_spool_full: context.spool.is_full(),
                     since,
                 })?;
             }
@@ -257,8 +265,8 @@ fn sleep_count(tid: Pid) -> Option<u64> {
     proc::Status::of(tid).ok()?.number("voluntary_ctxt_switches")
 }
 
-fn threads(mount: &Shared) -> Vec<Thread> {
-    let (register, mut all) = (mount.guests.lock(), Vec::new());
+fn threads(context: &Context) -> Vec<Thread> {
+    let (register, mut all) = (context.guests.lock(), Vec::new());
     for pid in register.pids() {
         let Some(process) = register.process(pid).filter(|process| process.executed) else {
             continue;

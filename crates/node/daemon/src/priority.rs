@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
+use afield_context::threads;
 use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_linux::cgroup::Groups;
@@ -73,7 +74,7 @@ impl Weights {
     /// Starts the thread that keeps the weights low once `setup` is closed. Home waits only so long for a sandbox.
     pub fn lower(self, setup: Receiver<()>) -> io::Result<Booster> {
         let (sender, boosts) = sync_channel(BOOSTS_QUEUED_MAX);
-        crate::session::start("priority", move || {
+        threads::start("priority", move || {
             setup.iter().for_each(drop);
             self.follow(&boosts);
         })?;

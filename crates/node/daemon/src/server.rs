@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use afield_abi::mapped_files::MappedFiles;
-use afield_fuse_server::fs::handles::ReadinessSample;
+use afield_context::threads::start;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::receipts;
 use afield_guests::contained::ToInit;
 use afield_image::Clocks;
 use afield_intercept::SupervisorState;
@@ -18,9 +20,10 @@ use afield_link::shortcuts::Shortcuts;
 use afield_link::undelivered::{Action, Chunk, Leftovers};
 use afield_link::wire::{InitialState, MountPoint, Spawn, SpawnError};
 use afield_linux::Pid;
+use afield_proxies::ReadinessSample;
 use afield_rpc::Answer;
 use afield_sync::Mutex;
-use afield_trace::{Order, Pause, Session as _};
+use afield_trace::{Order, Pause, Supervisor as _};
 use serde::Serialize;
 use tracing::debug;
 
@@ -31,7 +34,7 @@ use crate::keeper::Keeper;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::outage::LeaseHolders;
-use crate::session::{SessionError, start};
+use crate::session::SessionError;
 use crate::spawner::Task;
 use crate::stored::HomeFiles;
 
@@ -42,6 +45,7 @@ pub struct Server {
     /// State shared by the threads that handle guests' FUSE requests and intercepted system calls. It
     /// includes the table of guests.
     pub supervisor: Arc<SupervisorState>,
+    pub files: Arc<FuseServer>,
     /// The migrations of guests to and from this node that are in progress.
     pub moves: Arc<Moves>,
     /// The channel to the thread that starts guests. That thread asks the sandbox's init process to fork
@@ -91,11 +95,7 @@ impl Node for Server {
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
-        afield_fuse_server::fs::receipts::name_job(
-            &self.supervisor.mount,
-            spawn.pid,
-            &spawn.arguments.join(&b' '),
-        );
+        afield_context::receipts::name_job(&self.supervisor.context, spawn.pid, &spawn.arguments.join(&b' '));
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
 
@@ -165,13 +165,13 @@ impl Node for Server {
     }
 
     fn name_file(&self, handle: u64, path: Vec<u8>) -> Result<(), SessionError> {
-        afield_fuse_server::fs::receipts::name_file(&self.supervisor.mount, handle, path);
+        receipts::name_file(&self.files, handle, path);
         Ok(())
     }
 
     fn keep_writes(&self) -> Result<(), SessionError> {
         if self.keeper.is_some() {
-            self.supervisor.mount.files.receipts.enable();
+            self.supervisor.context.receipts.enable();
         }
         Ok(())
     }
@@ -208,16 +208,16 @@ impl Node for Server {
     }
 
     fn disable_shortcuts(&self, shortcuts: Shortcuts) -> Result<(), SessionError> {
-        self.supervisor.mount.files.home.disable(shortcuts);
+        self.files.disable(shortcuts);
         Ok(())
     }
 
     fn shortcut_hits(&self) -> Result<Vec<u64>, SessionError> {
-        Ok(self.supervisor.mount.files.home.cached().hits())
+        Ok(self.supervisor.tree.cached().hits())
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {
-        self.supervisor.mount.files.home.client().set_rights_differ();
+        self.supervisor.tree.client().set_rights_differ();
         Ok(())
     }
 
@@ -226,10 +226,10 @@ impl Node for Server {
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
         let is_new = || self.supervisor.record_signal(pid, &info);
         let [signal, _, code, ..]: [i32; 32] = zerocopy::transmute!(info);
-        match self.supervisor.mount.guests.job(pid) {
+        match self.supervisor.context.guests.job(pid) {
             Some(job) => job.tell(&ToInit::Signal { signal, code }),
             // A relay that has passed its job on is about to end.
-            None if self.supervisor.mount.guests.are_contained() => {}
+            None if self.supervisor.context.guests.are_contained() => {}
             None => self.supervisor.tracer.deliver(pid, &info, is_new),
         }
 
@@ -241,7 +241,7 @@ impl Node for Server {
 
     fn kill(&self, pid: Pid) -> Result<(), SessionError> {
         self.moves.forget(pid);
-        afield_fuse_server::fs::receipts::note_kill(&self.supervisor.mount, pid);
+        receipts::note_kill(&self.files, pid);
         self.supervisor.kill(pid);
         // The guest may not have started yet.
         self.supervisor.tracer.send(Order::Kill { pid });
@@ -252,7 +252,7 @@ impl Node for Server {
     }
 
     fn leased(&self, pid: Pid) -> Result<(), SessionError> {
-        self.lease_holders.add(&self.supervisor.mount.guests, pid);
+        self.lease_holders.add(&self.supervisor.context.guests, pid);
         Ok(())
     }
 
@@ -277,7 +277,7 @@ impl Node for Server {
     }
 
     fn priority(&self, pid: Pid, nice: i8) -> Result<(), SessionError> {
-        let leader = self.supervisor.mount.guests.leader_of(pid);
+        let leader = self.supervisor.context.guests.leader_of(pid);
         if let Some(leader) = leader
             && let Err(error) = afield_guests::sys::process::set_priority(leader, nice)
         {
@@ -290,8 +290,7 @@ impl Node for Server {
     fn ready(&self, pid: Pid, handle: u64, events: u32, sample_number: u32) -> Result<(), SessionError> {
         let number = sample_number;
         self.supervisor
-            .mount
-            .files
+            .proxies
             .ready(pid, handle, ReadinessSample { events, number });
         Ok(())
     }
@@ -332,9 +331,9 @@ impl Node for Server {
         file: MappedInode,
         answer: Answer<Result<Vec<Pid>, String>>,
     ) -> Result<(), SessionError> {
-        let mount = Arc::clone(&self.supervisor.mount);
+        let context = Arc::clone(&self.supervisor.context);
         self.reply_from_thread(answer, move || {
-            file_users::mappers(&mount, file).map_err(|error| error.to_string())
+            file_users::mappers(&context, file).map_err(|error| error.to_string())
         })
     }
 
@@ -343,10 +342,10 @@ impl Node for Server {
         file: MappedInode,
         answer: Answer<Result<Vec<FileUser>, String>>,
     ) -> Result<(), SessionError> {
-        let supervisor = Arc::clone(&self.supervisor);
+        let (supervisor, files) = (Arc::clone(&self.supervisor), Arc::clone(&self.files));
         let ticket = self.thaws.ticket();
         self.reply_from_thread(answer, move || {
-            file_users::freeze(&supervisor, file, &ticket).map_err(|refusal| refusal.why)
+            file_users::freeze(&supervisor, &files, file, &ticket).map_err(|refusal| refusal.why)
         })
     }
 
@@ -361,7 +360,7 @@ impl Node for Server {
 
     fn sharers(&self, pids: Vec<Pid>, answer: Answer<Sharers>) -> Result<(), SessionError> {
         self.supervisor.calls.with_memory(Box::new(move |calls| {
-            if let Err(error) = answer.send(&migration::sharers(&calls.mount.guests, &pids)) {
+            if let Err(error) = answer.send(&migration::sharers(&calls.context.guests, &pids)) {
                 debug!("notifying home: {error}");
             }
         }));

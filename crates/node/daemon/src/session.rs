@@ -29,15 +29,9 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use afield_context::{Context, pacing};
 use afield_devices::{Allocation, DeviceGrant, Lender, Volumes};
-use afield_fuse_server::facts::Facts;
-use afield_fuse_server::fs::connections::Connections;
-use afield_fuse_server::fs::{self, Files};
-use afield_fuse_server::session::Shared;
-pub use afield_fuse_server::session::start;
-use afield_guests::Guests;
 use afield_intercept::installer::Installer;
-use afield_intercept::{MemoryTask, SupervisorState};
 use afield_link::carrier::HandshakeError;
 use afield_link::control::{HOME_INTERFACE, HomeClient, NODE_INTERFACE};
 use afield_link::frame::Kind;
@@ -50,7 +44,7 @@ use afield_linux::arch::Platform;
 use afield_linux::{Pid, pidfd};
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
-use afield_trace::{Handle, Order, Orders, Tracer};
+use afield_trace::{Handle, Order, Tracer};
 use afield_undelivered::directory::Directory;
 use rustix::process::{Signal, pidfd_send_signal};
 use thiserror::Error;
@@ -65,10 +59,13 @@ use crate::journal::{self, JournalError};
 use crate::keeper::{self, Keeper};
 use crate::loan::LoanState;
 use crate::migration::Moves;
+use crate::parts::Parts;
 use crate::sandbox::{Sandbox, SandboxError};
 use crate::server::Server;
 use crate::spawner::{Spawner, Task};
 use crate::stored::HomeFiles;
+
+use afield_context::threads::start;
 
 /// Timeout for the home's `Hello` frame.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
@@ -314,9 +311,6 @@ fn serve_sandbox(
     mut sandbox: Sandbox,
 ) -> Result<(), SessionError> {
     let notices = sandbox.notices.take().ok_or(SandboxError::Died)?;
-    let queues = sandbox.queues.take();
-    let segments = sandbox.segments.take().ok_or(SandboxError::Died)?;
-    let connections = Connections::new(std::mem::take(&mut sandbox.devices))?;
     let cache = terms.cache();
     let store = cache.as_ref().and_then(HomeCache::for_session);
     let store = store.map(|store| store.with_direct_access(terms.limits.direct.clone()));
@@ -326,36 +320,32 @@ fn serve_sandbox(
     };
     let lender = terms.lender();
     let loan = LoanState::new(lender.clone(), terms.authorized_homes.clone().zip(terms.key));
-    let (memory, tasks) = channel::<MemoryTask>();
     let endpoint = Endpoint::new(
         writer.clone(),
         &[&NODE_INTERFACE],
         &[&HOME_INTERFACE],
         &hello.interfaces,
     )?;
-    let orders = Orders::new()?;
-    let files = Files::new(connections, sandbox.ids, (hello.uid, hello.gid), store);
+
     let (limits, quota) = (terms.limits.clone(), terms.quota.clone());
-    let make_mount = |session| Shared {
-        writer: writer.clone(),
-        home: HomeClient::new(endpoint.remote(0)),
-        guests: Guests::new(hello.resources.is_contained),
-        facts: Facts::default(),
+    let home = HomeClient::new(endpoint.remote(0));
+    let Parts {
+        supervisor,
         files,
-        session,
-    };
-    let supervisor = SupervisorState::new(
-        make_mount,
-        orders,
-        segments,
-        queues,
-        limits.cpus.is_some(),
         memory,
-    );
+    } = Parts::new(
+        hello,
+        writer.clone(),
+        home,
+        &mut sandbox,
+        store,
+        limits.cpus.is_some(),
+    )?;
+    let (context, tree) = (Arc::clone(&supervisor.context), Arc::clone(&supervisor.tree));
+
     if hello.resources.network {
         supervisor.sockets.network.enable();
     }
-    let mount = Arc::clone(&supervisor.mount);
     supervisor
         .descriptors
         .directories
@@ -363,72 +353,74 @@ fn serve_sandbox(
     if !terms.has_account && hello.resources.directories.iter().any(|it| it.source.is_some()) {
         supervisor.descriptors.directories.mark_lent();
     }
-    mount.files.begin_mounts(&hello.mounts);
+    tree.begin_mounts(&hello.mounts);
     writer.start_maintenance()?;
     writer.start_holding()?;
 
-    let keeper = Keeper::start(&mount, hello, &terms, sandbox.init)?;
+    let keeper = Keeper::start(&context, &tree, &files, hello, &terms, sandbox.init)?;
     let keeps = (
-        mount.files.contents.as_ref().map(|cache| &cache.store),
+        files.contents().map(|cache| &cache.store),
         &limits.direct[..],
-        mount.files.connections.count(),
+        context.kernel.count(),
         terms.outage,
     );
     welcome(&writer, name, None, keeps)?;
     reader.set_timeout(None)?;
 
     // If the set-up was slow, this reports an outage at once, which must not precede the welcome.
-    let lease_holders = crate::outage::watch(&supervisor.mount, &supervisor.tracer, limits.memory_bytes)?;
+    let lease_holders = crate::outage::watch(&supervisor, &files, limits.memory_bytes)?;
     if let Some(arrivals) = terms.arrivals {
         start("arrivals", arrivals)?;
     }
     if let Some(control) = terms.control {
-        let (ending, quota) = (Arc::clone(&mount), quota.clone());
+        let (ending, quota) = (Arc::clone(&context), quota.clone());
         start("control", move || handle_daemon_requests(&ending, quota, control))?;
     }
     if let Some(most_bytes) = limits.memory_bytes {
-        mount.files.home.limit_files.limit_memory(most_bytes);
+        files.limit_memory(most_bytes);
     }
     // The embedded node has home's memory, so nothing is gained by moving its guests home.
     if terms.key.is_some() {
-        let (mount, tracer, limit) = (
-            Arc::clone(&mount),
+        let (context, tracer, limit) = (
+            Arc::clone(&context),
             Arc::clone(&supervisor.tracer),
             limits.memory_bytes,
         );
         start("memory limit", move || {
-            admission::watch_memory(&mount, &tracer, limit)
+            admission::watch_memory(&context, &tracer, limit)
         })?;
     }
-    let (tracer, around) = (Arc::clone(&supervisor.tracer), Arc::clone(&supervisor));
-    let seats = quota.clone();
     let priorities = afield_image::NodePriorities::here(!limits.competes);
+    let (around, seats) = (Arc::clone(&supervisor), quota.clone());
     start("tracer", move || {
-        Tracer::new(tracer, around, seats, priorities).run()
+        let (handle, tree, proxies) = (around.tracer.clone(), around.tree.clone(), around.proxies.clone());
+        Tracer::new(handle, tree, proxies, around, seats, priorities).run()
     })?;
-    let completer = Arc::clone(&supervisor.calls);
-    start("memory", move || {
-        for task in tasks {
-            task(&completer);
-        }
-    })?;
-    fs::start(&mount)?;
+    start("memory", move || memory.run())?;
+    pacing::start(&context)?;
+    files.start()?;
     let housekeeper = Housekeeper::new(terms.cache_policy, terms.volumes);
     start("housekeeping", move || housekeeper.run())?;
-    let titles = Arc::clone(&mount);
-    start("titles", move || crate::titles::watch(&titles))?;
+    let (watched, watched_files) = (Arc::clone(&supervisor), Arc::clone(&files));
+    start("titles", move || {
+        crate::titles::watch(&watched.context, &watched.tree, &watched.proxies, &watched_files)
+    })?;
     let (loads, questions) = channel();
-    let (loaded, terms, init) = (Arc::clone(&mount), (limits.clone(), quota.clone()), sandbox.init);
+    let (loaded, terms, init) = (
+        Arc::clone(&context),
+        (limits.clone(), quota.clone()),
+        sandbox.init,
+    );
     start("load", move || {
         crate::load::serve(&loaded, (&terms.0, &terms.1), init, &questions);
     })?;
     if !limits.competes {
-        let watched = Arc::clone(&mount);
+        let watched = Arc::clone(&context);
         start("starvation", move || crate::starvation::watch(&watched, init))?;
     }
     let init = pidfd::open(sandbox.init).ok();
     let (spawner, tasks) = channel::<Task>();
-    let spawning = Arc::clone(&supervisor);
+    let (spawning, spawner_files) = (Arc::clone(&supervisor), Arc::clone(&files));
     let (setting_up, setup) = channel();
     let booster = sandbox
         .weights
@@ -437,39 +429,47 @@ fn serve_sandbox(
         .transpose()?;
     let dying = booster
         .clone()
-        .map(|booster| Dying::start(Arc::clone(&mount), booster))
+        .map(|booster| Dying::start(Arc::clone(&context), booster))
         .transpose()?;
     let memory_bytes = limits.memory_bytes;
     start("spawner", move || {
-        let ready = sandbox.wait_until_mounted(&spawning.mount.files);
-        let ready = ready.map(|made| spawning.mount.files.mount_points.end(Some(made)));
-        let ready = ready.and_then(|()| sandbox.start_translator(&spawning.mount.guests));
+        let ready = sandbox.wait_until_mounted(&spawning.tree);
+        let ready = ready.map(|made| spawning.tree.mounts.end(Some(made)));
+        let ready = ready.and_then(|()| sandbox.start_translator(&spawning.context.guests));
         if ready.is_ok() {
             watch_init(&spawning.tracer, sandbox.init);
             if let Err(error) = install_through_init(&spawning.descriptors.installer, &sandbox) {
                 warn!("cannot start the descriptor installer: {error}");
             }
             match sandbox.start_revalidator() {
-                Ok(()) => spawning.mount.files.home.client().set_can_revalidate(true),
+                Ok(()) => spawning.tree.client().set_can_revalidate(true),
                 Err(error) => warn!("cannot start revalidating changed files: {error}"),
             }
         }
         drop(setting_up);
 
-        let spawner = Arc::new(Spawner::new(spawning, (limits, quota, loan), sandbox, ready));
+        let spawner = Arc::new(Spawner::new(
+            spawning,
+            spawner_files,
+            (limits, quota, loan),
+            sandbox,
+            ready,
+        ));
         for task in tasks {
             spawner.run(task);
         }
     })?;
     let server = Server {
-        clocks: crate::home_clocks::HomeClocks::new(&supervisor.mount, hello),
+        clocks: crate::home_clocks::HomeClocks::new(&supervisor.context, hello),
         moves: Arc::new(Moves::new(
             Arc::clone(&supervisor),
+            Arc::clone(&files),
             spawner.clone(),
             booster,
             memory_bytes,
         )),
         supervisor,
+        files: Arc::clone(&files),
         spawner,
         loads,
         dying,
@@ -485,12 +485,12 @@ fn serve_sandbox(
     if let Some(keeper) = keeper {
         keeper.finish();
     }
-    if let (Some(contents), Some(init)) = (&mount.files.contents, init)
+    if let (Some(contents), Some(init)) = (files.contents(), init)
         && contents.is_busy()
     {
         // Kill the guests first, so that they do not run while the content cache is flushed.
         let _ = pidfd_send_signal(init, Signal::KILL);
-        contents.finish(&mount);
+        contents.finish(&files);
     }
     ended
 }
@@ -501,13 +501,13 @@ fn serve_sandbox(
 pub const VACATE: u8 = 0;
 
 /// Handles the node daemon's requests to evacuate guests or to disconnect from home.
-fn handle_daemon_requests(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
+fn handle_daemon_requests(context: &Arc<Context>, quota: Quota, mut control: UnixStream) {
     let mut first = [0];
     let mut why = String::new();
     // EOF needs no handling: this process dies with the daemon.
     while matches!(control.read(&mut first), Ok(1)) {
         if first == [VACATE] {
-            let (vacating, quota) = (Arc::clone(shared), quota.clone());
+            let (vacating, quota) = (Arc::clone(context), quota.clone());
             let vacate = move || {
                 match vacating.home.vacate() {
                     Ok(count) => debug!("{count} guests stay"),
@@ -522,8 +522,8 @@ fn handle_daemon_requests(shared: &Arc<Shared>, quota: Quota, mut control: UnixS
         }
         why.push(first[0].into());
         if control.read_to_string(&mut why).is_ok() {
-            let _ = shared.home.farewell(why);
-            shared.writer.shutdown();
+            let _ = context.home.farewell(why);
+            context.writer.shutdown();
         }
         return;
     }

@@ -7,14 +7,16 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, sync_channel};
 
-use afield_fuse_server::fs::handles::Handles;
-use afield_fuse_server::session;
+use afield_context::threads;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::programs;
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::{Template, affinity};
 use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, InitialState, MountPoint, Spawn, SpawnError, SpawnStep};
 use afield_linux::{Errno, Pid, pidfd};
+use afield_proxies::Handles;
 use afield_rpc::Answer;
 use afield_sync::{Condvar, Mutex};
 use afield_trace::{Order, died};
@@ -84,6 +86,7 @@ pub struct Spawner {
     /// Held while a guest's CPUs are chosen, so that two guests do not get the same.
     choosing_cpus: Mutex<()>,
     supervisor: Arc<SupervisorState>,
+    files: Arc<FuseServer>,
     limits: Limits,
     quota: Quota,
     loan: LoanState,
@@ -97,6 +100,7 @@ impl Spawner {
     /// sandbox's file systems; if mounting failed, every attempt to start a guest fails with that error.
     pub fn new(
         supervisor: Arc<SupervisorState>,
+        files: Arc<FuseServer>,
         (limits, quota, loan): (Limits, Quota, LoanState),
         new_sandbox: Sandbox,
         ready: Result<(), SandboxError>,
@@ -106,6 +110,7 @@ impl Spawner {
             started: Condvar::new(),
             choosing_cpus: Mutex::default(),
             supervisor,
+            files,
             limits,
             quota,
             loan,
@@ -116,12 +121,15 @@ impl Spawner {
 
     /// Carries out one request to create a process, send it descriptors or update the sandbox's mounts.
     pub fn run(self: &Arc<Self>, task: Task) {
-        let handles = &self.supervisor.mount.files.handles;
+        let handles = self.supervisor.proxies.handles();
         match task {
             Task::Start(mut spawn, states) => {
                 self.sandbox.loan.apply(&mut spawn);
                 let seekable = note_objects(handles, &spawn.descriptors);
-                handles.streams.set_initial_states(&spawn.descriptors, states);
+                self.supervisor
+                    .proxies
+                    .streams()
+                    .set_initial_states(&spawn.descriptors, states);
                 self.spawn_in_thread(spawn, seekable);
             }
             Task::Prepare(prepared) => {
@@ -142,18 +150,17 @@ impl Spawner {
             }) => {
                 note_objects(handles, &descriptors);
                 let inherited = handles_of(&descriptors);
-                let sent = afield_fuse_server::fs::programs::open_for(&self.supervisor.mount, pid, || {
-                    self.send_descriptors(descriptors, channel)
-                });
+                let sent =
+                    programs::open_for(&self.files, pid, || self.send_descriptors(descriptors, channel));
                 // The receiver may have timed out.
                 let _ = answer.send(sent);
                 handles.end_inheriting(&inherited);
             }
             Task::ReturnLoan => {
-                let mount = &self.supervisor.mount;
-                let is_empty = || self.starting.lock().is_empty() && mount.guests.leaders().is_empty();
+                let context = &self.supervisor.context;
+                let is_empty = || self.starting.lock().is_empty() && context.guests.leaders().is_empty();
                 if !self.loan.release(&self.sandbox.loan, is_empty) {
-                    mount.writer.shutdown();
+                    context.writer.shutdown();
                 }
             }
             Task::RenewLoan(answer) => {
@@ -181,15 +188,14 @@ impl Spawner {
             spawner.spawn(&spawn, &seekable, None);
             spawner
                 .supervisor
-                .mount
-                .files
-                .handles
+                .proxies
+                .handles()
                 .end_inheriting(&handles_of(&spawn.descriptors));
             spawner.starting.lock().remove(&spawn.pid);
             spawner.started.notify_one();
         });
         let in_thread = Arc::clone(&start);
-        if let Err(error) = session::start("start", move || in_thread()) {
+        if let Err(error) = threads::start("start", move || in_thread()) {
             debug!("no thread for a guest's start: {error}");
             start();
         }
@@ -199,8 +205,8 @@ impl Spawner {
         if self.ready.is_err() {
             return;
         }
-        let places = &self.supervisor.mount.files.mount_points;
-        self.supervisor.mount.files.begin_mounts(&points);
+        let places = &self.supervisor.tree.mounts;
+        self.supervisor.tree.begin_mounts(&points);
         let made = self.sandbox.mount(points);
         places.end(
             made.inspect_err(|error| debug!("mounting home's file systems: {error}"))
@@ -233,7 +239,7 @@ impl Spawner {
         }
         if self.ready.is_err() {
             // The job has its error. End the session, so that the next job gets a fresh sandbox.
-            self.supervisor.mount.writer.shutdown();
+            self.supervisor.context.writer.shutdown();
         }
     }
 
@@ -267,7 +273,7 @@ impl Spawner {
 
     fn check_containment(&self, spawn: &Spawn) -> Result<(), SpawnError> {
         // Any other guest could reach the relays, and a move would inject calls into one.
-        let is_contained = self.supervisor.mount.guests.are_contained();
+        let is_contained = self.supervisor.context.guests.are_contained();
         if spawn.containment.is_some() != is_contained || is_contained && spawn.program.is_empty() {
             return Err(failure(
                 "contained jobs need a session of their own",
@@ -289,16 +295,16 @@ impl Spawner {
         }
 
         let uses_network = self.limits.has_network && self.supervisor.sockets.network.is_enabled();
-        let is_contained = self.supervisor.mount.guests.are_contained();
+        let is_contained = self.supervisor.context.guests.are_contained();
         let Some(option) =
             self.limits
                 .excess(granted, !self.sandbox.loan.is_empty(), uses_network, is_contained)
         else {
             return Ok(());
         };
-        if self.supervisor.mount.guests.leaders().is_empty() {
+        if self.supervisor.context.guests.leaders().is_empty() {
             // Home starts the job again in a new session.
-            self.supervisor.mount.writer.shutdown();
+            self.supervisor.context.writer.shutdown();
         }
         let why = format!(
             "its owner has lowered this home's limits ({option}); new jobs can start once the running ones have ended or moved away"
@@ -308,7 +314,7 @@ impl Spawner {
 
     fn check_descriptors(&self, descriptors: &[Descriptor]) -> Result<(), SpawnError> {
         let are_lent = self.supervisor.descriptors.directories.are_lent();
-        let is_guest = |pid| self.supervisor.mount.guests.leader_of(pid).is_some();
+        let is_guest = |pid| self.supervisor.context.guests.leader_of(pid).is_some();
 
         match descriptors
             .iter()
@@ -401,8 +407,14 @@ impl Spawner {
             Ok(0) => {
                 if let Some(channel) = contained {
                     let job = (spawn, handles_of(&spawn.descriptors));
-                    crate::contained::start(&self.supervisor, job, channel, (&self.limits, &self.quota))
-                        .map_err(step("starting the contained job"))?;
+                    crate::contained::start(
+                        &self.supervisor,
+                        &self.files,
+                        job,
+                        channel,
+                        (&self.limits, &self.quota),
+                    )
+                    .map_err(step("starting the contained job"))?;
                 }
                 // EOF can also mean that the process died.
                 self.supervisor.tracer.send(Order::Executing { pid: spawn.pid });
@@ -435,7 +447,7 @@ impl Spawner {
         }
 
         let _choosing = self.choosing_cpus.lock();
-        let guests = self.supervisor.mount.guests.leaders().into_iter();
+        let guests = self.supervisor.context.guests.leaders().into_iter();
         let occupied: Vec<u16> = guests
             .flat_map(|(_, leader)| affinity::restriction(leader))
             .collect();
@@ -467,13 +479,13 @@ impl Spawner {
     /// ignored, and which open files have several descriptors.
     fn note_inherited(&self, spawn: &Spawn) {
         let mut seen = HashSet::new();
-        let mut register = self.supervisor.mount.guests.lock();
+        let mut register = self.supervisor.context.guests.lock();
         let Some(process) = register.process_mut(spawn.pid) else {
             return;
         };
         process.deferral = (spawn.pid, spawn.deferral);
         // Where each `stat` stops anyway, home's numbers cost nothing. But the node's own disks may have the same.
-        let owners = self.supervisor.mount.files.home.owners();
+        let owners = self.supervisor.context.owners();
         let stops = owners.is_some_and(|owners| owners.needs_correction())
             && self.supervisor.descriptors.directories.is_empty();
         process.devices = spawn

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_linux::Pid;
@@ -22,12 +22,12 @@ const USED_MAX: f64 = 0.1;
 
 /// Samples the session's guests, and reports each at most once while they starve. Returns when home can no
 /// longer be notified.
-pub fn watch(shared: &Shared, init: Pid) {
+pub fn watch(context: &Context, init: Pid) {
     let mut streak = Streak::default();
     let mut before = None;
     loop {
         std::thread::sleep(SAMPLE_INTERVAL);
-        let guests = &shared.guests;
+        let guests = &context.guests;
         let now = match guests.leaders().is_empty() {
             true => None,
             false => load::sample(guests, init),
@@ -39,7 +39,7 @@ pub fn watch(shared: &Shared, init: Pid) {
             false => Vec::new(),
         };
         for pid in streak.add(waiting) {
-            if let Err(error) = shared.home.starves(pid) {
+            if let Err(error) = context.home.starves(pid) {
                 return debug!("notifying home: {error}");
             }
         }

@@ -6,11 +6,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::home;
 use afield_guests::status::{arguments_of, digest, name_of};
 use afield_guests::sys::process;
 use afield_linux::Pid;
+use afield_proxies::Proxies;
 use afield_rpc::CallError;
+use afield_tree::Tree;
 use tracing::debug;
 
 use crate::open_files::ReportedFiles;
@@ -48,17 +52,17 @@ struct LastPoll {
 /// Polls guests' names, command lines and open files, and reports changes to home. Returns when home can no
 /// longer be notified. Needs its own thread, because reading a command line accesses guest memory, which may
 /// block.
-pub fn watch(shared: &Arc<Shared>) {
+pub fn watch(context: &Arc<Context>, tree: &Arc<Tree>, proxies: &Arc<Proxies>, files: &Arc<FuseServer>) {
     let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {
         std::thread::sleep(PERIOD);
-        afield_fuse_server::fs::home::tick(shared);
+        home::tick(files);
         // A relay has the name and the files of no program.
-        if shared.guests.are_contained() {
+        if context.guests.are_contained() {
             continue;
         }
 
-        let guests = executed(shared);
+        let guests = executed(context);
         seen.retain(|serial, _| guests.iter().any(|guest| guest.serial == *serial));
         for guest in guests {
             let last = seen.entry(guest.serial).or_default();
@@ -72,8 +76,10 @@ pub fn watch(shared: &Arc<Shared>) {
                 continue;
             }
             last.ran_ns = ran_ns;
-            let sent = report_names(shared, guest, last)
-                .and_then(|()| last.holdings.report_changes(shared, guest.pid, guest.thread));
+            let sent = report_names(context, guest, last).and_then(|()| {
+                last.holdings
+                    .report_changes(context, tree, proxies, files, guest.pid, guest.thread)
+            });
             if let Err(error) = sent {
                 return debug!("notifying home: {error}");
             }
@@ -82,8 +88,8 @@ pub fn watch(shared: &Arc<Shared>) {
 }
 
 /// Lists the guests that have finished setup and executed their program.
-fn executed(shared: &Shared) -> Vec<Guest> {
-    let register = shared.guests.lock();
+fn executed(context: &Context) -> Vec<Guest> {
+    let register = context.guests.lock();
     let pids = register.pids().into_iter();
     pids.filter_map(|pid| {
         let process = register.process(pid).filter(|process| process.executed)?;
@@ -99,12 +105,12 @@ fn executed(shared: &Shared) -> Vec<Guest> {
     .collect()
 }
 
-fn report_names(shared: &Shared, guest: Guest, last: &mut LastPoll) -> Result<(), CallError> {
+fn report_names(context: &Context, guest: Guest, last: &mut LastPoll) -> Result<(), CallError> {
     let Guest { pid, leader, .. } = guest;
     // Names are also set by writing to `/proc/PID/comm`.
     if let Some(name) = name_of(leader).filter(|name| *name != last.name) {
         last.name.clone_from(&name);
-        shared.home.name(pid, name)?;
+        context.home.name(pid, name)?;
     }
     let Ok(arguments) = arguments_of(leader) else {
         return Ok(());
@@ -115,7 +121,7 @@ fn report_names(shared: &Shared, guest: Guest, last: &mut LastPoll) -> Result<()
         return Ok(());
     }
     let same = {
-        let mut register = shared.guests.lock();
+        let mut register = context.guests.lock();
         let process = register.process_mut(pid);
         // The guest may have called `execve` since, which is reported separately.
         process
@@ -123,7 +129,7 @@ fn report_names(shared: &Shared, guest: Guest, last: &mut LastPoll) -> Result<()
             .map(|process| process.title = title)
     };
     match same {
-        Some(()) => shared.home.title(pid, arguments),
+        Some(()) => context.home.title(pid, arguments),
         None => Ok(()),
     }
 }

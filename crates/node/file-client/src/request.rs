@@ -1,7 +1,8 @@
 //! Parses and edits the kernel's FUSE requests, and builds replies and the node's own requests.
 
 use afield_abi::fuse::{
-    GET_HANDLE, GetAttributesRequest, Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, set_flag,
+    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, Opcode, ReplyHeader, RequestHeader,
+    SetAttributesRequest, StatxReply, set_flag,
 };
 use afield_linux::Errno;
 use zerocopy::{FromBytes, IntoBytes, KnownLayout};
@@ -136,4 +137,22 @@ fn join(header: &[u8], parts: &[&[u8]], length: usize) -> Vec<u8> {
 /// True for the file types that the kernel opens without asking the file system.
 pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
+}
+
+/// Answers `GETATTR` or `STATX` for a file that the node provides. The kernel sends the latter if the caller asks for the birth time.
+pub fn attributes_reply(request: &Request<'_>, attributes: Attributes) -> Vec<u8> {
+    let unique = request.header.unique;
+    if request.opcode == Opcode::Statx {
+        let reply = StatxReply {
+            statx: crate::basic_status(&attributes),
+            ..StatxReply::default()
+        };
+        return data_reply(unique, &[reply.as_bytes()]);
+    }
+
+    let reply = AttributesReply {
+        attributes,
+        ..AttributesReply::default()
+    };
+    data_reply(unique, &[reply.as_bytes()])
 }

@@ -188,11 +188,33 @@ impl Connections {
         Ok(Some(request))
     }
 
+    /// Writes a FUSE reply, including its header. If the kernel rejects it, the caller gets `EIO` instead of hanging.
+    pub fn send_reply(&self, reply: &[u8]) {
+        let error = match self.reply(reply) {
+            // After an error, the caller was killed or the mount is gone.
+            Ok(()) | Err(Errno::NOENT | Errno::NODEV) => return,
+            Err(error) => error,
+        };
+
+        tracing::warn!("reply of {} bytes to FUSE: {error}", reply.len());
+        if let Ok((header, _)) = ReplyHeader::read_from_prefix(reply)
+            && header.error == 0
+            && header.unique != 0
+        {
+            let failure = ReplyHeader {
+                length: size_of::<ReplyHeader>() as u32,
+                error: -libc::EIO,
+                unique: header.unique,
+            };
+            self.send_reply(failure.as_bytes());
+        }
+    }
+
     /// Writes a complete reply to the FUSE device on which its request arrived.
     ///
     /// # Errors
     /// Returns the error from writing to the device.
-    pub fn reply(&self, reply: &[u8]) -> Result<(), Errno> {
+    fn reply(&self, reply: &[u8]) -> Result<(), Errno> {
         let Ok((mut header, rest)) = ReplyHeader::read_from_prefix(reply) else {
             return Err(Errno::INVAL);
         };

@@ -41,3 +41,12 @@ pub const SPECIAL: u64 = 1 << 61;
 pub const PROC: u64 = 1 << 60;
 /// The FUSE inode ID bits that the node reserves for its own use. Inode IDs from home must not have them set.
 pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
+
+/// The name of the mount point for the sandbox's own procfs. It is inside afield's hidden directory in the
+/// sandbox's root.
+pub const HIDDEN_PROC: &str = "proc";
+
+/// The name of a directory for FUSE mounts, inside the sandbox's `/.afield`. Home's file systems are served
+/// over separate FUSE connections. The first connection is the sandbox's root, and the others are mounted
+/// here.
+pub const HIDDEN_ROOTS: &str = "roots";

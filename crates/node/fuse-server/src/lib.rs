@@ -1,12 +1,10 @@
-//! The node's side of file access: serves the root file system that guests see.
+//! The FUSE server for the root file system that guests see.
 //!
-//! This crate never depends on the tracer, the syscall supervisor or the sandbox; it reaches them through a
-//! trait in `fuse_server::session`.
+//! It reads the kernel's requests (`readers`), and dispatches each (`dispatch`) to home's tree ([`home`]), to `/proc` (`proc`) or to the
+//! [proxies](afield_proxies). For home's tree, it drives the [file client](afield_file_client) and the
+//! [content cache](afield_content_cache). [`delivery`] passes home's frames to them.
 //!
-//! * [`fs`]: the FUSE server, which drives the [file client](afield_file_client).
-//! * [`facts`]: cached results of queries to home about guests and the machine.
-//! * [`session`]: state shared by the server's threads, and their connection to home.
-//! * [`afield_content_cache`]: the persistent disk cache of homes' file contents.
+//! This crate never depends on the tracer, the syscall supervisor or the sandbox. It reaches them through its [`Queues`].
 //!
 //! # Differences from Linux
 //!
@@ -89,6 +87,27 @@
 //! - The lock for merging consecutive writes, then the lock for sending to home.
 //! - The table of guests, then `points` in `mount_points`, then `made` in the same module.
 
-pub mod facts;
-pub mod fs;
-pub mod session;
+mod barrier;
+mod call_kind;
+pub mod contents;
+mod deferred;
+pub mod delivery;
+mod dev;
+mod dispatch;
+mod expiry;
+pub mod home;
+mod lanes;
+pub mod mapped;
+pub mod mount_points;
+pub mod outage;
+mod proc;
+pub mod programs;
+mod readers;
+pub mod receipts;
+mod revalidate;
+mod server;
+mod timeout;
+
+pub use crate::proc::NODE_FACTS;
+pub use crate::readers::drain_requests;
+pub use crate::server::{FuseServer, Queues, WriteOut};

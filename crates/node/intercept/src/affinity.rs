@@ -1,6 +1,6 @@
 //! `sched_setaffinity`: confines guests to the CPUs that the node allots to their home.
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid};
@@ -11,7 +11,7 @@ use crate::intercepted::{InterceptedCall, Verdict};
 /// Handles `sched_setaffinity` as the kernel does in a cpuset: requested CPUs outside the allowed set are
 /// ignored.
 pub(super) fn set_affinity(
-    mount: &Shared,
+    context: &Context,
     has_cpu_limit: bool,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
@@ -22,7 +22,7 @@ pub(super) fn set_affinity(
     let [inner, length, mask, ..] = arguments;
     let target = match inner as u32 {
         0 => tid,
-        inner => mount.guests.find_inner(Pid::new(inner)).ok_or(Errno::ESRCH)?.0,
+        inner => context.guests.find_inner(Pid::new(inner)).ok_or(Errno::ESRCH)?.0,
     };
     let mut bytes = [0; CpuSet::MAX_CPU / 8];
     let length = (length as u32 as usize).min(bytes.len());

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{GET_FLOAT_REGISTERS, GET_REGISTERS};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -37,10 +37,10 @@ pub(super) fn trace(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Er
     } = *call;
     let caller = call.caller();
     if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
-        let is_own = match calls.mount.guests.find_inner(Pid::new(arguments[1] as u32)) {
+        let is_own = match calls.context.guests.find_inner(Pid::new(arguments[1] as u32)) {
             Some((target, _)) => kcmp::same_memory(caller.0, target),
             // The target may be a process at home, or may have migrated there to be traced.
-            None => uses_parents_memory(&calls.mount, &calls.families, caller),
+            None => uses_parents_memory(&calls.context, &calls.families, caller),
         };
         if !is_own {
             return calls.migrate_home_for(call, ReplyAction::Answer);
@@ -49,7 +49,7 @@ pub(super) fn trace(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Er
     let (listener, id) = (Arc::clone(call.listener), notification.id);
     calls.with_memory(Box::new(move |calls| {
         let result =
-            request(&calls.mount, &calls.tracer, caller, arguments).map_or_else(Errno::negated, |()| 0);
+            request(&calls.context, &calls.tracer, caller, arguments).map_or_else(Errno::negated, |()| 0);
         if let Err(error) = listener.answer(id, Answer::Result(result)) {
             tracing::debug!("answering a call: {error}");
         }
@@ -69,7 +69,7 @@ pub(super) fn trace_at_home(
     let mut context = CallContext::None;
     if is_to_be_traced {
         let maker = calls
-            .mount
+            .context
             .guests
             .lock()
             .process(pid)
@@ -79,7 +79,7 @@ pub(super) fn trace_at_home(
             .filter(|thread| *thread != Pid::NONE)
             .map_or(context, CallContext::ForkedBy);
     }
-    if !is_to_be_traced && uses_parents_memory(&calls.mount, &calls.families, call.caller()) {
+    if !is_to_be_traced && uses_parents_memory(&calls.context, &calls.families, call.caller()) {
         forwarder.report(pid, call.number, Errno::EPERM);
         return Err(Errno::EPERM);
     }
@@ -88,14 +88,14 @@ pub(super) fn trace_at_home(
 
 /// Like [`Calls::migrate_home_for`], but also works for a `vfork` child that is about to call `execve`.
 pub(super) fn migrate_home_before_exec(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Errno> {
-    if !uses_parents_memory(&calls.mount, &calls.families, call.caller()) {
+    if !uses_parents_memory(&calls.context, &calls.families, call.caller()) {
         return calls.migrate_home_for(call, ReplyAction::Answer);
     }
     // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
-    calls.mount.guests.lock().set_moves_for_exec(call.pid, true);
+    calls.context.guests.lock().set_moves_for_exec(call.pid, true);
     let then = |calls: &Arc<Calls>, call: Call, reply: Reply| {
         if reply.result != Errno::EINTR.negated() {
-            calls.mount.guests.lock().set_moves_for_exec(call.pid, false);
+            calls.context.guests.lock().set_moves_for_exec(call.pid, false);
         }
         calls.complete(call, &reply);
     };
@@ -104,21 +104,25 @@ pub(super) fn migrate_home_before_exec(calls: &Calls, call: &InterceptedCall) ->
 }
 
 /// Returns whether a guest shares its parent's address space, as after `vfork`.
-fn uses_parents_memory(mount: &Shared, families: &SharedProcessTree, (tid, pid): (Pid, Pid)) -> bool {
+fn uses_parents_memory(context: &Context, families: &SharedProcessTree, (tid, pid): (Pid, Pid)) -> bool {
     let parent = families.lock().parent_of(pid);
-    let parent = parent.and_then(|parent| mount.guests.leader_of(parent));
+    let parent = parent.and_then(|parent| context.guests.leader_of(parent));
     parent.is_some_and(|parent| kcmp::same_memory(tid, parent))
 }
 
 /// Handles `wait4` for a thread that the caller has attached to with `ptrace`. Returns `None` for any
 /// other target.
-pub(super) fn wait_for_attached(mount: &Shared, tracer: &Handle, call: &InterceptedCall) -> Option<Verdict> {
+pub(super) fn wait_for_attached(
+    context: &Context,
+    tracer: &Handle,
+    call: &InterceptedCall,
+) -> Option<Verdict> {
     let (tid, pid) = call.caller();
     let [which, place, options, ..] = call.arguments;
     if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
         return None;
     }
-    let guests = &mount.guests;
+    let guests = &context.guests;
     let (target, _) = guests.find_inner(Pid::new(which as u32))?;
     if !guests.lock().thread(target)?.attached {
         return None;
@@ -140,13 +144,13 @@ pub(super) fn wait_for_attached(mount: &Shared, tracer: &Handle, call: &Intercep
 }
 
 fn request(
-    mount: &Shared,
+    context: &Context,
     tracer: &Handle,
     (tid, pid): (Pid, Pid),
     arguments: [u64; 6],
 ) -> Result<(), Errno> {
     let [request, target, address, data, ..] = arguments;
-    let (target, _) = mount
+    let (target, _) = context
         .guests
         .find_inner(Pid::new(target as u32))
         .ok_or(Errno::ESRCH)?;

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::fs::handles::{self, readiness_of};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
@@ -13,6 +12,7 @@ use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
 use afield_linux::proc::Stat;
 use afield_linux::{Errno, Pid};
+use afield_proxies::readiness_of;
 use afield_trace::Order;
 use tracing::warn;
 
@@ -34,12 +34,12 @@ impl Calls {
             return Ok(None);
         };
 
-        self.mount
+        self.context
             .facts
             .replied(call.pid, call.cache_effect, result, &data);
         if let Some(handle) = call.object {
             // Calls such as `connect` change the object's readiness.
-            self.mount.files.handles.update_readiness(handle, call.pid, None);
+            self.proxies.handles().update_readiness(handle, call.pid, None);
         }
 
         let reply = Reply {
@@ -61,9 +61,8 @@ impl Calls {
         };
         let notes = head.notes.get();
         if let Some(handle) = call.object {
-            self.mount
-                .files
-                .handles
+            self.proxies
+                .handles()
                 .update_readiness(handle, call.pid, readiness_of(&head));
         }
         payload.drain(..size_of::<HandleReply>());
@@ -78,7 +77,7 @@ impl Calls {
     /// Completes a guest's forwarded system call with home's reply. If this may need access to guest memory, the
     /// work is returned as a task for another thread.
     pub(super) fn finish(&self, mut call: Call, mut reply: Reply) -> Result<Option<MemoryTask>, LinkError> {
-        let facts = &self.mount.facts;
+        let facts = &self.context.facts;
         match (call.number, reply.result) {
             (nr::WAIT4, 1..) | (nr::WAITID, 0) => facts.invalidate_volatile(call.pid),
             (nr::TIMES, 0..) => reply.result = facts.ticks(reply.result),
@@ -125,7 +124,7 @@ impl Calls {
 
         Ok(Some(Box::new(move |calls| {
             if call.number == nr::TIMES {
-                add_own_times(&calls.mount, call.tid, &mut reply.data);
+                add_own_times(&calls.context, call.tid, &mut reply.data);
             }
             if let Err(errno) = write_outputs(&call, &reply.data) {
                 reply.result = errno.negated();
@@ -137,7 +136,7 @@ impl Calls {
     /// Completes a call by answering its seccomp notification with the reply's result.
     pub fn complete(&self, mut call: Call, reply: &Reply) {
         let result = reply.result;
-        let is_attached = match self.mount.guests.lock().thread_mut(call.tid) {
+        let is_attached = match self.context.guests.lock().thread_mut(call.tid) {
             Some(thread) => {
                 thread.call = None;
                 thread.attached
@@ -148,7 +147,7 @@ impl Calls {
         let install = match std::mem::replace(&mut call.then, ReplyAction::Answer) {
             ReplyAction::Install(gift) if result >= 0 => Some(gift),
             ReplyAction::Install(gift) => {
-                self.mount.files.handles.forget(gift.handle);
+                self.proxies.handles().forget(gift.handle);
                 None
             }
             then => {
@@ -157,13 +156,15 @@ impl Calls {
             }
         };
 
-        handles::raise_signals(&self.mount, (call.pid, call.tid), reply.notes);
+        self.proxies.raise_signals((call.pid, call.tid), reply.notes);
         if [Errno::EINTR.negated(), -ERESTARTNOINTR].contains(&result) && call.cancelled {
             let error = match call.restart {
                 // The cancellation came before home had begun the call.
                 _ if result == -ERESTARTNOINTR => result,
                 // An interruption for migration or `ptrace` inspection must be invisible to the guest.
-                _ if (is_attached || self.mount.guests.is_departing(call.pid)) && !is_signalled(call.tid) => {
+                _ if (is_attached || self.context.guests.is_departing(call.pid))
+                    && !is_signalled(call.tid) =>
+                {
                     -ERESTARTNOINTR
                 }
                 _ if reply.notes & reply_flags::NO_RESTART != 0 => Errno::EINTR.negated(),
@@ -191,7 +192,7 @@ impl Calls {
             (Some(gift), _) => match self.installer.install(&call.listener, call.notification, gift) {
                 Ok(_) => return,
                 Err(error) => {
-                    self.mount.files.handles.forget(gift.handle);
+                    self.proxies.handles().forget(gift.handle);
                     self.close_object(call.pid, gift.handle);
                     Answer::Result(Errno::from(&error).negated())
                 }
@@ -242,12 +243,12 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), Errno> {
 
 /// Writes the guest's own user and system CPU time into the `struct tms` that `times` returned at home. Home
 /// knows only the times of the guest's children.
-pub(super) fn add_own_times(mount: &Shared, tid: Pid, times: &mut [u8]) {
+pub(super) fn add_own_times(context: &Context, tid: Pid, times: &mut [u8]) {
     let Ok(stat) = Stat::of(tid) else {
         return;
     };
     let own = (14..=15).filter_map(|number| stat.field::<i64>(number));
-    let earlier = mount.guests.earlier_usage(tid).ticks();
+    let earlier = context.guests.earlier_usage(tid).ticks();
     for ((slot, ticks), earlier) in times.chunks_exact_mut(8).zip(own).zip(earlier) {
         slot.copy_from_slice(&ticks.saturating_add_unsigned(earlier).to_ne_bytes());
     }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use afield_abi::filter::REDIRECTED;
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::fs::{HANDLE, handles};
+use afield_fuse_device::HANDLE;
 use afield_guests::descriptors::descriptor_kind;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
 use afield_linux::proc::Status;
+use afield_proxies::Operation;
 use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{Handle, Watch};
 
@@ -31,13 +32,19 @@ pub(crate) fn control(calls: &Calls, call: &InterceptedCall, handle: u64) -> Res
     let command = arguments[1] & 0xffff_ffff;
     let argument = arguments[2];
     if command == libc::FIONREAD
-        && let Some(count) = handles::terminals::input_bytes(&calls.mount, handle)
+        && let Some(count) = calls.proxies.terminal_input_bytes(handle)
     {
         memory::write(tid, argument, &count)?;
         return Ok(Verdict::Answer(Answer::Result(0)));
     }
 
-    let (op, what, answer) = match command {
+    let ioctl = |size| Operation {
+        offset: argument as i64,
+        argument: command,
+        size,
+        ..Operation::for_call(HandleOp::Ioctl, handle)
+    };
+    let (operation, answer) = match command {
         // These change the file status flags, both at home and on the node.
         libc::FIONBIO | libc::FIOASYNC => {
             let mut on = [0; 4];
@@ -47,37 +54,31 @@ pub(crate) fn control(calls: &Calls, call: &InterceptedCall, handle: u64) -> Res
                 // FUSE does not support `O_ASYNC`.
                 _ => (libc::O_ASYNC, ReplyAction::Answer),
             };
-            let (mount, flags) = (&calls.mount, if on == [0; 4] { 0 } else { flag as u64 });
-            mount.files.handles.set_flags(handle, flags as u32, flag as u32);
+            let flags = if on == [0; 4] { 0 } else { flag as u64 };
+            calls
+                .proxies
+                .handles()
+                .set_flags(handle, flags as u32, flag as u32);
 
             // A process at home may have changed the other flags.
-            let (change, mask) = ((arguments[0] as i64, flags, 0), (flag as u64).to_le_bytes());
+            let mask = (flag as u64).to_le_bytes();
             let pending = call.pending((then, vec![]), Restart::Always, Some(handle));
             let send = |id| {
-                handles::send_operation_with(
-                    mount,
-                    id,
-                    call.pid,
-                    (HandleOp::SetFlags, handle),
-                    change,
-                    (&mask, 0),
-                )
+                Operation {
+                    offset: arguments[0] as i64,
+                    argument: flags,
+                    data: &mask,
+                    ..Operation::for_call(HandleOp::SetFlags, handle)
+                }
+                .send(&calls.proxies, call.pid, id)
             };
             return later(calls.begin(pending, false, send));
         }
         // The argument is the signal itself, although the request code declares a pointer.
-        libc::TIOCSIG => (
-            HandleOp::Ioctl,
-            (argument as i64, command, 0),
-            (ReplyAction::Answer, vec![]),
-        ),
-        _ => (
-            HandleOp::Ioctl,
-            (argument as i64, command, 4),
-            (ReplyAction::Answer, vec![(argument, 4)]),
-        ),
+        libc::TIOCSIG => (ioctl(0), (ReplyAction::Answer, vec![])),
+        _ => (ioctl(4), (ReplyAction::Answer, vec![(argument, 4)])),
     };
-    calls.operate(call, op, handle, what, answer)
+    calls.operate(call, operation, answer)
 }
 
 /// Handles `dup` and its variants. They matter only for files open at home: a later `close` must check for
@@ -89,18 +90,18 @@ pub(super) fn duplicate(descriptors: &Descriptors, tracer: &Handle, call: &Inter
         pid,
         ..
     } = *call;
-    let (number, mount) = (notification.arguments[0] as u32, &descriptors.mount);
+    let number = notification.arguments[0] as u32;
     let Some(handle) = descriptors.home_handle(tid, number) else {
         return match is_inherited_directory(tid, number) {
             true => forward::continue_with_watch(tracer, call, Watch::Seeks),
             false => Verdict::Answer(Answer::Continue),
         };
     };
-    if let Some(process) = mount.guests.lock().process_mut(pid) {
+    if let Some(process) = descriptors.context.guests.lock().process_mut(pid) {
         process.duplicates.add(handle);
     }
 
-    match mount.files.handles.is_seekable(handle) && !is_redirection(call) {
+    match descriptors.proxies.handles().is_seekable(handle) && !is_redirection(call) {
         true => forward::continue_with_watch(tracer, call, Watch::Seeks),
         false => Verdict::Answer(Answer::Continue),
     }
@@ -145,16 +146,15 @@ pub(super) fn control_owner(calls: &Calls, call: &InterceptedCall, handle: u64) 
     }
     let size = outputs.first().map_or(0, |(_, bytes)| *bytes);
     let pending = call.pending((ReplyAction::Answer, outputs), Restart::Always, Some(handle));
-    let what = (arguments[2] as i64, u64::from(command as u32), size);
     let send = |id| {
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            (HandleOp::Control, handle),
-            what,
-            (&data, 0),
-        )
+        Operation {
+            offset: arguments[2] as i64,
+            argument: u64::from(command as u32),
+            size,
+            data: &data,
+            ..Operation::for_call(HandleOp::Control, handle)
+        }
+        .send(&calls.proxies, pid, id)
     };
     later(calls.begin(pending, false, send))
 }
@@ -208,8 +208,14 @@ pub(super) fn interfaces(
         Restart::Always,
         Some(handle),
     );
-    let what = (0, u64::from(SIOCGIFCONF), capacity);
-    let send = |id| handles::send_operation(&calls.mount, id, pid, HandleOp::Ioctl, handle, what);
+    let send = |id| {
+        Operation {
+            argument: u64::from(SIOCGIFCONF),
+            size: capacity,
+            ..Operation::for_call(HandleOp::Ioctl, handle)
+        }
+        .send(&calls.proxies, pid, id)
+    };
     later(calls.begin(pending, false, send))
 }
 
@@ -230,34 +236,26 @@ pub(super) fn seek(
         None if is_inherited_directory(tid, arguments[0] as u32) => {
             calls.migrate_home_as(call, nr::LSEEK, arguments)
         }
-        Some((handle, descriptor)) if calls.mount.files.handles.is_seekable(handle) => {
-            let mount = &calls.mount;
-            mount
-                .files
-                .handles
-                .transfers
-                .settle_file(mount, (tid, pid), handle);
+        Some((handle, descriptor)) if calls.proxies.handles().is_seekable(handle) => {
+            calls.proxies.settle_file((tid, pid), handle);
 
             // The node's file offset does not change. Record it so that the next read is not mistaken for
             // a seek.
             calls
-                .mount
-                .files
-                .handles
+                .proxies
+                .handles()
                 .supersede_offset(handle, descriptor.offset);
             if (arguments[1], arguments[2] as i32) == (0, libc::SEEK_END) {
                 seek_to_end(calls, call, handle, descriptor.inode & !HANDLE);
                 return Ok(Verdict::Later);
             }
 
-            let target = (arguments[1] as i64, arguments[2], 0);
-            calls.operate(
-                call,
-                HandleOp::Seek,
-                handle,
-                target,
-                (ReplyAction::Answer, vec![]),
-            )
+            let seek = Operation {
+                offset: arguments[1] as i64,
+                argument: arguments[2],
+                ..Operation::for_call(HandleOp::Seek, handle)
+            };
+            calls.operate(call, seek, (ReplyAction::Answer, vec![]))
         }
         _ => Ok(Verdict::Answer(Answer::Continue)),
     }
@@ -269,7 +267,7 @@ fn seek_to_end(calls: &Arc<Calls>, call: &InterceptedCall, handle: u64, original
     let number = call.arguments[0] as u32;
     let then = move |inquiry: Inquiry, reply: Reply| {
         if let Ok(size) = u64::try_from(reply.result) {
-            inquiry.calls.mount.files.handles.set_size(original, size);
+            inquiry.calls.proxies.handles().set_size(original, size);
             inquiry.refresh_size(number);
         }
         inquiry.answer(reply.result);

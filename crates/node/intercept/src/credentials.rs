@@ -8,8 +8,8 @@ use std::fs;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::facts::FactQuery;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::facts::FactQuery;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::{credentials, memory};
 use afield_linux::{Errno, Pid, proc};
@@ -30,10 +30,10 @@ const CAPABILITY_SETS_BYTES: usize = 24;
 
 /// Arranges to drop `CAP_IPC_OWNER` on the node if a guest's system call, such as `setuid`, may give it
 /// up at home. This is needed because the node's kernel checks access to System V IPC objects.
-pub(super) fn track_ipc_owner(mount: &Shared, tracer: &Handle, call: &InterceptedCall) {
+pub(super) fn track_ipc_owner(context: &Context, tracer: &Handle, call: &InterceptedCall) {
     /// The capability number of `CAP_IPC_OWNER`.
     const CAP_IPC_OWNER: u64 = 15;
-    if !mount.files.home.is_privileged() {
+    if !context.is_privileged() {
         return;
     }
     let [first, second, ..] = call.arguments;
@@ -56,7 +56,7 @@ pub(super) fn track_ipc_owner(mount: &Shared, tracer: &Handle, call: &Intercepte
 
 /// Answers a guest's `capget` for itself from the cache, or else fills the cache from home's reply.
 pub(super) fn get_capabilities(
-    mount: &Shared,
+    context: &Context,
     forwarder: &mut Forwarder,
     call: &InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
@@ -71,7 +71,7 @@ pub(super) fn get_capabilities(
         return Ok(None);
     }
 
-    let facts = &mount.facts;
+    let facts = &context.facts;
     if let Some(cached) = facts.get(pid, FactQuery::Capabilities) {
         memory::write(tid, place, &cached.data)?;
         return Ok(Some(Verdict::Answer(Answer::Result(cached.result))));
@@ -81,7 +81,7 @@ pub(super) fn get_capabilities(
     let then = move |calls: &Arc<Calls>, call: Call, mut reply: Reply| {
         // The reply begins with the header. Home must not choose how much is written to the guest.
         if let (0, Some(sets)) = (reply.result, reply.data.last_chunk::<CAPABILITY_SETS_BYTES>()) {
-            calls.mount.facts.replied(pid, effect, 0, sets);
+            calls.context.facts.replied(pid, effect, 0, sets);
         }
         if reply.result == 0
             && let Err(errno) = calls::write_outputs(&call, &reply.data)
@@ -98,7 +98,7 @@ pub(super) fn get_capabilities(
 /// Handles `setuid` and related system calls. They run both at home and on the node, or only on the node
 /// if they change no id.
 pub(super) fn change_user(calls: &Calls, call: &InterceptedCall) -> Option<Verdict> {
-    if changes_nothing(&calls.mount, call.tid, call.number, &call.arguments) {
+    if changes_nothing(&calls.context, call.tid, call.number, &call.arguments) {
         return Some(EXECUTE);
     }
     if matches!(call.number, nr::SETUID | nr::SETREUID | nr::SETRESUID) {
@@ -122,7 +122,7 @@ pub(super) fn change_file_user(forwarder: &mut Forwarder, call: &InterceptedCall
 }
 
 /// Returns whether a call only sets ids to their current values, so that it need not be forwarded.
-fn changes_nothing(mount: &Shared, tid: Pid, number: u32, arguments: &[u64; 6]) -> bool {
+fn changes_nothing(context: &Context, tid: Pid, number: u32, arguments: &[u64; 6]) -> bool {
     let (kind, count) = match number {
         nr::SETUID => ("Uid", 1),
         nr::SETREUID => ("Uid", 2),
@@ -134,8 +134,7 @@ fn changes_nothing(mount: &Shared, tid: Pid, number: u32, arguments: &[u64; 6]) 
     };
     // If the sandbox cannot map home's ids, a guest that is root at home has other ids than it appears to
     // have.
-    let home = &mount.files.home;
-    if home.is_privileged() && home.owners().is_some() {
+    if context.is_privileged() && context.owners().is_some() {
         return false;
     }
     let wanted = arguments.map(|argument| argument as u32);

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::MagicLink;
-use afield_fuse_server::fs::{HANDLE, RESERVED_BITS, SPECIAL};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::{HANDLE, RESERVED_BITS, SPECIAL};
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
+use afield_guests::links::MagicLink;
 use afield_linux::Pid;
+use afield_proxies::Proxies;
+use afield_tree::Tree;
 use tracing::debug;
 
+use crate::LowerParts;
 use crate::installer::Installer;
 use crate::node_directories::NodeDirectories;
 use crate::sockets::promotion::own_handle;
@@ -17,7 +19,9 @@ use crate::sockets::promotion::own_handle;
 /// Tells where the files behind guests' descriptors and paths are.
 #[derive(Debug)]
 pub struct Descriptors {
-    pub(crate) mount: Arc<Shared>,
+    pub(crate) context: Arc<Context>,
+    pub(crate) tree: Arc<Tree>,
+    pub(crate) proxies: Arc<Proxies>,
     /// Tells apart the open files of one inode.
     pub installer: Arc<Installer>,
     /// The node's own directories in the sandbox.
@@ -26,10 +30,12 @@ pub struct Descriptors {
 }
 
 impl Descriptors {
-    pub(crate) fn new(mount: &Arc<Shared>) -> Self {
+    pub(crate) fn new(parts: &LowerParts, installer: Arc<Installer>) -> Self {
         Self {
-            mount: Arc::clone(mount),
-            installer: Arc::default(),
+            context: Arc::clone(&parts.context),
+            tree: Arc::clone(&parts.tree),
+            proxies: Arc::clone(&parts.proxies),
+            installer,
             directories: NodeDirectories::default(),
             mappings: Default::default(),
         }
@@ -38,13 +44,13 @@ impl Descriptors {
     /// Returns whether a descriptor refers to a file in a directory of `--node-dir` or `--node-volume`.
     pub(crate) fn is_in_node_directory(&self, tid: Pid, number: u32) -> bool {
         self.directories
-            .has(&self.mount, tid, MagicLink::Descriptor(number))
+            .has(&self.tree, tid, MagicLink::Descriptor(number))
     }
 
     /// Returns whether a descriptor refers to a pipe, socket or other non-seekable file that is open at home.
     pub(crate) fn is_stream(&self, tid: Pid, number: u64) -> bool {
         let handle = self.home_handle(tid, number as u32);
-        handle.is_some_and(|handle| !self.mount.files.handles.is_seekable(handle))
+        handle.is_some_and(|handle| !self.proxies.handles().is_seekable(handle))
     }
 
     /// Returns whether a guest's descriptor refers to an ordinary file at home, which `epoll_ctl` must
@@ -54,10 +60,10 @@ impl Descriptors {
             return false;
         };
         if descriptor.inode & (HANDLE | SPECIAL) != 0 {
-            let handle = self.mount.files.object_of(descriptor.inode);
-            return handle.is_some_and(|handle| self.mount.files.handles.is_seekable(handle));
+            let handle = self.proxies.object_of(descriptor.inode);
+            return handle.is_some_and(|handle| self.proxies.handles().is_seekable(handle));
         }
-        self.mount.files.mount_points.is_mount(descriptor.mount)
+        self.tree.mounts.is_mount(descriptor.mount)
     }
 
     /// Returns the handle of the file or socket at home behind descriptor `number` of guest thread `tid`.
@@ -67,7 +73,9 @@ impl Descriptors {
             DescriptorKind::Private => None,
             // This costs a fraction of reading `fdinfo`.
             DescriptorKind::File
-                if inode_of(&self.mount, tid, &format!("fd/{number}"))
+                if self
+                    .tree
+                    .inode_of(tid, &format!("fd/{number}"))
                     .is_some_and(|inode| inode & RESERVED_BITS == 0) =>
             {
                 None
@@ -91,15 +99,24 @@ impl Descriptors {
             return None;
         }
 
-        let mount = &self.mount;
-        let named = mount.files.object_of(descriptor.inode)?;
-        if descriptor.inode & HANDLE != 0 && !mount.files.handles.is_reopened(named) {
+        let (context, proxies) = (&self.context, &self.proxies);
+        let named = proxies.object_of(descriptor.inode)?;
+        if descriptor.inode & HANDLE != 0 && !proxies.handles().is_reopened(named) {
             return Some((named, descriptor));
         }
 
         // The open files on one inode can differ in everything, as the ends of a FIFO do.
-        let pid = mount.guests.process_in_sandbox(tid, mount.guests.pid_of(tid)?);
-        let own = own_handle(&self.mount, &self.installer, (pid, number), named, &descriptor);
+        let pid = context
+            .guests
+            .process_in_sandbox(tid, context.guests.pid_of(tid)?);
+        let own = own_handle(
+            &self.tree,
+            &self.proxies,
+            &self.installer,
+            (pid, number),
+            named,
+            &descriptor,
+        );
         let own = own.inspect_err(|errno| debug!("identifying descriptor {number} of {pid}: {errno}"));
         Some((own.unwrap_or(named), descriptor))
     }

@@ -11,13 +11,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
-use afield_fuse_server::fs::handles;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
-use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
+use afield_link::wire::{self, Buffer, CallHeader};
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::Operation;
 use afield_trace::{Handle, Order, Task, Watch};
 use tracing::debug;
 use zerocopy::IntoBytes;
@@ -26,8 +26,8 @@ use super::waits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
 use crate::intercepted::{InterceptedCall, Verdict, later};
-use crate::locate::{CWD, read_path};
-use crate::{Calls, SupervisorState, locate, node_directories};
+use crate::locate::{self, CWD, read_path};
+use crate::{Calls, SupervisorState, node_directories};
 
 /// Builds the header of a request to migrate a guest home. The guest is blocked in a system call that it can
 /// make only at home, and will repeat the call there.
@@ -63,7 +63,7 @@ impl Calls {
     ) -> Result<(), crate::forwarded::Unsent> {
         self.begin(call, false, |id| {
             let sent = self
-                .mount
+                .context
                 .writer
                 .write_frame(Kind::Call, id, &[header.as_bytes(), data]);
 
@@ -73,18 +73,16 @@ impl Calls {
         })
     }
 
-    /// Serves an intercepted system call by asking the deputy to perform `op` on the file or socket `handle`.
+    /// Serves an intercepted system call by asking the deputy to perform `operation`.
     /// Signals do not interrupt the wait, so use this only for system calls that never block natively.
     pub(super) fn operate(
         &self,
         call: &InterceptedCall,
-        op: HandleOp,
-        handle: u64,
-        what: (i64, u64, usize),
+        operation: Operation<'_>,
         then: (ReplyAction, Vec<(u64, usize)>),
     ) -> Result<Verdict, Errno> {
-        let pending = call.pending(then, Restart::Always, Some(handle));
-        let send = |id| handles::send_operation(&self.mount, id, call.pid, op, handle, what);
+        let pending = call.pending(then, Restart::Always, Some(operation.handle));
+        let send = |id| self.send_operation(call.pid, id, operation);
         later(self.begin(pending, false, send))
     }
 
@@ -281,20 +279,20 @@ impl Forwarder {
         }
         let mut result = 0;
         if let Some(opens) = row.new_descriptor(&arguments) {
-            result = self.supervisor.descriptors.installer.new_handles(1);
-            self.supervisor.mount.files.handles.add(result, true, 0);
-            self.supervisor.mount.files.handles.set_local_flags(result, true);
+            result = self.supervisor.proxies.handles().allocate(1);
+            self.supervisor.proxies.handles().add(result, true, 0);
+            self.supervisor.proxies.handles().set_local_flags(result, true);
             let mut access = match number {
                 nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => libc::O_RDONLY as u32,
                 _ => libc::O_RDWR as u32,
             };
             if number == nr::IOCTL {
                 // `TIOCGPTPEER` opens the slave side of a pseudo-terminal.
-                self.supervisor.mount.files.handles.mark_terminal(result);
+                self.supervisor.proxies.handles().mark_terminal(result);
                 access = arguments[2] as u32 & libc::O_ACCMODE as u32;
             }
             if number == nr::SOCKET {
-                crate::sockets::note_new(&self.supervisor.mount, &self.supervisor.sockets, call, result);
+                crate::sockets::note_new(&self.supervisor.proxies, &self.supervisor.sockets, call, result);
             }
             then = ReplyAction::Install(NewDescriptor {
                 handle: result,
@@ -319,7 +317,7 @@ impl Forwarder {
         let pending = Call {
             number,
             sized_output: measured,
-            cache_effect: self.supervisor.mount.facts.sent(number, &arguments, pid),
+            cache_effect: self.supervisor.context.facts.sent(number, &arguments, pid),
             ..call.pending((then, outputs), restart, object)
         };
         if matches!(number, nr::WAIT4 | nr::WAITID) {
@@ -332,13 +330,13 @@ impl Forwarder {
         }
 
         let send = |id| {
-            if self.supervisor.mount.files.home.has_locks() {
+            if self.supervisor.tree.has_locks() {
                 // If the mount is gone, there is nothing to flush.
-                let _ = afield_fuse_server::fs::drain_requests(&self.supervisor.mount);
+                let _ = self.supervisor.fuse.drain_requests();
             }
             let send = || {
                 self.supervisor
-                    .mount
+                    .context
                     .writer
                     .write_frame(Kind::Call, id, &[&payload])
                     .map_err(|error| {
@@ -347,10 +345,7 @@ impl Forwarder {
                     })
             };
             match object {
-                Some(handle) => {
-                    let streams = &self.supervisor.mount.files.handles.streams;
-                    streams.ask(&self.supervisor.mount, handle, id, send)
-                }
+                Some(handle) => self.supervisor.proxies.ask_about_stream(handle, id, send),
                 None => send(),
             }
         };
@@ -392,7 +387,7 @@ impl Forwarder {
         let follows = number == nr::CHROOT || arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
         let location = locate::locate(&self.supervisor.descriptors, tid, CWD, &path, follows)?;
         let refuse = |what, remedy, errno| {
-            node_directories::report(&self.supervisor.mount, tid, what, remedy);
+            node_directories::report(&self.supervisor.context, tid, what, remedy);
             Err(errno)
         };
         match (location.in_node_directory, number) {
@@ -411,7 +406,7 @@ impl Forwarder {
     /// Reports an unsupported system call to home, unless the same process merely repeats it.
     pub(super) fn report(&mut self, pid: Pid, call: u32, errno: Errno) {
         if self.reported.insert(call, pid) != Some(pid)
-            && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
+            && let Err(error) = self.supervisor.context.home.unsupported(pid, call, errno)
         {
             debug!("notifying home: {error}");
         }

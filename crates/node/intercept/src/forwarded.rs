@@ -7,23 +7,24 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::Sender;
 
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::facts::CacheEffect;
-use afield_fuse_server::fs::handles;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::facts::CacheEffect;
+use afield_context::threads::Queue;
 use afield_guests::sys::seccomp::Listener;
 use afield_guests::sys::signals::State;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
+use afield_proxies::{Operation, Proxies};
 use afield_sync::{Mutex, MutexGuard};
 use afield_trace::{Handle, Order};
+use afield_tree::Tree;
 use tracing::debug;
 
 use crate::installer::{Installer, NewDescriptor};
 use crate::process_tree::SharedProcessTree;
-use crate::{signal_checks, waits};
+use crate::{FuseActions, LowerParts, signal_checks, waits};
 
 /// Work that accesses guest memory, and therefore runs on the thread dedicated to that.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Calls>) + Send>;
@@ -31,14 +32,17 @@ pub type MemoryTask = Box<dyn FnOnce(&Arc<Calls>) + Send>;
 /// The calls in which guests are blocked, and the means to send, interrupt and answer them.
 #[derive(Debug)]
 pub struct Calls {
-    pub mount: Arc<Shared>,
+    pub context: Arc<Context>,
+    pub tree: Arc<Tree>,
+    pub proxies: Arc<Proxies>,
+    pub(crate) fuse: Arc<dyn FuseActions>,
     pub tracer: Arc<Handle>,
     /// Installs the descriptors that calls return.
     pub installer: Arc<Installer>,
     /// Parents and children, with the wait calls that block on the node.
     pub families: SharedProcessTree,
     /// Task queue of the thread that accesses guest memory.
-    memory: Sender<MemoryTask>,
+    memory: Queue<MemoryTask>,
     /// The system calls that await home's reply. The key is the id that the reply will carry.
     calls: Mutex<HashMap<u64, Call>>,
     /// The id most recently given to a forwarded call, by which home's reply is matched to it.
@@ -147,15 +151,13 @@ impl std::fmt::Debug for ReplyAction {
 }
 
 impl Calls {
-    pub(crate) fn new(
-        mount: &Arc<Shared>,
-        tracer: &Arc<Handle>,
-        installer: &Arc<Installer>,
-        memory: Sender<MemoryTask>,
-    ) -> Self {
+    pub(crate) fn new(parts: &LowerParts, installer: &Arc<Installer>, memory: Queue<MemoryTask>) -> Self {
         Self {
-            mount: Arc::clone(mount),
-            tracer: Arc::clone(tracer),
+            context: Arc::clone(&parts.context),
+            tree: Arc::clone(&parts.tree),
+            proxies: Arc::clone(&parts.proxies),
+            fuse: Arc::clone(&parts.fuse),
+            tracer: Arc::clone(&parts.tracer),
             installer: Arc::clone(installer),
             families: SharedProcessTree::default(),
             memory,
@@ -168,8 +170,16 @@ impl Calls {
 
     /// Queues a task for the thread that accesses guest memory.
     pub fn with_memory(&self, task: MemoryTask) {
-        // The thread lives as long as the session.
-        let _ = self.memory.send(task);
+        self.memory.send(task);
+    }
+
+    /// Sends `operation` to the deputy of guest `pid`. The reply will carry `id`.
+    pub(crate) fn send_operation(&self, pid: Pid, id: u64, operation: Operation<'_>) -> Result<(), Errno> {
+        // The deputy opens the file at home, which must have its data by then.
+        if operation.op == HandleOp::Open {
+            self.fuse.spill(operation.handle)?;
+        }
+        operation.send(&self.proxies, pid, id)
     }
 
     pub(crate) fn new_id(&self) -> u64 {
@@ -195,7 +205,7 @@ impl Calls {
         let (pid, tid) = (call.pid, call.tid);
         let id = self.new_id();
         self.calls().insert(id, call);
-        if waits && let Some(thread) = self.mount.guests.lock().thread_mut(tid) {
+        if waits && let Some(thread) = self.context.guests.lock().thread_mut(tid) {
             thread.call = Some(id);
         }
         send(id).map_err(|errno| Unsent {
@@ -282,7 +292,7 @@ impl Calls {
             Some(pid) if self.families.lock().cancel_wait(pid, id) => {
                 self.with_memory(Box::new(move |calls| waits::interrupt(calls, id)));
             }
-            Some(_) => self.mount.cancel(id),
+            Some(_) => self.proxies.cancel(id),
             None => {}
         }
     }
@@ -290,7 +300,7 @@ impl Calls {
     /// Asks the deputy of guest `pid` to close the file or socket `handle`. Used when the guest will never
     /// get a descriptor for that file or socket.
     pub fn close_object(&self, pid: Pid, handle: u64) {
-        if let Err(errno) = handles::send_operation(&self.mount, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
+        if let Err(errno) = Operation::for_call(HandleOp::Close, handle).send(&self.proxies, pid, 0) {
             debug!("closing object {handle}: {errno}");
         }
     }
@@ -323,7 +333,7 @@ impl Calls {
 
     /// Records that a process has armed a timer.
     pub fn note_timer(&self, pid: Pid) {
-        if let Some(process) = self.mount.guests.lock().process_mut(pid) {
+        if let Some(process) = self.context.guests.lock().process_mut(pid) {
             process.timers = true;
         }
         self.timers.store(true, Ordering::Release);
@@ -333,7 +343,7 @@ impl Calls {
     pub fn has_timer(&self, pid: Pid) -> bool {
         self.timers.load(Ordering::Acquire)
             && self
-                .mount
+                .context
                 .guests
                 .lock()
                 .process(pid)

@@ -79,7 +79,9 @@ fn by_handler(
         ..
     } = *call;
     let SupervisorState {
-        mount,
+        context,
+        tree,
+        fuse,
         tracer,
         calls,
         descriptors,
@@ -90,20 +92,20 @@ fn by_handler(
         Handler::Class | Handler::MigrateHome => return Ok(None),
 
         Handler::Scheduling => match arguments[0] as u32 {
-            thread @ 1.. if mount.guests.find_inner(Pid::new(thread)).is_none() => {
+            thread @ 1.. if context.guests.find_inner(Pid::new(thread)).is_none() => {
                 return Ok(None);
             }
             _ if number == nr::SCHED_SETAFFINITY => {
-                affinity::set_affinity(mount, supervisor.has_cpu_limit, call)?
+                affinity::set_affinity(context, supervisor.has_cpu_limit, call)?
             }
             _ => EXECUTE,
         },
         Handler::Capabilities => {
-            credentials::track_ipc_owner(mount, tracer, call);
+            credentials::track_ipc_owner(context, tracer, call);
             if arguments[1] != 0 {
                 credentials::check_version(tid, arguments[0])?;
             }
-            return credentials::get_capabilities(mount, forwarder, call);
+            return credentials::get_capabilities(context, forwarder, call);
         }
         Handler::Filter | Handler::ProcessControl
             if filters::installs_program(tid, number, &arguments) && tracer.precede_filter(tid) =>
@@ -114,9 +116,9 @@ fn by_handler(
             filters::check_program(tid, number, &arguments)?;
             return Ok(None);
         }
-        Handler::Limit => return limits::limit(mount, &calls.families, forwarder, call),
+        Handler::Limit => return limits::limit(context, &calls.families, forwarder, call),
         Handler::ProcessControl => {
-            credentials::track_ipc_owner(mount, tracer, call);
+            credentials::track_ipc_owner(context, tracer, call);
             return queries::control_process(calls, forwarder, call);
         }
         Handler::ProcessDescriptor => {
@@ -126,18 +128,18 @@ fn by_handler(
         }
         Handler::ForeignDescriptor => sockets::foreign::take(calls, descriptors, sockets, call)?,
         Handler::ProcessGroup => {
-            if signals::has_executed(mount, Pid::new(arguments[0] as u32)) {
+            if signals::has_executed(context, Pid::new(arguments[0] as u32)) {
                 call.context = CallContext::TargetHasExecuted;
             }
             return Ok(None);
         }
-        Handler::CachedQuery => return queries::answer_from_cache(mount, &calls.families, call),
+        Handler::CachedQuery => return queries::answer_from_cache(context, &calls.families, call),
         Handler::Priority => {
-            let is_about_one = threads::targets_single_thread(mount, number, &mut call.arguments, tid);
+            let is_about_one = threads::targets_single_thread(context, number, &mut call.arguments, tid);
             return Ok(is_about_one.then_some(EXECUTE));
         }
         Handler::Umask => {
-            let sent = mount.home.set(pid, Setting::Umask(arguments[0] as u32));
+            let sent = context.home.set(pid, Setting::Umask(arguments[0] as u32));
             sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE))?
         }
         Handler::Timer => {
@@ -146,25 +148,27 @@ fn by_handler(
         }
         Handler::Trace => attaching::trace(calls, call)?,
         Handler::User => {
-            credentials::track_ipc_owner(mount, tracer, call);
+            credentials::track_ipc_owner(context, tracer, call);
             return Ok(credentials::change_user(calls, call));
         }
         Handler::FileUser => credentials::change_file_user(forwarder, call)?,
-        Handler::Wait if number == nr::WAIT4 => return Ok(attaching::wait_for_attached(mount, tracer, call)),
+        Handler::Wait if number == nr::WAIT4 => {
+            return Ok(attaching::wait_for_attached(context, tracer, call));
+        }
         Handler::Wait => return waits::wait_for_child(descriptors, call),
 
         Handler::Signal => return signals::signal(calls, forwarder, call),
         Handler::SignalAction => signals::set_action(calls, forwarder, call)?,
         Handler::ThreadSignal => signals::signal_thread(calls, forwarder, call)?,
 
-        Handler::Attribute => paths::attribute(descriptors, forwarder, call)?,
+        Handler::Attribute => paths::attribute(descriptors, &**fuse, forwarder, call)?,
         Handler::AttributeAt => paths::attribute_at(descriptors, forwarder, call)?,
         Handler::Directory => paths::change_directory(tracer, call),
         Handler::Device => paths::make_device(descriptors, forwarder, call)?,
         Handler::Link => paths::read_link(calls, descriptors, call, false)?,
         Handler::HardLink => paths::link_descriptor(descriptors, forwarder, call)?,
-        Handler::Owner => paths::change_owner(mount, forwarder, call)?,
-        Handler::Status => status::status(mount, tracer, call),
+        Handler::Owner => paths::change_owner(context, forwarder, call)?,
+        Handler::Status => status::status(context, tree, tracer, call),
         // Let the kernel produce the error for a bad descriptor.
         Handler::Synchronisation if look_up(tid, arguments[0] as u32).is_none() => EXECUTE,
         Handler::Synchronisation if descriptors.is_in_node_directory(tid, arguments[0] as u32) => EXECUTE,
@@ -172,20 +176,16 @@ fn by_handler(
             forwarder.forward(&call.replaced_by(nr::SYNC, [0; 6]), ReplyAction::Execute)?
         }
         Handler::Watch => {
-            mount
-                .files
-                .home
-                .client()
-                .add_watch(arguments[2] as u32 & READING != 0);
+            tree.client().add_watch(arguments[2] as u32 & READING != 0);
             // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
             // session.
-            let _ = afield_fuse_server::fs::drain_requests(mount);
+            let _ = fuse.drain_requests();
             return Ok(None);
         }
         Handler::WorkingDirectory => paths::working_directory(descriptors, forwarder, call)?,
 
         Handler::Append => {
-            afield_fuse_server::fs::home::override_append(mount, tid);
+            fuse.override_append(tid);
             EXECUTE
         }
         Handler::Copy => transfers::copy_range(calls, descriptors, call)?,
@@ -214,7 +214,7 @@ fn by_handler(
         Handler::Address => return sockets::use_address(descriptors, sockets, forwarder, call),
         Handler::DatagramPair => sockets::datagram_pairs::create(calls, descriptors, call)?,
         Handler::Receive => {
-            afield_fuse_server::fs::home::note_receive(mount);
+            fuse.note_receive();
             sockets::receive(calls, descriptors, sockets, call)?
         }
         Handler::Send => sockets::send(calls, descriptors, sockets, call)?,

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, SET_OWNER, nr};
-use afield_fuse_server::fs::epoll::is_pollable_synthetic;
-use afield_fuse_server::fs::handles::{send_operation_with, terminals};
-use afield_fuse_server::fs::mapped::{self, Backing};
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::MagicLink;
+use afield_guests::calls::is_pollable_synthetic;
 use afield_guests::descriptors::{directory_handle, has_free_descriptor, look_up};
+use afield_guests::links::MagicLink;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{HandleOp, tty_signals};
 use afield_linux::{Errno, Pid};
+use afield_proxies::Operation;
 use afield_trace::inherited::is_inherited_epoll;
+use afield_tree::Backing;
 
 use super::control::{self, SIOCGIFCONF};
 use crate::forward::Forwarder;
@@ -22,8 +21,7 @@ use crate::forwarded::{Reply, ReplyAction};
 use crate::inquiries::Inquiry;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later};
 use crate::sockets::network::Network;
-use crate::sockets::promotion;
-use crate::sockets::promotion::Promotions;
+use crate::sockets::promotion::{self, Promotions};
 use crate::{Calls, Descriptors, attaching, locked_memory, paths, rendezvous};
 
 /// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
@@ -63,7 +61,7 @@ pub(crate) fn watch_readiness(
     call: &InterceptedCall,
 ) -> Verdict {
     let (tid, arguments) = (call.tid, call.arguments);
-    if is_inherited_epoll(&calls.mount, tid, arguments[0] as u32) {
+    if is_inherited_epoll(&calls.proxies, tid, arguments[0] as u32) {
         return calls
             .migrate_home_for(call, ReplyAction::Answer)
             .unwrap_or_else(|errno| Verdict::Answer(Answer::Result(errno.negated())));
@@ -84,7 +82,7 @@ pub(crate) fn watch_readiness(
         && u32::from_ne_bytes(events) & libc::EPOLLET as u32 != 0
         && let Some(handle) = descriptors.home_handle(tid, number)
     {
-        descriptors.mount.files.handles.want_edges(handle);
+        descriptors.proxies.handles().want_edges(handle);
     }
     EXECUTE
 }
@@ -96,7 +94,7 @@ pub(crate) fn execute_descriptor(
     descriptors: &Descriptors,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
-    let guests = &calls.mount.guests;
+    let guests = &calls.context.guests;
     let is_repeated = guests
         .lock()
         .thread_mut(call.tid)
@@ -139,9 +137,17 @@ pub(crate) fn map(
     if is_writable {
         // Non-seekable objects were rejected above.
         let object = descriptors.home_handle(tid, number as u32).map(Backing::Object);
-        let inode = || inode_of(&calls.mount, tid, &format!("fd/{}", number as u32)).map(Backing::Inode);
+        let inode = || {
+            calls
+                .tree
+                .inode_of(tid, &format!("fd/{}", number as u32))
+                .map(Backing::Inode)
+        };
         let file = object.or_else(inode).unwrap_or(Backing::Unknown);
-        mapped::note(&calls.mount, call.pid, file).map_err(|_| Errno::EAGAIN)?;
+        calls
+            .fuse
+            .note_mapping(call.pid, file)
+            .map_err(|_| Errno::EAGAIN)?;
     }
     if let Some(verdict) = rendezvous::map_at_home(calls, descriptors, call) {
         return verdict;
@@ -149,7 +155,7 @@ pub(crate) fn map(
     let writes = flags & libc::MAP_SHARED != 0 && call.arguments[2] as i32 & libc::PROT_WRITE != 0;
     let Some(handle) = descriptors.home_handle(tid, number as u32) else {
         let is_shared = is_writable && flags & libc::MAP_SHARED != 0;
-        return match is_shared.then(|| inode_of(&calls.mount, tid, &format!("fd/{}", number as u32))) {
+        return match is_shared.then(|| calls.tree.inode_of(tid, &format!("fd/{}", number as u32))) {
             Some(Some(inode)) => crate::lock_memory::map(calls, descriptors, call, inode),
             _ => Ok(EXECUTE),
         };
@@ -187,12 +193,12 @@ pub(crate) fn write_nothing(
     descriptors: &Descriptors,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
-    let (mount, [number, _, count, ..]) = (&calls.mount, call.arguments);
-    let handles = &mount.files.handles;
+    let (proxies, [number, _, count, ..]) = (&calls.proxies, call.arguments);
+    let handles = proxies.handles();
 
     // Only byte streams have credit. The filter sees only the lower half of the count.
     let may_send = |(handle, _): &(u64, _)| {
-        count == 0 && !handles.is_seekable(*handle) && !handles.streams.may_write(*handle, 0)
+        count == 0 && !handles.is_seekable(*handle) && !proxies.streams().may_write(*handle, 0)
     };
     let Some((handle, file)) = descriptors.open_file(call.tid, number as u32).filter(may_send) else {
         return Ok(EXECUTE);
@@ -201,30 +207,27 @@ pub(crate) fn write_nothing(
     let flags = file.flags as u32 | tty_signals::SIGTTIN_MASKED | tty_signals::SIGTTOU_MASKED;
     let pending = call.pending((ReplyAction::Answer, Vec::new()), Restart::Restart, Some(handle));
     let send = |id| {
-        send_operation_with(
-            mount,
-            id,
-            call.pid,
-            (HandleOp::Write, handle),
-            (-1, 0, 0),
-            (&[], flags),
-        )
+        Operation {
+            flags,
+            ..Operation::new(HandleOp::Write, handle)
+        }
+        .send(proxies, call.pid, id)
     };
     later(calls.begin(pending, true, send))
 }
 
 /// Handles `F_GETFL`.
 fn status_flags(calls: &Calls, descriptors: &Descriptors, call: &InterceptedCall) -> Result<Verdict, Errno> {
-    let (handles, number) = (&calls.mount.files.handles, call.arguments[0] as u32);
+    let (handles, number) = (calls.proxies.handles(), call.arguments[0] as u32);
     let flags = match descriptors.open_file(call.tid, number) {
         Some((handle, file)) if handles.knows_flags(handle) || file.flags & libc::O_PATH as u64 != 0 => {
             handles.status_flags(handle, &file)
         }
-        Some((handle, _)) => match terminals::status_flags(&calls.mount, handle) {
+        Some((handle, _)) => match calls.proxies.terminal_flags(handle) {
             Some(flags) => flags,
             None => {
                 let then = (ReplyAction::Answer, vec![]);
-                return calls.operate(call, HandleOp::GetFlags, handle, (0, 0, 0), then);
+                return calls.operate(call, Operation::for_call(HandleOp::GetFlags, handle), then);
             }
         },
         None => return Ok(EXECUTE),
@@ -256,9 +259,11 @@ pub(crate) fn control_file(
         };
         return calls.operate(
             call,
-            op,
-            handle,
-            (number as i64, flags, 0),
+            Operation {
+                offset: number as i64,
+                argument: flags,
+                ..Operation::for_call(op, handle)
+            },
             (ReplyAction::Answer, vec![]),
         );
     }
@@ -269,14 +274,14 @@ pub(crate) fn control_file(
     match descriptors.open_file(call.tid, number as u32) {
         Some((handle, _)) if command as i32 == libc::F_SETFL => {
             let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
-            calls
-                .mount
-                .files
-                .handles
-                .set_flags(handle, flags as u32, settable);
-            let change = (number as i64, flags, 0);
+            calls.proxies.handles().set_flags(handle, flags as u32, settable);
+            let change = Operation {
+                offset: number as i64,
+                argument: flags,
+                ..Operation::for_call(HandleOp::SetFlags, handle)
+            };
             let then = (ReplyAction::Execute, vec![]);
-            calls.operate(call, HandleOp::SetFlags, handle, change, then)
+            calls.operate(call, change, then)
         }
         Some((handle, _)) => control::control_owner(calls, call, handle),
         None => Ok(promotion::set_owner(calls, promotions, call)),

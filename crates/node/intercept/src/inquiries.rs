@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_fuse_server::fs::handles::send_operation;
 use afield_link::wire::{CallHeader, HandleOp};
 use afield_linux::Errno;
+use afield_proxies::Operation;
 
 use crate::Calls;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
@@ -40,7 +40,14 @@ impl Inquiry {
         }));
 
         let pid = call.pid;
-        let send = |id| send_operation(&calls.mount, id, pid, op, handle, (offset, argument, 0));
+        let send = |id| {
+            Operation {
+                offset,
+                argument,
+                ..Operation::for_call(op, handle)
+            }
+            .send(&calls.proxies, pid, id)
+        };
         if let Err(Unsent {
             errno,
             call: Some(call),
@@ -62,13 +69,7 @@ impl Inquiry {
         self.ask(
             (HandleOp::Stat, handle),
             (0, 0),
-            move |inquiry, reply| match inquiry
-                .calls
-                .mount
-                .files
-                .handles
-                .record_status(handle, &reply.data)
-            {
+            move |inquiry, reply| match inquiry.calls.proxies.handles().record_status(handle, &reply.data) {
                 Some(size) => then(inquiry, size as i64),
                 None if reply.result < 0 => inquiry.answer(reply.result),
                 None => inquiry.answer(Errno::EIO.negated()),
@@ -80,7 +81,7 @@ impl Inquiry {
     pub fn refresh_size(&self, number: u32) {
         let process = self
             .calls
-            .mount
+            .context
             .guests
             .process_in_sandbox(self.call.tid, self.call.pid);
         if let Err(error) = self.calls.installer.set_direct(process, number, true) {

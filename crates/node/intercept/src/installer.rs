@@ -9,18 +9,17 @@
 //!   for its own reply.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
-use afield_fuse_server::fs::connections::{self, ConnectionSet};
-use afield_fuse_server::fs::home::PROBE_OFFSET;
+use afield_file_client::PROBE_OFFSET;
+use afield_fuse_device::connections::{self, ConnectionSet};
 use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::seccomp::{self, Answer, Listener};
 use afield_guests::sys::sockets;
-use afield_link::wire::{INHERITED_DIRECTORY, NODE_HANDLE};
+use afield_link::wire::INHERITED_DIRECTORY;
 use afield_linux::seccomp::Listener as KernelListener;
 use afield_linux::{Errno, Pid, pidfd};
 use afield_sync::Mutex;
@@ -145,7 +144,6 @@ const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOC
 pub struct Installer {
     /// The socket connected to the sandbox's init process; `None` until the sandbox is mounted.
     channel: Mutex<Option<UnixStream>>,
-    handle_next: AtomicU64,
     listener_next: AtomicU32,
 }
 
@@ -192,19 +190,10 @@ pub struct HeldDescriptor {
     pub peek: bool,
 }
 
-/// Picks a random starting value for the node's handles, which identify files and sockets that are open at
-/// home. A migrated guest keeps its handles, so they would collide if all nodes started at the same value.
-fn first_handle() -> u64 {
-    const RANGE_BITS: u32 = 26;
-    let random = RandomState::new().build_hasher().finish();
-    NODE_HANDLE | (random >> (64 - RANGE_BITS)) << 32 | 1
-}
-
 impl Default for Installer {
     fn default() -> Self {
         Self {
             channel: Mutex::default(),
-            handle_next: AtomicU64::new(first_handle()),
             listener_next: AtomicU32::new(1),
         }
     }
@@ -214,11 +203,6 @@ impl Installer {
     /// Sets the socket for sending requests to the sandbox's init process.
     pub fn set_channel(&self, channel: UnixStream) {
         *self.channel.lock() = Some(channel);
-    }
-
-    /// Allocates `count` consecutive handles (ids for files and sockets open at home) and returns the first.
-    pub fn new_handles(&self, count: u64) -> u64 {
-        self.handle_next.fetch_add(count, Ordering::Relaxed)
     }
 
     /// Passes a seccomp listener to the sandbox's init, which needs it to install descriptors in guests.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_fuse_server::facts::CacheEffect;
+use afield_context::facts::CacheEffect;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};

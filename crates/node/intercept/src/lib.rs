@@ -1,6 +1,6 @@
 //! The syscall supervisor: handles the guests' system calls that seccomp intercepts on a node.
 //!
-//! This crate never depends on the sandbox or the daemon.
+//! This crate never depends on the FUSE server, the sandbox or the daemon. [`FuseActions`] lists what it asks of the first.
 //!
 //! * [`notify`]: receives the calls (`intercepted`, `receivers`); `handlers` dispatches them. A handler is a function that takes
 //!   the call and the parts that it uses, and never calls back into these two modules.
@@ -12,8 +12,7 @@
 //!   connections from the node.
 //! * [`installer`]: gives guests descriptors for files and sockets that are open at home.
 //! * [`segments`]: System V shared memory ids.
-//! * [`SupervisorState`]: owns the parts. `mounted` and `traced` expose it to the FUSE server
-//!   ([`afield_fuse_server`]) and the tracer ([`afield_trace`]).
+//! * [`SupervisorState`]: owns the parts. `traced` exposes it to the tracer ([`afield_trace`]).
 //!
 //! The parts are [`Calls`], [`Descriptors`] and [`sockets::Sockets`]. None refers to another. A callback gets only
 //! `Calls`, and captures whatever else it needs.
@@ -94,6 +93,7 @@ mod descriptors;
 mod filters;
 mod forward;
 mod forwarded;
+mod fuse_actions;
 mod handlers;
 pub mod held_calls;
 mod home_objects;
@@ -106,7 +106,7 @@ mod locate;
 pub mod lock_memory;
 mod locked_memory;
 pub mod members;
-mod mounted;
+
 pub mod node_directories;
 pub mod notify;
 mod paths;
@@ -130,5 +130,6 @@ pub mod waits;
 
 pub use descriptors::Descriptors;
 pub use forwarded::{Calls, MemoryTask};
+pub use fuse_actions::FuseActions;
 pub use locate::NODE_DIRECTORIES;
-pub use state::SupervisorState;
+pub use state::{LowerParts, SupervisorState};

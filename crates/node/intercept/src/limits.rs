@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, nr};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::memory;
 use afield_linux::{Errno, Pid};
 use afield_trace::{CallAnswer, Order};
@@ -55,12 +55,12 @@ fn file_limit_of(call: &InterceptedCall) -> Result<Option<FileLimit>, Errno> {
 /// Handles a guest's intercepted `getrlimit`, `setrlimit` or `prlimit64`. A new `RLIMIT_FSIZE` is set at
 /// home first, and on the node only if that succeeds.
 pub(super) fn limit(
-    mount: &Shared,
+    context: &Context,
     families: &SharedProcessTree,
     forwarder: &mut Forwarder,
     call: &mut InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
-    threads::targets_single_thread(mount, call.number, &mut call.arguments, call.tid);
+    threads::targets_single_thread(context, call.number, &mut call.arguments, call.tid);
     if let Some(limit) = file_limit_of(call)? {
         // Set the limit at home first, and on the node only if that succeeds.
         let go_on = move |calls: &Arc<Calls>, call: Call, reply: Reply| finish(calls, call, reply, limit);
@@ -68,21 +68,21 @@ pub(super) fn limit(
             .forward(call, ReplyAction::Continue(Box::new(go_on)))
             .map(Some);
     }
-    if call.number == nr::PRLIMIT64 && is_limit_of_guest(mount, &call.arguments) {
+    if call.number == nr::PRLIMIT64 && is_limit_of_guest(context, &call.arguments) {
         return Ok(Some(EXECUTE));
     }
     // Home watches only the limits that `prlimit64` has read.
     if let (nr::GETRLIMIT, [resource, place @ 1..=u64::MAX, ..]) = (call.number, call.arguments) {
         *call = call.replaced_by(nr::PRLIMIT64, [0, resource, 0, place, 0, 0]);
     }
-    queries::answer_from_cache(mount, families, call)
+    queries::answer_from_cache(context, families, call)
 }
 
 /// Returns whether a `prlimit64` call targets a guest and a resource that the node's kernel enforces,
 /// rather than home's.
-fn is_limit_of_guest(mount: &Shared, arguments: &[u64; 6]) -> bool {
+fn is_limit_of_guest(context: &Context, arguments: &[u64; 6]) -> bool {
     let at_home = syscalls::HOME_LIMITS.contains(&(arguments[1] as u32));
-    !at_home && mount.guests.process(Pid::new(arguments[0] as u32)).is_some()
+    !at_home && context.guests.process(Pid::new(arguments[0] as u32)).is_some()
 }
 
 fn finish(calls: &Calls, call: Call, mut reply: Reply, limit: FileLimit) {

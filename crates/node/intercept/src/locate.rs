@@ -8,14 +8,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::fs::RESERVED_BITS;
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::MagicLink;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::RESERVED_BITS;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::links::MagicLink;
 use afield_guests::sys::memory;
 use afield_link::identity::Anchor;
 use afield_linux::{Errno, Pid};
+use afield_tree::Tree;
 
 use crate::Descriptors;
 use crate::node_directories::{self, Route};
@@ -107,7 +107,7 @@ pub(super) fn locate(
             && !rest.is_empty()
             && (follows || !tail.is_empty())
             && let Some(thread) = process.map_or(Some(tid), |pid| {
-                Some(readable_guest(&descriptors.mount, tid, pid)?.0)
+                Some(readable_guest(&descriptors.context, tid, pid)?.0)
             })
         {
             (owner, link, rest) = (thread, next, tail.to_vec());
@@ -124,10 +124,11 @@ pub(super) fn locate(
             return Ok(location);
         }
 
-        let (directories, mount) = (&descriptors.directories, &descriptors.mount);
+        let directories = &descriptors.directories;
+        let tree = &descriptors.tree;
         let route = match &whole {
-            Some(whole) => directories.route(mount, &root, whole, follows && !rest.is_empty())?,
-            None if directories.has(mount, owner, link) => Route::Inside {
+            Some(whole) => directories.route(tree, &root, whole, follows && !rest.is_empty())?,
+            None if directories.has(tree, owner, link) => Route::Inside {
                 exists: rest.is_empty(),
             },
             None => Route::Outside,
@@ -143,7 +144,7 @@ pub(super) fn locate(
                 if !directories.is_empty()
                     && whole
                         .as_ref()
-                        .is_some_and(|it| is_lent(&descriptors.mount, tid, it)) =>
+                        .is_some_and(|it| is_lent(&descriptors.tree, tid, it)) =>
             {
                 return Ok(Location::on_node(true));
             }
@@ -152,10 +153,10 @@ pub(super) fn locate(
 
         location.is_local = whole
             .as_ref()
-            .is_some_and(|whole| is_local(&descriptors.mount, tid, whole, follows));
+            .is_some_and(|whole| is_local(&descriptors.tree, tid, whole, follows));
 
         // The deputy of a contained job has none of its processes' working directories.
-        let guests = &descriptors.mount.guests;
+        let guests = &descriptors.context.guests;
         let job = guests.member(tid).and_then(|member| guests.job(member.guest));
         location.is_local |= job
             .as_ref()
@@ -166,7 +167,7 @@ pub(super) fn locate(
         } else {
             location.named = whole;
             if let (Some(base), Some(Anchor::Inode(inode))) = (base, anchor) {
-                location.is_current = descriptors.mount.files.home.cached().leads_to(&base, inode);
+                location.is_current = descriptors.tree.cached().leads_to(&base, inode);
             }
         }
         return Ok(location);
@@ -212,7 +213,7 @@ pub(super) fn socket_address(
         Some(false) if number != nr::BIND => return Err(Errno::ENOENT),
         Some(_) => {
             node_directories::report(
-                &descriptors.mount,
+                &descriptors.context,
                 tid,
                 "a UNIX socket",
                 "put it elsewhere, such as /tmp",
@@ -245,12 +246,12 @@ fn anchor(descriptors: &Descriptors, tid: Pid, link: MagicLink) -> Option<Anchor
     {
         return Some(Anchor::Handle(handle));
     }
-    let inode = inode_of(&descriptors.mount, tid, &link.entry())?;
+    let inode = descriptors.tree.inode_of(tid, &link.entry())?;
     (inode & RESERVED_BITS == 0).then_some(Anchor::Inode(inode))
 }
 
 /// Returns whether the node provides the file at the absolute `path`.
-fn is_local(mount: &Shared, tid: Pid, path: &[u8], follows: bool) -> bool {
+fn is_local(tree: &Tree, tid: Pid, path: &[u8], follows: bool) -> bool {
     let is_in_own_proc = match MagicLink::split(path) {
         // The caller has followed the links of guests, so this is a link itself or leads out of `/proc`.
         Some((_, _, rest)) => rest.is_empty() && !follows,
@@ -261,13 +262,13 @@ fn is_local(mount: &Shared, tid: Pid, path: &[u8], follows: bool) -> bool {
         || NODE_DIRECTORIES
             .iter()
             .any(|own| path.starts_with(own.as_bytes()))
-        || is_lent(mount, tid, path)
+        || is_lent(tree, tid, path)
 }
 
 /// Returns whether `path` leads to one of the node's devices or driver files. The deputy cannot see these
 /// files. A relative path starts at the working directory of thread `tid`.
-pub(super) fn is_lent(mount: &Shared, tid: Pid, path: &[u8]) -> bool {
-    let grafts = &mount.files.grafts;
+pub(super) fn is_lent(tree: &Tree, tid: Pid, path: &[u8]) -> bool {
+    let grafts = &tree.grafts;
     let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
     grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
 }
@@ -277,14 +278,14 @@ pub(super) fn is_lent(mount: &Shared, tid: Pid, path: &[u8]) -> bool {
 ///
 /// `tid` is a thread that wants to inspect that guest's descriptors. Returns `None` unless `tid` belongs
 /// to that guest or runs as the same user.
-pub(super) fn readable_guest(mount: &Shared, tid: Pid, pid: Pid) -> Option<(Pid, Pid)> {
-    let (leader, owner) = mount.guests.find_inner(pid)?;
+pub(super) fn readable_guest(context: &Context, tid: Pid, pid: Pid) -> Option<(Pid, Pid)> {
+    let (leader, owner) = context.guests.find_inner(pid)?;
     let user = |tid: Pid| {
         std::fs::metadata(format!("/proc/{tid}"))
             .ok()
             .map(|data| data.uid())
     };
-    (mount.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?).then_some((leader, owner))
+    (context.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?).then_some((leader, owner))
 }
 
 /// Returns the path below `root` to which a link of thread `tid` leads, or `None` if the file has none.

@@ -59,7 +59,7 @@ pub(crate) fn map(
         Use::Unknown if rules.has_split_job.load(Ordering::SeqCst) => CallContext::MapsUnknown(inode),
         Use::Unknown => {
             return calls
-                .mount
+                .context
                 .home
                 .maps(call.pid, inode)
                 .map_err(|_| Errno::EIO)

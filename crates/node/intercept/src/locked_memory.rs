@@ -17,7 +17,7 @@ use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 
 /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
 pub(super) fn lock_memory(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Errno> {
-    if !calls.mount.files.home.is_privileged() || !exceeds_limit(call) {
+    if !calls.context.is_privileged() || !exceeds_limit(call) {
         return Ok(EXECUTE);
     }
     let then = |calls: &Arc<Calls>, mut call: Call, mut reply: Reply| {

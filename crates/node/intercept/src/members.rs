@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{self, Contained, Handler, nr};
-use afield_fuse_server::fs::mapped;
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::UncertainName;
+use afield_context::threads::start;
 use afield_guests::contained::{Job, Member, MemberCall, ToInit};
 use afield_guests::descriptors::is_directory;
 use afield_guests::sys::inodes::fuse_inode;
@@ -17,7 +15,8 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid, proc, ptrace, routes, seccomp};
-use afield_trace::Session;
+use afield_trace::Supervisor as _;
+use afield_tree::UncertainName;
 
 use crate::forward::Forwarder;
 use crate::forwarded::ReplyAction;
@@ -45,7 +44,7 @@ impl MemberCalls {
     /// Starts the thread, which ends with the last member.
     pub fn start(self) -> io::Result<()> {
         let calls = Arc::new(self);
-        afield_fuse_server::session::start("members", move || {
+        start("members", move || {
             if let Err(error) = calls.serve() {
                 tracing::warn!("the calls of a contained job cannot be received: {error}");
                 calls.job.kill();
@@ -95,12 +94,7 @@ impl MemberCalls {
     }
 
     fn receive(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
-        let mount = &self.supervisor.mount;
-        mount
-            .files
-            .handles
-            .transfers
-            .settle_thread(mount, notification.tid);
+        self.supervisor.proxies.settle_thread(notification.tid);
         if self.held.take_approval(&notification) || self.is_local(&notification) {
             return respond(&self.listener, &notification, Answer::Continue);
         }
@@ -112,7 +106,7 @@ impl MemberCalls {
         }
 
         let calls = Arc::clone(self);
-        let started = afield_fuse_server::session::start("held call", move || {
+        let started = start("held call", move || {
             let serve = || calls.handle(&mut Forwarder::new(&calls.supervisor), notification);
             let held = calls.held.hold(&calls.listener, &notification, serve, || {
                 _ = calls.check_pending()
@@ -150,8 +144,12 @@ impl MemberCalls {
     }
 
     fn handle(self: &Arc<Self>, forwarder: &mut Forwarder, notification: Notification) {
-        let mount = &self.supervisor.mount;
-        let member = mount.guests.find_member(notification.tid).ok_or(Errno::ESRCH);
+        let member = self
+            .supervisor
+            .context
+            .guests
+            .find_member(notification.tid)
+            .ok_or(Errno::ESRCH);
 
         match member.and_then(|member| self.decide(forwarder, &notification, &member)) {
             Ok(Verdict::Answer(answer)) => respond(&self.listener, &notification, answer),
@@ -159,16 +157,12 @@ impl MemberCalls {
             Ok(Verdict::Later) => {}
             Ok(Verdict::AwaitData { handle, size }) => {
                 let calls = Arc::clone(self);
-                let again = move |_: &Arc<_>| {
+                let again = move || {
                     if calls.listener.is_waiting(notification.id) {
                         calls.handle(&mut Forwarder::new(&calls.supervisor), notification);
                     }
                 };
-                mount
-                    .files
-                    .handles
-                    .streams
-                    .park(mount, handle, size, Box::new(again));
+                self.supervisor.proxies.park_read(handle, size, Box::new(again));
             }
         }
     }
@@ -192,7 +186,6 @@ impl MemberCalls {
             context: CallContext::None,
         };
 
-        let mount = &self.supervisor.mount;
         match (row.number, row.contained()) {
             (nr::SENDTO, _) if self.is_at_home(notification) => {}
             (nr::SCHED_SETAFFINITY | nr::PRCTL, _) | (_, Contained::Init) => {
@@ -227,24 +220,24 @@ impl MemberCalls {
             return Ok(EXECUTE);
         }
 
-        if mount.files.mapped.is_active()
+        if self.supervisor.tree.has_mappings()
             && (matches!(row.handler, Handler::Send | Handler::Synchronisation) || row.number == nr::SYNC)
         {
-            mapped::flush(mount, Some(call.pid));
+            self.supervisor.fuse.flush_mappings(call.pid);
         }
         handlers::handle(&self.supervisor, forwarder, &mut call)
     }
 
     fn has_other_user(&self, tid: Pid) -> io::Result<bool> {
-        Ok(self.supervisor.mount.files.home.is_privileged() && self.job.has_other_user(tid)?)
+        Ok(self.supervisor.context.is_privileged() && self.job.has_other_user(tid)?)
     }
 
     /// Handles a call by which root becomes another user.
     fn change_user(&self, forwarder: &mut Forwarder, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let mount = &self.supervisor.mount;
-        if mount.files.home.owners().is_some() {
+        let context = &self.supervisor.context;
+        if context.owners().is_some() {
             let text = "a contained job can change its user only on a node that runs as root: use such a node, or start the job as that user";
-            mount
+            context
                 .home
                 .notice(call.pid, text.to_owned())
                 .map_err(|_| Errno::EIO)?;
@@ -292,11 +285,11 @@ impl MemberCalls {
 
     /// The kernel fails `getcwd` if it has dropped the directory's entry, and the deputy is in another directory.
     fn working_directory(&self, call: &InterceptedCall) -> Result<Verdict, Errno> {
-        let (mount, tid) = (&self.supervisor.mount, call.tid);
+        let (context, tree, tid) = (&self.supervisor.context, &self.supervisor.tree, call.tid);
         let shown = proc::link(&format!("{tid}/cwd"))
             .ok()
-            .filter(|_| inode_of(mount, tid, "root") == Some(ROOT_INODE));
-        let Some((shown, inode)) = shown.zip(inode_of(mount, tid, "cwd")) else {
+            .filter(|_| tree.inode_of(tid, "root") == Some(ROOT_INODE));
+        let Some((shown, inode)) = shown.zip(tree.inode_of(tid, "cwd")) else {
             return Ok(EXECUTE);
         };
 
@@ -307,16 +300,16 @@ impl MemberCalls {
                 Ok(memory::write(tid, buffer, &[&path[..], b"\0"].concat()).map(|()| length as i64 + 1)?)
             }
         };
-        if crate::locate::is_lent(mount, tid, &shown)
-            || paths::cached_working_directory(mount, tid, &shown).is_some()
+        if crate::locate::is_lent(tree, tid, &shown)
+            || paths::cached_working_directory(tree, tid, &shown).is_some()
         {
             return Ok(Verdict::Answer(Answer::Result(answer(shown)?)));
         }
 
         let (own, listener, notification) =
-            (Arc::clone(mount), Arc::clone(call.listener), *call.notification);
-        UncertainName::new(inode, &shown).resolve(mount, move |path| {
-            own.with_memory(Box::new(move |_| {
+            (Arc::clone(context), Arc::clone(call.listener), *call.notification);
+        UncertainName::new(inode, &shown).resolve(context, tree, move |path| {
+            own.with_memory(Box::new(move || {
                 if listener.is_waiting(notification.id) {
                     let result = path.and_then(|path| {
                         if path.ends_with(b" (deleted)") {

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::MagicLink;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_guests::links::MagicLink;
 use afield_linux::{Errno, Pid};
+use afield_tree::Tree;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use tracing::debug;
 
@@ -65,9 +65,9 @@ impl NodeDirectories {
     }
 
     /// Returns whether a descriptor or the working directory of thread `tid` is in one of the directories.
-    pub(crate) fn has(&self, mount: &Shared, tid: Pid, link: MagicLink) -> bool {
+    pub(crate) fn has(&self, tree: &Tree, tid: Pid, link: MagicLink) -> bool {
         !self.is_empty()
-            && inode_of(mount, tid, &link.entry()).is_none()
+            && tree.inode_of(tid, &link.entry()).is_none()
             && match std::fs::read_link(format!("/proc/{tid}/{}", link.entry())) {
                 Ok(path) => {
                     let path = path.as_os_str().as_bytes();
@@ -79,13 +79,7 @@ impl NodeDirectories {
     }
 
     /// Resolves an absolute path of a guest whose root directory is `root`.
-    pub(crate) fn route(
-        &self,
-        mount: &Shared,
-        root: &Path,
-        path: &[u8],
-        follows: bool,
-    ) -> Result<Route, Errno> {
+    pub(crate) fn route(&self, tree: &Tree, root: &Path, path: &[u8], follows: bool) -> Result<Route, Errno> {
         if self.is_empty() {
             return Ok(Route::Outside);
         }
@@ -100,7 +94,7 @@ impl NodeDirectories {
                 _ => at.push(name),
             }
 
-            let Ok(target) = self.read_link(mount, &at) else {
+            let Ok(target) = self.read_link(tree, &at) else {
                 return Ok(Route::Inside { exists: false });
             };
             if let Some(target) = target.filter(|_| follows || !names.is_empty()) {
@@ -125,11 +119,9 @@ impl NodeDirectories {
     }
 
     /// Returns the target of a known symbolic link. Fails if the node should have the file, and does not.
-    fn read_link(&self, mount: &Shared, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    fn read_link(&self, tree: &Tree, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let Some((top, rest)) = self.find(path) else {
-            return Ok(mount
-                .files
-                .home
+            return Ok(tree
                 .cached()
                 .cached_link(path.as_os_str().as_bytes())
                 .map(<[u8]>::to_vec));
@@ -152,10 +144,10 @@ fn names_from_end(path: &[u8]) -> Vec<OsString> {
 }
 
 /// Tells the user of thread `tid` that `what` does not work in the node's directories.
-pub(crate) fn report(mount: &Shared, tid: Pid, what: &str, remedy: &str) {
+pub(crate) fn report(context: &Context, tid: Pid, what: &str, remedy: &str) {
     let text = format!("{what} does not work in a directory of --node-dir or --node-volume: {remedy}");
-    if let Some(pid) = mount.guests.pid_of(tid)
-        && let Err(error) = mount.home.notice(pid, text)
+    if let Some(pid) = context.guests.pid_of(tid)
+        && let Err(error) = context.home.notice(pid, text)
     {
         debug!("notifying home: {error}");
     }

@@ -18,8 +18,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::{
     self, CLONE3_AT_HOME, Handler, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
 };
-use afield_fuse_server::fs::mapped;
-use afield_fuse_server::session::start as start_thread;
+use afield_context::threads;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_link::wire::CallContext;
@@ -55,7 +54,7 @@ pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: b
         forwarder: Mutex::new(Forwarder::new(supervisor)),
         receivers: Receivers::new(THREADS_MAX),
     });
-    start_thread("notify", move || syscalls.serve())
+    threads::start("notify", move || syscalls.serve())
 }
 
 /// Receives the calls that one seccomp filter intercepts, and passes them to their handlers.
@@ -115,7 +114,7 @@ impl SyscallSupervisor {
             return;
         };
         let syscalls = Arc::clone(self);
-        if let Err(error) = start_thread(&format!("notify {number}"), move || syscalls.serve()) {
+        if let Err(error) = threads::start(&format!("notify {number}"), move || syscalls.serve()) {
             debug!("no further thread for system calls: {error}");
             self.receivers.leave();
         }
@@ -123,17 +122,17 @@ impl SyscallSupervisor {
 
     /// Any process that observes a call must also see the guest's earlier stores to mapped files.
     fn flush_mappings(self: &Arc<Self>, notification: &Notification) {
-        let mount = &self.supervisor.mount;
-        if mount.files.mapped.is_active()
+        let context = &self.supervisor.context;
+        if self.supervisor.tree.has_mappings()
             && notification.number as u32 != nr::MMAP
-            && let Some(pid) = mount.guests.pid_of(notification.tid)
-            && !mount.guests.is_thread_injected(pid, notification.tid)
+            && let Some(pid) = context.guests.pid_of(notification.tid)
+            && !context.guests.is_thread_injected(pid, notification.tid)
         {
             // Calls that wait at the same time share a flush.
             if self.listener.has_call() {
                 self.add_thread();
             }
-            mapped::flush(mount, Some(pid));
+            self.supervisor.fuse.flush_mappings(pid);
         }
     }
 
@@ -155,20 +154,19 @@ impl SyscallSupervisor {
             );
             Answer::Result(Errno::EPERM.negated())
         };
-        let Some(pid) = self.supervisor.mount.guests.pid_of(tid) else {
-            if self.supervisor.mount.guests.is_new_thread_injected(tid) {
+        let Some(pid) = self.supervisor.context.guests.pid_of(tid) else {
+            if self.supervisor.context.guests.is_new_thread_injected(tid) {
                 return answer(injected());
             }
             // The thread was killed in the meantime.
             return answer(Answer::Result(Errno::ESRCH.negated()));
         };
-        if self.supervisor.mount.guests.is_thread_injected(pid, tid) {
+        if self.supervisor.context.guests.is_thread_injected(pid, tid) {
             // The tracer injected this call while migrating the guest.
             return answer(injected());
         }
 
-        let mount = &self.supervisor.mount;
-        mount.files.handles.transfers.settle_thread(mount, tid);
+        self.supervisor.proxies.settle_thread(tid);
 
         let call = InterceptedCall {
             listener: &self.listener,
@@ -193,7 +191,7 @@ impl SyscallSupervisor {
     fn park(self: &Arc<Self>, notification: &Notification, handle: u64, size: usize) {
         let (syscalls, mut forwarder) = (Arc::clone(self), Forwarder::new(&self.supervisor));
         let notification = *notification;
-        let again = Box::new(move |_: &Arc<_>| {
+        let again = Box::new(move || {
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
                 syscalls.flush_mappings(&notification);
@@ -202,8 +200,7 @@ impl SyscallSupervisor {
                 });
             }
         });
-        let streams = &self.supervisor.mount.files.handles.streams;
-        streams.park(&self.supervisor.mount, handle, size, again);
+        self.supervisor.proxies.park_read(handle, size, again);
     }
 }
 
@@ -213,9 +210,9 @@ fn independent_handler(
 ) -> Option<fn(&SupervisorState, &InterceptedCall) -> Verdict> {
     match syscalls::row(notification.number as u32)?.handler {
         _ if notification.arch != AUDIT_ARCH => None,
-        Handler::Status => {
-            Some(|supervisor, call| status::status(&supervisor.mount, &supervisor.tracer, call))
-        }
+        Handler::Status => Some(|supervisor, call| {
+            status::status(&supervisor.context, &supervisor.tree, &supervisor.tracer, call)
+        }),
         Handler::Readiness => Some(|supervisor, call| {
             home_objects::watch_readiness(
                 &supervisor.calls,

@@ -6,24 +6,25 @@ use std::sync::{Arc, LazyLock};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::fs::handles::{self, HIDDEN_PROC};
-use afield_fuse_server::fs::home::{self, ACCESS_ACL};
-use afield_fuse_server::fs::path_walk::{GuestPath, inode_of};
-use afield_fuse_server::fs::proc::{MagicLink, UncertainName, file_link, unnamed_target};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_file_client::ACCESS_ACL;
+use afield_fuse_device::HIDDEN_PROC;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_guests::links::{MagicLink, file_link};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::{Errno, Pid};
+use afield_proxies::Operation;
 use afield_trace::{Handle, Watch};
+use afield_tree::{GuestPath, Tree, UncertainName, unnamed_target};
 
-use crate::forward::Forwarder;
+use crate::forward::{self, Forwarder};
 use crate::forwarded::ReplyAction;
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict, later, respond};
-use crate::locate::{CWD, Location, NODE_DIRECTORIES, read_path};
-use crate::{Calls, Descriptors, forward, locate};
+use crate::locate::{self, CWD, Location, NODE_DIRECTORIES, read_path};
+use crate::{Calls, Descriptors, FuseActions};
 
 const LABEL: &[u8] = b"security.selinux";
 
@@ -64,7 +65,7 @@ pub(super) fn read_link(
     let Some((owner, link)) = file_link(tid, pid, &path, directory as u32) else {
         return execute;
     };
-    let Some((place, owner)) = locate::readable_guest(&calls.mount, tid, owner) else {
+    let Some((place, owner)) = locate::readable_guest(&calls.context, tid, owner) else {
         return execute;
     };
     let size = (size as i32).max(0) as usize;
@@ -76,8 +77,13 @@ pub(super) fn read_link(
     {
         let pending = call.pending((ReplyAction::Answer, vec![(buffer, size)]), Restart::Always, None);
         // The object is held by the deputy of the descriptor's owner.
-        let what = (0, 0, size);
-        let send = |id| handles::send_operation(&calls.mount, id, owner, HandleOp::Name, handle, what);
+        let send = |id| {
+            Operation {
+                size,
+                ..Operation::for_call(HandleOp::Name, handle)
+            }
+            .send(&calls.proxies, owner, id)
+        };
         return later(calls.begin(pending, false, send));
     }
     let answer = |target: &[u8]| {
@@ -90,8 +96,8 @@ pub(super) fn read_link(
     }
 
     let entry = link.entry();
-    if let Some(name) = UncertainName::of(&calls.mount, place, &entry) {
-        return read_uncertain_link(&calls.mount, call, name, (buffer, size));
+    if let Some(name) = UncertainName::of(&calls.tree, place, &entry) {
+        return read_uncertain_link(&calls.context, &calls.tree, call, name, (buffer, size));
     }
 
     // Files in the sandbox's own `/proc` must show the path by which they were opened.
@@ -109,7 +115,8 @@ pub(super) fn read_link(
 
 /// Completes a `readlink` once it is known whether `name` exists.
 fn read_uncertain_link(
-    mount: &Arc<Shared>,
+    context: &Arc<Context>,
+    tree: &Arc<Tree>,
     call: &InterceptedCall,
     name: UncertainName,
     (buffer, size): (u64, usize),
@@ -126,9 +133,9 @@ fn read_uncertain_link(
         Ok(shown.len() as i64)
     };
 
-    let own = Arc::clone(mount);
-    name.resolve(mount, move |target| {
-        own.with_memory(Box::new(move |_| {
+    let own = Arc::clone(context);
+    name.resolve(context, tree, move |target| {
+        own.with_memory(Box::new(move || {
             if listener.is_waiting(notification.id) {
                 let result = target.and_then(write).unwrap_or_else(Errno::negated);
                 respond(&listener, &notification, Answer::Result(result));
@@ -157,6 +164,7 @@ pub(super) fn change_directory(tracer: &Handle, call: &InterceptedCall) -> Verdi
 /// the file by path, even if the guest used a descriptor.
 pub(super) fn attribute(
     descriptors: &Descriptors,
+    fuse: &dyn FuseActions,
     forwarder: &mut Forwarder,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
@@ -166,7 +174,7 @@ pub(super) fn attribute(
         arguments,
         ..
     } = *call;
-    if let Some(result) = acl_of_open_file(&descriptors.mount, call) {
+    if let Some(result) = acl_of_open_file(&descriptors.tree, fuse, call) {
         return result.map(|()| Verdict::Answer(Answer::Result(0)));
     }
 
@@ -192,7 +200,11 @@ pub(super) fn attribute(
 }
 
 /// Answers `fgetxattr` or `fsetxattr` of a file's ACL, if the file has none before and after.
-fn acl_of_open_file(mount: &Arc<Shared>, call: &InterceptedCall) -> Option<Result<(), Errno>> {
+fn acl_of_open_file(
+    tree: &Tree,
+    fuse: &dyn FuseActions,
+    call: &InterceptedCall,
+) -> Option<Result<(), Errno>> {
     /// The size of an ACL that says no more than a mode.
     const PLAIN_BYTES: u64 = 28;
     let [descriptor, name, value, size, flags, _] = call.arguments;
@@ -201,18 +213,13 @@ fn acl_of_open_file(mount: &Arc<Shared>, call: &InterceptedCall) -> Option<Resul
         return None;
     }
 
-    let inode = inode_of(mount, call.tid, &format!("fd/{}", descriptor as u32))?;
+    let inode = tree.inode_of(call.tid, &format!("fd/{}", descriptor as u32))?;
     if !sets {
-        return mount
-            .files
-            .home
-            .client()
-            .absent_xattr_errno(inode, ACCESS_ACL)
-            .map(Err);
+        return tree.client().absent_xattr_errno(inode, ACCESS_ACL).map(Err);
     }
     let mut acl = [0; PLAIN_BYTES as usize];
     memory::read(call.tid, value, &mut acl).ok()?;
-    home::set_acl(mount, call.pid, inode, &acl).map(Ok)
+    fuse.set_acl(call.pid, inode, &acl).map(Ok)
 }
 
 /// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`
@@ -231,7 +238,7 @@ fn forward_attribute(
     } = *call;
     let follows = matches!(number, nr::GETXATTR | nr::SETXATTR | nr::REMOVEXATTR);
     let location = locate::locate_at_home(descriptors, tid, directory, path, follows).filter(|location| {
-        location.handle().is_some() || is_forwarded_attribute(&descriptors.mount, tid, number, arguments[1])
+        location.handle().is_some() || is_forwarded_attribute(&descriptors.context, tid, number, arguments[1])
     });
     let named = location.as_ref().and_then(|location| location.named.clone());
     let Some(path) = location.and_then(Location::path) else {
@@ -246,7 +253,7 @@ fn forward_attribute(
     };
 
     let inode = match number {
-        nr::GETXATTR | nr::LGETXATTR => acl_query_inode(&descriptors.mount, tid, &named, arguments[1])?,
+        nr::GETXATTR | nr::LGETXATTR => acl_query_inode(&descriptors.tree, tid, &named, arguments[1])?,
         _ => None,
     };
     let context = inode.map_or(CallContext::None, CallContext::AclOf);
@@ -262,33 +269,27 @@ fn forward_attribute(
 /// # Errors
 ///
 /// The cached errno, if home has already reported that the file lacks this ACL.
-fn acl_query_inode(
-    mount: &Shared,
-    tid: Pid,
-    path: &Option<Vec<u8>>,
-    name: u64,
-) -> Result<Option<u64>, Errno> {
-    let home = &mount.files.home;
+fn acl_query_inode(tree: &Tree, tid: Pid, path: &Option<Vec<u8>>, name: u64) -> Result<Option<u64>, Errno> {
     let name = memory::read_string(tid, name, 255).unwrap_or_default();
     let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
     let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_") || name == LABEL) else {
         return Ok(None);
     };
-    let Some(directory) = way.directory(mount, tid) else {
+    let Some(directory) = way.directory(tree, tid) else {
         return Ok(None);
     };
     let node = match way.split().1 {
         b"." => Some(directory),
-        last => home.cached().cached_entry(directory, last),
+        last => tree.cached().cached_entry(directory, last),
     };
-    match node.and_then(|node| home.client().absent_xattr_errno(node, &name)) {
+    match node.and_then(|node| tree.client().absent_xattr_errno(node, &name)) {
         Some(errno) => Err(errno),
         None => Ok(node),
     }
 }
 
 /// Returns whether a call on the extended attribute `name` must be executed by the deputy.
-fn is_forwarded_attribute(mount: &Shared, tid: Pid, number: u32, name: u64) -> bool {
+fn is_forwarded_attribute(context: &Context, tid: Pid, number: u32, name: u64) -> bool {
     let name = memory::read_string(tid, name, 255).unwrap_or_default();
     let gets = matches!(number, nr::GETXATTR | nr::LGETXATTR);
     if name.starts_with(b"system.posix_acl_")
@@ -298,7 +299,7 @@ fn is_forwarded_attribute(mount: &Shared, tid: Pid, number: u32, name: u64) -> b
         true
     } else if gets {
         // The kernel shows file capabilities correctly only if the sandbox maps home's root user.
-        name == b"security.capability" && mount.files.home.owners().is_some()
+        name == b"security.capability" && context.owners().is_some()
     } else {
         name.starts_with(b"security.")
     }
@@ -431,13 +432,13 @@ pub(super) fn make_device(
 /// the node's kernel. A change to any other owner fails with `EPERM`, since it would need privileges at
 /// home.
 pub(super) fn change_owner(
-    mount: &Shared,
+    context: &Context,
     forwarder: &mut Forwarder,
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
     let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
     let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
-    let owners = mount.files.home.owners();
+    let owners = context.owners();
     if owners.is_none_or(|owners| owners.are_mapped(owner)) {
         return Ok(EXECUTE);
     }
@@ -454,7 +455,7 @@ pub(super) fn set_file_flags(
     call: &InterceptedCall,
 ) -> Result<Verdict, Errno> {
     let InterceptedCall { tid, arguments, .. } = *call;
-    if !descriptors.mount.files.home.is_privileged() {
+    if !descriptors.context.is_privileged() {
         return Ok(Verdict::Answer(Answer::Continue));
     }
     match locate::locate_at_home(descriptors, tid, arguments[0] as u32, b"", true).and_then(|file| file.named)
@@ -495,14 +496,14 @@ pub(super) fn working_directory(
     if NODE_DIRECTORIES
         .iter()
         .any(|own| path.starts_with(own.as_bytes()))
-        || locate::is_lent(&descriptors.mount, tid, &path)
+        || locate::is_lent(&descriptors.tree, tid, &path)
         || descriptors
             .directories
-            .has(&descriptors.mount, tid, MagicLink::at(CWD))
+            .has(&descriptors.tree, tid, MagicLink::at(CWD))
     {
         return Ok(Verdict::Answer(Answer::Continue));
     }
-    if let Some(name) = cached_working_directory(&descriptors.mount, tid, &path) {
+    if let Some(name) = cached_working_directory(&descriptors.tree, tid, &path) {
         if (arguments[1] as usize) < name.len() {
             return Err(Errno::ERANGE);
         }
@@ -519,14 +520,12 @@ pub(super) fn working_directory(
 ///
 /// On success, returns `path` with a NUL appended. This requires every component to be cached on the node
 /// and watched for changes by home.
-pub(super) fn cached_working_directory(mount: &Shared, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn cached_working_directory(tree: &Tree, tid: Pid, path: &[u8]) -> Option<Vec<u8>> {
     let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
     let (mount_id, node) = fuse_inode(&place("cwd")?)?;
     // After `chroot`, only home can resolve the path.
     let (_, root) = fuse_inode(&place("root")?)?;
-    let files = &mount.files;
-    let leads_there = root == ROOT_INODE
-        && files.mount_points.is_mount(mount_id)
-        && files.home.cached().leads_to(path, node);
+    let leads_there =
+        root == ROOT_INODE && tree.mounts.is_mount(mount_id) && tree.cached().leads_to(path, node);
     leads_there.then(|| [path, b"\0"].concat())
 }

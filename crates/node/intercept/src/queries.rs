@@ -2,8 +2,8 @@
 //! `PR_SET_NAME`.
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::facts::FactQuery;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::facts::FactQuery;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
@@ -22,11 +22,11 @@ const NAME_BYTES_MAX: usize = 15;
 /// Answers a system call such as `getppid` or `getpgrp` without asking home. Returns `None` if the node
 /// has no valid cached result.
 pub(crate) fn answer_from_cache(
-    mount: &Shared,
+    context: &Context,
     families: &SharedProcessTree,
     call: &mut InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
-    threads::targets_single_thread(mount, call.number, &mut call.arguments, call.tid);
+    threads::targets_single_thread(context, call.number, &mut call.arguments, call.tid);
     let (tid, pid) = call.caller();
     // The node learns of a deputy's exit before any other message from home can reveal it.
     if call.number == nr::GETPPID
@@ -37,7 +37,7 @@ pub(crate) fn answer_from_cache(
     let Some((question, place)) = FactQuery::of(call.number, &call.arguments, pid) else {
         return Ok(None);
     };
-    let Some(mut cached) = mount.facts.get(pid, question) else {
+    let Some(mut cached) = context.facts.get(pid, question) else {
         return Ok(None);
     };
 
@@ -46,8 +46,8 @@ pub(crate) fn answer_from_cache(
             return Err(Errno::EINVAL);
         }
         FactQuery::Times | FactQuery::Ticks => {
-            cached.result = mount.facts.ticks(cached.result);
-            calls::add_own_times(mount, tid, &mut cached.data);
+            cached.result = context.facts.ticks(cached.result);
+            calls::add_own_times(context, tid, &mut cached.data);
         }
         _ => {}
     }
@@ -77,25 +77,25 @@ pub(crate) fn control_process(
         libc::PR_SET_DUMPABLE if call.arguments[1] == 0 && !rustix::process::geteuid().is_root() => {
             calls.migrate_home_for(call, ReplyAction::Answer).map(Some)
         }
-        libc::PR_SET_NAME => set_name(&calls.mount, call).map(Some),
+        libc::PR_SET_NAME => set_name(&calls.context, call).map(Some),
         _ => {
             filters::check_program(call.tid, call.number, &call.arguments)?;
-            answer_from_cache(&calls.mount, &calls.families, call)
+            answer_from_cache(&calls.context, &calls.families, call)
         }
     }
 }
 
 /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
-fn set_name(mount: &Shared, call: &InterceptedCall) -> Result<Verdict, Errno> {
+fn set_name(context: &Context, call: &InterceptedCall) -> Result<Verdict, Errno> {
     let (tid, pid) = call.caller();
-    if mount.guests.leader_of(pid) == Some(tid) {
+    if context.guests.leader_of(pid) == Some(tid) {
         let place = call.arguments[1];
         let name = memory::read_string(tid, place, NAME_BYTES_MAX).or_else(|_| {
             let mut name = vec![0; NAME_BYTES_MAX];
             memory::read(tid, place, &mut name).map(|()| name)
         });
         let name = name?;
-        if let Err(error) = mount.home.name(pid, name) {
+        if let Err(error) = context.home.name(pid, name) {
             debug!("notifying home: {error}");
         }
     }

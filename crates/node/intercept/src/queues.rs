@@ -35,7 +35,7 @@ pub(super) fn notify_of_message(
             .map_or(0, |word| i32::from_ne_bytes(*word))
     };
     let (number, how) = (word(8) as u32, word(12));
-    let handles = &calls.mount.files.handles;
+    let handles = calls.proxies.handles();
     let handle = match how {
         libc::SIGEV_THREAD => descriptors.home_handle(call.tid, number),
         _ => None,

@@ -82,7 +82,7 @@ fn shared_object(descriptors: &Descriptors, call: &InterceptedCall) -> Option<Ma
     let file = look_up(call.tid, number as u32)?;
     // Until it is passed over a socket, a memfd of the node reaches only the guest's descendants, which stay
     // with it.
-    if !descriptors.mount.files.mount_points.is_mount(file.mount) {
+    if !descriptors.tree.mounts.is_mount(file.mount) {
         return None;
     }
     let link = format!("/proc/{}/fd/{number}", call.tid);
@@ -93,7 +93,7 @@ fn shared_object(descriptors: &Descriptors, call: &InterceptedCall) -> Option<Ma
     let may_change = is_writable
         || descriptors.home_handle(call.tid, number as u32).is_some()
         || fuse_inode(&CString::new(link).ok()?)
-            .is_some_and(|(_, inode)| descriptors.mount.files.home.cached().is_written_elsewhere(inode));
+            .is_some_and(|(_, inode)| descriptors.tree.cached().is_written_elsewhere(inode));
     match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
         Mapped::File if !is_writable => Some(Mapped::ChangingFile),
         _ if descriptors.mappings.classify(path.as_os_str().as_bytes()) == Use::Locks => {

@@ -4,11 +4,11 @@ use std::io;
 
 use afield_abi::semaphore::BYTES;
 use afield_abi::syscalls::Restart;
-use afield_fuse_server::fs::{self, handles, mapped};
 use afield_image::Clocks;
 use afield_link::wire::HandleOp;
 use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Errno, Pid, memory};
+use afield_proxies::Operation;
 use afield_trace::{Order, SemaphoreAccess, semaphore_at};
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
@@ -38,11 +38,11 @@ impl Calls {
 
     fn send_access(&self, id: u64, access: &SemaphoreAccess) -> io::Result<()> {
         // The semaphore's next holder must see what the guest did before.
-        if self.mount.files.mapped.is_active() {
-            mapped::flush(&self.mount, Some(access.pid));
+        if self.tree.has_mappings() {
+            self.fuse.flush_mappings(access.pid);
         }
-        if self.mount.files.home.has_locks() {
-            fs::drain_requests(&self.mount)?;
+        if self.tree.has_locks() {
+            self.fuse.drain_requests()?;
         }
 
         let instruction = access.registers.instruction_pointer();
@@ -51,15 +51,13 @@ impl Calls {
         let (start, length) = read(instruction.saturating_sub(REACH_BYTES)).or_else(|_| read(instruction))?;
 
         let data = [access.registers.as_bytes(), &code[..length]].concat();
-        let what = (start as i64, access.address & !(page_bytes() - 1), 0);
-        handles::send_operation_with(
-            &self.mount,
-            id,
-            access.pid,
-            (HandleOp::Interpret, access.handle),
-            what,
-            (&data, 0),
-        )
+        Operation {
+            offset: start as i64,
+            argument: access.address & !(page_bytes() - 1),
+            data: &data,
+            ..Operation::for_call(HandleOp::Interpret, access.handle)
+        }
+        .send(&self.proxies, access.pid, id)
         .map_err(io::Error::from)
     }
 
@@ -101,13 +99,16 @@ pub(super) fn futex(
         ),
     };
 
-    let what = (
-        timeout_ns,
-        bits << 32 | u64::from(value as u32),
-        (address % BYTES) as usize,
-    );
     let pending = call.pending((ReplyAction::Answer, Vec::new()), restart, None);
-    let send = |id| handles::send_operation(&calls.mount, id, call.pid, op, handle, what);
+    let send = |id| {
+        Operation {
+            offset: timeout_ns,
+            argument: bits << 32 | u64::from(value as u32),
+            size: (address % BYTES) as usize,
+            ..Operation::for_call(op, handle)
+        }
+        .send(&calls.proxies, call.pid, id)
+    };
     later(calls.begin(pending, op == HandleOp::FutexWait, send))
 }
 

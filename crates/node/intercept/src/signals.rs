@@ -1,7 +1,7 @@
 //! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -37,9 +37,9 @@ const MASK_BYTES: u64 = 8;
 
 /// Returns whether a guest has called `execve` since it was forked, according to the flags in
 /// `/proc/PID/stat`.
-pub(super) fn has_executed(mount: &Shared, pid: Pid) -> bool {
+pub(super) fn has_executed(context: &Context, pid: Pid) -> bool {
     const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
-    let leader = mount.guests.leader_of(pid);
+    let leader = context.guests.leader_of(pid);
     leader
         .and_then(|leader| Stat::of(leader).ok()?.field::<u64>(9))
         .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
@@ -73,10 +73,10 @@ pub(super) fn set_action(
     let [handler, flags] = [0, 8].map(word);
     let wanted = SigchldDisposition::new(handler, flags);
     if signal as i32 != libc::SIGCHLD {
-        let sent = calls.mount.home.ignores(pid, signal as u32, wanted.ignored);
+        let sent = calls.context.home.ignores(pid, signal as u32, wanted.ignored);
         return sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE));
     }
-    let known = match calls.mount.guests.lock().process_mut(pid) {
+    let known = match calls.context.guests.lock().process_mut(pid) {
         Some(process) => std::mem::replace(&mut process.sigchld, wanted),
         None => return Ok(EXECUTE),
     };
@@ -87,7 +87,7 @@ pub(super) fn set_action(
         true => Ok(EXECUTE),
         false if known.keeps_zombies() && wanted.keeps_zombies() => {
             let sent = calls
-                .mount
+                .context
                 .home
                 .set(pid, Setting::NoChildStops(wanted.flags != 0));
             sent.map_err(|_| Errno::EIO).and(Ok(EXECUTE))
@@ -105,11 +105,11 @@ pub(super) fn signal(
     forwarder: &mut Forwarder,
     call: &mut InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
-    threads::targets_single_thread(&calls.mount, call.number, &mut call.arguments, call.tid);
+    threads::targets_single_thread(&calls.context, call.number, &mut call.arguments, call.tid);
     // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
     let follows_hangup = Pid::new(call.arguments[0] as u32) != call.pid
         && calls
-            .mount
+            .context
             .guests
             .lock()
             .process_mut(call.pid)
@@ -117,7 +117,7 @@ pub(super) fn signal(
     if !follows_hangup && signals_guest(calls, call) {
         return Ok(Some(Verdict::Later));
     }
-    match threads::after_killing(&calls.mount, call.number, &call.arguments) {
+    match threads::after_killing(&calls.context, call.number, &call.arguments) {
         Some(then) => forwarder.forward(call, then).map(Some),
         None => Ok(None),
     }
@@ -133,7 +133,7 @@ fn signals_guest(calls: &Calls, call: &InterceptedCall) -> bool {
     let (target, signal) = (Pid::new(arguments[0] as u32), arguments[1] as i32);
     // A migrating guest gets its signals through home.
     let is_here =
-        calls.mount.guests.process(target) == Some(true) && !calls.mount.guests.is_departing(target);
+        calls.context.guests.process(target) == Some(true) && !calls.context.guests.is_departing(target);
     if target.as_raw() <= 0 || must_be_sent_by_home(signal) || !is_here {
         return false;
     }
@@ -161,7 +161,7 @@ pub(super) fn signal_thread(
     if target as i32 <= 0 || arguments[0] as i32 <= 0 {
         return Err(Errno::EINVAL);
     }
-    match calls.mount.guests.find_inner(Pid::new(target)) {
+    match calls.context.guests.find_inner(Pid::new(target)) {
         Some((_, owner)) if number != nr::TKILL && owner != Pid::new(arguments[0] as u32) => {
             Err(Errno::ESRCH)
         }
@@ -208,7 +208,7 @@ pub(super) fn signal_natively(calls: &Calls, call: &InterceptedCall, target: Pid
     // The signal becomes pending only some time after this answer.
     call.answer(Answer::Continue);
     let waiting = {
-        let register = calls.mount.guests.lock();
+        let register = calls.context.guests.lock();
         let threads = register
             .process(target)
             .map(|process| process.threads.as_slice())

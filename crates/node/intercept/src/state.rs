@@ -1,23 +1,36 @@
 //! State shared by the threads that handle guests' intercepted system calls.
 
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::Sender;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use afield_fuse_server::session::{Session, Shared};
-use afield_trace::{Handle, Orders};
+use afield_context::Context;
+use afield_context::threads::Queue;
+use afield_proxies::Proxies;
+use afield_trace::Handle;
+use afield_tree::Tree;
 
-use crate::mounted::SessionRef;
+use crate::installer::Installer;
 use crate::segments::Segments;
 use crate::sockets::Sockets;
-use crate::{Calls, Descriptors, MemoryTask};
+use crate::{Calls, Descriptors, FuseActions, MemoryTask};
+
+/// The parts of a session that exist before the syscall supervisor, and that it uses.
+#[derive(Debug)]
+pub struct LowerParts {
+    pub context: Arc<Context>,
+    pub tree: Arc<Tree>,
+    pub proxies: Arc<Proxies>,
+    pub fuse: Arc<dyn FuseActions>,
+    pub tracer: Arc<Handle>,
+}
 
 /// The parts that handle the intercepted system calls of one sandbox's guests. Only dispatchers take all of them.
 #[derive(Debug)]
 pub struct SupervisorState {
-    /// The connection to home, the guest registry and the FUSE server.
-    pub mount: Arc<Shared>,
-    /// Handle to the tracer thread.
+    pub context: Arc<Context>,
+    pub tree: Arc<Tree>,
+    pub proxies: Arc<Proxies>,
+    pub(crate) fuse: Arc<dyn FuseActions>,
     pub tracer: Arc<Handle>,
     pub calls: Arc<Calls>,
     pub descriptors: Arc<Descriptors>,
@@ -31,32 +44,30 @@ pub struct SupervisorState {
 }
 
 impl SupervisorState {
-    /// Creates the shared state for handling guests' intercepted system calls.
-    ///
-    /// `mount` builds the FUSE server's state. It is a callback because the two states refer to each other.
-    /// `memory` sends tasks to the thread that accesses guest memory.
+    /// `memory` is the queue of the thread that accesses guest memory.
     pub fn new(
-        mount: impl FnOnce(Box<dyn Session>) -> Shared,
-        orders: Orders,
+        parts: LowerParts,
+        installer: Arc<Installer>,
         segments: Segments,
         queues: Option<OwnedFd>,
         has_cpu_limit: bool,
-        memory: Sender<MemoryTask>,
-    ) -> Arc<Self> {
-        Arc::new_cyclic(|supervisor| {
-            let mount = Arc::new(mount(Box::new(SessionRef(Weak::clone(supervisor)))));
-            let tracer = Arc::new(Handle::new(Arc::clone(&mount), orders));
-            let descriptors = Arc::new(Descriptors::new(&mount));
-            Self {
-                calls: Arc::new(Calls::new(&mount, &tracer, &descriptors.installer, memory)),
-                mount,
-                tracer,
-                descriptors,
-                sockets: Arc::default(),
-                segments: Arc::new(segments),
-                queues,
-                has_cpu_limit,
-            }
-        })
+        memory: Queue<MemoryTask>,
+    ) -> Self {
+        let calls = Arc::new(Calls::new(&parts, &installer, memory));
+        let descriptors = Arc::new(Descriptors::new(&parts, installer));
+
+        Self {
+            context: parts.context,
+            tree: parts.tree,
+            proxies: parts.proxies,
+            fuse: parts.fuse,
+            tracer: parts.tracer,
+            calls,
+            descriptors,
+            sockets: Arc::default(),
+            segments: Arc::new(segments),
+            queues,
+            has_cpu_limit,
+        }
     }
 }

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::fs::home::{self, StatCall};
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::fs::proc::MagicLink;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_file_client::StatCall;
+use afield_guests::links::MagicLink;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
 use afield_trace::{Handle, Order, encode_status};
+use afield_tree::Tree;
 
 use crate::intercepted::{InterceptedCall, Verdict};
 use crate::locate::{CWD, read_path};
@@ -21,8 +21,13 @@ use crate::locate::{CWD, read_path};
 /// The flags with which a cached result is still right.
 const PLAIN_FLAGS: i32 = libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW | libc::AT_NO_AUTOMOUNT;
 
-pub(super) fn status(mount: &Arc<Shared>, tracer: &Handle, call: &InterceptedCall) -> Verdict {
-    if let Some(result) = answer_from_cache(mount, call) {
+pub(super) fn status(
+    context: &Arc<Context>,
+    tree: &Arc<Tree>,
+    tracer: &Handle,
+    call: &InterceptedCall,
+) -> Verdict {
+    if let Some(result) = answer_from_cache(context, tree, call) {
         return Verdict::Answer(Answer::Result(result.err().map_or(0, Errno::negated)));
     }
 
@@ -35,7 +40,11 @@ pub(super) fn status(mount: &Arc<Shared>, tracer: &Handle, call: &InterceptedCal
 }
 
 /// Returns `None` to leave the call to the kernel, which also reports bad arguments.
-fn answer_from_cache(mount: &Arc<Shared>, call: &InterceptedCall) -> Option<Result<(), Errno>> {
+fn answer_from_cache(
+    context: &Arc<Context>,
+    tree: &Arc<Tree>,
+    call: &InterceptedCall,
+) -> Option<Result<(), Errno>> {
     let (tid, [first, second, third, fourth, fifth, _]) = (call.tid, call.arguments);
     let (directory, path, flags, mask, target) = match call.number {
         nr::STAT => (CWD, Some(first), 0, 0, second),
@@ -58,15 +67,15 @@ fn answer_from_cache(mount: &Arc<Shared>, call: &InterceptedCall) -> Option<Resu
         _ => MagicLink::at(directory),
     };
     let asked = StatCall {
-        from: inode_of(mount, tid, &start.entry())?,
+        from: tree.inode_of(tid, &start.entry())?,
         path: &path,
         follows: flags & libc::AT_SYMLINK_NOFOLLOW == 0 && !path.is_empty(),
         wants_birth: mask & libc::STATX_BTIME != 0,
     };
 
-    match home::status(mount, asked)? {
+    match tree.status(asked)? {
         Ok(file) => {
-            let shown = encode_status(mount, call.pid, file, call.number == nr::STATX);
+            let shown = encode_status(context, tree, call.pid, file, call.number == nr::STATX);
             memory::write(tid, target, &shown).ok().map(Ok)
         }
         Err(errno) => Some(Err(errno)),

@@ -1,4 +1,4 @@
-//! Implements [`afield_trace::Session`], the callbacks used by the thread that traces guests. They record
+//! Implements [`afield_trace::Supervisor`], the callbacks used by the thread that traces guests. They record
 //! forks and exits, and cancel forwarded system calls.
 
 use std::sync::atomic::Ordering;
@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
-use afield_trace::{SemaphoreAccess, Session};
+use afield_trace::{SemaphoreAccess, Supervisor};
 
 use crate::forwarded::ReplyAction;
 use crate::{SupervisorState, waits};
 
-impl Session for SupervisorState {
+impl Supervisor for SupervisorState {
     fn record_signal(&self, pid: Pid, siginfo: &[u8; INFO_BYTES]) -> bool {
         waits::record_signal(&self.calls, pid, siginfo)
     }
@@ -55,11 +55,11 @@ impl Session for SupervisorState {
             return;
         };
         if !self.calls.families.lock().cancel_wait(call.pid, id) {
-            self.mount.cancel(id);
+            self.proxies.cancel(id);
         }
         if let ReplyAction::Install(gift) = call.then {
             // Home may already have created the object.
-            self.mount.files.handles.forget(gift.handle);
+            self.proxies.handles().forget(gift.handle);
             self.calls.close_object(call.pid, gift.handle);
         }
     }
@@ -68,14 +68,14 @@ impl Session for SupervisorState {
         for id in self.calls.ids_of_calls(|call| call.pid == pid) {
             self.abandon_call(id);
         }
-        self.mount.files.end_requests_of(pid);
+        self.proxies.end_requests_of(pid);
     }
 
     fn threads_under_timer(&self) -> Vec<Pid> {
         if !self.calls.timers.load(Ordering::Acquire) {
             return Vec::new();
         }
-        let register = self.mount.guests.lock();
+        let register = self.context.guests.lock();
         let mut threads = Vec::new();
         for pid in register.pids() {
             let Some(process) = register.process(pid).filter(|process| process.timers) else {
@@ -85,6 +85,12 @@ impl Session for SupervisorState {
             threads.extend(process.threads.iter().filter(waiting));
         }
         threads
+    }
+
+    fn flush_closes(&self) {
+        if let Err(error) = self.fuse.drain_requests() {
+            tracing::debug!("the FUSE server: {error}");
+        }
     }
 
     fn call_count(&self) -> usize {

@@ -1,7 +1,7 @@
 //! `splice`, `sendfile` and `copy_file_range`, which the node's kernel executes on proxy files.
 //!
 //! It would read the source through its page cache, at its own position and up to the size that it last saw. With
-//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_fuse_server::fs::handles::offsets`]).
+//! `O_DIRECT`, each read reaches home like a `read` call instead ([`afield_proxies`]).
 //!
 //! That kernel does not take a proxy file for a pipe, so `tee` and `vmsplice` on one move the process home. A `splice` that
 //! depends on one fails instead, if the program [`falls_back`].
@@ -10,20 +10,18 @@ use std::fs::File;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::fs::handles::offsets::Transfer;
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_link::wire::{CallHeader, HandleOp};
-use afield_linux::proc::{Census, FileClass, Holders};
-use afield_linux::{Errno, Pid, proc};
+use afield_linux::proc::{self, Census, FileClass, Holders};
+use afield_linux::{Errno, Pid};
+use afield_proxies::{Proxies, Transfer};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
 use crate::forward::homecoming_header;
 use crate::inquiries::Inquiry;
-
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 use crate::members::is_on_fuse;
 use crate::{Calls, Descriptors};
@@ -43,8 +41,7 @@ pub(crate) fn splice(
         let handles = [first, third]
             .into_iter()
             .filter_map(|number| Some(descriptors.open_file(call.tid, number)?.0));
-        let streams =
-            Vec::from_iter(handles.filter(|&handle| !calls.mount.files.handles.is_seekable(handle)));
+        let streams = Vec::from_iter(handles.filter(|&handle| !calls.proxies.handles().is_seekable(handle)));
         if !streams.is_empty() {
             if falls_back(calls, call) {
                 return Err(Errno::EINVAL);
@@ -69,7 +66,7 @@ pub(crate) fn splice(
     let Some((handle, source)) = descriptors.open_file(call.tid, number) else {
         // A contained job has the node's own `/proc`.
         if is_synthetic(call.tid, number)
-            && (!calls.mount.guests.are_contained() || is_on_fuse(call.tid, number))
+            && (!calls.context.guests.are_contained() || is_on_fuse(call.tid, number))
         {
             bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
         }
@@ -79,14 +76,14 @@ pub(crate) fn splice(
             .map_or(Ok(EXECUTE), |(handle, _)| Ok(refer_pipe(calls, call, handle)));
     };
 
-    let is_seekable = calls.mount.files.handles.is_seekable(handle);
+    let is_seekable = calls.proxies.handles().is_seekable(handle);
     if is_seekable && call.number == nr::SENDFILE {
         if call.arguments[2] == 0 {
             check_target(descriptors, call, handle, first)?;
         }
         let transfer = Transfer::new(call.pid, (number, source), handle)
             .with_visible_writes(is_on_fuse(call.tid, first));
-        calls.mount.files.handles.transfers.begin(call.tid, transfer);
+        calls.proxies.begin_transfer(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
         bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
@@ -150,8 +147,8 @@ pub(crate) fn copy_range(
         _ => {}
     }
 
-    let (mount, copy) = (
-        &calls.mount,
+    let (proxies, copy) = (
+        &calls.proxies,
         RangeCopy {
             source,
             target,
@@ -159,15 +156,11 @@ pub(crate) fn copy_range(
         },
     );
     if let Some(handle) = source.handle {
-        mount
-            .files
-            .handles
-            .transfers
-            .settle_file(mount, call.caller(), handle);
+        proxies.settle_file(call.caller(), handle);
     }
 
     let inquiry = Inquiry::new(calls, call);
-    match target.handle.filter(|_| target.inode(&calls.mount).is_none()) {
+    match target.handle.filter(|_| target.inode(&calls.proxies).is_none()) {
         Some(handle) => inquiry.stat(handle, move |inquiry, _| copy.measure(inquiry)),
         None => copy.measure(inquiry),
     }
@@ -205,9 +198,9 @@ impl End {
         }))
     }
 
-    fn inode(&self, mount: &Shared) -> Option<u64> {
+    fn inode(&self, proxies: &Proxies) -> Option<u64> {
         self.handle.map_or(Some(self.file.inode), |handle| {
-            mount.files.handles.home_inode(handle)
+            proxies.handles().home_inode(handle)
         })
     }
 }
@@ -252,7 +245,8 @@ impl RangeCopy {
         // The node's kernel takes each open file at home for another inode, so it notices no overlap.
         let rest = size.saturating_sub(start).max(0);
         let distance = target.start.map_or(0, |other| other.abs_diff(start));
-        if source.inode(&calls.mount) == target.inode(&calls.mount) && distance < length.min(rest as u64) {
+        if source.inode(&calls.proxies) == target.inode(&calls.proxies) && distance < length.min(rest as u64)
+        {
             return inquiry.execute_unless(Err(Errno::EINVAL));
         }
 
@@ -260,7 +254,7 @@ impl RangeCopy {
             let transfer = Transfer::new(call.pid, (source.number, source.file), handle)
                 .with_visible_writes(is_on_fuse(call.tid, target.number));
             let transfer = transfer.limited(source.start.unwrap_or(source.file.offset), rest);
-            calls.mount.files.handles.transfers.begin(call.tid, transfer);
+            calls.proxies.begin_transfer(call.tid, transfer);
             bypass_page_cache(calls, (call.tid, call.pid), source.number, true)
         });
         inquiry.execute_unless(prepared);
@@ -318,7 +312,11 @@ fn bypass_page_cache(
 ) -> Result<(), Errno> {
     calls
         .installer
-        .set_direct(calls.mount.guests.process_in_sandbox(tid, pid), number, refreshes)
+        .set_direct(
+            calls.context.guests.process_in_sandbox(tid, pid),
+            number,
+            refreshes,
+        )
         .map_err(|error| {
             debug!("descriptor {number} of {pid}: {error}");
             Errno::EINVAL
@@ -358,7 +356,7 @@ fn is_pipe(tid: Pid, number: u32) -> bool {
 ///
 /// Those calls are buffered, whereas a `splice` at home would take a round trip for each pipeful.
 fn falls_back(calls: &Calls, call: &InterceptedCall) -> bool {
-    let register = calls.mount.guests.lock();
+    let register = calls.context.guests.lock();
     call.number == nr::SPLICE
         && register
             .process(call.pid)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::nr;
+use afield_context::{exits, receipts};
 use afield_guests::Process;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::signals::{self, info};
@@ -65,7 +66,7 @@ pub(super) fn wait_for_child(
             return Err(Errno::EINVAL);
         }
         let descriptor = look_up(call.tid, number as u32).ok_or(Errno::EBADF)?;
-        let process = descriptors.mount.guests.pid_of_pidfd(&descriptor);
+        let process = descriptors.context.guests.pid_of_pidfd(&descriptor);
         call.arguments[0] = libc::P_PID.into();
         call.arguments[1] = u64::from(process.ok_or(Errno::EBADF)?);
     }
@@ -128,7 +129,7 @@ pub fn forward_later(calls: &Calls, left: Vec<PendingWait>) {
 /// connection to home is closing.
 fn ask_home(calls: &Calls, left: &[PendingWait]) {
     for PendingWait { id, payload, .. } in left {
-        if let Err(error) = calls.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
+        if let Err(error) = calls.context.writer.write_frame(Kind::Call, *id, &[payload]) {
             debug!("asking home about children: {error}");
         }
         calls.cancel_if_wanted(*id);
@@ -180,8 +181,8 @@ pub(crate) fn kill(calls: &Calls, pid: Pid) -> bool {
         families.defer_all_to_home()
     };
     forward_later(calls, left);
-    calls.mount.guests.job(pid).inspect(|job| job.kill());
-    let leader = calls.mount.guests.leader_of(pid);
+    calls.context.guests.job(pid).inspect(|job| job.kill());
+    let leader = calls.context.guests.leader_of(pid);
     if let Some(leader) = leader
         && let Err(error) = signals::kill(leader, libc::SIGKILL)
     {
@@ -194,7 +195,7 @@ pub(crate) fn kill(calls: &Calls, pid: Pid) -> bool {
 /// gets when `pid` exits, or `None` if the two are siblings (`CLONE_PARENT`).
 pub fn record_fork(calls: &Calls, maker: Pid, pid: Pid, exit_signal: Option<i32>) {
     let keeps = |child: &Process| child.sigchld.keeps_zombies();
-    let keeps = calls.mount.guests.lock().process(pid).is_some_and(keeps);
+    let keeps = calls.context.guests.lock().process(pid).is_some_and(keeps);
     let mut register = calls.families.lock();
     let left = match exit_signal {
         Some(libc::SIGCHLD) => None,
@@ -214,20 +215,15 @@ pub fn ended(calls: &Calls, pid: Pid, status: i32, usage: Usage) {
     let _order = calls.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = calls.families.lock().ended(pid, status, usage);
-    let mount = &calls.mount;
-    mount.writer.holding(|| {
-        afield_fuse_server::fs::home::report_opened(mount);
-        afield_fuse_server::fs::home::cached_opens::note_exit(mount);
-    });
+    let context = &calls.context;
+    context.writer.holding(|| calls.fuse.report_opens());
     if ended.parent.is_none() {
         // Otherwise a session that ends with its job would keep writes that have arrived.
-        mount
-            .writer
-            .holding(|| afield_fuse_server::fs::receipts::ask(mount));
+        context.writer.holding(|| receipts::ask(context));
     }
-    let report = || afield_fuse_server::fs::exits::report(mount, pid, || mount.home.exit(pid, status, usage));
+    let report = || exits::report(context, pid, || context.home.exit(pid, status, usage));
     let reported = match ended.parent {
-        Some(_) => mount.writer.holding(report),
+        Some(_) => context.writer.holding(report),
         None => report(),
     };
     if let Err(error) = reported {
@@ -261,7 +257,7 @@ pub fn interrupt(calls: &Arc<Calls>, id: u64) {
 /// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`. The call completes only after the node has
 /// started watching for the exit of the guest's parent thread.
 pub(super) fn watch_parent(calls: &Arc<Calls>, call: Call, reply: Reply) {
-    if let Some(process) = calls.mount.guests.lock().process_mut(call.pid) {
+    if let Some(process) = calls.context.guests.lock().process_mut(call.pid) {
         process.death_signal = true;
     }
     calls.tracer.send(Order::WatchParent {
@@ -279,7 +275,10 @@ pub(super) fn watch_parent(calls: &Arc<Calls>, call: Call, reply: Reply) {
 /// child. If guest memory must be written, returns a task that does so.
 fn answer(calls: &Calls, pid: Pid, id: u64, found: WaitResult) -> Option<MemoryTask> {
     if let WaitResult::Ended(end, true) = found
-        && let Err(error) = calls.mount.writer.holding(|| calls.mount.home.reap(pid, end.pid))
+        && let Err(error) = calls
+            .context
+            .writer
+            .holding(|| calls.context.home.reap(pid, end.pid))
     {
         debug!("notifying home: {error}");
     }

@@ -9,14 +9,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_linux::{Errno, Pid, ptrace};
 use tracing::debug;
 
-use crate::Session;
+use crate::Supervisor;
 use crate::quiesce::QUIESCE_POLL_INTERVAL;
 use crate::tracees::{Keep, Thread, Tracees};
 
@@ -53,8 +53,8 @@ pub struct Waiter {
 impl Waiter {
     /// Completes a guest's `wait4` by reporting that its tracee has stopped. `inner` is the tracee's thread
     /// ID in the sandbox's pid namespace.
-    fn report_stop(mut self, mount: &Shared, inner: Pid) {
-        mount.with_memory(Box::new(move |_| {
+    fn report_stop(mut self, context: &Context, inner: Pid) {
+        context.with_memory(Box::new(move || {
             // Move all of `self` into the closure, because dropping it answers the call.
             let waiter = &mut self;
             let written = match waiter.status_address {
@@ -80,14 +80,14 @@ impl Drop for Waiter {
 
 /// The threads that guests have attached to.
 pub struct Debuggers {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     threads: HashMap<Pid, Attached>,
 }
 
 impl Debuggers {
-    pub(crate) fn new(mount: Arc<Shared>) -> Self {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
         Self {
-            mount,
+            context,
             threads: HashMap::new(),
         }
     }
@@ -106,7 +106,7 @@ impl Debuggers {
             waiting: None,
         };
         self.threads.insert(tid, attached);
-        self.mount.guests.lock().set_attached(tid, true);
+        self.context.guests.lock().set_attached(tid, true);
 
         if thread.can_be_stopped() {
             tracees.request_hidden_stop(tid);
@@ -123,7 +123,7 @@ impl Debuggers {
         };
         if attached.stopped && !attached.is_reported {
             attached.is_reported = true;
-            waiter.report_stop(&self.mount, inner);
+            waiter.report_stop(&self.context, inner);
         } else if waits {
             attached.waiting = Some(waiter);
         } else {
@@ -164,7 +164,7 @@ impl Debuggers {
     }
 
     fn release(&mut self, tracees: &mut Tracees, tid: Pid) {
-        self.mount.guests.lock().set_attached(tid, false);
+        self.context.guests.lock().set_attached(tid, false);
         self.threads.remove(&tid);
         if let Some(thread) = tracees.thread(tid) {
             tracees.release(thread.pid, Some(tid), Keep::Debugger);
@@ -183,14 +183,14 @@ impl Debuggers {
 
     /// Completes the `wait4` for each attached thread that has stopped. Interrupts the calls that the others have
     /// forwarded to home, so that they can stop.
-    pub(crate) fn poll(&mut self, tracees: &Tracees, session: &dyn Session) {
+    pub(crate) fn poll(&mut self, tracees: &Tracees, supervisor: &dyn Supervisor) {
         for (&tid, attached) in self.threads.iter_mut().filter(|(_, attached)| !attached.stopped) {
             attached.stopped = tracees.thread(tid).is_some_and(Thread::is_parked);
             if !attached.stopped {
-                session.cancel_call_of(tid);
+                supervisor.cancel_call_of(tid);
             } else if let Some(waiter) = attached.waiting.take() {
                 attached.is_reported = true;
-                waiter.report_stop(&self.mount, read_inner(tid).unwrap_or_default());
+                waiter.report_stop(&self.context, read_inner(tid).unwrap_or_default());
             }
         }
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_abi::usage::Usage;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::contained::{Hold, ToInit};
 use afield_linux::Pid;
 use afield_linux::ptrace::WaitEvent;
+use afield_proxies::Proxies;
 
 use crate::Tracees;
 
@@ -16,7 +17,8 @@ const END_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The relays of the jobs that have started.
 pub struct Relays {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    proxies: Arc<Proxies>,
     relays: HashMap<Pid, Relay>,
 }
 
@@ -31,9 +33,10 @@ struct Relay {
 }
 
 impl Relays {
-    pub(crate) fn new(mount: Arc<Shared>) -> Self {
+    pub(crate) fn new(context: Arc<Context>, proxies: Arc<Proxies>) -> Self {
         Self {
-            mount,
+            context,
+            proxies,
             relays: HashMap::new(),
         }
     }
@@ -45,10 +48,10 @@ impl Relays {
     /// Makes `heir` the relay of a job. Returns false if either has died.
     pub fn transfer(&mut self, pid: Pid, heir: Pid) -> bool {
         let are_alive = self.relays.get(&pid).is_some_and(|relay| relay.end.is_none())
-            && self.mount.guests.leader_of(heir).is_some();
+            && self.context.guests.leader_of(heir).is_some();
         if are_alive {
             self.add(heir);
-            self.mount.guests.transfer_job(pid, heir);
+            self.context.guests.transfer_job(pid, heir);
         }
         are_alive
     }
@@ -61,7 +64,7 @@ impl Relays {
 
     /// Handles the death of a guest. Returns whether its report must wait, because its members could still change files.
     pub(crate) fn defer_end(&mut self, pid: Pid, event: &WaitEvent) -> bool {
-        let Some((relay, job)) = self.relays.get_mut(&pid).zip(self.mount.guests.job(pid)) else {
+        let Some((relay, job)) = self.relays.get_mut(&pid).zip(self.context.guests.job(pid)) else {
             return false;
         };
 
@@ -73,7 +76,7 @@ impl Relays {
     /// Forgets a guest that has ended, and returns the outcome of its job.
     pub(crate) fn remove(&mut self, pid: Pid) -> Option<(i32, Usage)> {
         let relay = self.relays.remove(&pid)?;
-        self.mount.guests.remove_job(pid);
+        self.context.guests.remove_job(pid);
         relay.outcome
     }
 
@@ -95,7 +98,7 @@ impl Relays {
                 by_afield: process.life.is_paused(),
             };
             if std::mem::replace(&mut relay.hold, hold) != hold
-                && let Some(job) = self.mount.guests.job(pid)
+                && let Some(job) = self.context.guests.job(pid)
             {
                 job.tell(&ToInit::Hold(hold));
             }
@@ -107,8 +110,8 @@ impl Relays {
         let mut ended = Vec::new();
         for (&pid, relay) in self.relays.iter_mut().filter(|(_, relay)| relay.end.is_some()) {
             // Even a killed member waits for its requests to the deputy.
-            self.mount.files.end_requests_of(pid);
-            if self.mount.guests.job(pid).is_none_or(|job| job.has_ended()) {
+            self.proxies.end_requests_of(pid);
+            if self.context.guests.job(pid).is_none_or(|job| job.has_ended()) {
                 ended.extend(relay.end.take().map(|event| (pid, event)));
             }
         }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::native_flags;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_image::{IllegalInstruction, Origin};
 use afield_link::control::CpuNeed;
 use afield_linux::Pid;
@@ -15,15 +15,15 @@ use crate::tracees::{Keep, Resume, Tracees};
 
 /// The threads that have asked for a different CPU model.
 pub(crate) struct CpuRequests {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     /// The address of each thread's missing instruction. If home declines, the next `SIGILL` there is delivered.
     instructions: HashMap<Pid, u64>,
 }
 
 impl CpuRequests {
-    pub fn new(mount: Arc<Shared>) -> Self {
+    pub fn new(context: Arc<Context>) -> Self {
         Self {
-            mount,
+            context,
             instructions: HashMap::new(),
         }
     }
@@ -87,7 +87,7 @@ impl CpuRequests {
 
     fn request(&self, tracees: &mut Tracees, tid: Pid, pid: Pid, need: CpuNeed) {
         if !tracees.is_kept_for(pid, Keep::Cpu) {
-            log_send_error(self.mount.home.needs_cpu(pid, need));
+            log_send_error(self.context.home.needs_cpu(pid, need));
         }
         tracees.keep(tid, Keep::Cpu);
         tracees.run_to_safe_point(tid);

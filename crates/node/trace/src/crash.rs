@@ -65,7 +65,7 @@ impl Crashes {
         if !tracees.is_kept_for(pid, Keep::Crash) {
             let limits = limits_of(tid).unwrap_or_default();
             let limit = limits.get(libc::RLIMIT_CORE as usize).map_or(0, |limit| limit.0);
-            log_send_error(self.handle.mount.home.crashes(pid, limit));
+            log_send_error(self.handle.context.home.crashes(pid, limit));
         }
 
         tracees.keep(tid, Keep::Crash);
@@ -75,7 +75,7 @@ impl Crashes {
 
     /// Requeues the signal for which a thread is stopped.
     fn requeue_signal(&self, tid: Pid, pid: Pid, signal: i32) -> io::Result<()> {
-        let leader = self.handle.mount.guests.leader_of(pid);
+        let leader = self.handle.context.guests.leader_of(pid);
         let leader = leader.ok_or_else(|| io::Error::from(Errno::ESRCH))?;
         let original = ptrace::signal_info(tid)?;
         let value = self.handle.siginfos.store(pid, signal, &original);

@@ -6,24 +6,24 @@
 use std::io;
 
 use afield_abi::rendezvous::EXECUTE_AT_HOME;
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::status::{arguments_of, digest, name_of};
 use afield_linux::arch::{Registers, nr};
 use afield_linux::{Errno, Pid, ptrace};
+use afield_tree::Tree;
 use tracing::debug;
 
 use crate::log_send_error;
 
 /// Repeats an `execve` that failed because the program can run only at home. The syscall supervisor then moves
 /// the guest there instead of letting the call proceed.
-pub(crate) fn repeat_at_home(mount: &Shared, tid: Pid, mut registers: Registers) -> io::Result<()> {
+pub(crate) fn repeat_at_home(context: &Context, tid: Pid, mut registers: Registers) -> io::Result<()> {
     let is_exec = matches!(registers.system_call(), Some(nr::EXECVE | nr::EXECVEAT));
     if !is_exec || registers.result() != EXECUTE_AT_HOME.negated() {
         return Ok(());
     }
 
-    if let Some(thread) = mount.guests.lock().thread_mut(tid) {
+    if let Some(thread) = context.guests.lock().thread_mut(tid) {
         // The flag is still set if the repeated call was not intercepted, like an `execveat` of a path.
         thread.executes_at_home = !thread.executes_at_home;
         registers = match thread.executes_at_home {
@@ -40,8 +40,8 @@ pub(crate) fn hide_cpu_features(tid: Pid) {
 }
 
 /// Gives a spread job's module to a guest that has executed Python.
-pub(crate) fn add_python_module(mount: &Shared, tid: Pid, pid: Pid) {
-    let module = mount
+pub(crate) fn add_python_module(context: &Context, tid: Pid, pid: Pid) {
+    let module = context
         .guests
         .lock()
         .process(pid)
@@ -56,8 +56,8 @@ pub(crate) fn add_python_module(mount: &Shared, tid: Pid, pid: Pid) {
 }
 
 /// Resets what the registry knows about a guest's former program.
-pub(crate) fn begin_program(mount: &Shared, pid: Pid) {
-    if let Some(process) = mount.guests.lock().process_mut(pid) {
+pub(crate) fn begin_program(context: &Context, pid: Pid) {
+    if let Some(process) = context.guests.lock().process_mut(pid) {
         process.executed = true;
         process.sigchld.executed();
         process.earlier_statistics = None;
@@ -68,8 +68,8 @@ pub(crate) fn begin_program(mount: &Shared, pid: Pid) {
 }
 
 /// Records a guest's new program and reports it to home. Returns its command line.
-pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
-    let program = inode_of(mount, tid, "exe").unwrap_or(0);
+pub(crate) fn report_program(context: &Context, tree: &Tree, tid: Pid, pid: Pid) -> Vec<u8> {
+    let program = tree.inode_of(tid, "exe").unwrap_or(0);
     let (Some(name), Ok(arguments)) = (name_of(tid), arguments_of(tid)) else {
         debug!("{pid} has ended");
         return Vec::new();
@@ -79,17 +79,17 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
         .split(|byte| *byte == 0)
         .next()
         .is_some_and(afield_programs::is_build_step);
-    if let Some(process) = mount.guests.lock().process_mut(pid) {
+    if let Some(process) = context.guests.lock().process_mut(pid) {
         process.title = digest(&arguments);
         process.build_step = is_build_step.then_some(process.build_step.unwrap_or(pid));
     }
-    mount.facts.executed(pid, mount.files.home.is_privileged());
-    log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
+    context.facts.executed(pid, context.is_privileged());
+    log_send_error(context.home.exec(pid, program, name, arguments.clone()));
     arguments
 }
 
 /// Reports the command of a contained job as the program of its relay.
-pub(crate) fn report_command(mount: &Shared, pid: Pid, program: &[u8], arguments: &[Vec<u8>]) {
+pub(crate) fn report_command(context: &Context, pid: Pid, program: &[u8], arguments: &[Vec<u8>]) {
     const NAME_BYTES_MAX: usize = 15;
     const TITLE_BYTES_MAX: usize = 4096;
 
@@ -103,7 +103,7 @@ pub(crate) fn report_command(mount: &Shared, pid: Pid, program: &[u8], arguments
         .flat_map(|argument| argument.iter().chain(&[0]))
         .take(TITLE_BYTES_MAX);
     log_send_error(
-        mount
+        context
             .home
             .exec(pid, 0, name.copied().collect(), title.copied().collect()),
     );

@@ -16,9 +16,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_fuse_server::facts::Inheritance;
-use afield_fuse_server::fs::proc::record_child;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::children::record_child;
+use afield_context::facts::Inheritance;
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::read_inner;
 use afield_guests::sys::{process, signals};
@@ -33,7 +33,7 @@ use crate::clone_arguments::{self, has_flag};
 use crate::replacement::replace_pidfd;
 use crate::signals::Signals;
 use crate::tracees::{Operation, Resume, Tracees};
-use crate::{Handle, Order, Session, log_failure, log_send_error};
+use crate::{Handle, Order, Supervisor, log_failure, log_send_error};
 
 /// Maximum number of times that a fork is restarted for signals, so that constant signals cannot starve it.
 const RESTARTS_MAX: u32 = 8;
@@ -89,7 +89,7 @@ pub(crate) struct Child {
 /// The forks in progress.
 pub(crate) struct Forks {
     handle: Arc<Handle>,
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     /// The limit on the number of guests.
     quota: Quota,
     /// By forking thread.
@@ -110,7 +110,7 @@ pub(crate) struct Forks {
 impl Forks {
     pub fn new(handle: Arc<Handle>, quota: Quota) -> Self {
         Self {
-            mount: Arc::clone(&handle.mount),
+            context: Arc::clone(&handle.context),
             handle,
             quota,
             active: HashMap::new(),
@@ -146,7 +146,7 @@ impl Forks {
         let seat = match self.quota.take() {
             Ok(seat) => seat,
             Err(limit) => {
-                log_send_error(self.mount.home.notice(parent, limit_message(limit)));
+                log_send_error(self.context.home.notice(parent, limit_message(limit)));
                 return fail(tracees, tid, &registers, Errno::EAGAIN);
             }
         };
@@ -159,7 +159,7 @@ impl Forks {
             made: false,
             seat,
             blocked: None,
-            facts: self.mount.facts.to_inherit(parent),
+            facts: self.context.facts.to_inherit(parent),
         };
         self.active.insert(tid, fork);
         if let Some(thread) = tracees.thread_mut(tid) {
@@ -173,7 +173,7 @@ impl Forks {
     fn request_deputy(&mut self, tid: Pid, parent: Pid, arguments: &CloneArguments) {
         let exit_signal = arguments.exit_signal as u32;
         let is_sibling = has_flag(arguments, libc::CLONE_PARENT);
-        let home = &self.mount.home;
+        let home = &self.context.home;
 
         self.last_request += 1;
         let (id, thread) = (self.last_request, Some(tid));
@@ -247,20 +247,20 @@ impl Forks {
     pub fn created(
         &mut self,
         tracees: &mut Tracees,
-        session: &dyn Session,
+        supervisor: &dyn Supervisor,
         tid: Pid,
         leader: Pid,
     ) -> Option<Child> {
         let fork = self.active.get_mut(&tid)?;
         let (parent, pid, arguments) = (fork.parent, fork.child?, fork.arguments);
         fork.made = true;
-        self.mount.facts.begin(pid, std::mem::take(&mut fork.facts));
+        self.context.facts.begin(pid, std::mem::take(&mut fork.facts));
 
         let (call, blocked) = (fork.registers.call(), fork.blocked.take());
         restore_mask(tid, blocked);
         self.fixups.insert(leader, ChildFixup { call, blocked });
 
-        let mut registry = self.mount.guests.lock();
+        let mut registry = self.context.guests.lock();
         let title = registry.process(parent).map_or(0, |parent| parent.title);
         let is_main_thread = registry
             .process(parent)
@@ -277,11 +277,11 @@ impl Forks {
 
         let is_sibling = has_flag(&arguments, libc::CLONE_PARENT);
         if !is_sibling {
-            record_child(&self.mount, (tid, parent), pid);
+            record_child(&self.context, (tid, parent), pid);
         }
-        session.record_fork(parent, pid, (!is_sibling).then_some(arguments.exit_signal as i32));
+        supervisor.record_fork(parent, pid, (!is_sibling).then_some(arguments.exit_signal as i32));
         if has_flag(&arguments, libc::CLONE_PIDFD) {
-            self.mount.guests.record_pidfd_inode(pid);
+            self.context.guests.record_pidfd_inode(pid);
         }
 
         if let Some(thread) = tracees.thread_mut(tid) {
@@ -335,7 +335,7 @@ impl Forks {
                 Ok(true) => registers = registers.before_call(),
                 Ok(false) => {}
                 Err(why) => {
-                    log_send_error(self.mount.home.notice(fork.parent, why));
+                    log_send_error(self.context.home.notice(fork.parent, why));
                     registers = registers.with_result(Errno::EAGAIN.negated());
                 }
             },
@@ -349,7 +349,7 @@ impl Forks {
     /// Asks home to discard the deputy that it forked for `child`, because the matching fork on the node will
     /// not happen.
     fn discard_deputy(&self, parent: Pid, child: Pid) {
-        log_send_error(self.mount.home.unfork(parent, child));
+        log_send_error(self.context.home.unfork(parent, child));
     }
 
     /// Saves an event of a thread whose creation has not been reported yet.

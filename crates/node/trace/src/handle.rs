@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::tracer::{TracerCommand, TracerQueue};
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_sync::Mutex;
+use afield_tree::Tree;
 
 use super::Tracer;
 use super::orders::{Order, Orders, Task};
@@ -25,8 +27,7 @@ const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
 /// State shared between the thread that traces guests and the threads that send it commands.
 #[derive(Debug)]
 pub struct Handle {
-    /// State shared with the FUSE server, including the connection to home and the guest registry.
-    pub(super) mount: Arc<Shared>,
+    pub(super) context: Arc<Context>,
     pub(super) orders: Orders,
     /// The original siginfos of signals from home that are pending for guests. They are stored here because
     /// the node's kernel does not allow forging a signal's sender.
@@ -44,10 +45,10 @@ pub struct Handle {
 
 impl Handle {
     /// Creates a handle that sends commands through `orders` to the thread that traces guests.
-    pub fn new(mount: Arc<Shared>, orders: Orders) -> Self {
+    pub fn new(context: Arc<Context>, tree: Arc<Tree>, orders: Orders) -> Self {
         Self {
-            members: MemberStops::new(&mount),
-            mount,
+            members: MemberStops::new(&context, tree),
+            context,
             orders,
             siginfos: SignalInfos::default(),
             injections: Mutex::default(),
@@ -70,7 +71,7 @@ impl Handle {
     /// may reveal such a stop.
     pub fn after_holds(&self, pid: Pid, answer: impl FnOnce() + Send + 'static) {
         // The tracer waits for an injected call.
-        match self.holds_queued.load(Ordering::SeqCst) == 0 || self.mount.guests.is_injected(pid) {
+        match self.holds_queued.load(Ordering::SeqCst) == 0 || self.context.guests.is_injected(pid) {
             true => answer(),
             false => self.send(Order::Do(Task(Box::new(move |_: &mut Tracer| answer())))),
         }
@@ -91,5 +92,27 @@ impl Handle {
         }))));
         done.recv_timeout(TRACER_TIME_MAX)
             .map_err(|_| Refusal::new("the node's tracer does not answer"))
+    }
+}
+
+impl TracerQueue for Handle {
+    fn order(&self, command: TracerCommand) {
+        // The tracer cannot reply while it waits for a call that it injected into the guest. Such a guest
+        // does not return to its own code.
+        let guests = &self.context.guests;
+        let is_injected = |tid| {
+            guests
+                .pid_of(tid)
+                .is_some_and(|pid| guests.is_thread_injected(pid, tid))
+        };
+
+        match command {
+            TracerCommand::ReplyAndStop { tid, reply } | TracerCommand::ReplyInterrupted { tid, reply }
+                if is_injected(tid) =>
+            {
+                self.context.kernel.send_reply(&reply)
+            }
+            command => self.send(command.into()),
+        }
     }
 }

@@ -18,17 +18,18 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;
 use afield_linux::Pid;
 use afield_linux::proc::mountinfo;
+use afield_tree::Tree;
 
 /// Translates `home`, a device number at home, into the `st_dev` that guest `pid` must see. A migrated
 /// process must keep seeing the same device numbers. Returns `None` if the process uses the node's
 /// numbers untranslated.
-pub(crate) fn device_for(mount: &Shared, pid: Pid, home: u64) -> Option<u64> {
-    let registry = mount.guests.lock();
+pub(crate) fn device_for(context: &Context, pid: Pid, home: u64) -> Option<u64> {
+    let registry = context.guests.lock();
     let numbers: &DeviceNumbers = registry.process(pid)?.devices.as_ref()?;
     let renumbered = numbers.iter().find(|(of_home, _)| *of_home == home);
     Some(renumbered.map_or(home, |&(_, shown)| shown))
@@ -36,7 +37,7 @@ pub(crate) fn device_for(mount: &Shared, pid: Pid, home: u64) -> Option<u64> {
 
 /// Translates the node's mount ID `id` into the corresponding mount ID at home. Mounts are matched by
 /// path, using the `mountinfo` of thread `tid`.
-pub(crate) fn home_mount(mount: &Shared, tid: Pid, id: u64) -> Option<u32> {
+pub(crate) fn home_mount(tree: &Tree, tid: Pid, id: u64) -> Option<u32> {
     let list = std::fs::read(format!("/proc/{tid}/mountinfo")).ok()?;
     let point = mountinfo::parse(&list)
         .find(|mount| u64::from(mount.id) == id)?
@@ -45,8 +46,5 @@ pub(crate) fn home_mount(mount: &Shared, tid: Pid, id: u64) -> Option<u32> {
     let point = point
         .strip_prefix(format!("/{HIDDEN_DIRECTORY}").as_bytes())
         .unwrap_or(&point);
-    mount
-        .files
-        .mount_points
-        .mount_at(OsStr::from_bytes(point).as_ref())
+    tree.mounts.mount_at(OsStr::from_bytes(point).as_ref())
 }

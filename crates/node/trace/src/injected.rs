@@ -94,7 +94,7 @@ impl Handle {
             .injections()
             .take_if(|injections| injections.missing.is_empty());
         if let Some(PendingInjections { blocked, then, .. }) = complete {
-            self.mount.with_memory(Box::new(move |_| then.0(blocked)));
+            self.context.with_memory(Box::new(move || then.0(blocked)));
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::credentials::{CAPABILITY_HEADER_BYTES, without_ipc};
 use afield_guests::sys::memory;
 use afield_linux::arch::{Call, nr};
@@ -16,7 +16,7 @@ use zerocopy::IntoBytes;
 
 /// Makes a stopped thread drop `CAP_IPC_OWNER` if its last system call has succeeded. A call that restarts is
 /// intercepted again.
-pub(crate) fn drop_capability(mount: &Shared, tid: Pid, pid: Pid) -> io::Result<()> {
+pub(crate) fn drop_capability(context: &Context, tid: Pid, pid: Pid) -> io::Result<()> {
     let registers = ptrace::registers(tid)?;
     let Some(sets) = without_ipc(tid).filter(|_| registers.result() == 0) else {
         return Ok(());
@@ -26,7 +26,7 @@ pub(crate) fn drop_capability(mount: &Shared, tid: Pid, pid: Pid) -> io::Result<
     memory::write(tid, address, sets.as_bytes())?;
 
     let call = Call::new(nr::CAPSET, [address, address + CAPABILITY_HEADER_BYTES]);
-    mount.guests.inject_thread(pid, tid, || {
+    context.guests.inject_thread(pid, tid, || {
         Injector::scope(tid, |caller, injector| {
             injector.call_checked(caller, "capset", call)
         })

@@ -1,7 +1,7 @@
 //! The tracer: handles process events, signals, and everything else that requires stopping a guest.
 //!
-//! This crate depends on neither the syscall supervisor nor the sandbox. It reaches them through a trait in
-//! `session`.
+//! This crate never depends on the FUSE server, the syscall supervisor or the sandbox. It reaches them through the trait
+//! [`Supervisor`].
 //!
 //! One thread traces all guests in a sandbox. It receives ptrace stops from the kernel and [`Order`]s from
 //! other threads. It never blocks on home: a guest that needs a reply stays stopped until the reply arrives
@@ -85,13 +85,13 @@ mod reports;
 mod restarts;
 mod result_fixup;
 mod semaphores;
-mod session;
 mod siginfo;
 mod signalfd;
 mod signals;
 mod starts;
 mod stat_result;
 mod stopped_calls;
+mod supervisor;
 mod tracees;
 mod tracer;
 mod usage;
@@ -113,9 +113,9 @@ pub use precopy::PrecopyState;
 pub use quiesce::{InjectedCall, OnQuiesced};
 pub use replacement::Received;
 pub use semaphores::{SemaphoreAccess, semaphore_at};
-pub use session::Session;
 pub use starts::died;
 pub use stat_result::encode_status;
+pub use supervisor::Supervisor;
 pub use tracees::Tracees;
 pub use tracer::Tracer;
 

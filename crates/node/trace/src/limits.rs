@@ -10,17 +10,18 @@
 //! each write to an exempt descriptor. A hard limit on the node would prevent that, so the guest's hard limit
 //! is set only at home.
 //!
-//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`fuse_server::fs::handles::whole_writes`).
+//! The members of a contained job have no tracer. The FUSE server completes their writes instead (`proxies::whole_writes`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::credentials::{self, UNLIMITED};
 use afield_guests::sys::process;
 use afield_linux::Pid;
 use afield_linux::arch::Call;
+use afield_proxies::Proxies;
 use tracing::debug;
 
 use crate::filters::Watch;
@@ -53,8 +54,8 @@ pub(crate) struct FileLimits(HashMap<Pid, Exempt>);
 
 impl FileLimits {
     /// Sets the soft limit of guest `pid`, at the request of thread `caller`.
-    pub fn set(&mut self, mount: &Shared, tracees: &mut Tracees, caller: Pid, pid: Pid, soft: u64) {
-        let Some(leader) = mount.guests.leader_of(pid) else {
+    pub fn set(&mut self, context: &Context, tracees: &mut Tracees, caller: Pid, pid: Pid, soft: u64) {
+        let Some(leader) = context.guests.leader_of(pid) else {
             return;
         };
         match self.0.get_mut(&pid).filter(|exempt| exempt.lifted) {
@@ -77,10 +78,10 @@ impl FileLimits {
     }
 
     /// Handles the seccomp stop of a write, and lifts the limit if the descriptor is held at home.
-    pub fn write_call(&mut self, mount: &Shared, tid: Pid, pid: Pid, call: Call) -> Option<Operation> {
+    pub fn write_call(&mut self, proxies: &Proxies, tid: Pid, pid: Pid, call: Call) -> Option<Operation> {
         let exempt = self.0.entry(pid).or_default();
         let is_at_home = look_up(tid, call.arguments[0] as u32)
-            .is_some_and(|descriptor| mount.files.object_of(descriptor.inode).is_some());
+            .is_some_and(|descriptor| proxies.object_of(descriptor.inode).is_some());
         if is_at_home && lift(exempt, tid) {
             return Some(Operation::UnlimitedWrite);
         }
@@ -96,7 +97,7 @@ impl FileLimits {
     }
 
     /// Ends a thread's exemption, and restores the limit if no other thread of `pid` is exempt.
-    pub fn write_ended(&mut self, mount: &Shared, tid: Pid, pid: Pid) {
+    pub fn write_ended(&mut self, context: &Context, tid: Pid, pid: Pid) {
         let Some(exempt) = self.0.get_mut(&pid) else {
             return;
         };
@@ -104,7 +105,7 @@ impl FileLimits {
         exempt.threads.retain(|(other, _)| *other != tid);
         if exempt.threads.is_empty()
             && std::mem::take(&mut exempt.lifted)
-            && let Some(leader) = mount.guests.leader_of(pid)
+            && let Some(leader) = context.guests.leader_of(pid)
         {
             set(leader, exempt.soft);
         }

@@ -7,22 +7,21 @@ use std::io;
 
 use afield_abi::fuse::FLOCK_DIRECTORY;
 use afield_abi::syscalls::SHARED_AT_HOME;
-use afield_fuse_server::fs::path_walk::inode_of;
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::is_directory;
 use afield_linux::arch::{Call, Registers, nr};
 use afield_linux::{Pid, ptrace};
+use afield_tree::Tree;
 
 use crate::inherited::is_inherited_directory;
 use crate::tracees::Operation;
 
 /// Handles the seccomp stop of `flock`, and rewrites the call if the file is a directory at home.
-pub(crate) fn lock_call(mount: &Shared, tid: Pid, registers: &Registers) -> io::Result<Option<Operation>> {
+pub(crate) fn lock_call(tree: &Tree, tid: Pid, registers: &Registers) -> io::Result<Option<Operation>> {
     let [descriptor, operation, ..] = registers.arguments();
     let known = [libc::LOCK_SH, libc::LOCK_EX, libc::LOCK_UN];
     if !known.contains(&(operation as i32 & !libc::LOCK_NB))
         || !is_directory(tid, descriptor as u32)
-        || inode_of(mount, tid, &format!("fd/{}", descriptor as u32)).is_none()
+        || tree.inode_of(tid, &format!("fd/{}", descriptor as u32)).is_none()
     {
         return Ok(None);
     }

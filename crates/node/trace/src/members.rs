@@ -13,11 +13,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use afield_fuse_server::session::{self, Shared};
+use afield_context::{Context, threads};
 use afield_guests::sys::process;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid, ptrace};
 use afield_sync::{Condvar, Mutex, MutexGuard};
+use afield_tree::Tree;
 
 use crate::orders::answer_call;
 use crate::result_fixup::Fixup;
@@ -28,10 +29,11 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_millis(2);
 const IDLE_MAX: usize = 16;
 
 /// Lets the thread's call proceed. The argument tells whether the thread will stop at its end.
-type Release = Box<dyn FnOnce(&Shared, bool) + Send>;
+type Release = Box<dyn FnOnce(&Context, bool) + Send>;
 
 pub(crate) struct MemberStops {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    tree: Arc<Tree>,
     state: Mutex<State>,
     has_work: Condvar,
     has_attaching: Condvar,
@@ -64,9 +66,10 @@ impl std::fmt::Debug for MemberStops {
 }
 
 impl MemberStops {
-    pub fn new(mount: &Arc<Shared>) -> Arc<Self> {
+    pub fn new(context: &Arc<Context>, tree: Arc<Tree>) -> Arc<Self> {
         Arc::new(Self {
-            mount: Arc::clone(mount),
+            context: Arc::clone(context),
+            tree,
             state: Mutex::default(),
             has_work: Condvar::new(),
             has_attaching: Condvar::new(),
@@ -76,11 +79,12 @@ impl MemberStops {
 
     /// Executes a command if it concerns a member. Returns those that the tracer must get.
     pub fn take(self: &Arc<Self>, order: Order) -> Option<Order> {
-        let is_member = |tid| self.mount.guests.member(tid).is_some();
-        let sending = |reply: Vec<u8>| -> Release { Box::new(move |mount, _| mount.files.reply(&reply)) };
+        let is_member = |tid| self.context.guests.member(tid).is_some();
+        let sending =
+            |reply: Vec<u8>| -> Release { Box::new(move |context, _| context.kernel.send_reply(&reply)) };
 
         match order {
-            Order::BeginInvalidation | Order::EndInvalidation if self.mount.guests.are_contained() => {
+            Order::BeginInvalidation | Order::EndInvalidation if self.context.guests.are_contained() => {
                 self.state.lock().is_invalidating = matches!(order, Order::BeginInvalidation);
                 self.invalidated.notify_all();
                 return Some(order);
@@ -112,7 +116,7 @@ impl MemberStops {
                 error,
             } if is_member(tid) => {
                 // Without a stop, the program could see the kernel's internal code.
-                let answer = move |_: &Shared, stops| {
+                let answer = move |_: &Context, stops| {
                     answer_call(
                         &listener,
                         notification,
@@ -138,7 +142,7 @@ impl MemberStops {
         // One call can make several requests.
         if !is_new && stop.releases.is_empty() {
             drop(state);
-            return release(&self.mount, true);
+            return release(&self.context, true);
         }
         stop.releases.push(release);
 
@@ -152,7 +156,7 @@ impl MemberStops {
     fn assign(self: &Arc<Self>, mut state: MutexGuard<'_, State>, tid: Pid) -> io::Result<()> {
         let start = |name, body: fn(&Self)| {
             let stops = Arc::clone(self);
-            session::start(name, move || body(&stops))
+            threads::start(name, move || body(&stops))
         };
         if !state.has_watchdog {
             start("member watchdog", Self::watch)?;
@@ -185,7 +189,7 @@ impl MemberStops {
         releases
             .into_iter()
             .flatten()
-            .for_each(|release| release(&self.mount, stops));
+            .for_each(|release| release(&self.context, stops));
     }
 
     fn watch(&self) {
@@ -210,7 +214,7 @@ impl MemberStops {
             }
             releases
                 .into_iter()
-                .for_each(|release| release(&self.mount, false));
+                .for_each(|release| release(&self.context, false));
         }
     }
 
@@ -258,7 +262,7 @@ impl MemberStops {
             .stops
             .get_mut(&tid)
             .map(|stop| std::mem::take(&mut stop.fixup));
-        if let Some((fixup, member)) = fixup.zip(self.mount.guests.member(event.tid)) {
+        if let Some((fixup, member)) = fixup.zip(self.context.guests.member(event.tid)) {
             log_failure(
                 tid,
                 "correcting a result",
@@ -282,7 +286,7 @@ impl MemberStops {
     }
 
     fn apply(&self, mut fixup: Fixup, ids @ (tid, _): (Pid, Pid)) -> io::Result<()> {
-        fixup.apply(&self.mount, ids)?;
+        fixup.apply(&self.context, &self.tree, ids)?;
 
         // After a reply for which the thread did not wait, the stop may have interrupted any call.
         let registers = ptrace::registers(tid)?;

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use afield_abi::state::process as rows;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::quota::QuotaPermit;
 use afield_guests::read_inner;
 use afield_guests::sys::signals::INFO_BYTES;
@@ -20,14 +20,15 @@ use afield_link::migration::Refusal;
 use afield_linux::inject::{Injection, succeeded};
 use afield_linux::proc::{Call, FileClass, call_now, links};
 use afield_linux::{Pid, ptrace};
+use afield_proxies::Proxies;
 
 use crate::filters::Watch;
 use crate::inherited::{is_inherited_directory, is_inherited_epoll};
 use crate::injection::Purpose;
-use crate::siginfo::{SignalOrigin, origin_of};
+use crate::siginfo::{self, SignalOrigin, origin_of};
 use crate::tracees::{Keep, Operation, Thread, Tracees, has_ended};
 use crate::usage::EarlierUsage;
-use crate::{Handle, PrecopyState, log_failure, partial_writes, precopy, siginfo, watches};
+use crate::{Handle, PrecopyState, log_failure, partial_writes, precopy, watches};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +45,8 @@ pub enum CaptureError {
 /// Captures departing guests and restores arriving ones.
 pub struct Migrations {
     handle: Arc<Handle>,
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    proxies: Arc<Proxies>,
     priorities: NodePriorities,
     /// The priorities with which guests arrived. The node may lower them, and restores them on departure.
     own_priorities: HashMap<Pid, OwnPriorities>,
@@ -54,10 +56,11 @@ pub struct Migrations {
 }
 
 impl Migrations {
-    pub(crate) fn new(handle: Arc<Handle>, priorities: NodePriorities) -> Self {
+    pub(crate) fn new(handle: Arc<Handle>, proxies: Arc<Proxies>, priorities: NodePriorities) -> Self {
         Self {
-            mount: Arc::clone(&handle.mount),
-            usage: EarlierUsage::new(Arc::clone(&handle.mount)),
+            context: Arc::clone(&handle.context),
+            usage: EarlierUsage::new(Arc::clone(&handle.context)),
+            proxies,
             handle,
             priorities,
             own_priorities: HashMap::new(),
@@ -80,7 +83,7 @@ impl Migrations {
     /// thread has exited, a debugger is attached, or the guest has installed its own seccomp filter.
     pub fn check_movable(&self, tracees: &Tracees, pid: Pid) -> Result<(), Refusal> {
         let threads = || tracees.threads_of(pid);
-        if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {
+        if threads().count() > 1 && self.context.guests.leader_of(pid).is_some_and(has_ended) {
             return Err(rows::EXITED_MAIN_THREAD.refusal("").into());
         }
         if tracees.is_kept_for(pid, Keep::Debugger) {
@@ -110,7 +113,7 @@ impl Migrations {
         }
 
         let captured = self
-            .mount
+            .context
             .guests
             .inject(pid, || afield_image::capture(&ids, sleepers));
         let mut image = captured.map_err(|error| match error.is_temporary() {
@@ -135,7 +138,7 @@ impl Migrations {
             self.restore_siginfos(pid, &mut thread.pending);
         }
 
-        self.mount.guests.lock().set_awaits_commit(pid, true);
+        self.context.guests.lock().set_awaits_commit(pid, true);
         tracees.apply(pid, Event::Captured);
         Ok(image)
     }
@@ -146,7 +149,7 @@ impl Migrations {
             return Ok(());
         };
 
-        self.mount
+        self.context
             .guests
             .inject(pid, || rest.leave_to_thread(tid, tid, Injection::Fast))
             .map_err(io::Error::other)?;
@@ -158,7 +161,7 @@ impl Migrations {
 
     /// Lists a guest's threads, if all of them can be captured now.
     fn stopped_threads(&self, tracees: &Tracees, pid: Pid) -> Result<Vec<ThreadId>, CaptureError> {
-        let threads = self.mount.guests.threads_of(pid);
+        let threads = self.context.guests.threads_of(pid);
         if threads.is_empty() {
             return Err(CaptureError::Never("it has ended".to_owned()));
         }
@@ -199,20 +202,23 @@ impl Migrations {
     /// checkpointed and still be stopped.
     pub fn track(&self, pid: Pid, image: &Image) -> Result<Tracking, Refusal> {
         let leader = self.leader(pid).ok_or("it has ended")?;
-        let tracking = self.mount.guests.inject(pid, || Tracking::begin(leader, image));
+        let tracking = self.context.guests.inject(pid, || Tracking::begin(leader, image));
         tracking.map_err(refusal)
     }
 
     /// Frees a guest's memory on the node. Home must already have saved that memory to disk, and the guest
     /// must be stopped and checkpointed.
     pub fn release_memory(&self, pid: Pid, swap: &Swap) -> Result<(), Refusal> {
-        self.mount.guests.inject(pid, || swap.release()).map_err(refusal)
+        self.context
+            .guests
+            .inject(pid, || swap.release())
+            .map_err(refusal)
     }
 
     /// Resumes a guest on this node after it was stopped and checkpointed for migration.
     pub fn resume_captured(&self, tracees: &mut Tracees, pid: Pid) {
-        self.mount.guests.lock().set_moves_for_exec(pid, false);
-        self.mount.guests.lock().set_awaits_commit(pid, false);
+        self.context.guests.lock().set_moves_for_exec(pid, false);
+        self.context.guests.lock().set_awaits_commit(pid, false);
         tracees.apply(pid, Event::Stay);
     }
 
@@ -238,7 +244,7 @@ impl Migrations {
         (files, closed): (&[i32], &[u32]),
     ) -> Result<Restore, Refusal> {
         let leader = self.leader(pid).ok_or("it was killed")?;
-        self.mount.guests.inject(pid, || {
+        self.context.guests.inject(pid, || {
             let mut restore = Restore::begin(leader, image, files).map_err(refusal)?;
             for &number in closed {
                 restore.set_cloexec(number).map_err(refusal)?;
@@ -250,7 +256,7 @@ impl Migrations {
     /// Forks a template from the process that is being prepared for guest `pid`. The template is no guest, so the tracer
     /// ignores its exit.
     pub fn fork_template(&self, pid: Pid, restore: &mut Restore) -> Result<Template, Refusal> {
-        self.mount
+        self.context
             .guests
             .inject(pid, || restore.fork_template())
             .map_err(refusal)
@@ -264,7 +270,7 @@ impl Migrations {
         template: &Template,
     ) -> Result<Pid, Refusal> {
         let tid = template.fork(pid).map_err(refusal)?;
-        self.mount.guests.lock().add_process(pid, tid, false, 0);
+        self.context.guests.lock().add_process(pid, tid, false, 0);
         tracees.add_thread(pid, tid);
         tracees.add_process(pid, None, seat);
 
@@ -284,7 +290,7 @@ impl Migrations {
         channel: u32,
     ) -> Result<(Restore, OwnedFd), Refusal> {
         let leader = self.leader(pid).ok_or("it was killed")?;
-        self.mount.guests.inject(pid, || {
+        self.context.guests.inject(pid, || {
             let mut restore = Restore::begin_forked(leader, image, template).map_err(refusal)?;
             let ours = precopy::open_channel(&mut restore, leader.outer, channel)?;
             Ok((restore, ours))
@@ -301,7 +307,7 @@ impl Migrations {
         files: Range<u32>,
     ) -> Result<Restore, Refusal> {
         let leader = self.leader(pid).ok_or("it was killed")?;
-        self.mount.guests.inject(pid, || {
+        self.context.guests.inject(pid, || {
             precopy::receive_files(&mut restore, leader.outer, channel, files.clone())
                 .map_err(|error| format!("its mapped files: {error}"))?;
             restore
@@ -321,7 +327,7 @@ impl Migrations {
         state: &PrecopyState,
     ) -> Result<Restore, Refusal> {
         let leader = self.leader(pid).ok_or("it was killed")?;
-        self.mount.guests.inject(pid, || {
+        self.context.guests.inject(pid, || {
             state
                 .apply(&mut restore, leader.outer)
                 .map_err(|error| format!("its descriptors: {error}"))?;
@@ -361,17 +367,17 @@ impl Migrations {
             }
         }
 
-        let threads = self.mount.guests.inject(pid, || restore.finish());
+        let threads = self.context.guests.inject(pid, || restore.finish());
         for (ThreadId { outer, .. }, usage) in threads.map_err(refusal)?.into_iter().zip(usages) {
             if tracees.thread(outer).is_none() {
                 tracees.add_thread(pid, outer);
-                self.mount.guests.lock().add_thread(pid, outer);
+                self.context.guests.lock().add_thread(pid, outer);
             }
             self.usage.add_thread(outer, usage);
             tracees.park(outer, true);
         }
 
-        self.mount.guests.lock().set_awaits_commit(pid, true);
+        self.context.guests.lock().set_awaits_commit(pid, true);
         Ok(())
     }
 
@@ -391,7 +397,7 @@ impl Migrations {
             .any(|(number, _)| is_inherited_directory(tid, *number));
         let has_epoll = open
             .iter()
-            .any(|(number, _)| is_inherited_epoll(&self.mount, tid, *number));
+            .any(|(number, _)| is_inherited_epoll(&self.proxies, tid, *number));
         let has_seeks = tracees
             .process(leader.inner)
             .is_some_and(|process| process.filters.has(Watch::Seeks));
@@ -418,14 +424,14 @@ impl Migrations {
     ) -> io::Result<()> {
         let leader = self.leader(pid).ok_or(io::ErrorKind::NotFound)?;
         let call = watch.prepare(leader.outer, |_| restore.scratch())?;
-        let result = self.mount.guests.inject(pid, || restore.call(call));
+        let result = self.context.guests.inject(pid, || restore.call(call));
         succeeded(result.map_err(io::Error::other)?)?;
         tracees.add_filter(pid, watch);
         Ok(())
     }
 
     fn leader(&self, pid: Pid) -> Option<ThreadId> {
-        let outer = self.mount.guests.leader_of(pid)?;
+        let outer = self.context.guests.leader_of(pid)?;
         Some(ThreadId { outer, inner: pid })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::Duration;
 
-use afield_fuse_server::session::{Correction, TracerCommand as FileOrder};
+use afield_context::tracer::{Correction, TracerCommand};
 use afield_guests::quota::QuotaPermit;
 use afield_guests::sys::seccomp::Listener;
 use afield_link::control::Statistics;
@@ -188,11 +188,11 @@ impl Order {
     }
 }
 
-impl From<FileOrder> for Order {
-    fn from(order: FileOrder) -> Self {
+impl From<TracerCommand> for Order {
+    fn from(order: TracerCommand) -> Self {
         match order {
-            FileOrder::ReplyInterrupted { tid, reply } => Self::ReplyInterrupted { tid, reply },
-            FileOrder::Correct {
+            TracerCommand::ReplyInterrupted { tid, reply } => Self::ReplyInterrupted { tid, reply },
+            TracerCommand::Correct {
                 tid,
                 correction,
                 reply,
@@ -201,19 +201,19 @@ impl From<FileOrder> for Order {
                 correction,
                 reply,
             },
-            FileOrder::WatchLinks { tid, then } => Self::Watch {
+            TracerCommand::WatchLinks { tid, then } => Self::Watch {
                 tid,
                 watch: Watch::Links,
                 then: Task(then),
             },
-            FileOrder::WatchSeeks { tid, then } => Self::Watch {
+            TracerCommand::WatchSeeks { tid, then } => Self::Watch {
                 tid,
                 watch: Watch::Seeks,
                 then: Task(then),
             },
-            FileOrder::HoldStopped => Self::BeginInvalidation,
-            FileOrder::ReleaseStopped => Self::EndInvalidation,
-            FileOrder::ReplyAndStop { tid, reply } => Self::ReplyAndStop { tid, reply },
+            TracerCommand::HoldStopped => Self::BeginInvalidation,
+            TracerCommand::ReleaseStopped => Self::EndInvalidation,
+            TracerCommand::ReplyAndStop { tid, reply } => Self::ReplyAndStop { tid, reply },
         }
     }
 }

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_linux::proc::Stat;
 use afield_linux::{Pid, ptrace};
 
@@ -33,16 +33,16 @@ enum ExitStop {
 
 /// Tracks which thread is the parent of each guest.
 pub(crate) struct ParentThreads {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     /// By child's pid.
     parents: HashMap<Pid, Pid>,
     exit_stops: HashMap<Pid, ExitStop>,
 }
 
 impl ParentThreads {
-    pub fn new(mount: Arc<Shared>) -> Self {
+    pub fn new(context: Arc<Context>) -> Self {
         Self {
-            mount,
+            context,
             parents: HashMap::new(),
             exit_stops: HashMap::new(),
         }
@@ -96,7 +96,7 @@ impl ParentThreads {
     pub fn exit_stop(&mut self, tid: Pid, pid: Pid) {
         self.exit_stops.insert(tid, ExitStop::Reached);
         for child in self.reparent_children(pid, tid) {
-            log_send_error(self.mount.home.deserted(child));
+            log_send_error(self.context.home.deserted(child));
             self.request_exit_stop(child);
         }
 
@@ -113,7 +113,7 @@ impl ParentThreads {
             return Vec::new();
         }
 
-        let mut threads = self.mount.guests.threads_of(pid).into_iter();
+        let mut threads = self.context.guests.threads_of(pid).into_iter();
         let heir = threads.find(|&other| other != tid && !self.is_ending(other));
         self.transfer(tid, heir)
     }
@@ -135,7 +135,7 @@ impl ParentThreads {
         };
         self.parents.extend(children.iter().map(|&child| (child, heir)));
 
-        let registry = self.mount.guests.lock();
+        let registry = self.context.guests.lock();
         children.retain(|&child| registry.process(child).is_some_and(|child| child.death_signal));
         children
     }

@@ -5,7 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::{DescriptorKind, descriptor_kind, has_queued_descriptors};
 use afield_guests::sys::memory;
 use afield_image::transfers::{Remainder, Transfer};
@@ -13,6 +13,7 @@ use afield_linux::arch::{Call, Registers, is_restart_code, nr};
 use afield_linux::inject::Detour;
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::{Errno, Pid};
+use afield_proxies::Proxies;
 
 use crate::filters::Filters;
 use crate::injection::{Injection, Purpose, Script};
@@ -32,7 +33,7 @@ pub(crate) fn remainder(tid: Pid, registers: &Registers) -> io::Result<Option<Re
 /// The calls that transfer a remainder, one buffer at a time.
 #[derive(Debug)]
 pub(crate) struct PartialWrite {
-    mount: Arc<Shared>,
+    proxies: Arc<Proxies>,
     rest: Remainder,
     /// Whether a `write` continues with `sendto`, which can suppress `SIGPIPE`.
     tries_send: bool,
@@ -41,12 +42,13 @@ pub(crate) struct PartialWrite {
 impl PartialWrite {
     /// Plans the completion of the call that ended with `registers`, if it has a remainder. `filters` are those of guest `pid`.
     pub fn plan(
-        mount: &Arc<Shared>,
+        context: &Context,
+        proxies: &Arc<Proxies>,
         (tid, pid): (Pid, Pid),
         filters: Filters,
         registers: Registers,
     ) -> io::Result<Option<Box<Injection>>> {
-        let leader = mount.guests.leader_of(pid).unwrap_or(tid);
+        let leader = context.guests.leader_of(pid).unwrap_or(tid);
         let is_due = |rest: &Remainder| {
             !matches!(rest.transfer, Transfer::Receive(_)) || is_local_stream(leader, rest.descriptor)
         };
@@ -55,7 +57,7 @@ impl PartialWrite {
         };
 
         let script = Self {
-            mount: Arc::clone(mount),
+            proxies: Arc::clone(proxies),
             // The guest's own seccomp filters may forbid `sendto`.
             tries_send: rest.transfer == Transfer::Write && filters.are_all_of(tid),
             rest,
@@ -98,7 +100,7 @@ impl Script for PartialWrite {
                 if let Some(DescriptorKind::Handle(handle)) =
                     descriptor_kind(detour.tid, self.rest.descriptor)
                 {
-                    let streams = &self.mount.files.handles.streams;
+                    let streams = self.proxies.streams();
                     streams.keep_failure(handle, Errno::from_raw(-error as i32));
                 }
                 return Ok(None);

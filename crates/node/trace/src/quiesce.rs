@@ -18,7 +18,7 @@ use tracing::warn;
 
 use crate::injection::{Injection, Purpose, Script};
 use crate::tracees::{Thread, Tracees, has_ended};
-use crate::{Handle, OnInjected, Session, log_failure};
+use crate::{Handle, OnInjected, Supervisor, log_failure};
 
 /// Polling interval while waiting for guests' threads to stop or block. No event reports that a thread has
 /// blocked in a call forwarded to home.
@@ -123,15 +123,15 @@ impl Script for Requested {
 /// Serves other threads' requests to stop guests and to inject calls into them.
 pub(crate) struct Quiescence {
     handle: Arc<Handle>,
-    session: Arc<dyn Session>,
+    supervisor: Arc<dyn Supervisor>,
     request: Option<QuiesceRequest>,
 }
 
 impl Quiescence {
-    pub fn new(handle: Arc<Handle>, session: Arc<dyn Session>) -> Self {
+    pub fn new(handle: Arc<Handle>, supervisor: Arc<dyn Supervisor>) -> Self {
         Self {
             handle,
-            session,
+            supervisor,
             request: None,
         }
     }
@@ -164,7 +164,7 @@ impl Quiescence {
         let is_stopped = |(&tid, thread): (&Pid, &Thread)| {
             thread.is_parked()
                 || sender.is_some_and(|sender| thread.waits_for(sender.pid))
-                || self.session.waits(tid)
+                || self.supervisor.waits(tid)
                 || has_ended(tid)
         };
         if is_needed && !tracees.quiesced_threads().all(is_stopped) {
@@ -172,7 +172,7 @@ impl Quiescence {
         }
 
         if let Some(QuiesceRequest { then, .. }) = self.request.take() {
-            self.handle.mount.with_memory(Box::new(move |_| then(is_needed)));
+            self.handle.context.with_memory(Box::new(move || then(is_needed)));
         }
     }
 

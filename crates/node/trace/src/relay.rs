@@ -32,7 +32,7 @@ impl Handle {
             return false;
         }
 
-        let leader = match self.mount.guests.lock().process(pid) {
+        let leader = match self.context.guests.lock().process(pid) {
             Some(process) if process.executed || process.awaits_commit => process.leader,
             // The guest does not exist yet, has not started, or has exited; the tracer knows which.
             _ => {
@@ -41,7 +41,7 @@ impl Handle {
                 return false;
             }
         };
-        !is_dropped(&self.mount.guests, leader, signal) && is_new() && self.queue((pid, leader), siginfo)
+        !is_dropped(&self.context.guests, leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
     /// Lets the signal described by `info` reach guest `pid` even if it has no sender pid.
@@ -57,9 +57,9 @@ impl Handle {
 
     /// Sends a guest a signal as if it came from home.
     pub fn signal(&self, pid: Pid, siginfo: &[u8; INFO_BYTES]) {
-        let leader = self.mount.guests.leader_of(pid);
+        let leader = self.context.guests.leader_of(pid);
         if let Some(leader) = leader
-            && !is_dropped(&self.mount.guests, leader, siginfo[0].into())
+            && !is_dropped(&self.context.guests, leader, siginfo[0].into())
             && self.queue((pid, leader), siginfo)
         {
             self.report_pending(pid, siginfo);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
-use afield_fuse_server::session;
+use afield_context::threads;
 use afield_sync::{Condvar, Mutex};
 use tracing::warn;
 
@@ -22,7 +22,7 @@ pub(crate) struct Reports {
 impl Reports {
     pub fn start() -> Self {
         let (queue, reports) = channel::<Report>();
-        if let Err(error) = session::start("reports", move || reports.into_iter().for_each(|report| report()))
+        if let Err(error) = threads::start("reports", move || reports.into_iter().for_each(|report| report()))
         {
             warn!("the tracer makes its reports itself: {error}");
         }

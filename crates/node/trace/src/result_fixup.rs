@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use afield_fuse_server::fs::home::renames;
-use afield_fuse_server::session::{Correction, Shared};
+use afield_context::Context;
+use afield_context::tracer::Correction;
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::Injector;
 use afield_linux::{Errno, Pid, ptrace};
+use afield_proxies::Proxies;
+use afield_tree::Tree;
 
 use crate::filters::Filters;
 use crate::injection::{Injection, Purpose};
@@ -31,7 +33,8 @@ impl Fixup {
     /// Corrects the result of a stopped thread's call. Returns the calls that must still be injected for that.
     pub fn apply(
         &mut self,
-        mount: &Shared,
+        context: &Context,
+        tree: &Tree,
         ids @ (tid, _): (Pid, Pid),
     ) -> io::Result<Option<Box<Injection>>> {
         if std::mem::take(&mut self.restart) {
@@ -43,16 +46,18 @@ impl Fixup {
 
         let registers = ptrace::registers(tid)?;
         match correction {
-            Correction::Status(status) => stat_result::correct(mount, ids, &registers, Some(*status))?,
-            Correction::Owners => stat_result::correct(mount, ids, &registers, None)?,
+            Correction::Status(status) => {
+                stat_result::correct(context, tree, ids, &registers, Some(*status))?
+            }
+            Correction::Owners => stat_result::correct(context, tree, ids, &registers, None)?,
             Correction::FileSystem { kind, flags } => {
                 stat_result::correct_file_system(tid, &registers, kind, flags)?
             }
             Correction::Link { former } => watches::repeat_link_call(tid, &registers, &former)?,
             Correction::Usage(earlier) => usage::add_to_result(tid, &registers, &earlier)?,
-            Correction::ExecuteAtHome => exec::repeat_at_home(mount, tid, registers)?,
+            Correction::ExecuteAtHome => exec::repeat_at_home(context, tid, registers)?,
             Correction::Rename => {
-                if renames::settle(mount, tid) && registers.result() == 0 {
+                if context.guests.replace_stale_rename(tid, false) && registers.result() == 0 {
                     ptrace::set_registers(tid, &registers.before_call())?;
                 }
             }
@@ -78,14 +83,18 @@ impl Fixup {
 
 /// The pending fix-ups of all threads.
 pub(crate) struct Fixups {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    tree: Arc<Tree>,
+    proxies: Arc<Proxies>,
     threads: HashMap<Pid, Fixup>,
 }
 
 impl Fixups {
-    pub fn new(mount: Arc<Shared>) -> Self {
+    pub fn new(context: Arc<Context>, tree: Arc<Tree>, proxies: Arc<Proxies>) -> Self {
         Self {
-            mount,
+            context,
+            tree,
+            proxies,
             threads: HashMap::new(),
         }
     }
@@ -131,7 +140,7 @@ impl Fixups {
             .remove(&tid)
             .is_some_and(|fixup| fixup.drops_ipc_owner)
         {
-            let dropped = ipc_owner::drop_capability(&self.mount, tid, thread.pid);
+            let dropped = ipc_owner::drop_capability(&self.context, tid, thread.pid);
             log_failure(tid, "dropping CAP_IPC_OWNER", dropped);
         }
     }
@@ -139,7 +148,7 @@ impl Fixups {
     fn apply(&mut self, tid: Pid, thread: &mut Thread) -> io::Result<()> {
         if let Some(fixup) = self.threads.get_mut(&tid) {
             thread.completion = fixup
-                .apply(&self.mount, (tid, thread.pid))?
+                .apply(&self.context, &self.tree, (tid, thread.pid))?
                 .or(thread.completion.take());
         }
         Ok(())
@@ -157,7 +166,13 @@ impl Fixups {
             return ptrace::set_registers(tid, &registers.before_call());
         }
         if thread.completion.is_none() {
-            thread.completion = PartialWrite::plan(&self.mount, (tid, thread.pid), filters, registers)?;
+            thread.completion = PartialWrite::plan(
+                &self.context,
+                &self.proxies,
+                (tid, thread.pid),
+                filters,
+                registers,
+            )?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use afield_link::control::CpuNeed;
 use afield_linux::arch::{Registers, page_bytes};
 use afield_linux::{Pid, proc, ptrace};
 
-use crate::Session;
+use crate::Supervisor;
 use crate::cpu::CpuRequests;
 use crate::tracees::{Operation, Resume, Tracees};
 
@@ -46,7 +46,11 @@ pub(crate) fn fault(tid: Pid, siginfo: &[u8]) -> Option<(u64, u64)> {
 }
 
 /// Handles a thread's `SIGBUS`. Returns false if the caller must deliver it.
-pub(crate) fn intercept_sigbus(tracees: &mut Tracees, session: &dyn Session, tid: Pid) -> io::Result<bool> {
+pub(crate) fn intercept_sigbus(
+    tracees: &mut Tracees,
+    supervisor: &dyn Supervisor,
+    tid: Pid,
+) -> io::Result<bool> {
     let found = fault(tid, &ptrace::signal_info(tid)?);
     let (Some((handle, address)), Some(thread)) = (found, tracees.thread_mut(tid)) else {
         return Ok(false);
@@ -54,7 +58,7 @@ pub(crate) fn intercept_sigbus(tracees: &mut Tracees, session: &dyn Session, tid
 
     let registers = ptrace::registers(tid)?;
     thread.operation = Some(Operation::Semaphore(registers.instruction_pointer()));
-    session.access_semaphore(SemaphoreAccess {
+    supervisor.access_semaphore(SemaphoreAccess {
         tid,
         pid: thread.pid,
         handle,

@@ -34,7 +34,7 @@ use tracing::debug;
 
 use crate::groups::RecentSignals;
 use crate::tracees::Tracees;
-use crate::{Handle, Session, log_failure, restarts, siginfo};
+use crate::{Handle, Supervisor, log_failure, restarts, siginfo};
 
 /// Interval at which the node checks for timer signals on guest threads that are waiting for a reply from
 /// home. Only guests with an armed timer are checked.
@@ -52,16 +52,16 @@ const EARLY_SIGNALS_MAX: usize = 4096;
 /// The tracer's part in the delivery of signals.
 pub(crate) struct Signals {
     handle: Arc<Handle>,
-    session: Arc<dyn Session>,
+    supervisor: Arc<dyn Supervisor>,
     recent: RecentSignals,
     next_poll: Option<Instant>,
 }
 
 impl Signals {
-    pub fn new(handle: Arc<Handle>, session: Arc<dyn Session>) -> Self {
+    pub fn new(handle: Arc<Handle>, supervisor: Arc<dyn Supervisor>) -> Self {
         Self {
             handle,
-            session,
+            supervisor,
             recent: RecentSignals::default(),
             next_poll: None,
         }
@@ -72,7 +72,7 @@ impl Signals {
     /// The signal is recorded before this function returns, so that a fork in progress can take it into
     /// account. The new child could otherwise miss a signal meant for the whole process group.
     pub fn deliver(&mut self, pid: Pid, siginfo: &[u8; INFO_BYTES]) {
-        let is_new = || self.session.record_signal(pid, siginfo);
+        let is_new = || self.supervisor.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
             self.signalled(pid, siginfo);
         }
@@ -116,7 +116,7 @@ impl Signals {
     /// Returns the process-group signals that `parent` received during a fork. The new child must receive
     /// them too. `since` is the time at which the fork began.
     pub fn for_child(&self, parent: Pid, since: Instant) -> Vec<[u8; INFO_BYTES]> {
-        let guests = &self.handle.mount.guests;
+        let guests = &self.handle.context.guests;
         self.recent
             .to_group_since(parent, since, |sender| guests.was_ever_guest(sender))
     }
@@ -125,7 +125,7 @@ impl Signals {
     /// for a system call forwarded to home, interrupts the call.
     fn interrupt_waiting(&self, pid: Pid, signal: i32) {
         let threads: Vec<(Pid, Option<u64>)> = {
-            let registry = self.handle.mount.guests.lock();
+            let registry = self.handle.context.guests.lock();
             let Some(process) = registry.process(pid) else {
                 return;
             };
@@ -144,7 +144,7 @@ impl Signals {
                 continue;
             }
             if let (Some(call), true) = (call, state.interrupting(bit(signal)) != 0) {
-                self.session.cancel_call(call);
+                self.supervisor.cancel_call(call);
             }
             // A thread that is not blocked at home receives the signal without help.
             return;
@@ -153,10 +153,10 @@ impl Signals {
 
     /// Interrupts a thread's forwarded call if a signal is pending for it.
     pub fn check(&self, tid: Pid) {
-        let guests = &self.handle.mount.guests;
+        let guests = &self.handle.context.guests;
         let call = guests.lock().thread(tid).and_then(|thread| thread.call);
         if let Some(call) = call.filter(|_| restarts::has_interrupting_signal(tid)) {
-            self.session.cancel_call(call);
+            self.supervisor.cancel_call(call);
         }
     }
 
@@ -171,7 +171,7 @@ impl Signals {
             return;
         }
 
-        let threads = self.session.threads_under_timer();
+        let threads = self.supervisor.threads_under_timer();
         threads.iter().for_each(|tid| self.check(*tid));
         let interval = TIMER_POLL.max(TIMER_POLL_PER_THREAD * threads.len() as u32);
         self.next_poll = (!threads.is_empty()).then(|| start + interval);

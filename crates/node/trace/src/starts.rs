@@ -50,7 +50,7 @@ impl Handle {
         // Home has reused the pid for another job. Dropping the old answer writes to the link, which this
         // thread must not do.
         if earlier.is_some() {
-            self.mount.with_memory(Box::new(|_| drop(earlier)));
+            self.context.with_memory(Box::new(|| drop(earlier)));
         }
     }
 

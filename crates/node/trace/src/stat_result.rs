@@ -4,12 +4,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use afield_abi::fuse::Statx;
-use afield_fuse_server::fs::OWN_DEVICES;
-use afield_fuse_server::session::{STAT_BYTES, Shared};
+use afield_context::Context;
+use afield_fuse_device::OWN_DEVICES;
 use afield_guests::sys::memory;
-use afield_link::identity::{STAT_MOUNT, merged_inode};
+use afield_link::identity::{STAT_BYTES, STAT_MOUNT, merged_inode};
 use afield_linux::Pid;
 use afield_linux::arch::{Registers, nr};
+use afield_tree::Tree;
 use zerocopy::IntoBytes;
 
 use crate::identities;
@@ -86,8 +87,8 @@ fn set_device(status: &mut [u8], extended: bool, device: u64) {
 }
 
 /// Translates one of the node's device numbers into the one that guest `pid` must see.
-fn shown_device(mount: &Shared, pid: Pid, device: u64) -> u64 {
-    if mount
+fn shown_device(context: &Context, tree: &Tree, pid: Pid, device: u64) -> u64 {
+    if context
         .guests
         .lock()
         .process(pid)
@@ -96,14 +97,20 @@ fn shown_device(mount: &Shared, pid: Pid, device: u64) -> u64 {
         return device;
     }
 
-    let home = mount.files.mount_points.home_device(device);
-    home.and_then(|home| identities::device_for(mount, pid, home))
+    let home = tree.mounts.home_device(device);
+    home.and_then(|home| identities::device_for(context, pid, home))
         .unwrap_or(device)
 }
 
 /// Builds the `struct stat`, or the `struct statx` if `extended` is true, that guest `pid` gets for a regular file,
 /// directory or symbolic link on the node's `device`.
-pub fn encode_status(mount: &Shared, pid: Pid, (file, device): (Statx, u64), extended: bool) -> Vec<u8> {
+pub fn encode_status(
+    context: &Context,
+    tree: &Tree,
+    pid: Pid,
+    (file, device): (Statx, u64),
+    extended: bool,
+) -> Vec<u8> {
     let mut shown = file.as_bytes().to_vec();
     if extended {
         shown[statx::ATTRIBUTES_MASK..][..8].copy_from_slice(&KERNEL_ATTRIBUTES.to_ne_bytes());
@@ -123,14 +130,15 @@ pub fn encode_status(mount: &Shared, pid: Pid, (file, device): (Statx, u64), ext
         put(stat::CHANGE, file.ctime.as_bytes());
     }
 
-    set_device(&mut shown, extended, shown_device(mount, pid, device));
+    set_device(&mut shown, extended, shown_device(context, tree, pid, device));
     shown
 }
 
 /// Corrects the result of a `stat`-family call that has ended with `registers`. `at_home` is home's `struct stat`
 /// if the file is open at home. Without it, only the device, mount and owners are translated.
 pub(crate) fn correct(
-    mount: &Shared,
+    context: &Context,
+    tree: &Tree,
     (tid, pid): (Pid, Pid),
     registers: &Registers,
     at_home: Option<[u8; STAT_BYTES]>,
@@ -146,16 +154,16 @@ pub(crate) fn correct(
     let mut shown = vec![0; if extended { STATX_BYTES } else { STAT_BYTES }];
     memory::read(tid, address, &mut shown)?;
 
-    let mount_points = &mount.files.mount_points;
+    let mount_points = &tree.mounts;
     let is_homes = mount_points.is_device(device_in(&shown, extended));
-    let device = shown_device(mount, pid, device_in(&shown, extended));
+    let device = shown_device(context, tree, pid, device_in(&shown, extended));
     set_device(&mut shown, extended, device);
 
     // The result begins with its mask.
     if extended && arguments[3] as u32 & half(&shown, 0) & libc::STATX_MNT_ID != 0 {
         let id = match &at_home {
             Some(at_home) => mount_points.mount_of(word(at_home, stat::DEVICE)),
-            None => identities::home_mount(mount, tid, word(&shown, statx::MOUNT)),
+            None => identities::home_mount(tree, tid, word(&shown, statx::MOUNT)),
         };
         if let Some(id) = id {
             shown[statx::MOUNT..][..8].copy_from_slice(&u64::from(id).to_ne_bytes());
@@ -167,13 +175,12 @@ pub(crate) fn correct(
         false => (stat::INODE, stat::UID, stat::GID),
     };
     if let Some(mut at_home) = at_home {
-        let (device, inode) = identity_by_name(mount, pid, &at_home);
+        let (device, inode) = identity_by_name(context, tree, pid, &at_home);
         set_device(&mut at_home, false, device.unwrap_or(device_in(&shown, extended)));
         at_home[stat::INODE..][..8].copy_from_slice(&inode.to_ne_bytes());
         at_home[STAT_MOUNT..].fill(0);
         show(&mut shown, extended, &at_home);
-    } else if is_homes && let Some((uid, gid)) = mount.files.home.cached().real_owner(word(&shown, inode_at))
-    {
+    } else if is_homes && let Some((uid, gid)) = tree.cached().real_owner(word(&shown, inode_at)) {
         shown[uid_at..][..4].copy_from_slice(&uid.to_ne_bytes());
         shown[gid_at..][..4].copy_from_slice(&gid.to_ne_bytes());
     }
@@ -183,7 +190,7 @@ pub(crate) fn correct(
 
 /// Returns the device and inode number that guest `pid` gets if it looks up a file by name. `at_home` is
 /// home's `struct stat` of the open file. The device is `None` if the file's mount is unknown.
-fn identity_by_name(mount: &Shared, pid: Pid, at_home: &[u8]) -> (Option<u64>, u64) {
+fn identity_by_name(context: &Context, tree: &Tree, pid: Pid, at_home: &[u8]) -> (Option<u64>, u64) {
     let (home, inode) = (word(at_home, stat::DEVICE), word(at_home, stat::INODE));
     let (kind, rdev) = (
         half(at_home, stat::MODE) & libc::S_IFMT,
@@ -200,8 +207,8 @@ fn identity_by_name(mount: &Shared, pid: Pid, at_home: &[u8]) -> (Option<u64>, u
         }
     }
 
-    let mount_points = &mount.files.mount_points;
-    let shown = |home| identities::device_for(mount, pid, home).or_else(|| mount_points.device(home));
+    let mount_points = &tree.mounts;
+    let shown = |home| identities::device_for(context, pid, home).or_else(|| mount_points.device(home));
     if mount_points.device(home).is_some() {
         return (shown(home), inode);
     }

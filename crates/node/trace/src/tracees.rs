@@ -25,7 +25,7 @@ use afield_linux::{Pid, ptrace};
 use crate::filters::{Filters, Watch};
 use crate::injection::{Injection, Purpose};
 use crate::replacement::Received;
-use crate::{Handle, Session, log_failure, log_send_error};
+use crate::{Handle, Supervisor, log_failure, log_send_error};
 
 /// A reason for keeping a single thread at a safe point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,7 +185,7 @@ pub(crate) struct Process {
 /// All tracees of a sandbox.
 pub struct Tracees {
     handle: Arc<Handle>,
-    session: Arc<dyn Session>,
+    supervisor: Arc<dyn Supervisor>,
     threads: HashMap<Pid, Thread>,
     processes: HashMap<Pid, Process>,
     /// The guests that have a deputy, but no process on the node yet.
@@ -202,10 +202,10 @@ pub struct Tracees {
 
 /// The tables.
 impl Tracees {
-    pub(crate) fn new(handle: Arc<Handle>, session: Arc<dyn Session>) -> Self {
+    pub(crate) fn new(handle: Arc<Handle>, supervisor: Arc<dyn Supervisor>) -> Self {
         Self {
             handle,
-            session,
+            supervisor,
             threads: HashMap::new(),
             processes: HashMap::new(),
             unborn: HashMap::new(),
@@ -231,7 +231,7 @@ impl Tracees {
 
     /// Returns whether `tid` is the main thread of a process that has others.
     pub(crate) fn leads_threads(&self, tid: Pid) -> bool {
-        let guests = &self.handle.mount.guests;
+        let guests = &self.handle.context.guests;
         self.thread(tid).is_some_and(|thread| {
             guests.leader_of(thread.pid) == Some(tid) && guests.threads_of(thread.pid).len() > 1
         })
@@ -301,7 +301,7 @@ impl Tracees {
     }
 
     pub(crate) fn add_thread(&mut self, pid: Pid, tid: Pid) {
-        self.handle.mount.guests.forget_member(tid);
+        self.handle.context.guests.forget_member(tid);
         self.threads.insert(
             tid,
             Thread {
@@ -325,8 +325,8 @@ impl Tracees {
     /// Kills guest `pid` immediately or, if its process does not exist yet, as soon as it is created. Called
     /// when the deputy is gone and home no longer needs the guest's exit status.
     pub(crate) fn kill(&mut self, pid: Pid) {
-        if self.session.kill(pid) {
-            self.session.abandon_calls_of(pid);
+        if self.supervisor.kill(pid) {
+            self.supervisor.abandon_calls_of(pid);
         } else if let Some(process) = self.unborn.get_mut(&pid) {
             process.killed = true;
         }
@@ -337,7 +337,7 @@ impl Tracees {
     /// Returns false if the child is migrating in order to call `execve` on another machine. That migration
     /// gives the child its own copy of the parent's memory.
     pub(crate) fn is_vfork_child(&self, pid: Pid) -> bool {
-        let registry = self.handle.mount.guests.lock();
+        let registry = self.handle.context.guests.lock();
         let has_own_memory = registry
             .process(pid)
             .is_some_and(|process| process.moves_for_exec);
@@ -372,7 +372,7 @@ impl Tracees {
                 Effect::Remove => self.remove_copy(pid),
                 Effect::ReportStart => self.handle.started(pid, Ok(())),
                 Effect::ReportStop(stop) => {
-                    log_send_error(self.handle.mount.home.stop(pid, stop.signal, stop.is_relayed))
+                    log_send_error(self.handle.context.home.stop(pid, stop.signal, stop.is_relayed))
                 }
                 Effect::ReportFailedStart | Effect::ReportExit | Effect::ReportLoss | Effect::CloseFiles => {
                     end = Some(effect)
@@ -383,7 +383,7 @@ impl Tracees {
     }
 
     fn remove_copy(&self, pid: Pid) {
-        let guests = &self.handle.mount.guests;
+        let guests = &self.handle.context.guests;
         guests.lock().leave(pid);
         if let Some(leader) = guests.leader_of(pid)
             && let Err(error) = afield_guests::sys::signals::kill(leader, libc::SIGKILL)

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use afield_abi::syscalls::CLONE3_AT_HOME;
 use afield_abi::usage::Usage;
-use afield_fuse_server::session::{Correction, Shared};
+use afield_context::tracer::Correction;
+use afield_context::{Context, receipts};
 use afield_guests::contained::{Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit};
 use afield_guests::sys::seccomp::Answer;
@@ -23,7 +24,9 @@ use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::ptrace::{self, WaitEvent};
+use afield_proxies::Proxies;
 use afield_rpc::stages::{ServerTimings, Stage, mark};
+use afield_tree::Tree;
 use tracing::{debug, warn};
 
 use crate::attached::Debuggers;
@@ -45,8 +48,8 @@ use crate::stopped_calls::StoppedCalls;
 use crate::tracees::{Keep, Operation, Process, Resume, Thread, Tracees, interrupt};
 use crate::usage::usage_of;
 use crate::{
-    Handle, Order, Session, died, exec, locks, log_failure, log_send_error, restarts, semaphores, signalfd,
-    watches,
+    Handle, Order, Supervisor, died, exec, locks, log_failure, log_send_error, restarts, semaphores,
+    signalfd, watches,
 };
 
 /// The ptrace options of every guest. Its children are traced from their first instruction.
@@ -60,9 +63,11 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
 
 /// The parts of the tracer. Other threads use the public ones through [`Handle::run`].
 pub struct Tracer {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
+    tree: Arc<Tree>,
+    proxies: Arc<Proxies>,
     handle: Arc<Handle>,
-    session: Arc<dyn Session>,
+    supervisor: Arc<dyn Supervisor>,
     pub tracees: Tracees,
     pub debuggers: Debuggers,
     pub migrations: Migrations,
@@ -83,29 +88,33 @@ impl Tracer {
     /// Creates the tracer for all guests in one sandbox. Only the thread that calls [`Tracer::run`] may use it.
     pub fn new(
         handle: Arc<Handle>,
-        session: Arc<dyn Session>,
+        tree: Arc<Tree>,
+        proxies: Arc<Proxies>,
+        supervisor: Arc<dyn Supervisor>,
         quota: Quota,
         priorities: NodePriorities,
     ) -> Self {
-        let mount = Arc::clone(&handle.mount);
+        let context = Arc::clone(&handle.context);
         Self {
-            tracees: Tracees::new(Arc::clone(&handle), Arc::clone(&session)),
-            debuggers: Debuggers::new(Arc::clone(&mount)),
-            migrations: Migrations::new(Arc::clone(&handle), priorities),
+            tracees: Tracees::new(Arc::clone(&handle), Arc::clone(&supervisor)),
+            debuggers: Debuggers::new(Arc::clone(&context)),
+            migrations: Migrations::new(Arc::clone(&handle), Arc::clone(&proxies), priorities),
             forks: Forks::new(Arc::clone(&handle), quota),
-            signals: Signals::new(Arc::clone(&handle), Arc::clone(&session)),
-            relays: Relays::new(Arc::clone(&mount)),
-            fixups: Fixups::new(Arc::clone(&mount)),
-            quiescence: Quiescence::new(Arc::clone(&handle), Arc::clone(&session)),
-            parents: ParentThreads::new(Arc::clone(&mount)),
+            signals: Signals::new(Arc::clone(&handle), Arc::clone(&supervisor)),
+            relays: Relays::new(Arc::clone(&context), Arc::clone(&proxies)),
+            fixups: Fixups::new(Arc::clone(&context), Arc::clone(&tree), Arc::clone(&proxies)),
+            quiescence: Quiescence::new(Arc::clone(&handle), Arc::clone(&supervisor)),
+            parents: ParentThreads::new(Arc::clone(&context)),
             file_limits: FileLimits::default(),
-            cpu_requests: CpuRequests::new(Arc::clone(&mount)),
+            cpu_requests: CpuRequests::new(Arc::clone(&context)),
             stopped_calls: StoppedCalls::default(),
             reports: Reports::start(),
             crashes: Crashes::new(Arc::clone(&handle)),
-            mount,
+            context,
+            tree,
+            proxies,
             handle,
-            session,
+            supervisor,
         }
     }
 
@@ -125,7 +134,7 @@ impl Tracer {
                     self.reports.settle();
                 }
                 if matches!(order, Order::End) {
-                    self.mount.writer.shutdown();
+                    self.context.writer.shutdown();
                     return;
                 }
                 self.handle_order(order);
@@ -140,7 +149,7 @@ impl Tracer {
                 self.process_ended(pid, &event);
             }
             self.quiescence.poll(&self.tracees);
-            self.debuggers.poll(&self.tracees, &*self.session);
+            self.debuggers.poll(&self.tracees, &*self.supervisor);
 
             // This returns at once for any event or command since the last wait.
             if let Err(error) = self.handle.orders.wait(self.poll_interval()) {
@@ -151,14 +160,14 @@ impl Tracer {
 
     /// Starts running a guest that has migrated to this node. If its process is gone, reports its exit and fails.
     pub fn run_here(&mut self, pid: Pid) -> Result<(), Refusal> {
-        if let Some(process) = self.mount.guests.lock().process_mut(pid) {
+        if let Some(process) = self.context.guests.lock().process_mut(pid) {
             (process.executed, process.awaits_commit) = (true, false);
         }
         self.signals.deliver_buffered(&mut self.tracees, pid);
 
         if self.tracees.apply(pid, Event::Run) == Some(Effect::ReportLoss) {
             // No other signal ends a process in a ptrace stop.
-            log_send_error(self.mount.home.exit(pid, libc::SIGKILL, Default::default()));
+            log_send_error(self.context.home.exit(pid, libc::SIGKILL, Default::default()));
             return Err("it was killed on its new node".into());
         }
         Ok(())
@@ -169,12 +178,12 @@ impl Tracer {
         if self.tracees.process(pid).is_none() {
             return job.kill();
         }
-        self.mount.guests.add_job(pid, Arc::clone(&job));
+        self.context.guests.add_job(pid, Arc::clone(&job));
         self.relays.add(pid);
 
         self.tracees.apply(pid, Event::Executed);
-        exec::begin_program(&self.mount, pid);
-        exec::report_command(&self.mount, pid, program, arguments);
+        exec::begin_program(&self.context, pid);
+        exec::report_command(&self.context, pid, program, arguments);
         job.tell(&ToInit::Start);
     }
 
@@ -225,7 +234,7 @@ impl Tracer {
                 {
                     thread.operation = None;
                     exec::hide_cpu_features(tid);
-                    exec::add_python_module(&self.mount, tid, pid);
+                    exec::add_python_module(&self.context, tid, pid);
                     self.cpu_requests.start_program(tracees, tid, pid, &arguments);
                 }
             }
@@ -293,7 +302,7 @@ impl Tracer {
             }
             Order::ReplyInterrupted { tid, reply } => {
                 self.fixups.schedule(tracees, tid, |fixup| fixup.restart = true);
-                self.mount.files.reply(&reply);
+                self.context.kernel.send_reply(&reply);
             }
             Order::Correct {
                 tid,
@@ -301,11 +310,11 @@ impl Tracer {
                 reply,
             } => {
                 self.fixups.correct(tracees, tid, correction);
-                self.mount.files.reply(&reply);
+                self.context.kernel.send_reply(&reply);
             }
             Order::ReplyAndStop { tid, reply } => {
                 interrupt(tid);
-                self.mount.files.reply(&reply);
+                self.context.kernel.send_reply(&reply);
             }
             Order::DropIpcOwner { tid } => {
                 self.fixups
@@ -319,11 +328,11 @@ impl Tracer {
                 answer,
             } => {
                 self.file_limits
-                    .set(&self.mount, tracees, answer.tid, process, soft);
+                    .set(&self.context, tracees, answer.tid, process, soft);
                 answer.send();
             }
             Order::Watch { tid, watch, then } => {
-                watches::start(&self.mount, tracees, tid, watch);
+                watches::start(&self.proxies, tracees, tid, watch);
                 then.0();
             }
             Order::AnswerReceived { received, answer } => {
@@ -331,7 +340,7 @@ impl Tracer {
                     tracees.watch(answer.tid, Watch::Shared);
                 }
                 if received.seekable || received.has_directory {
-                    watches::start(&self.mount, tracees, answer.tid, Watch::Seeks);
+                    watches::start(&self.proxies, tracees, answer.tid, Watch::Seeks);
                 }
                 if !received.sockets.is_empty()
                     && let Some(thread) = tracees.thread_mut(answer.tid)
@@ -355,7 +364,7 @@ impl Tracer {
 
         mark(Stage::Begun);
         let (guests, held) = self.tracees.counts();
-        let calls = self.session.call_count() as u32;
+        let calls = self.supervisor.call_count() as u32;
         mark(Stage::Executed);
 
         Statistics {
@@ -368,7 +377,7 @@ impl Tracer {
 
     fn seize(&mut self, pid: Pid, tid: Pid, seat: QuotaPermit) -> io::Result<()> {
         ptrace::seize(tid, OPTIONS)?;
-        self.mount.guests.lock().add_process(pid, tid, false, 0);
+        self.context.guests.lock().add_process(pid, tid, false, 0);
         self.tracees.add_thread(pid, tid);
         self.tracees.add_process(pid, None, seat);
         Ok(())
@@ -433,7 +442,7 @@ impl Tracer {
             && tracees.thread(tid).and_then(Thread::injection_purpose) == Some(Purpose::Write)
         {
             if is_write {
-                self.file_limits.write_call(&self.mount, tid, pid, call);
+                self.file_limits.write_call(&self.proxies, tid, pid, call);
             }
             tracees.resume(tid, Resume::ToCallEnd);
             return Ok(());
@@ -441,10 +450,10 @@ impl Tracer {
 
         let operation = match call.number {
             nr::RT_SIGTIMEDWAIT => {
-                self.mount.guests.lock().set_awaits_signals(tid, true);
+                self.context.guests.lock().set_awaits_signals(tid, true);
                 Some(Operation::SignalWait(call.arguments[1]))
             }
-            nr::FLOCK => locks::lock_call(&self.mount, tid, &registers)?,
+            nr::FLOCK => locks::lock_call(&self.tree, tid, &registers)?,
             nr::SIGNALFD | nr::SIGNALFD4 => match tracees.add_filter(pid, Watch::Reads) {
                 true => Some(signalfd::install_filter(tid, registers)?),
                 false => None,
@@ -457,7 +466,7 @@ impl Tracer {
             }
             nr::LSEEK => {
                 tracees.add_filter(pid, Watch::Seeks);
-                let marked = watches::seek_call(&self.mount, tracees, tid, &registers)?;
+                let marked = watches::seek_call(&self.proxies, tracees, tid, &registers)?;
                 if marked.is_some()
                     && let Some(thread) = tracees.thread_mut(tid)
                 {
@@ -475,13 +484,13 @@ impl Tracer {
                 None
             }
             number if Watch::Shared.calls().contains(&number) => {
-                crate::inherited::shared_call(&self.mount, tid, number, &registers)?;
+                crate::inherited::shared_call(&self.proxies, tid, number, &registers)?;
                 None
             }
             number if Watch::Reads.calls().contains(&number) => signalfd::read_call(tid, call),
             _ if is_write => {
                 tracees.add_filter(pid, Watch::Writes);
-                self.file_limits.write_call(&self.mount, tid, pid, call)
+                self.file_limits.write_call(&self.proxies, tid, pid, call)
             }
             _ => {
                 if self.forks.begin(tracees, (tid, pid), registers) {
@@ -506,7 +515,7 @@ impl Tracer {
         match thread.and_then(|thread| thread.operation.take()) {
             Some(Operation::Injected(injection)) => {
                 if injection.purpose == Purpose::Write {
-                    self.file_limits.write_ended(&self.mount, tid, pid);
+                    self.file_limits.write_ended(&self.context, tid, pid);
                     self.fixups.cancel_restart(tid);
                 }
                 self.tracees.injected_call_stop(injection);
@@ -514,12 +523,12 @@ impl Tracer {
             }
             Some(Operation::Fork { .. }) => return self.forks.call_ended(&mut self.tracees, tid),
             Some(Operation::SignalWait(address)) => {
-                self.mount.guests.lock().set_awaits_signals(tid, false);
+                self.context.guests.lock().set_awaits_signals(tid, false);
                 self.signals.wait_ended(tid, pid, address)?;
             }
             Some(Operation::SignalRead(call)) => signalfd::read_ended(&self.handle.siginfos, tid, pid, call)?,
             Some(Operation::Installing(registers)) => ptrace::set_registers(tid, &registers.before_call())?,
-            Some(Operation::UnlimitedWrite) => self.file_limits.write_ended(&self.mount, tid, pid),
+            Some(Operation::UnlimitedWrite) => self.file_limits.write_ended(&self.context, tid, pid),
             Some(Operation::Locking(call)) => locks::lock_ended(tid, call)?,
             Some(Operation::Seeking(call)) => {
                 ptrace::set_registers(tid, &ptrace::registers(tid)?.with_call(call))?
@@ -585,7 +594,7 @@ impl Tracer {
             self.tracees.resume(tid, Resume::Run(0));
             return Ok(());
         }
-        if signal == libc::SIGBUS && semaphores::intercept_sigbus(tracees, &*self.session, tid)? {
+        if signal == libc::SIGBUS && semaphores::intercept_sigbus(tracees, &*self.supervisor, tid)? {
             return Ok(());
         }
         if signal == libc::SIGILL && self.cpu_requests.intercept_sigill(tracees, tid, pid) {
@@ -619,7 +628,7 @@ impl Tracer {
 
     /// Handles the creation of the thread or process `new`, which is already traced.
     fn clone_stop(&mut self, tid: Pid, pid: Pid, new: Pid) {
-        let (new_pid, how) = match self.forks.created(&mut self.tracees, &*self.session, tid, new) {
+        let (new_pid, how) = match self.forks.created(&mut self.tracees, &*self.supervisor, tid, new) {
             Some(child) => {
                 if !child.is_sibling {
                     self.parents.add_child(tid, child.pid);
@@ -629,7 +638,7 @@ impl Tracer {
                 (child.pid, Resume::ToCallEnd)
             }
             None => {
-                self.mount.guests.lock().add_thread(pid, new);
+                self.context.guests.lock().add_thread(pid, new);
                 self.tracees.add_thread(pid, new);
                 (pid, Resume::Run(0))
             }
@@ -646,14 +655,14 @@ impl Tracer {
     /// Handles the stop after a successful `execve`. All other threads are gone, and the caller has become
     /// the thread group leader.
     fn exec_stop(&mut self, tid: Pid, pid: Pid) {
-        let threads = self.mount.guests.threads_of(pid);
+        let threads = self.context.guests.threads_of(pid);
         for &other in threads.iter().filter(|other| **other != tid) {
-            let call = self.mount.guests.lock().remove_thread(other);
+            let call = self.context.guests.lock().remove_thread(other);
             self.forget_thread(other, pid, call);
         }
         if ptrace::event_message(tid).is_ok_and(|former| former != u64::from(tid)) {
             // The state under this id is that of the former leader.
-            let guests = &self.mount.guests;
+            let guests = &self.context.guests;
             let call = guests
                 .lock()
                 .thread_mut(tid)
@@ -676,15 +685,15 @@ impl Tracer {
             Some(_) => {}
         }
 
-        exec::begin_program(&self.mount, pid);
+        exec::begin_program(&self.context, pid);
         self.signals.deliver_buffered(&mut self.tracees, pid);
 
         if let Some(thread) = self.tracees.thread_mut(tid) {
             thread.operation = Some(Operation::Exec);
         }
-        let handle = Arc::clone(&self.handle);
+        let (handle, tree) = (Arc::clone(&self.handle), Arc::clone(&self.tree));
         self.reports.add(move || {
-            let arguments = exec::report_program(&handle.mount, tid, pid);
+            let arguments = exec::report_program(&handle.context, &tree, tid, pid);
             handle.send(Order::Reported { pid, tid, arguments });
         });
     }
@@ -692,7 +701,7 @@ impl Tracer {
     /// Removes a thread from every part. `call` is the system call that it has forwarded to home, if any.
     fn forget_thread(&mut self, tid: Pid, pid: Pid, call: Option<u64>) {
         self.tracees.remove_thread(tid);
-        self.file_limits.write_ended(&self.mount, tid, pid);
+        self.file_limits.write_ended(&self.context, tid, pid);
         self.forks.forget_thread(&mut self.tracees, tid);
         self.debuggers.forget_thread(tid);
         self.fixups.forget_thread(tid);
@@ -702,15 +711,15 @@ impl Tracer {
         self.migrations.usage.forget_thread(tid);
 
         if let Some(call) = call {
-            self.session.abandon_call(call);
+            self.supervisor.abandon_call(call);
         }
     }
 
     fn thread_ended(&mut self, pid: Pid, event: &WaitEvent) {
-        let call = self.mount.guests.lock().remove_thread(event.tid);
+        let call = self.context.guests.lock().remove_thread(event.tid);
         self.forget_thread(event.tid, pid, call);
 
-        if self.mount.guests.leader_of(pid) == Some(event.tid) {
+        if self.context.guests.leader_of(pid) == Some(event.tid) {
             if !self.relays.defer_end(pid, event) {
                 self.process_ended(pid, event);
             }
@@ -728,10 +737,10 @@ impl Tracer {
         self.file_limits.forget_process(pid);
         self.crashes.forget_process(pid);
         let outcome = self.relays.remove(pid);
-        self.mount.guests.lock().remove_process(pid);
+        self.context.guests.lock().remove_process(pid);
         self.handle.siginfos.forget(pid);
-        self.mount.facts.forget(pid);
-        self.mount.files.end_polls_of(pid);
+        self.context.facts.forget(pid);
+        self.proxies.end_polls_of(pid);
 
         let end = self.tracees.apply(pid, Event::Died);
         // This frees its place in the quota. Home may start another guest as soon as it learns of the exit.
@@ -739,34 +748,25 @@ impl Tracer {
 
         match end {
             Some(Effect::ReportExit) => {
-                let (mount, session) = (Arc::clone(&self.mount), Arc::clone(&self.session));
+                let (context, supervisor) = (Arc::clone(&self.context), Arc::clone(&self.supervisor));
                 let (status, usage) = outcome.unwrap_or((event.status, usage_of(&event.usage)));
-                afield_fuse_server::fs::receipts::note_exit(&mount, pid, status);
+                receipts::note_exit(&context, pid, status);
                 self.reports.add(move || {
-                    flush_closes(&mount);
-                    session.ended(pid, status, usage);
+                    supervisor.flush_closes();
+                    supervisor.ended(pid, status, usage);
                 });
             }
             Some(Effect::CloseFiles) => {
                 self.reports.settle();
-                flush_closes(&self.mount);
-                self.session.forget(pid);
+                self.supervisor.flush_closes();
+                self.supervisor.forget(pid);
             }
             Some(Effect::ReportFailedStart) => {
-                self.session.forget(pid);
+                self.supervisor.forget(pid);
                 self.handle.started(pid, Err(died()));
             }
-            _ => self.session.forget(pid),
+            _ => self.supervisor.forget(pid),
         }
-    }
-}
-
-/// Serves all queued FUSE requests, so that home learns which files guests have closed. The kernel
-/// reports closes asynchronously. Without this call, home could learn of a guest's exit while the guest's
-/// files still appear open.
-fn flush_closes(mount: &Arc<Shared>) {
-    if let Err(error) = afield_fuse_server::fs::drain_requests(mount) {
-        debug!("the FUSE server: {error}");
     }
 }
 

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::usage::{RUSAGE_BYTES, Usage};
-use afield_fuse_server::session::{Correction, Shared};
+use afield_context::Context;
+use afield_context::tracer::Correction;
 use afield_guests::sys::memory;
 use afield_guests::sys::process::processor_time_ns;
 use afield_guests::sys::signals::{self, INFO_BYTES, info};
@@ -35,7 +36,7 @@ fn cpu_time(usage: &Usage) -> Duration {
 
 /// The resources that guests used before they moved to this node.
 pub(crate) struct EarlierUsage {
-    mount: Arc<Shared>,
+    context: Arc<Context>,
     /// The usage of whole processes is in the guest registry.
     threads: HashMap<Pid, Usage>,
     /// The time of each guest's next `RLIMIT_CPU` check.
@@ -43,9 +44,9 @@ pub(crate) struct EarlierUsage {
 }
 
 impl EarlierUsage {
-    pub fn new(mount: Arc<Shared>) -> Self {
+    pub fn new(context: Arc<Context>) -> Self {
         Self {
-            mount,
+            context,
             threads: HashMap::new(),
             cpu_limit_checks: HashMap::new(),
         }
@@ -53,7 +54,7 @@ impl EarlierUsage {
 
     /// Records the resource usage of an arriving guest.
     pub fn add_process(&mut self, pid: Pid, image: &Image) {
-        if let Some(process) = self.mount.guests.lock().process_mut(pid) {
+        if let Some(process) = self.context.guests.lock().process_mut(pid) {
             process.earlier_usage = image.usage;
             process.earlier_statistics = Some(image.statistics);
         }
@@ -80,8 +81,8 @@ impl EarlierUsage {
     /// has counted only the usage on this node.
     pub fn add_to_image(&self, ids: &[ThreadId], image: &mut Image) {
         if let Some(leader) = ids.first() {
-            image.usage.add(&self.mount.guests.earlier_usage(leader.outer));
-            let earlier = self.mount.guests.earlier_statistics(leader.outer);
+            image.usage.add(&self.context.guests.earlier_usage(leader.outer));
+            let earlier = self.context.guests.earlier_statistics(leader.outer);
             image.statistics.add(&earlier.unwrap_or_default());
         }
         for (saved, id) in image.threads.iter_mut().zip(ids) {
@@ -95,7 +96,7 @@ impl EarlierUsage {
     pub fn correction(&self, tid: Pid, who: i32) -> Option<Correction> {
         let earlier = match who {
             libc::RUSAGE_THREAD => *self.threads.get(&tid)?,
-            _ => self.mount.guests.earlier_usage(tid),
+            _ => self.context.guests.earlier_usage(tid),
         };
         (earlier != Usage::default()).then(|| Correction::Usage(Box::new(earlier)))
     }
@@ -122,10 +123,10 @@ impl EarlierUsage {
     /// Kills a guest at its hard CPU limit. At the soft limit, sends `SIGXCPU` and raises that limit by one
     /// second, as the kernel does. Returns `None` if the guest has exited.
     fn enforce_cpu_limit(&mut self, signals: &mut Signals, pid: Pid) -> Option<()> {
-        let leader = self.mount.guests.leader_of(pid)?;
+        let leader = self.context.guests.leader_of(pid)?;
         let (soft, hard) = *limits_of(leader).ok()?.get(libc::RLIMIT_CPU as usize)?;
         let here = Duration::from_nanos(processor_time_ns(leader)? as u64);
-        let seconds = (here + cpu_time(&self.mount.guests.earlier_usage(leader))).as_secs();
+        let seconds = (here + cpu_time(&self.context.guests.earlier_usage(leader))).as_secs();
 
         // After a late check, the guest must still get its warning before it is killed.
         if seconds >= soft && soft < hard {

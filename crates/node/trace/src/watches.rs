@@ -16,24 +16,24 @@ use std::io;
 use afield_abi::syscalls::{
     CLONE3_AT_HOME, MARKED_SEEK, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, shared_call,
 };
-use afield_fuse_server::fs::proc::{MagicLink, file_link};
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::look_up;
+use afield_guests::links::{MagicLink, file_link};
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
 use afield_linux::{Pid, ptrace};
+use afield_proxies::Proxies;
 
 use crate::inherited::is_inherited_directory;
 use crate::tracees::{Operation, Tracees};
 use crate::{Handle, Watch};
 
 /// Intercepts the calls of `watch` from the end of a thread's current call on, unless it has a filter of its own.
-pub(crate) fn start(mount: &Shared, tracees: &mut Tracees, tid: Pid, watch: Watch) {
+pub(crate) fn start(proxies: &Proxies, tracees: &mut Tracees, tid: Pid, watch: Watch) {
     tracees.watch(tid, watch);
 
     let process = tracees.thread(tid).and_then(|thread| tracees.process(thread.pid));
     if watch == Watch::Seeks && process.is_some_and(|process| !process.filters.has(watch)) {
-        mount.files.handles.expect_missed_seeks();
+        proxies.handles().expect_missed_seeks();
     }
 }
 
@@ -58,14 +58,14 @@ impl Handle {
 /// Handles the seccomp stop of `lseek`. For a file that is open at home, substitutes a fake system call number or marks the call,
 /// so that afield answers instead of the node's kernel.
 pub(crate) fn seek_call(
-    mount: &Shared,
+    proxies: &Proxies,
     tracees: &Tracees,
     tid: Pid,
     registers: &Registers,
 ) -> io::Result<Option<Operation>> {
     let is_at_home = look_up(tid, registers.arguments()[0] as u32)
-        .and_then(|descriptor| mount.files.object_of(descriptor.inode))
-        .is_some_and(|handle| mount.files.handles.is_seekable(handle));
+        .and_then(|descriptor| proxies.object_of(descriptor.inode))
+        .is_some_and(|handle| proxies.handles().is_seekable(handle));
     if !is_at_home && !is_inherited_directory(tid, registers.arguments()[0] as u32) {
         return Ok(None);
     }

@@ -11,19 +11,20 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_contain::storage::Storage;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_context::threads::start;
 use afield_guests::Guests;
 use afield_guests::contained::MountScope;
 use afield_guests::sys::signals;
 use afield_link::wire::presentable;
-pub use afield_linux::proc::resident_bytes;
 use afield_linux::{Pid, machine, proc};
 use afield_sched::memory::reserve_bytes;
 use afield_trace::{Handle, Order, Pause};
 use tracing::{debug, warn};
 
 use super::memory_files::MemoryFiles;
-use crate::session::start;
+
+pub use afield_linux::proc::resident_bytes;
 
 /// Maximum interval between checks of guests' memory usage. Guests can exceed their memory limit between
 /// checks.
@@ -82,7 +83,7 @@ struct Eviction {
 }
 
 struct Watcher<'a> {
-    mount: &'a Arc<Shared>,
+    context: &'a Arc<Context>,
     tracer: &'a Handle,
     limit_bytes: u64,
     cpus: u64,
@@ -97,9 +98,9 @@ struct Watcher<'a> {
 }
 
 /// Polls guests' memory usage, more often as memory becomes scarce. Never returns.
-pub fn watch(mount: &Arc<Shared>, tracer: &Handle, limit_bytes: Option<u64>) {
+pub fn watch(context: &Arc<Context>, tracer: &Handle, limit_bytes: Option<u64>) {
     let mut watcher = Watcher {
-        mount,
+        context,
         tracer,
         limit_bytes: limit_bytes.unwrap_or(u64::MAX),
         cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
@@ -125,7 +126,7 @@ impl Watcher<'_> {
     fn check(&mut self) -> Duration {
         // Before measuring, so that the measurement includes the eviction's effect.
         let failure = self.poll_eviction();
-        let guests = &self.mount.guests;
+        let guests = &self.context.guests;
         let (total, free) = machine::memory();
         let spare = free.saturating_sub(reserve_bytes(total));
         let mut usage = match self.limit_bytes {
@@ -197,9 +198,9 @@ impl Watcher<'_> {
     }
 
     fn evict(&mut self, guest: Usage) {
-        let (mount, (sender, outcome)) = (Arc::clone(self.mount), sync_channel(1));
+        let (context, (sender, outcome)) = (Arc::clone(self.context), sync_channel(1));
         let ask = move || {
-            let reply = mount.home.evict(guest.pid, guest.bytes);
+            let reply = context.home.evict(guest.pid, guest.bytes);
             let _ = sender.send(reply.unwrap_or_else(|error| Err(error.to_string())));
         };
         // A failure drops the sender, which counts as a failed eviction.
@@ -215,7 +216,7 @@ impl Watcher<'_> {
     /// home to migrate a guest elsewhere. If that failed or timed out, returns the guest and the reason.
     fn poll_eviction(&mut self) -> Option<(Usage, String)> {
         let eviction = self.eviction.as_ref()?;
-        let waited = self.mount.files.spool.time_in_contact(eviction.begun);
+        let waited = self.context.spool.time_in_contact(eviction.begun);
         let outcome = match eviction.outcome.try_recv() {
             Ok(outcome) => outcome,
             Err(TryRecvError::Empty) if waited < EVICTION_TIME_MAX => return None,
@@ -237,7 +238,7 @@ impl Watcher<'_> {
             "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}{files}; {why}"
         );
         warn!("{text}");
-        if let Err(error) = self.mount.home.notice(pid, text) {
+        if let Err(error) = self.context.home.notice(pid, text) {
             debug!("notifying home: {error}");
         }
         if let Err(error) = signals::kill(leader, libc::SIGKILL) {

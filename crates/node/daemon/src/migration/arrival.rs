@@ -6,7 +6,8 @@ use std::io;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_server::programs;
 use afield_guests::SigchldDisposition;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
@@ -16,8 +17,10 @@ use afield_intercept::Calls;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Spawn};
 use afield_linux::Pid;
+use afield_proxies::Proxies;
 use afield_rpc::Answer;
 use afield_trace::Order;
+use afield_tree::Tree;
 use tracing::debug;
 
 use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MIN};
@@ -101,10 +104,12 @@ pub(super) fn arrive(
                 // Refuse now, while the guest is still intact at the source, instead of killing it later.
                 let refusal = moves
                     .memory_bytes
-                    .and_then(|most| refuse_memory(&supervisor.mount.guests, most));
+                    .and_then(|most| refuse_memory(&supervisor.context.guests, most));
                 let seal = || {
-                    let sealed =
-                        afield_sharing::set_attributes(supervisor.mount.guests.leader_of(pid)?, &attributes);
+                    let sealed = afield_sharing::set_attributes(
+                        supervisor.context.guests.leader_of(pid)?,
+                        &attributes,
+                    );
                     sealed.err().map(|error| format!("sealing its memfd: {error}"))
                 };
                 if let Some(why) = refusal.or_else(seal) {
@@ -126,7 +131,7 @@ pub(super) fn arrive(
                 reply(answer, &completed);
             }
             Step::Run(answer) => {
-                poll_again(&supervisor.mount, pid);
+                poll_again(&supervisor.context, &supervisor.proxies, pid);
                 let started = supervisor.tracer.run(move |tracer| tracer.run_here(pid));
                 moves.set_priority_boost(pid, false);
                 reply(answer, &started.and_then(|started| started).map_err(String::from));
@@ -140,7 +145,7 @@ pub(super) fn arrive(
 
 /// Removes the process of a cancelled move. Home's `kill` misses it if that arrives before the process is created.
 pub(super) fn discard(moves: &Moves, pid: Pid) {
-    let guests = &moves.supervisor.mount.guests;
+    let guests = &moves.supervisor.context.guests;
     if guests.process(pid) == Some(false) {
         sharing::disown_mutexes(guests, pid);
     }
@@ -177,7 +182,7 @@ pub(super) fn start(moves: &Moves, pid: Pid, task: Task) -> Result<(), Refusal> 
     let supervisor = &moves.supervisor;
     // The copy of an earlier move has been killed, but may still have the pid.
     let until = Instant::now() + PAUSE_TIMEOUT;
-    while supervisor.mount.guests.process(pid).is_some() {
+    while supervisor.context.guests.process(pid).is_some() {
         if Instant::now() >= until {
             return Err(Refusal::new("another process on the node has its pid"));
         }
@@ -196,7 +201,7 @@ pub(super) fn start(moves: &Moves, pid: Pid, task: Task) -> Result<(), Refusal> 
         .map_err(|_| Refusal::new("its process does not start"))?
         .map_err(|error| Refusal::new(error.to_string()))?;
     moves.set_priority_boost(pid, true);
-    if let Some(leader) = supervisor.mount.guests.leader_of(pid) {
+    if let Some(leader) = supervisor.context.guests.leader_of(pid) {
         credentials::assume_fs_ids(leader)?;
     }
     Ok(())
@@ -238,12 +243,12 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
     let program = files.get(image.executable as usize).copied();
-    afield_fuse_server::fs::programs::adopt(&supervisor.mount, pid, program, || {
+    programs::adopt(&moves.files, pid, program, || {
         start(moves, pid, Task::Start(Box::new(spawn), Vec::new()))
     })?;
-    sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
+    sharing::note_mapped(&supervisor.proxies, &moves.files, pid, &mapped)?;
     note(&supervisor.calls, pid, &image, (of_children, death_signal));
-    note_locks(&supervisor.mount, pid, &locked);
+    note_locks(&supervisor.context, &supervisor.tree, pid, &locked);
     supervisor.tracer.run(move |tracer| {
         tracer
             .migrations
@@ -253,14 +258,14 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
 
 /// Marks an arriving guest's files as possibly locked. `locked` lists the descriptors through which guest
 /// `pid` may hold file locks.
-pub(super) fn note_locks(mount: &Shared, pid: Pid, locked: &[u32]) {
-    let Some(leader) = mount.guests.leader_of(pid) else {
+pub(super) fn note_locks(context: &Context, tree: &Tree, pid: Pid, locked: &[u32]) {
+    let Some(leader) = context.guests.leader_of(pid) else {
         return;
     };
     for number in locked {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
         if let Some((_, node)) = fuse_inode(&path) {
-            mount.files.home.client().locks.add_inode(node);
+            tree.client().locks.add_inode(node);
         }
     }
 }
@@ -273,7 +278,7 @@ pub(super) fn note(calls: &Calls, pid: Pid, image: &Image, (of_children, death_s
         calls.note_timer(pid);
     }
 
-    if let Some(process) = calls.mount.guests.lock().process_mut(pid) {
+    if let Some(process) = calls.context.guests.lock().process_mut(pid) {
         process.sigchld = SigchldDisposition {
             ignored: of_children.0,
             flags: of_children.1,
@@ -288,8 +293,8 @@ pub(super) fn note(calls: &Calls, pid: Pid, image: &Image, (of_children, death_s
 /// Makes the kernel poll the descriptors of a newly arrived guest again. Applies only to descriptors held at
 /// home. Readiness events may have been missed: while a process migrates from home, it has no deputy yet to
 /// report them.
-fn poll_again(mount: &Shared, pid: Pid) {
-    let descriptors = match mount.guests.leader_of(pid).map(super::common::descriptors_of) {
+fn poll_again(context: &Context, proxies: &Proxies, pid: Pid) {
+    let descriptors = match context.guests.leader_of(pid).map(super::common::descriptors_of) {
         Some(Ok(descriptors)) => descriptors,
         Some(Err(error)) => return tracing::warn!("guest {pid} may miss a readiness event: {error}"),
         None => return,
@@ -297,7 +302,7 @@ fn poll_again(mount: &Shared, pid: Pid) {
 
     for (_, link) in descriptors {
         if let DescriptorKind::Handle(handle) = classify_link(&link) {
-            mount.files.wake(handle);
+            proxies.wake(handle);
         }
     }
 }

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use afield_context::Context;
 use afield_descriptors::open_files;
-use afield_fuse_server::fs::proc::UncertainName;
-use afield_fuse_server::fs::{HANDLE, RESERVED_BITS};
-use afield_fuse_server::session::Shared;
+use afield_fuse_device::{HANDLE, RESERVED_BITS};
 use afield_guests::descriptors::{Descriptor, is_directory, look_up};
 use afield_guests::sys::seccomp::Answer;
 use afield_intercept::Calls;
@@ -20,9 +19,11 @@ use afield_intercept::sockets::promotion::{
     Promotions, SharedDescriptors, UnsharedObjects, acquire_guard, are_related, locked_file, promote_shared,
 };
 use afield_link::migration::{Refusal, Tie};
-use afield_linux::proc::{Census, Doubt, FileClass, Holders, Reference};
-use afield_linux::{Pid, proc};
+use afield_linux::Pid;
+use afield_linux::proc::{self, Census, Doubt, FileClass, Holders, Reference};
+use afield_proxies::Proxies;
 use afield_trace::{BlockedThread, Handle, InjectedCall, Order, Task};
+use afield_tree::{Tree, UncertainName};
 
 use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, pause_guest};
 
@@ -39,15 +40,22 @@ pub(super) fn promote_descriptors(
 ) -> Result<(), Refusal> {
     // With one table, every descriptor would count as shared.
     if calls
-        .mount
+        .context
         .guests
         .lock()
         .process(pid)
         .is_some_and(|process| process.shares_descriptors)
     {
-        open_files::check_table(leader, calls.mount.guests.leaders())?;
+        open_files::check_table(leader, calls.context.guests.leaders())?;
     }
-    if find(&calls.mount, &calls.installer, (pid, leader))? == SharedDescriptors::default() {
+    if find(
+        &calls.context,
+        &calls.tree,
+        &calls.proxies,
+        &calls.installer,
+        (pid, leader),
+    )? == SharedDescriptors::default()
+    {
         return Ok(());
     }
     calls
@@ -55,7 +63,13 @@ pub(super) fn promote_descriptors(
         .run(move |tracer| tracer.migrations.check_movable(&tracer.tracees, pid))??;
     let waiting = block_in_notification(calls, promotions, pid)?;
     // Search again: the guest was running and may have closed some descriptors.
-    let common = find(&calls.mount, &calls.installer, (pid, leader))?;
+    let common = find(
+        &calls.context,
+        &calls.tree,
+        &calls.proxies,
+        &calls.installer,
+        (pid, leader),
+    )?;
     if common == SharedDescriptors::default() {
         let _ = waiting.listener.answer(waiting.notification, Answer::Result(0));
         return Ok(());
@@ -91,7 +105,7 @@ fn block_in_notification(
     let turn = acquire_guard(calls, promotions, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     // Calls that are blocked at home are interrupted and restarted.
-    calls.mount.guests.lock().set_departing(pid, true);
+    calls.context.guests.lock().set_departing(pid, true);
     let waiting = pause_guest(&turn, pid).and_then(|()| {
         let until = Instant::now() + PAUSE_TIMEOUT;
         let mut pause = POLL_INTERVAL_MIN;
@@ -107,7 +121,7 @@ fn block_in_notification(
             pause = (2 * pause).min(POLL_INTERVAL_MAX);
         }
     });
-    calls.mount.guests.lock().set_departing(pid, false);
+    calls.context.guests.lock().set_departing(pid, false);
     drop(turn);
     waiting
 }
@@ -133,41 +147,49 @@ fn force(tracer: &Handle, pid: Pid) -> Result<Option<BlockedThread>, Refusal> {
 }
 
 /// Returns whether the file behind a descriptor, whose link reads `link`, has lost that name.
-fn is_unlinked(mount: &Shared, (leader, number): (Pid, u32), link: &[u8]) -> std::io::Result<bool> {
-    match UncertainName::of(mount, leader, &format!("fd/{number}")) {
-        Some(name) => Ok(!name.is_linked(mount)?),
+fn is_unlinked(
+    context: &Context,
+    tree: &Tree,
+    (leader, number): (Pid, u32),
+    link: &[u8],
+) -> std::io::Result<bool> {
+    match UncertainName::of(tree, leader, &format!("fd/{number}")) {
+        Some(name) => Ok(!name.is_linked(context)?),
         None => Ok(link.ends_with(b" (deleted)")),
     }
 }
 
 /// Finds a guest's descriptors that are shared with other guests, or refer to unlinked or locked files.
 fn find(
-    mount: &Shared,
+    context: &Context,
+    tree: &Tree,
+    proxies: &Proxies,
     installer: &Installer,
     (pid, leader): (Pid, Pid),
 ) -> std::io::Result<SharedDescriptors> {
     let mut common = SharedDescriptors::default();
     let others = OtherGuests::new(
         UnsharedObjects {
-            mount,
+            context,
             installer,
             leader,
         },
+        tree,
         pid,
     );
     // An object with unknown holders cannot be promoted, and postpones the move when the guest is captured.
     let is_shared = |number, class| matches!(others.holders(number, class), Holders::Some(_));
 
-    let leaves = leaves_behind(mount, (pid, leader));
+    let leaves = leaves_behind(context, tree, proxies, (pid, leader));
     for (number, link) in descriptors_of(leader)?.filter(|(number, _)| !leaves(*number)) {
         match FileClass::of(&link) {
             FileClass::Memfd => common.own.push(number),
             FileClass::File if !is_directory(leader, number) => {
                 let is_path =
                     || look_up(leader, number).is_some_and(|file| file.flags & libc::O_PATH as u64 != 0);
-                if let Some(node) = inode_of(mount, leader, number)
-                    && (is_unlinked(mount, (leader, number), &link)?
-                        || locked_file(mount, installer, pid, number)?.is_some()
+                if let Some(node) = inode_of(tree, leader, number)
+                    && (is_unlinked(context, tree, (leader, number), &link)?
+                        || locked_file(tree, installer, pid, number)?.is_some()
                         || !is_path() && is_shared(number, FileClass::File))
                 {
                     common.files.push((number, node));
@@ -188,6 +210,7 @@ pub(super) fn is_promotable(class: FileClass) -> bool {
 /// The descriptors of all guests but a moving one. They are read when first needed.
 pub(super) struct OtherGuests<'a> {
     pub(super) guest: UnsharedObjects<'a>,
+    tree: &'a Tree,
     pid: Pid,
     census: OnceCell<Census>,
     /// The inode IDs of home's files, by thread and descriptor. They spare a comparison of every pair of open files.
@@ -195,9 +218,10 @@ pub(super) struct OtherGuests<'a> {
 }
 
 impl<'a> OtherGuests<'a> {
-    pub(super) fn new(guest: UnsharedObjects<'a>, pid: Pid) -> Self {
+    pub(super) fn new(guest: UnsharedObjects<'a>, tree: &'a Tree, pid: Pid) -> Self {
         Self {
             guest,
+            tree,
             pid,
             census: OnceCell::new(),
             inodes: OnceCell::new(),
@@ -206,16 +230,16 @@ impl<'a> OtherGuests<'a> {
 
     fn census(&self) -> &Census {
         self.census.get_or_init(|| {
-            let mut others = self.guest.mount.guests.leaders();
+            let mut others = self.guest.context.guests.leaders();
             others.retain(|(pid, _)| *pid != self.pid);
             // A census reports only the first receiver.
-            others.sort_by_cached_key(|(pid, _)| !are_related(self.guest.mount, self.pid, *pid));
+            others.sort_by_cached_key(|(pid, _)| !are_related(self.guest.context, self.pid, *pid));
             Census::of(others)
         })
     }
 
     fn doubt(&self) -> Option<Doubt> {
-        let is_relative = |doubt: &Doubt| matches!(*doubt, Doubt::InTransit(pid) if are_related(self.guest.mount, self.pid, pid));
+        let is_relative = |doubt: &Doubt| matches!(*doubt, Doubt::InTransit(pid) if are_related(self.guest.context, self.pid, pid));
         self.census()
             .doubt(|_| true)
             .or_else(|| self.census().in_transit().filter(is_relative))
@@ -232,7 +256,7 @@ impl<'a> OtherGuests<'a> {
 
     /// Searches for the object behind the moving guest's descriptor `number`. The peer of a socket counts too.
     pub(super) fn holders(&self, number: u32, class: FileClass) -> Holders<'_> {
-        let (UnsharedObjects { mount, leader, .. }, census) = (self.guest, self.census());
+        let (UnsharedObjects { leader, .. }, census) = (self.guest, self.census());
         let shares = |other: &Reference| other.may_share((leader, number), class);
 
         let holders = match class {
@@ -247,12 +271,15 @@ impl<'a> OtherGuests<'a> {
             }
             FileClass::File => {
                 let entry = |open: &Reference| {
-                    Some(((open.tid, open.number), inode_of(mount, open.tid, open.number)?))
+                    Some((
+                        (open.tid, open.number),
+                        inode_of(self.tree, open.tid, open.number)?,
+                    ))
                 };
                 let inodes = self
                     .inodes
                     .get_or_init(|| census.references.iter().filter_map(entry).collect());
-                let own = inode_of(mount, leader, number);
+                let own = inode_of(self.tree, leader, number);
                 census.find(
                     |other| inodes.get(&(other.tid, other.number)) == own.as_ref() && shares(other),
                     |_| true,
@@ -283,16 +310,21 @@ impl<'a> OtherGuests<'a> {
 /// Returns a predicate for the descriptors to omit from a migrating guest's descriptor table. Close-on-exec
 /// descriptors are omitted if the guest migrates in order to call `execve`. Shared memory descriptors are
 /// omitted because they are sent later, once all guests sharing the memory are stopped.
-pub(super) fn leaves_behind(mount: &Shared, (pid, leader): (Pid, Pid)) -> impl Fn(u32) -> bool {
-    let deferred = super::sharing::deferred(mount, (pid, leader));
+pub(super) fn leaves_behind(
+    context: &Context,
+    tree: &Tree,
+    proxies: &Proxies,
+    (pid, leader): (Pid, Pid),
+) -> impl Fn(u32) -> bool {
+    let deferred = super::sharing::deferred(context, tree, (pid, leader));
     let executes = {
-        let register = mount.guests.lock();
+        let register = context.guests.lock();
         register
             .process(pid)
             .is_some_and(|process| process.moves_for_exec)
     };
     // A regular file that is open at home may be the program to execute.
-    let may_be_program = |inode| inode & HANDLE != 0 && mount.files.handles.is_seekable(inode & !HANDLE);
+    let may_be_program = |inode| inode & HANDLE != 0 && proxies.handles().is_seekable(inode & !HANDLE);
     let is_closed =
         move |file: Descriptor| file.flags & libc::O_CLOEXEC as u64 != 0 && !may_be_program(file.inode);
     move |number| deferred.contains(&number) || executes && look_up(leader, number).is_some_and(is_closed)
@@ -304,7 +336,7 @@ pub(super) fn descriptors_of(leader: Pid) -> std::io::Result<impl Iterator<Item 
 }
 
 /// Returns the FUSE inode ID of a descriptor if it refers to one of home's files.
-pub(super) fn inode_of(mount: &Shared, leader: Pid, number: u32) -> Option<u64> {
-    afield_fuse_server::fs::path_walk::inode_of(mount, leader, &format!("fd/{number}"))
+pub(super) fn inode_of(tree: &Tree, leader: Pid, number: u32) -> Option<u64> {
+    tree.inode_of(leader, &format!("fd/{number}"))
         .filter(|inode| inode & RESERVED_BITS == 0)
 }

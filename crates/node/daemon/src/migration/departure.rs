@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use afield_fuse_server::fs::{self, mapped};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_server::drain_requests;
+use afield_fuse_server::mapped;
 use afield_guests::sys::credentials;
 use afield_image::{Image, Pages, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
@@ -16,8 +17,10 @@ use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::wire::{DeviceNumbers, Spawn};
 use afield_linux::Pid;
 use afield_linux::proc::{Status, limits_of};
+use afield_proxies::Proxies;
 use afield_rpc::Answer;
 use afield_trace::{CaptureError, Handle};
+use afield_tree::Tree;
 use tracing::debug;
 
 use super::descriptors::{self, Table};
@@ -44,8 +47,8 @@ pub(super) fn depart(
 ) -> Option<(Tracking, bool)> {
     // Guest memory is sent in large frames.
     afield_linux::process::keep_freed_memory();
-    let mount = &moves.supervisor.mount;
-    let _departure = match mount.files.home.retained.begin_departure(mount) {
+    let files = &moves.files;
+    let _departure = match files.retained().begin_departure(files) {
         Ok(departure) => departure,
         Err(error) => {
             let why = format!("the temporary files on its node cannot be copied home: {error}");
@@ -72,11 +75,12 @@ pub(super) fn depart(
         match step {
             Step::Pages(answer) => reply(
                 answer,
-                &send(&moves.supervisor.mount, pid, &mut pages, &mut piece),
+                &send(&moves.supervisor.context, pid, &mut pages, &mut piece),
             ),
             Step::Shared(group, answer) => {
                 let shared = sharing::describe(
-                    &moves.supervisor.mount,
+                    &moves.supervisor.context,
+                    &moves.supervisor.tree,
                     (pid, &group),
                     (&image, &given),
                     &mut pages,
@@ -92,7 +96,7 @@ pub(super) fn depart(
                 break;
             }
             Step::Round(answer) => {
-                let leader = moves.supervisor.mount.guests.leader_of(pid);
+                let leader = moves.supervisor.context.guests.leader_of(pid);
                 let resumed = leader.and_then(|leader| Tracking::resume(leader, pages, &image));
                 let begin = || {
                     moves
@@ -107,7 +111,7 @@ pub(super) fn depart(
                 return tracking.ok().map(|tracking| (tracking, true));
             }
             Step::Departed => {
-                end(&moves.supervisor.mount, &moves.supervisor.tracer, pid);
+                end(&moves.supervisor.context, &moves.supervisor.tracer, pid);
                 moves.set_priority_boost(pid, false);
                 break;
             }
@@ -119,12 +123,17 @@ pub(super) fn depart(
 
 /// Sends home the next chunk of a guest's memory. Returns the chunk's length in bytes, or 0 if no pages
 /// remain.
-pub(super) fn send(mount: &Shared, pid: Pid, pages: &mut Pages, piece: &mut Vec<u8>) -> Result<u32, String> {
+pub(super) fn send(
+    context: &Context,
+    pid: Pid,
+    pages: &mut Pages,
+    piece: &mut Vec<u8>,
+) -> Result<u32, String> {
     let there = pages.next(CHUNK_BYTES_MAX, piece);
     if !there.map_err(|error| format!("reading its memory: {}", Refusal::from(error)))? {
         return Ok(0);
     }
-    let sent = mount.writer.write_frame(Kind::Memory, pid.into(), &[piece]);
+    let sent = context.writer.write_frame(Kind::Memory, pid.into(), &[piece]);
     sent.map_err(|error| error.to_string())?;
     Ok(piece.len() as u32)
 }
@@ -132,7 +141,7 @@ pub(super) fn send(mount: &Shared, pid: Pid, pages: &mut Pages, piece: &mut Vec<
 /// Resumes a stopped guest on this node.
 pub(super) fn stay(moves: &Moves, pid: Pid) {
     let supervisor = &moves.supervisor;
-    supervisor.mount.guests.lock().set_departing(pid, false);
+    supervisor.context.guests.lock().set_departing(pid, false);
     if let Err(refusal) = supervisor
         .tracer
         .run(move |tracer| tracer.migrations.resume_captured(&mut tracer.tracees, pid))
@@ -144,8 +153,8 @@ pub(super) fn stay(moves: &Moves, pid: Pid) {
 
 /// Kills the process that a guest has left on this node after migrating away. The deputy's descriptors at
 /// home stay open.
-pub(super) fn end(mount: &Shared, tracer: &Handle, pid: Pid) {
-    sharing::disown_mutexes(&mount.guests, pid);
+pub(super) fn end(context: &Context, tracer: &Handle, pid: Pid) {
+    sharing::disown_mutexes(&context.guests, pid);
     if let Err(refusal) = tracer.run(move |tracer| tracer.migrations.end_copy(&mut tracer.tracees, pid)) {
         debug!("{pid} has left: {refusal}");
     }
@@ -162,8 +171,8 @@ pub(super) struct DepartingGuest {
 }
 
 impl DepartingGuest {
-    pub(super) fn from_registry(mount: &Shared, pid: Pid) -> Result<Self, Refusal> {
-        let register = mount.guests.lock();
+    pub(super) fn from_registry(context: &Context, tree: &Tree, pid: Pid) -> Result<Self, Refusal> {
+        let register = context.guests.lock();
         let process = register.process(pid).filter(|process| process.executed);
         let process = process.ok_or_else(|| Refusal::temporary("it has not started yet, or has ended"))?;
         Ok(Self {
@@ -174,15 +183,20 @@ impl DepartingGuest {
             devices: process
                 .devices
                 .clone()
-                .unwrap_or_else(|| mount.files.mount_points.device_numbers()),
+                .unwrap_or_else(|| tree.mounts.device_numbers()),
         })
     }
 
     /// Builds the message from which another machine restores a migrating guest: its checkpoint image,
     /// descriptors, mapped files and process settings.
-    pub(super) fn describe(&self, mount: &Shared, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
+    pub(super) fn describe(
+        &self,
+        proxies: &Proxies,
+        image: &Image,
+        open: Table,
+    ) -> Result<MovedGuest, Refusal> {
         let files = image.files.iter().filter(|file| !file.memory);
-        let mapped = files.map(|file| sharing::mapped_file(mount, file));
+        let mapped = files.map(|file| sharing::mapped_file(proxies, file));
         Ok(MovedGuest {
             spawn: Spawn {
                 pid: self.pid,
@@ -226,7 +240,7 @@ fn leave(
     precopy: &mut Option<Tracking>,
 ) -> Result<(MovedGuest, Pages, Image), Refusal> {
     let supervisor = &moves.supervisor;
-    let guest = DepartingGuest::from_registry(&supervisor.mount, pid)?;
+    let guest = DepartingGuest::from_registry(&supervisor.context, &supervisor.tree, pid)?;
     let leader = guest.leader;
     moves.set_priority_boost(pid, true);
     // From now on, home handles `wait` calls both by this guest and by its parent.
@@ -242,14 +256,17 @@ fn leave(
     let sleepers = Arc::new(SleepSamples::sample(leader));
     pause_guest(&turn, pid)?;
     let mut image = capture(&supervisor.calls, (pid, leader), &sleepers)?;
-    sharing::check_address_space(&supervisor.mount.guests, (pid, leader))?;
+    sharing::check_address_space(&supervisor.context.guests, (pid, leader))?;
     // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
-    if supervisor.mount.files.mapped.is_active() {
-        mapped::flush(&supervisor.mount, None);
+    if supervisor.tree.has_mappings() {
+        mapped::flush(&moves.files, None);
     }
-    fs::drain_requests(&supervisor.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
+    drain_requests(&moves.files).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
     let open = descriptors::describe_table(
-        &supervisor.mount,
+        &supervisor.context,
+        &supervisor.tree,
+        &supervisor.proxies,
+        &moves.files,
         &supervisor.descriptors.installer,
         (pid, leader),
         &mut image,
@@ -258,10 +275,10 @@ fn leave(
         Some(tracking) => tracking.finish(&mut image)?,
         None => Pages::new(leader, &image)?,
     };
-    let mut described = guest.describe(&supervisor.mount, &image, open)?;
+    let mut described = guest.describe(&supervisor.proxies, &image, open)?;
     described
         .sharers
-        .extend(sharing::is_involved(&supervisor.mount, (pid, leader)).then_some(pid));
+        .extend(sharing::is_involved(&supervisor.context, (pid, leader)).then_some(pid));
     drop(turn);
     Ok((described, pages, image))
 }
@@ -284,7 +301,7 @@ pub(super) fn capture(
 ) -> Result<Image, Refusal> {
     let until = Instant::now() + PAUSE_TIMEOUT;
     let mut pause = POLL_INTERVAL_MIN;
-    calls.mount.guests.lock().set_departing(pid, true);
+    calls.context.guests.lock().set_departing(pid, true);
     loop {
         calls.interrupt_calls_of(pid);
         let sleepers = Arc::clone(sleepers);

@@ -9,9 +9,10 @@ use std::ffi::CString;
 use std::os::fd::AsFd;
 
 use afield_abi::state::descriptors as rows;
+use afield_context::Context;
 use afield_descriptors::open_files::{self, refuse};
-use afield_fuse_server::fs::{HANDLE, HIDDEN, PROC, SPECIAL};
-use afield_fuse_server::session::Shared;
+use afield_fuse_device::{HANDLE, HIDDEN, PROC, SPECIAL};
+use afield_fuse_server::FuseServer;
 use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Binding, Image};
@@ -24,6 +25,8 @@ use afield_linux::kcmp::same_open_file;
 use afield_linux::owner::{self, Owner};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::{self, FileClass};
+use afield_proxies::Proxies;
+use afield_tree::Tree;
 
 use super::common::{OtherGuests, descriptors_of, is_promotable, leaves_behind};
 use crate::open_files::device;
@@ -45,13 +48,13 @@ struct LocalDescriptor {
 }
 
 /// Lists a guest's descriptors whose file offset is maintained at home.
-pub fn with_offsets_at_home(mount: &Shared, leader: Pid) -> std::io::Result<Vec<Descriptor>> {
+pub fn with_offsets_at_home(tree: &Tree, proxies: &Proxies, leader: Pid) -> std::io::Result<Vec<Descriptor>> {
     let open = descriptors_of(leader)?.filter_map(|(number, _)| {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
         let (mount_id, node) = fuse_inode(&path)?;
-        let is_object = mount.files.mount_points.is_mount(mount_id) && node & (HANDLE | SPECIAL) != 0;
-        let handle = mount.files.object_of(node).filter(|_| is_object)?;
-        let object = mount.files.handles.export(handle, &look_up(leader, number)?)?;
+        let is_object = tree.mounts.is_mount(mount_id) && node & (HANDLE | SPECIAL) != 0;
+        let handle = proxies.object_of(node).filter(|_| is_object)?;
+        let object = proxies.handles().export(handle, &look_up(leader, number)?)?;
         matches!(object, Inherited::Handle { stream: false, .. }).then_some(Descriptor { number, object })
     });
     Ok(open.collect())
@@ -59,16 +62,19 @@ pub fn with_offsets_at_home(mount: &Shared, leader: Pid) -> std::io::Result<Vec<
 
 /// Describes the descriptor table of a stopped guest.
 pub fn describe_table(
-    mount: &Shared,
+    context: &Context,
+    tree: &Tree,
+    proxies: &Proxies,
+    server: &FuseServer,
     installer: &Installer,
     (pid, leader): (Pid, Pid),
     image: &mut Image,
 ) -> Result<Table, Refusal> {
-    open_files::check_table(leader, mount.guests.leaders())?;
-    mount.files.handles.transfers.settle_process(mount, pid);
+    open_files::check_table(leader, context.guests.leaders())?;
+    proxies.settle_process(pid);
 
     let mut numbers = proc::descriptors(leader)?;
-    let leaves = leaves_behind(mount, (pid, leader));
+    let leaves = leaves_behind(context, tree, proxies, (pid, leader));
     numbers.retain(|number| !leaves(*number));
     let mut table = Table::default();
     // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
@@ -76,10 +82,11 @@ pub fn describe_table(
     let mut own: Vec<LocalDescriptor> = Vec::new();
     let others = OtherGuests::new(
         UnsharedObjects {
-            mount,
+            context,
             installer,
             leader,
         },
+        tree,
         pid,
     );
     let mut kernel_files: Vec<Descriptor> = Vec::new();
@@ -101,20 +108,19 @@ pub fn describe_table(
             .ok()
             .and_then(|path| fuse_inode(&path));
         let object = match node {
-            Some((mount_id, node)) if mount.files.mount_points.is_mount(mount_id) => match node {
+            Some((mount_id, node)) if tree.mounts.is_mount(mount_id) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
-                    let handle = mount
-                        .files
-                        .object_of(node)
-                        .map(|handle| outgoing_handle(mount, installer, (pid, number), handle, &file));
+                    let handle = proxies.object_of(node).map(|handle| {
+                        outgoing_handle(tree, proxies, installer, (pid, number), handle, &file)
+                    });
                     let handle = handle.transpose().map_err(std::io::Error::from)?;
-                    if handle.is_some_and(|handle| mount.files.handles.keys.is_held(handle)) {
+                    if handle.is_some_and(|handle| proxies.holds_key(handle)) {
                         return Err(Refusal::temporary(format!(
                             "it is about to read a key from {}",
                             name()
                         )));
                     }
-                    let given = handle.and_then(|handle| mount.files.handles.export(handle, &file));
+                    let given = handle.and_then(|handle| proxies.handles().export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }
                 _ if node & (PROC | HIDDEN) != 0 => {
@@ -137,7 +143,7 @@ pub fn describe_table(
                         }
                     } else if flags & libc::O_PATH as u32 == 0 {
                         // The next attempt passes the open file to the deputy, which keeps the lock.
-                        if locked_file(mount, installer, pid, number)?.is_some() {
+                        if locked_file(tree, installer, pid, number)?.is_some() {
                             return Err(Refusal::temporary(format!("it has just locked its {}", name())));
                         }
                         others.check_unshared(number, FileClass::File)?;
@@ -202,17 +208,13 @@ pub fn describe_table(
     table.descriptors.sort_by_key(|descriptor| descriptor.number);
 
     // A guest that moves for `execve` keeps the omitted descriptors if that fails.
-    if !mount
+    if !context
         .guests
         .lock()
         .process(pid)
         .is_some_and(|process| process.moves_for_exec)
     {
-        mount
-            .files
-            .home
-            .shared_directories
-            .close_unused(mount, pid, &table.descriptors);
+        server.close_unused_directories(pid, &table.descriptors);
     }
     Ok(table)
 }
@@ -309,7 +311,7 @@ impl LocalDescriptor {
         let Owner { kind, id, signal } = Owner::of(descriptor_of(guest.leader, number as i32)?.as_fd())?;
         let owner = match id {
             Pid::NONE => None,
-            _ if kind == owner::GROUP || guest.mount.guests.pid_of(id) != Some(pid) => {
+            _ if kind == owner::GROUP || guest.context.guests.pid_of(id) != Some(pid) => {
                 return Err(refuse(rows::FOREIGN_OWNER, number, &self.link));
             }
             _ if id != guest.leader => return Err(refuse(rows::THREAD_OWNER, number, &self.link)),

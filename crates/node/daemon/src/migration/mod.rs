@@ -23,6 +23,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 
+use afield_context::threads::start;
+use afield_fuse_server::FuseServer;
 use afield_intercept::SupervisorState;
 use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::page_cache::{Chunk, PageStore};
@@ -33,7 +35,7 @@ use afield_sync::{Mutex, MutexGuard};
 use tracing::debug;
 
 use crate::priority::Booster;
-use crate::session::{SessionError, start};
+use crate::session::SessionError;
 use crate::spawner::Task;
 pub use sharing::{read_mappings, sharers};
 
@@ -107,6 +109,7 @@ const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 #[derive(Debug)]
 pub struct Moves {
     supervisor: Arc<SupervisorState>,
+    files: Arc<FuseServer>,
     /// The channel to the thread that creates a process for each guest that migrates to this node.
     spawner: Sender<Task>,
     /// Set if guests run at idle priority.
@@ -141,6 +144,7 @@ impl Moves {
     /// Creates the state that tracks guest migrations to and from this node.
     pub fn new(
         supervisor: Arc<SupervisorState>,
+        files: Arc<FuseServer>,
         spawner: Sender<Task>,
         booster: Option<Booster>,
         memory_bytes: Option<u64>,
@@ -151,6 +155,7 @@ impl Moves {
             pages: Mutex::new(PageStore::new(store_bytes)),
             siblings: siblings::Siblings::new(store_bytes / 2),
             supervisor,
+            files,
             spawner,
             booster,
             memory_bytes,
@@ -183,7 +188,7 @@ impl Moves {
             .threads
             .get_mut(&pid)
             .and_then(|worker| worker.steps.take());
-        let guests = &self.supervisor.mount.guests;
+        let guests = &self.supervisor.context.guests;
         if steps.is_some() && guests.process(pid) == Some(false) {
             sharing::disown_mutexes(guests, pid);
         }
@@ -304,7 +309,7 @@ impl Moves {
             let previous = state.threads.insert(pid, Worker { number, steps, end });
             (number, previous.map(|worker| worker.end))
         };
-        self.supervisor.mount.facts.disable();
+        self.supervisor.context.facts.disable();
         let working = Arc::clone(self);
         let started = start("move", move || {
             // Home begins a move only after it has ended the last one, whose thread may still have steps in its queue.
@@ -329,7 +334,7 @@ impl Moves {
     /// the migration and the thread that traces all guests.
     fn set_priority_boost(&self, pid: Pid, hurries: bool) {
         if let Some(booster) = &self.booster {
-            booster.hurry(&self.supervisor.mount.guests, pid, hurries);
+            booster.hurry(&self.supervisor.context.guests, pid, hurries);
         }
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn send(
             }
             Step::Pages(answer) => {
                 let sent = match &mut pages {
-                    Some(pages) => departure::send(&moves.supervisor.mount, pid, pages, &mut piece),
+                    Some(pages) => departure::send(&moves.supervisor.context, pid, pages, &mut piece),
                     None => Ok(0),
                 };
                 if let (Ok(bytes @ 1..), false) = (&sent, is_periodic) {
@@ -109,7 +109,7 @@ fn start_throttle(moves: &Moves, pid: Pid, tracking: &Tracking) -> Throttle {
 /// time for which it was stopped in nanoseconds, and the dirty-page tracker.
 fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal> {
     let supervisor = &moves.supervisor;
-    let guest = DepartingGuest::from_registry(&supervisor.mount, pid)?;
+    let guest = DepartingGuest::from_registry(&supervisor.context, &supervisor.tree, pid)?;
     common::promote_descriptors(
         &supervisor.calls,
         &supervisor.sockets.promotions,
@@ -124,16 +124,16 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
     let (tracking, image) = tracked?;
     let tracking = tracking?;
     if image.files.iter().any(|file| file.memory)
-        && !super::sharing::deferred(&supervisor.mount, (pid, guest.leader)).is_empty()
+        && !super::sharing::deferred(&supervisor.context, &supervisor.tree, (pid, guest.leader)).is_empty()
     {
         return Err(Refusal::new("it has descriptors of shared memory"));
     }
     let open = Table {
-        descriptors: descriptors::with_offsets_at_home(&supervisor.mount, guest.leader)?,
+        descriptors: descriptors::with_offsets_at_home(&supervisor.tree, &supervisor.proxies, guest.leader)?,
         ..Table::default()
     };
     Ok((
-        guest.describe(&supervisor.mount, &image, open)?,
+        guest.describe(&supervisor.proxies, &image, open)?,
         still_ns,
         tracking,
     ))
@@ -143,7 +143,7 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
 /// and how long the guest was stopped, in nanoseconds.
 fn while_stopped<T>(moves: &Moves, pid: Pid, work: impl FnOnce(Image) -> T) -> Result<(T, u64), Refusal> {
     let supervisor = &moves.supervisor;
-    let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let leader = supervisor.context.guests.leader_of(pid).ok_or("it has ended")?;
     let turn = acquire_guard(&supervisor.calls, &supervisor.sockets.promotions, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     moves.set_priority_boost(pid, true);

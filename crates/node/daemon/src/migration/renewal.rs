@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use afield_fuse_server::programs;
 use afield_image::{Clocks, Image, Restore};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
@@ -114,10 +115,10 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         channel: its.into(),
     };
     let program = files.get(image.executable as usize).copied();
-    afield_fuse_server::fs::programs::adopt(&supervisor.mount, pid, program, || {
+    programs::adopt(&moves.files, pid, program, || {
         arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))
     })?;
-    sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
+    sharing::note_mapped(&supervisor.proxies, &moves.files, pid, &mapped)?;
     let restore = supervisor
         .tracer
         .run(move |tracer| tracer.migrations.begin_restore(pid, image, (&files, &[])))?;
@@ -150,9 +151,9 @@ fn prepare_forked<'a>(
 
     let files = (3..).zip(mapped.iter().cloned());
     let files = files.map(|(number, object)| Descriptor { number, object });
-    let restore = afield_fuse_server::fs::programs::adopt(&moves.supervisor.mount, pid, program, || {
+    let restore = programs::adopt(&moves.files, pid, program, || {
         send_descriptors(moves, pid, files.collect(), channel.try_clone()?)?;
-        sharing::note_mapped(&moves.supervisor.mount, pid, mapped)?;
+        sharing::note_mapped(&moves.supervisor.proxies, &moves.files, pid, mapped)?;
         tracer.run(move |tracer| {
             tracer
                 .migrations
@@ -202,7 +203,7 @@ fn send_descriptors(
 fn await_clocks(moves: &Moves, pid: Pid, image: &Image) -> Result<(), Refusal> {
     let leader = moves
         .supervisor
-        .mount
+        .context
         .guests
         .leader_of(pid)
         .ok_or("it was killed")?;
@@ -280,11 +281,11 @@ impl Precopy<'_> {
             files,
         };
         send_descriptors(moves, pid, descriptors, self.channel)?;
-        sharing::note_mapped(&supervisor.mount, pid, &mapped)?;
+        sharing::note_mapped(&supervisor.proxies, &moves.files, pid, &mapped)?;
         let renewed = supervisor
             .tracer
             .run(move |tracer| tracer.migrations.finish_precopy(pid, restore, image, &renewal))?;
-        arrival::note_locks(&supervisor.mount, pid, &locked);
+        arrival::note_locks(&supervisor.context, &supervisor.tree, pid, &locked);
         renewed
     }
 

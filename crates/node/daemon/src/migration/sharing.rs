@@ -4,18 +4,24 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use afield_fuse_server::fs::{HANDLE, mapped};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::HANDLE;
+use afield_fuse_server::{FuseServer, mapped};
 use afield_guests::{Guests, descriptors};
 use afield_image::{Image, MappedFile, Pages};
 use afield_link::migration::Refusal;
 use afield_link::sharing::{ObjectId, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::{Pid, memory, ptrace};
+use afield_proxies::Proxies;
 use afield_sharing::{OpenFile, Process, Survey, may_share};
+use afield_tree::Backing;
+use afield_tree::Tree;
 
 use super::Moves;
-use super::common::{descriptors_of, inode_of};
+use super::common::descriptors_of;
+
+use super::common::inode_of;
 
 /// Returns true if guest `pid` must migrate together with any guests that share its memory. Returns false if
 /// the guest is still being set up or has already left. Also returns false if the guest migrates only to call
@@ -79,28 +85,28 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (Pid, Pid)) ->
 
 /// Returns true if a departing guest may share memory with other guests. The target node then needs a
 /// description of that memory, which [`describe`] builds.
-pub(super) fn is_involved(mount: &Shared, (pid, leader): (Pid, Pid)) -> bool {
-    takes_part(&mount.guests, pid) && may_share(leader)
+pub(super) fn is_involved(context: &Context, (pid, leader): (Pid, Pid)) -> bool {
+    takes_part(&context.guests, pid) && may_share(leader)
 }
 
-fn carried<'a>(mount: &Shared, survey: &'a Survey, pid: Pid) -> Vec<&'a OpenFile> {
+fn carried<'a>(tree: &Tree, survey: &'a Survey, pid: Pid) -> Vec<&'a OpenFile> {
     let mut files = survey.carried(pid);
     // Locks on files are in home's kernel, where the survey does not see them.
-    let is_unlocked = |node| !mount.files.home.cached().locks.has_inode(node);
+    let is_unlocked = |node| !tree.cached().locks.has_inode(node);
     files.retain(|file| {
-        file.object.is_memory || inode_of(mount, file.tid, file.number).is_some_and(is_unlocked)
+        file.object.is_memory || inode_of(tree, file.tid, file.number).is_some_and(is_unlocked)
     });
     files
 }
 
 /// Returns a migrating guest's descriptors that refer to shared memory. They are sent to the target machine
 /// after the other descriptors, once every guest sharing the memory has stopped (see [`describe`]).
-pub(super) fn deferred(mount: &Shared, (pid, leader): (Pid, Pid)) -> Vec<u32> {
-    if !is_involved(mount, (pid, leader)) {
+pub(super) fn deferred(context: &Context, tree: &Tree, (pid, leader): (Pid, Pid)) -> Vec<u32> {
+    if !is_involved(context, (pid, leader)) {
         return Vec::new();
     }
-    let survey = survey(&mount.guests, &[pid]).unwrap_or_default();
-    carried(mount, &survey, pid)
+    let survey = survey(&context.guests, &[pid]).unwrap_or_default();
+    carried(tree, &survey, pid)
         .iter()
         .map(|file| file.number)
         .collect()
@@ -112,14 +118,15 @@ pub(super) fn deferred(mount: &Shared, (pid, leader): (Pid, Pid)) -> Vec<u32> {
 /// is updated to say which shared pages travel with this guest. `given` lists the guest's other descriptors,
 /// which have already been described.
 pub(super) fn describe(
-    mount: &Shared,
+    context: &Context,
+    tree: &Tree,
     (pid, order): (Pid, &[Pid]),
     (image, given): (&Image, &[u32]),
     pages: &mut Pages,
 ) -> Result<SharedDescriptors, Refusal> {
-    let leader = mount.guests.leader_of(pid).ok_or("it has ended")?;
-    let survey = survey(&mount.guests, &[pid])?;
-    let files = carried(mount, &survey, pid);
+    let leader = context.guests.leader_of(pid).ok_or("it has ended")?;
+    let survey = survey(&context.guests, &[pid])?;
+    let files = carried(tree, &survey, pid);
     let missing = descriptors_of(leader)?
         .map(|(number, _)| number)
         .filter(|number| !given.contains(number));
@@ -132,7 +139,7 @@ pub(super) fn describe(
     survey.assign_pages((pid, order), image, pages)?;
     survey.describe((pid, order), &files, |file| {
         Ok((
-            inode_of(mount, file.tid, file.number).ok_or_else(changed)?,
+            inode_of(tree, file.tid, file.number).ok_or_else(changed)?,
             Vec::new(),
         ))
     })
@@ -140,7 +147,7 @@ pub(super) fn describe(
 
 /// Describes how a migration's target can reopen one of the guest's memory-mapped files. A file mapped
 /// through a descriptor held at home is identified by its handle, and any other file by its path.
-pub(super) fn mapped_file(mount: &Shared, file: &MappedFile) -> Inherited {
+pub(super) fn mapped_file(proxies: &Proxies, file: &MappedFile) -> Inherited {
     let flags = match file.writable {
         true => libc::O_RDWR as u32,
         false => libc::O_RDONLY as u32,
@@ -149,7 +156,7 @@ pub(super) fn mapped_file(mount: &Shared, file: &MappedFile) -> Inherited {
         flags: flags.into(),
         ..Default::default()
     };
-    let handle = (file.inode & HANDLE != 0).then(|| mount.files.handles.export(file.inode & !HANDLE, &open));
+    let handle = (file.inode & HANDLE != 0).then(|| proxies.handles().export(file.inode & !HANDLE, &open));
     handle.flatten().unwrap_or_else(|| Inherited::File {
         node: 0,
         path: file.path.clone(),
@@ -161,7 +168,12 @@ pub(super) fn mapped_file(mount: &Shared, file: &MappedFile) -> Inherited {
 
 /// Registers an arriving guest's mapped files, so that their pages can be read from home and written back. The
 /// files must already be open.
-pub(super) fn note_mapped(mount: &Arc<Shared>, pid: Pid, files: &[Inherited]) -> Result<(), Refusal> {
+pub(super) fn note_mapped(
+    proxies: &Proxies,
+    server: &Arc<FuseServer>,
+    pid: Pid,
+    files: &[Inherited],
+) -> Result<(), Refusal> {
     for file in files {
         let (flags, handle) = match *file {
             Inherited::File { flags, .. } => (flags, None),
@@ -170,10 +182,10 @@ pub(super) fn note_mapped(mount: &Arc<Shared>, pid: Pid, files: &[Inherited]) ->
         };
 
         if flags as i32 & libc::O_ACCMODE == libc::O_RDWR {
-            let file = handle.map_or(mapped::Backing::Unknown, mapped::Backing::Object);
-            mapped::note(mount, pid, file).map_err(|error| error.to_string())?;
+            let file = handle.map_or(Backing::Unknown, Backing::Object);
+            mapped::note(server, pid, file).map_err(|error| error.to_string())?;
         } else if let Some(handle) = handle {
-            mount.files.handles.set_mapper(handle, pid);
+            proxies.handles().set_mapper(handle, pid);
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::sync::mpsc::Receiver;
 use afield_image::{Image, Swap};
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_rpc::Answer;
-use afield_trace::Session as _;
+use afield_trace::Supervisor as _;
 
 use super::{Moves, Step, departure, reply, sharing};
 
@@ -21,7 +21,7 @@ pub(super) fn serve(
     answer: Answer<Result<(), String>>,
 ) {
     let (supervisor, pid) = (&moves.supervisor, guest.spawn.pid);
-    let Some(leader) = supervisor.mount.guests.leader_of(pid) else {
+    let Some(leader) = supervisor.context.guests.leader_of(pid) else {
         return reply(answer, &Err("it has ended".to_owned()));
     };
     let swap = Swap::new(leader, image);
@@ -39,7 +39,7 @@ pub(super) fn serve(
         match step {
             Step::Pages(answer) => reply(
                 answer,
-                &departure::send(&supervisor.mount, pid, &mut pages, &mut piece),
+                &departure::send(&supervisor.context, pid, &mut pages, &mut piece),
             ),
             Step::Swap(SwapStep::Release, answer) => {
                 is_released = true;
@@ -69,11 +69,17 @@ pub(super) fn serve(
             Step::Shared(group, answer) => {
                 reply(
                     answer,
-                    &sharing::describe(&supervisor.mount, (pid, &group), (image, &given), &mut pages),
+                    &sharing::describe(
+                        &supervisor.context,
+                        &supervisor.tree,
+                        (pid, &group),
+                        (image, &given),
+                        &mut pages,
+                    ),
                 );
             }
             Step::Stay if !is_released => return departure::stay(moves, pid),
-            Step::Departed => return departure::end(&supervisor.mount, &supervisor.tracer, pid),
+            Step::Departed => return departure::end(&supervisor.context, &supervisor.tracer, pid),
             other => other.refuse("it is frozen to disk"),
         }
     }

@@ -6,11 +6,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use afield_abi::syscalls;
-use afield_fuse_server::fs::spool::{self, Subject};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_server::FuseServer;
+use afield_fuse_server::outage;
+use afield_fuse_server::outage::Subject;
 use afield_linux::Pid;
 use afield_linux::arch::nr;
 use afield_linux::proc::{self, Call, CurrentCall, Stat, Status, call_now};
+use afield_tree::Tree;
+use std::sync::Arc;
 use tracing::debug;
 
 use super::{Thread, sleep_count, threads};
@@ -45,13 +49,13 @@ pub struct Survey {
 
 impl Survey {
     /// Examines the jobs again, and returns those that have been stuck twice in a row.
-    pub fn stuck_jobs(&mut self, mount: &Shared) -> Vec<Pid> {
-        let mut requests: HashMap<_, _> = spool::waiting_threads(mount).into_iter().collect();
+    pub fn stuck_jobs(&mut self, context: &Context, tree: &Tree, files: &Arc<FuseServer>) -> Vec<Pid> {
+        let mut requests: HashMap<_, _> = outage::waiting_threads(files).into_iter().collect();
         let counts = std::mem::take(&mut self.sleep_counts);
         let mut stuck = HashSet::new();
         self.waits.clear();
 
-        for (job, threads) in program_threads(mount) {
+        for (job, threads) in program_threads(context) {
             let waits = Vec::from_iter(threads.iter().filter_map(|thread| {
                 let count = sleep_count(thread.tid)?;
                 self.sleep_counts.insert(thread.tid, count);
@@ -69,11 +73,12 @@ impl Survey {
                 .iter()
                 .filter(|wait| is_asleep || wait.cause >= Cause::Call)
                 .max_by_key(|wait| (wait.cause, wait.number, &wait.file));
-            self.waits.extend(shown.map(|wait| (job, wait.describe(mount))));
+            self.waits
+                .extend(shown.map(|wait| (job, wait.describe(context, tree))));
         }
 
         // Until the spool is open, writes wait too.
-        let spool = &mount.files.spool;
+        let spool = &context.spool;
         if !spool.is_open() || spool.is_pacing() || spool.lacks_disk() {
             stuck.clear();
         }
@@ -109,12 +114,12 @@ impl Wait {
         })
     }
 
-    fn describe(&self, mount: &Shared) -> String {
+    fn describe(&self, context: &Context, tree: &Tree) -> String {
         let call = self.number.map_or("a page fault", |number| {
             syscalls::row(number).map_or("a system call", |row| row.name)
         });
         // The text goes to the node's disk, which must not get the names of encrypted files.
-        let Some((inode, name)) = self.file.as_ref().filter(|_| mount.files.receipts.is_enabled()) else {
+        let Some((inode, name)) = self.file.as_ref().filter(|_| context.receipts.is_enabled()) else {
             return format!(
                 "{}in {call}",
                 if self.cause >= Cause::Call {
@@ -125,7 +130,7 @@ impl Wait {
             );
         };
 
-        let mut path = mount.files.home.cached().path_of(*inode);
+        let mut path = tree.cached().path_of(*inode);
         if !name.is_empty() {
             path.extend([b"/", &name[..]].concat());
         }
@@ -147,11 +152,11 @@ fn awaits_peer(tid: Pid, CurrentCall { number, arguments }: CurrentCall) -> bool
 }
 
 /// Returns the threads that run each job's programs. A contained job's relay and init only serve those.
-fn program_threads(mount: &Shared) -> BTreeMap<Pid, Vec<Thread>> {
+fn program_threads(context: &Context) -> BTreeMap<Pid, Vec<Thread>> {
     let (mut jobs, mut relays) = (BTreeMap::<Pid, Vec<Thread>>::new(), HashSet::new());
-    for thread in threads(mount) {
+    for thread in threads(context) {
         let all = jobs.entry(thread.job).or_default();
-        match mount.guests.job(thread.pid) {
+        match context.guests.job(thread.pid) {
             Some(job) if relays.insert(thread.pid) => {
                 let members = job.processes().into_iter().filter(|pid| *pid != job.init);
                 let tids = members.flat_map(|pid| proc::threads(pid).unwrap_or_else(|_| vec![pid]));
@@ -169,10 +174,10 @@ fn program_threads(mount: &Shared) -> BTreeMap<Pid, Vec<Thread>> {
     jobs
 }
 
-pub fn kill_jobs(mount: &Shared, jobs: &HashSet<Pid>) {
-    let pids = mount.guests.lock().pids();
+pub fn kill_jobs(context: &Context, jobs: &HashSet<Pid>) {
+    let pids = context.guests.lock().pids();
     for pid in pids {
-        let register = mount.guests.lock();
+        let register = context.guests.lock();
         let Some(guest) = register
             .process(pid)
             .filter(|guest| jobs.contains(&guest.deferral.0))
@@ -185,6 +190,6 @@ pub fn kill_jobs(mount: &Shared, jobs: &HashSet<Pid>) {
         drop(register);
 
         // A relay that waits for home cannot die.
-        mount.guests.job(pid).inspect(|job| job.kill());
+        context.guests.job(pid).inspect(|job| job.kill());
     }
 }

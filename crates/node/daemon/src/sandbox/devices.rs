@@ -9,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use afield_devices::{InstallError, Sources};
-use afield_fuse_server::fs::Files;
-use afield_fuse_server::fs::grafts::Graft;
-use afield_fuse_server::fs::handles::HIDDEN_ROOTS;
+use afield_fuse_device::HIDDEN_ROOTS;
+use afield_fuse_device::grafts::Graft;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire;
+use afield_tree::Tree;
 
 use super::{SandboxError, Step};
 
@@ -50,8 +50,8 @@ pub(super) fn install(sources: Sources<'_>, mut channel: &UnixStream) -> Result<
 
 /// Receives the directory entries for a job's devices from the sandbox's init process, and adds them to the
 /// FUSE server. Call this after reading [`TAG`] from `channel`.
-pub(super) fn receive(channel: &mut UnixStream, files: &Files) -> io::Result<()> {
-    files.grafts.begin();
+pub(super) fn receive(channel: &mut UnixStream, tree: &Tree) -> io::Result<()> {
+    tree.grafts.begin();
     loop {
         channel.write_all(&[0])?;
         let mut length = [0; 4];
@@ -59,10 +59,10 @@ pub(super) fn receive(channel: &mut UnixStream, files: &Files) -> io::Result<()>
         let mut message = vec![0; u32::from_le_bytes(length) as usize];
         channel.read_exact(&mut message)?;
         let Some(graft) = wire::decode::<Option<Graft>>(&message).map_err(io::Error::other)? else {
-            files.grafts.finish();
+            tree.grafts.finish();
             return channel.write_all(&[0]);
         };
-        files.home.client().cover(graft.parent, &graft.name);
-        files.grafts.add(graft);
+        tree.client().cover(graft.parent, &graft.name);
+        tree.grafts.add(graft);
     }
 }

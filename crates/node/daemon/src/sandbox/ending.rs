@@ -6,7 +6,7 @@
 //! - Requests that the server has read are aborted when the `/dev/fuse` descriptor that they were read from
 //!   closes. The invalidation thread must not keep that descriptor open, so it has its own descriptor table
 //!   and a separate `/dev/fuse` descriptor
-//!   ([`NotifierDescriptors`](afield_fuse_server::fs::notifier::NotifierDescriptors)).
+//!   ([`NotifierDescriptors`](afield_fuse_device::notifier::NotifierDescriptors)).
 //! - Requests that are still queued, or arrive later, get an error from a helper process that outlives the
 //!   server ([`SessionEnd::watch`]). The helper uses no file in the sandbox, so it cannot block on FUSE
 //!   itself.
@@ -14,7 +14,8 @@
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use afield_abi::fuse::RequestHeader;
-use afield_fuse_server::fs::{REQUEST_BYTES, error_reply};
+use afield_file_client::request::error_reply;
+use afield_fuse_device::REQUEST_BYTES;
 use afield_linux::process::close_all_but;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, ioctl_fionbio, read, retry_on_intr, write};

@@ -1,7 +1,7 @@
 //! Recreates home's mounts in the sandbox, so that guests see the same file system boundaries.
 //!
 //! Each file system has its own FUSE connection. Home's mount points appear as entries in that connection's
-//! root directory ([`afield_fuse_server::fs::mount_points`]), and are bind-mounted into place from there.
+//! root directory ([`afield_fuse_server::mount_points`]), and are bind-mounted into place from there.
 //!
 //! Up to sixteen threads create the mounts, one nesting level at a time, before any guest starts. A separate
 //! process mounts the file systems that may hang, such as NFS. Sandbox setup waits at most one second for
@@ -12,13 +12,14 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use afield_fuse_server::fs::mount_points::{MOUNT_HELPER, PLACE_PREFIX};
+use afield_fuse_server::mount_points::PLACE_PREFIX;
 use afield_guests::sys::inodes::fuse_inode_of;
 use afield_guests::sys::process;
 use afield_link::wire::{FILE_SYSTEMS_MAX, Hello, MOUNT_POINTS_MAX, MountPoint};
 use afield_linux::Pid;
 use afield_linux::clone;
 use afield_linux::process::exit;
+use afield_tree::mounts::MOUNT_HELPER;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::retry_on_intr;

@@ -19,7 +19,7 @@ use std::os::unix::net::UnixStream;
 use afield_abi::filter::{self, FilterOptions};
 use afield_descriptors::open_files;
 use afield_descriptors::recreate::{self, RecreatedObjects};
-use afield_fuse_server::fs::handles::HIDDEN_PROC;
+use afield_fuse_device::HIDDEN_PROC;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::inodes::tie_directory;
 use afield_guests::sys::{credentials, namespaces, process, sockets};

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use afield_contain::storage::Sweeper;
 use afield_devices::{Loan, Sources};
-use afield_fuse_server::fs::revalidator;
+use afield_fuse_device::revalidator;
 use afield_guests::contained::translator;
 use afield_guests::sys::process;
 use afield_guests::sys::{namespaces, signals, sockets};

@@ -31,16 +31,16 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use afield_devices::{Loan, SHIFTED_IDS};
-use afield_fuse_server::fs::Files;
-use afield_fuse_server::fs::mount_points::MountIds;
-use afield_fuse_server::fs::notifier::NotifierDescriptors;
-pub use afield_fuse_server::fs::owners::Ids;
+use afield_fuse_device::notifier::NotifierDescriptors;
+pub use afield_fuse_device::owners::Ids;
 use afield_guests::sys::{credentials, process, sockets};
 use afield_intercept::segments::Segments;
 use afield_link::wire::{Descriptor, Hello, MountPoint, Spawn};
 use afield_linux::clone;
 use afield_linux::process::exit;
 use afield_linux::{Errno, Pid};
+use afield_tree::Tree;
+use afield_tree::mounts::MountIds;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -251,18 +251,18 @@ impl Sandbox {
 
     /// Waits until the sandbox's init process has mounted all of the sandbox's file systems. Mounting
     /// requires the FUSE server to be running.
-    pub fn wait_until_mounted(&mut self, files: &Files) -> Result<MountIds, SandboxError> {
+    pub fn wait_until_mounted(&mut self, tree: &Tree) -> Result<MountIds, SandboxError> {
         let mut tag = [0; 1];
         self.commands
             .read_exact(&mut tag)
             .map_err(|_| SandboxError::Died)?;
         if tag[0] == devices::TAG {
-            devices::receive(&mut self.commands, files).map_err(|_| SandboxError::Died)?;
+            devices::receive(&mut self.commands, tree).map_err(|_| SandboxError::Died)?;
             for (path, _) in self.loan.directories() {
-                let entries = files.home.client().pin_path(path);
-                files.grafts.pin(entries);
+                let entries = tree.client().pin_path(path);
+                tree.grafts.pin(entries);
             }
-            return self.wait_until_mounted(files);
+            return self.wait_until_mounted(tree);
         }
         if tag[0] != b'R' {
             return Err(read_failure(&mut self.commands).with_advice());
@@ -272,11 +272,10 @@ impl Sandbox {
             .filter(|_| self.contained.is_some())
         {
             // The last entry would count as replaced, but most jobs use home's `/tmp`.
-            let entries = files
-                .home
+            let entries = tree
                 .client()
                 .pin_path(&Path::new(path).join(afield_guests::descriptors::HIDDEN_DIRECTORY));
-            files.grafts.pin(entries);
+            tree.grafts.pin(entries);
         }
         mounts::read_report(&mut self.commands).map_err(|_| SandboxError::Died)
     }
@@ -378,7 +377,7 @@ enum Command {
     /// Tells the sandbox's init process to start handling requests to install descriptors in guests. The
     /// requests arrive on the socket sent with this command; see [`afield_intercept::installer`].
     StartInstaller,
-    /// Tells the sandbox's init process to start the revalidation helper ([`afield_fuse_server::fs::revalidator`]).
+    /// Tells the sandbox's init process to start the revalidation helper ([`afield_fuse_device::revalidator`]).
     /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
     /// sent with this command.
     StartRevalidator,

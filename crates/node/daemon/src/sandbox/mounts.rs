@@ -7,15 +7,16 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-pub use afield_fuse_server::fs::OWN_DEVICES;
-use afield_fuse_server::fs::handles::{HIDDEN_PROC, HIDDEN_ROOTS};
-use afield_fuse_server::fs::mount_points::MountIds;
-use afield_fuse_server::fs::proc::NODE_FACTS;
+use afield_fuse_device::HIDDEN_PROC;
+use afield_fuse_device::HIDDEN_ROOTS;
+pub use afield_fuse_device::OWN_DEVICES;
+use afield_fuse_server::NODE_FACTS;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::sys::namespaces::{mount, pivot_here};
 use afield_intercept::NODE_DIRECTORIES;
 use afield_link::wire::{Hello, MountPoint};
 use afield_linux::proc::mountinfo;
+use afield_tree::mounts::MountIds;
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::contained::Terms;
@@ -132,7 +133,7 @@ pub(super) fn prepare<'a>(
         let options = format!(
             "fd={},rootmode=40000,user_id={uid},group_id={gid},allow_other,max_read={}",
             device.as_raw_fd(),
-            afield_fuse_server::fs::TRANSFER_BYTES_MAX
+            afield_fuse_device::TRANSFER_BYTES_MAX
         );
         let (directory, options) = (c_string(directory)?, c_string(options)?);
         mount(SOURCE, &directory, c"fuse", guarded, &options).step("mount FUSE in a user namespace")?;

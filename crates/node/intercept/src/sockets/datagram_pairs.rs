@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_fuse_server::fs::handles;
 use afield_guests::descriptors::has_free_descriptors;
 use afield_link::promotion::{Contents, MakeRequest, Object, Pair};
 use afield_link::wire::{self, HandleOp};
 use afield_linux::Errno;
+use afield_proxies::Operation;
 use zerocopy::IntoBytes;
 
 use super::layout::{read_bytes, write_bytes};
@@ -50,7 +50,7 @@ pub(crate) fn create(
     }
 
     let flags = (libc::O_RDWR | kind & FLAGS) as u32;
-    let ends = [(); 2].map(|()| calls.installer.new_handles(1));
+    let ends = [(); 2].map(|()| calls.proxies.handles().allocate(1));
     let object = Object {
         ends: [Some(flags); 2],
         contents: Contents::SocketPair {
@@ -75,8 +75,13 @@ pub(crate) fn create(
         },
     ));
     let operation = (HandleOp::Make, ends[0]);
-    let send =
-        |id| handles::send_operation_with(&calls.mount, id, call.pid, operation, (0, 0, 0), (&request, 0));
+    let send = |id| {
+        Operation {
+            data: &request,
+            ..Operation::for_call(operation.0, operation.1)
+        }
+        .send(&calls.proxies, call.pid, id)
+    };
     later(calls.begin(
         call.pending((then, Vec::new()), Restart::Always, None),
         false,
@@ -86,7 +91,7 @@ pub(crate) fn create(
 
 /// Gives the caller a descriptor for one end, and returns its number.
 fn install(calls: &Calls, call: &Call, handle: u64, flags: u32) -> Result<i32, Errno> {
-    let handles = &calls.mount.files.handles;
+    let handles = calls.proxies.handles();
     handles.add(handle, true, 0);
     handles.mark_pair(handle);
 

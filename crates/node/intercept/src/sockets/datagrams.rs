@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::session::Shared;
 use afield_linux::Pid;
+use afield_proxies::Proxies;
 use afield_sync::Mutex;
 
 use super::send::{fail_unsent, query, query_socket};
@@ -55,8 +55,8 @@ impl Name {
     }
 }
 
-pub(super) fn note_new(mount: &Shared, datagrams: &Datagrams, handle: u64) {
-    add_record(mount, &mut datagrams.0.lock(), handle, Socket::default());
+pub(super) fn note_new(proxies: &Proxies, datagrams: &Datagrams, handle: u64) {
+    add_record(proxies, &mut datagrams.0.lock(), handle, Socket::default());
 }
 
 /// If `call` binds or connects a datagram socket, returns what records the name and completes the call.
@@ -111,7 +111,7 @@ fn record(calls: &Calls, datagrams: &Datagrams, call: Call, handle: u64, address
 /// Another process can replace a socket's file. A path therefore counts only if the message `has_node_files`, which could
 /// not reach that process anyway.
 pub(super) fn reaches_guest(
-    mount: &Shared,
+    proxies: &Proxies,
     datagrams: &Datagrams,
     tid: Pid,
     (handle, address): (u64, Option<&[u8]>),
@@ -129,7 +129,7 @@ pub(super) fn reaches_guest(
         return false;
     };
 
-    let handles = &mount.files.handles;
+    let handles = proxies.handles();
     datagrams
         .0
         .lock()

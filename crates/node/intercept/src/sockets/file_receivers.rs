@@ -34,7 +34,7 @@ impl FileReceivers {
     /// Records that thread `sender` is about to send such a file, and watches the guests that already wait for it.
     pub(super) fn add(&self, calls: &Calls, sender: Pid, socket: u32) -> io::Result<()> {
         let objects = UnsharedObjects {
-            mount: &calls.mount,
+            context: &calls.context,
             installer: &calls.installer,
             leader: sender,
         };
@@ -59,7 +59,7 @@ impl FileReceivers {
                 Census::without_links(tid).find(|open| is_end(tid, open.number), |_| false) != Holders::None
             }
         };
-        for (_, leader) in calls.mount.guests.leaders() {
+        for (_, leader) in calls.context.guests.leaders() {
             if let Some(tid) = proc::empty_if_gone(proc::threads(leader))?
                 .into_iter()
                 .find(may_receive)

@@ -7,12 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_fuse_server::fs::handles;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::look_up;
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::proc::Status;
 use afield_linux::{Errno, Pid};
+use afield_proxies::{Operation, Proxies};
 use tracing::debug;
 
 use super::Sockets;
@@ -72,11 +72,14 @@ pub(crate) fn take(
             number,
         );
     }));
-    let (operation, what) = (
-        ((HandleOp::Name, Variant::Details), handle),
-        (0, 0, DETAILS_BYTES),
-    );
-    let send = |id| handles::send_operation_with(&calls.mount, id, call.pid, operation, what, (&[], 0));
+
+    let send = |id| {
+        Operation {
+            size: DETAILS_BYTES,
+            ..Operation::for_call((HandleOp::Name, Variant::Details), handle)
+        }
+        .send(&calls.proxies, call.pid, id)
+    };
     later(calls.begin(pending, false, send))
 }
 
@@ -101,7 +104,7 @@ fn take_from(
     target: Result<Pid, Errno>,
     number: u32,
 ) {
-    let source = match target.and_then(|target| find_guest(&calls.mount, &call, target)) {
+    let source = match target.and_then(|target| find_guest(&calls.context, &call, target)) {
         Ok((tid, pid)) => Source { tid, pid, number },
         Err(errno) => return calls.complete(call, &errno.negated().into()),
     };
@@ -110,7 +113,7 @@ fn take_from(
     };
 
     // The caller's deputy needs the file too.
-    calls.mount.files.handles.set_shared(handle);
+    calls.proxies.handles().set_shared(handle);
     super::network::note_reference(descriptors, &sockets.network, source.tid, number);
     let (descriptors, sockets) = (Arc::clone(descriptors), Arc::clone(sockets));
     call.then = ReplyAction::Continue(Box::new(move |calls, call, reply| match reply.result {
@@ -118,17 +121,17 @@ fn take_from(
         error if error == Errno::EINTR.negated() => calls.complete(call, &Errno::ESRCH.negated().into()),
         _ => calls.complete(call, &reply),
     }));
-    let send = |id| handles::send_operation(&calls.mount, id, source.pid, HandleOp::Share, handle, (0, 0, 0));
+    let send = |id| Operation::for_call(HandleOp::Share, handle).send(&calls.proxies, source.pid, id);
     fail_unsent(calls, calls.begin(call, false, send), Reply::from(0));
 }
 
 /// Returns the thread and the process of `target`, if the caller may take its descriptors.
-fn find_guest(mount: &Shared, call: &Call, target: Pid) -> Result<(Pid, Pid), Errno> {
-    let Some((tid, pid)) = mount.guests.find_inner(target) else {
+fn find_guest(context: &Context, call: &Call, target: Pid) -> Result<(Pid, Pid), Errno> {
+    let Some((tid, pid)) = context.guests.find_inner(target) else {
         let why = format!(
             "process {target} does not run in this session on the node; start both in one job with --stay"
         );
-        if let Err(error) = mount.home.refused(call.pid, call.number, Errno::EPERM, why) {
+        if let Err(error) = context.home.refused(call.pid, call.number, Errno::EPERM, why) {
             debug!("notifying home: {error}");
         }
         return Err(Errno::EPERM);
@@ -177,7 +180,8 @@ fn finish(
         }
 
         match install(
-            &calls.mount,
+            &calls.context,
+            &calls.proxies,
             &calls.installer,
             &sockets.promotions.in_flight,
             &call,
@@ -185,7 +189,7 @@ fn finish(
             shared,
         ) {
             Ok((number, rest)) if rest.is_complete() => calls.complete(call, &number.into()),
-            Ok((number, rest)) => settle_received(&calls.mount, &calls.tracer, call, &number.into(), rest),
+            Ok((number, rest)) => settle_received(&calls.context, &calls.tracer, call, &number.into(), rest),
             Err(errno) => calls.complete(call, &errno.negated().into()),
         }
     });
@@ -193,7 +197,8 @@ fn finish(
 
 /// Returns the new descriptor, and what is left for the tracer to do.
 fn install(
-    mount: &Shared,
+    context: &Context,
+    proxies: &Proxies,
     installer: &Installer,
     in_flight: &DescriptorsInFlight,
     call: &Call,
@@ -201,7 +206,7 @@ fn install(
     shared: Option<u64>,
 ) -> Result<(i64, afield_trace::Received), Errno> {
     // A guest that is being set up has descriptors of afield's own.
-    let guests = &mount.guests;
+    let guests = &context.guests;
     if !guests.process(source.pid).ok_or(Errno::ESRCH)? || guests.is_injected(source.pid) {
         return Err(Errno::EPERM);
     }
@@ -223,7 +228,7 @@ fn install(
             .into_iter()
             .collect(),
         cloexec,
-        seekable: shared.is_some_and(|handle| mount.files.handles.is_seekable(handle)),
+        seekable: shared.is_some_and(|handle| proxies.handles().is_seekable(handle)),
         has_directory: false,
     };
     Ok((given.number.into(), rest))

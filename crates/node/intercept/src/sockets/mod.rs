@@ -18,10 +18,11 @@ pub mod promotion;
 mod receive;
 mod send;
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
-use afield_fuse_server::fs::handles;
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::has_free_descriptor;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::message::NAME_BYTES_MAX;
@@ -29,21 +30,21 @@ use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::Errno;
 use afield_linux::proc::FileClass;
 use afield_linux::socket_options::SO_INQ;
+use afield_proxies::{Operation, Proxies};
 #[cfg(test)]
 use afield_sync::Mutex;
-use std::collections::HashMap;
-use std::sync::Arc;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};
-pub(crate) use self::receive::receive;
-pub(crate) use self::send::send;
 use crate::forward::Forwarder;
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::installer::NewDescriptor;
 use crate::intercepted::{InterceptedCall, Verdict, later};
 use crate::sockets::network::Network;
 use crate::{Calls, Descriptors};
+
+pub(crate) use self::receive::receive;
+pub(crate) use self::send::send;
 
 /// A lock that keeps tests from spawning programs while other tests close sockets. Until `execve`, a child
 /// holds all descriptors of the test process open, so a socket's peer would not see the close.
@@ -70,26 +71,26 @@ fn restart(notification: &Notification) -> Restart {
 }
 
 /// Records that the `socket` in `call` is about to create `handle`.
-pub(crate) fn note_new(mount: &Shared, sockets: &Sockets, call: &InterceptedCall, handle: u64) {
+pub(crate) fn note_new(proxies: &Proxies, sockets: &Sockets, call: &InterceptedCall, handle: u64) {
     let [family, kind, protocol, ..] = call.arguments.map(|argument| argument as i32);
     match (
         family,
         kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK),
         protocol,
     ) {
-        (libc::AF_NETLINK, ..) => mount.files.handles.mark_netlink(handle),
-        (libc::AF_UNIX, libc::SOCK_DGRAM, _) => datagrams::note_new(mount, &sockets.datagrams, handle),
+        (libc::AF_NETLINK, ..) => proxies.handles().mark_netlink(handle),
+        (libc::AF_UNIX, libc::SOCK_DGRAM, _) => datagrams::note_new(proxies, &sockets.datagrams, handle),
         (libc::AF_INET | libc::AF_INET6, libc::SOCK_STREAM, 0 | libc::IPPROTO_TCP) => {
-            network::note_new(mount, &sockets.network, call, handle)
+            network::note_new(proxies, &sockets.network, call, handle)
         }
         _ => {}
     }
 }
 
 /// Adds a socket's record to `table`. Those of closed sockets are removed whenever the table would have to grow.
-fn add_record<T>(mount: &Shared, table: &mut HashMap<u64, T>, handle: u64, record: T) {
+fn add_record<T>(proxies: &Proxies, table: &mut HashMap<u64, T>, handle: u64, record: T) {
     if table.len() == table.capacity() {
-        table.retain(|handle, _| mount.files.handles.is_known(*handle));
+        table.retain(|handle, _| proxies.handles().is_known(*handle));
         table.reserve(table.len());
     }
     table.insert(handle, record);
@@ -148,7 +149,7 @@ pub(crate) fn set_option(
     let (level, name) = (arguments[1] as i32, arguments[2] as i32);
     if (number, level, name) == (nr::GETSOCKOPT, libc::SOL_SOCKET, libc::SO_ERROR)
         && let Some(handle) = descriptors.home_handle(tid, arguments[0] as u32)
-        && let Some(errno) = calls.mount.files.handles.streams.take_failure(handle)
+        && let Some(errno) = calls.proxies.streams().take_failure(handle)
     {
         let length: i32 = read_struct(tid, arguments[4])?;
         let length = usize::try_from(length).map_err(|_| Errno::EINVAL)?.min(4);
@@ -168,7 +169,7 @@ pub(crate) fn set_option(
         )
     ) && read_struct(tid, arguments[3]).is_ok_and(|seconds: i64| seconds < 0)
     {
-        calls.mount.files.handles.streams.block_at_home();
+        calls.proxies.streams().block_at_home();
     }
 
     if number == nr::SETSOCKOPT {
@@ -209,14 +210,12 @@ pub(crate) fn set_option(
     let pending = call.pending((ReplyAction::Answer, Vec::new()), Restart::Always, Some(handle));
     let option = u64::from(level as u32) << 32 | u64::from(name as u32);
     let send = |id| {
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            (HandleOp::Filter, handle),
-            (0, option, 0),
-            (&instructions, 0),
-        )
+        Operation {
+            argument: option,
+            data: &instructions,
+            ..Operation::for_call(HandleOp::Filter, handle)
+        }
+        .send(&calls.proxies, pid, id)
     };
     later(calls.begin(pending, false, send)).map(Some)
 }
@@ -240,11 +239,11 @@ fn peer_process(calls: &Calls, call: &InterceptedCall, handle: u64) -> Result<Ve
     if !has_free_descriptor(tid) {
         return Err(Errno::EMFILE);
     }
-    let process = calls.installer.new_handles(1);
-    calls.mount.files.handles.add(process, true, 0);
+    let process = calls.proxies.handles().allocate(1);
+    calls.proxies.handles().add(process, true, 0);
     let go_on = move |calls: &Arc<Calls>, call: Call, reply: Reply| {
         let result = if reply.result < 0 {
-            calls.mount.files.handles.forget(process);
+            calls.proxies.handles().forget(process);
             reply.result
         } else {
             match give_process(calls, &call, process, (place, length), length_place) {
@@ -260,8 +259,11 @@ fn peer_process(calls: &Calls, call: &InterceptedCall, handle: u64) -> Result<Ve
         None,
     );
     let send = |id| {
-        let what = (0, process, 0);
-        handles::send_operation(&calls.mount, id, pid, HandleOp::PeerProcess, handle, what)
+        Operation {
+            argument: process,
+            ..Operation::for_call(HandleOp::PeerProcess, handle)
+        }
+        .send(&calls.proxies, pid, id)
     };
     later(calls.begin(pending, false, send))
 }
@@ -281,7 +283,7 @@ fn give_process(
     };
     let installed = calls.installer.install(&call.listener, call.notification, gift);
     let number = installed.map_err(|error| {
-        calls.mount.files.handles.forget(handle);
+        calls.proxies.handles().forget(handle);
         calls.close_object(call.pid, handle);
         Errno::from(&error)
     })?;

@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
-use afield_fuse_server::fs::handles;
-use afield_fuse_server::fs::handles::streams::{self, BlockedRead, Completion, Read};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -16,8 +14,11 @@ use afield_link::message::{
 };
 use afield_link::wire::{HandleOp, INHERITED_DIRECTORY, Inherited};
 use afield_linux::{Errno, Pid};
+use afield_proxies::streams::{self, BlockedRead, Completion, Read};
+use afield_proxies::{Operation, Proxies};
 use afield_trace::inherited::is_inherited_directory;
 use afield_trace::{CallAnswer, Handle, Order};
+use afield_tree::Tree;
 use tracing::debug;
 
 use super::layout::{Layout, read_struct, read_vector, write_bytes};
@@ -45,7 +46,7 @@ pub(crate) fn receive(
     let number = notification.number as u32;
     let Some(handle) = descriptors.home_handle(tid, arguments[0] as u32) else {
         if number != nr::RECVFROM
-            && let Some(process) = calls.mount.guests.lock().process_mut(pid)
+            && let Some(process) = calls.context.guests.lock().process_mut(pid)
         {
             // The message may carry duplicates of descriptors that the process already has.
             process.duplicates.add_any();
@@ -59,7 +60,7 @@ pub(crate) fn receive(
         }
         return Ok(Verdict::Answer(Answer::Continue));
     };
-    calls.mount.files.handles.streams.check_socket(handle)?;
+    calls.proxies.streams().check_socket(handle)?;
 
     let flags = match number {
         nr::RECVMSG => arguments[2],
@@ -105,7 +106,7 @@ pub(crate) fn receive(
                 && look_up(tid, arguments[0] as u32)
                     .is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
         };
-        match receive_buffered(&calls.mount, (tid, pid), handle, layout, flags) {
+        match receive_buffered(&calls.proxies, (tid, pid), handle, layout, flags) {
             Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
             Read::WouldBlock if waits() => blocked = Some(layout.clone()),
             Read::WouldBlock => return Err(Errno::EAGAIN),
@@ -145,7 +146,7 @@ pub(crate) fn receive(
         });
     }
     let room = room.min(message::OBJECTS_MAX) as u64;
-    let first = calls.installer.new_handles(room);
+    let first = calls.proxies.handles().allocate(room);
     let wanted = ReceiveRequest {
         buffers: buffer_sizes,
         handles: (first..first + room).collect(),
@@ -185,7 +186,7 @@ pub(crate) fn receive(
                 }
                 _ => calls.complete(call, &reply),
             },
-            Ok(received) => settle_received(&calls.mount, &calls.tracer, call, &reply, received),
+            Ok(received) => settle_received(&calls.context, &calls.tracer, call, &reply, received),
             Err(errno) => {
                 let result = errno.negated();
                 calls.complete(call, &Reply { result, ..reply });
@@ -206,23 +207,21 @@ pub(crate) fn receive(
                 how: read_options(flags),
                 complete: completion(calls, id, layout),
             };
-            return handles::block_receive(&calls.mount, handle, read, (&request, flags));
+            return calls.proxies.block_receive(handle, read, (&request, flags));
         }
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            (HandleOp::Receive, handle),
-            (0, u64::from(flags), 0),
-            (&request, 0),
-        )
+        Operation {
+            argument: u64::from(flags),
+            data: &request,
+            ..Operation::for_call(HandleOp::Receive, handle)
+        }
+        .send(&calls.proxies, pid, id)
     };
     later(calls.begin(pending, true, send))
 }
 
 /// Tries to answer a guest's socket receive call from data that home has already sent to the node.
 fn receive_buffered(
-    mount: &Shared,
+    proxies: &Proxies,
     (tid, pid): (Pid, Pid),
     handle: u64,
     layout: &Layout,
@@ -230,13 +229,12 @@ fn receive_buffered(
 ) -> Read {
     const PLAIN: i32 =
         libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL | libc::MSG_WAITALL | libc::MSG_PEEK | libc::MSG_CMSG_CLOEXEC;
-    let streams = &mount.files.handles.streams;
     let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
     if !is_plain {
         return Read::Forward;
     }
     let give = |bytes: &[u8]| put_plain(tid, layout, bytes);
-    streams.read(mount, (handle, pid), layout.total, read_options(flags), give)
+    proxies.read_stream((handle, pid), layout.total, read_options(flags), give)
 }
 
 fn read_options(flags: u32) -> streams::ReadOptions {
@@ -301,16 +299,13 @@ fn receive_unmapped(
         Some(handle),
     );
     let flags = flags & !(libc::MSG_WAITALL as u32) | libc::MSG_PEEK as u32;
-    let what = (0, u64::from(flags), 0);
     let send = |id| {
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            (HandleOp::Receive, handle),
-            what,
-            (&request, 0),
-        )
+        Operation {
+            argument: u64::from(flags),
+            data: &request,
+            ..Operation::for_call(HandleOp::Receive, handle)
+        }
+        .send(&calls.proxies, pid, id)
     };
     later(calls.begin(pending, true, send))
 }
@@ -341,7 +336,7 @@ fn receive_rest(
             layout.scatter_at(call.tid, done, message.data).ok()?;
             Some(message.data.len())
         };
-        send::keep_failure(&calls.mount, handle, &reply);
+        send::keep_failure(&calls.proxies, handle, &reply);
         let count = if reply.result > 0 { put().unwrap_or(0) } else { 0 };
         let all = done + count;
         if count == size && all < layout.total && !call.cancelled {
@@ -361,15 +356,12 @@ fn receive_rest(
     }));
     call.object = Some(handle);
     calls.begin(call, true, |id| {
-        let what = (0, u64::from(flags), 0);
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            (HandleOp::Receive, handle),
-            what,
-            (&request, 0),
-        )
+        Operation {
+            argument: u64::from(flags),
+            data: &request,
+            ..Operation::for_call(HandleOp::Receive, handle)
+        }
+        .send(&calls.proxies, pid, id)
     })
 }
 
@@ -611,7 +603,7 @@ fn install(
 
     let place = object.location.as_ref();
     if let Some(given) =
-        place.and_then(|place| open(&calls.mount, &calls.installer, call, (handle, flags), place, how))
+        place.and_then(|place| open(&calls.tree, &calls.installer, call, (handle, flags), place, how))
     {
         // Only an `O_PATH` descriptor has no state to share.
         if given.in_socket {
@@ -619,7 +611,7 @@ fn install(
         }
         return Some(given);
     }
-    calls.mount.files.handles.import(&object.file);
+    calls.proxies.handles().import(&object.file);
     let gift = NewDescriptor {
         handle,
         flags: flags & !(libc::O_CLOEXEC as u32) | if cloexec { libc::O_CLOEXEC as u32 } else { 0 },
@@ -628,7 +620,7 @@ fn install(
     };
     let installed = calls.installer.install(&call.listener, call.notification, gift);
     if installed.is_err() {
-        calls.mount.files.handles.forget(handle);
+        calls.proxies.handles().forget(handle);
     }
     installed.ok().map(|number| InstalledDescriptor {
         number,
@@ -640,7 +632,7 @@ fn install(
 /// has passed the file with `SCM_RIGHTS`. Reopening by path lets the guest use the descriptor for path
 /// lookups, as in `openat`.
 fn open(
-    mount: &Shared,
+    tree: &Tree,
     installer: &Installer,
     call: &Call,
     (original, flags): (u64, u32),
@@ -649,7 +641,7 @@ fn open(
 ) -> Option<InstalledDescriptor> {
     let sought = ExpectedFile {
         inode: place.inode,
-        device: mount.files.mount_points.device(place.device),
+        device: tree.mounts.device(place.device),
         path: &place.path,
         original,
     };
@@ -675,13 +667,13 @@ fn open(
 /// Hands a guest's `recvmsg` or `recvmmsg` over to the node's ptrace thread. That thread answers the call,
 /// and finishes setting up the descriptors received with `SCM_RIGHTS`.
 pub(super) fn settle_received(
-    mount: &Shared,
+    context: &Context,
     tracer: &Handle,
     call: Call,
     reply: &Reply,
     received: afield_trace::Received,
 ) {
-    if let Some(thread) = mount.guests.lock().thread_mut(call.tid) {
+    if let Some(thread) = context.guests.lock().thread_mut(call.tid) {
         thread.call = None;
     }
     tracer.send(Order::AnswerReceived {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::fs::{RESERVED_BITS, handles, pacing};
-use afield_fuse_server::session::Shared;
+use afield_context::{Context, pacing};
+use afield_fuse_device::RESERVED_BITS;
 use afield_guests::descriptors::{directory_handle, is_directory, look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::Answer;
@@ -17,6 +17,7 @@ use afield_link::wire::{self, Buffer, CallContext, CallHeader, HandleOp, Inherit
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::{Operation, Proxies};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;
@@ -129,7 +130,7 @@ pub(crate) fn send(
         return network::refusal(&sockets.network, number, &arguments)
             .map_or_else(|| send_on_local_socket(calls, descriptors, sockets, call), Err);
     };
-    calls.mount.files.handles.streams.check_socket(handle)?;
+    calls.proxies.streams().check_socket(handle)?;
 
     let flags = match number {
         nr::SENDMSG => arguments[2],
@@ -155,9 +156,9 @@ pub(crate) fn send(
         _ => (read_vector(tid, arguments[1], arguments[2])?, Some(arguments[1])),
     };
     if let ([layout], None) = (&layouts[..], vector)
-        && let Some(sent) = send_on_credit(&calls.mount, (tid, pid), handle, layout, flags)?
+        && let Some(sent) = send_on_credit(&calls.proxies, (tid, pid), handle, layout, flags)?
     {
-        return Ok(pace(&calls.mount, call, sent));
+        return Ok(pace(&calls.context, call, sent));
     }
     let mut letter = OutgoingMessages {
         layouts,
@@ -215,18 +216,18 @@ pub(crate) fn send(
 }
 
 /// Completes a call that has sent `bytes` on credit, once the link has capacity for more.
-fn pace(mount: &Shared, call: &InterceptedCall, bytes: usize) -> Verdict {
+fn pace(context: &Context, call: &InterceptedCall, bytes: usize) -> Verdict {
     let answer = Answer::Result(bytes as i64);
-    let Some(link) = pacing::congestion(mount, bytes) else {
+    let Some(link) = pacing::congestion(context, bytes) else {
         return Verdict::Answer(answer);
     };
 
     let (listener, notification) = (Arc::clone(call.listener), *call.notification);
     pacing::pace(
-        mount,
+        context,
         link,
         (call.pid, bytes),
-        Box::new(move |_| respond(&listener, &notification, answer)),
+        Box::new(move || respond(&listener, &notification, answer)),
     );
     Verdict::Later
 }
@@ -234,14 +235,14 @@ fn pace(mount: &Shared, call: &InterceptedCall, bytes: usize) -> Verdict {
 /// Sends a guest's data to a socket at home without waiting for home's reply, if flow control allows.
 /// Returns the number of bytes sent, or `None` if the system call must be forwarded as usual.
 fn send_on_credit(
-    mount: &Shared,
+    proxies: &Proxies,
     (tid, pid): (Pid, Pid),
     handle: u64,
     layout: &Layout,
     flags: u32,
 ) -> Result<Option<usize>, Errno> {
     const PLAIN: u32 = (libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) as u32;
-    let streams = &mount.files.handles.streams;
+    let streams = proxies.streams();
     let plain = flags & !PLAIN == 0 && layout.name.is_none() && layout.control.1 == 0;
     if !plain || !streams.may_write(handle, layout.total) {
         return streams.take_failure(handle).map_or(Ok(None), Err);
@@ -249,7 +250,7 @@ fn send_on_credit(
     let Ok(data) = layout.gather(tid, 0, layout.total) else {
         return Ok(None);
     };
-    let written = streams.write(mount, (handle, pid), &data)?;
+    let written = proxies.write_stream((handle, pid), &data)?;
     Ok(written.then_some(data.len()))
 }
 
@@ -300,14 +301,14 @@ fn object_of(
     }
     if let Some(named) = descriptors.home_handle(tid, number) {
         let handle = promotion::outgoing_handle(
-            &descriptors.mount,
+            &descriptors.tree,
+            &descriptors.proxies,
             &descriptors.installer,
             (pid, number),
             named,
             &descriptor,
         )?;
-        let streams = &descriptors.mount.files.handles.streams;
-        streams.untrack(&descriptors.mount, handle);
+        descriptors.proxies.untrack_stream(handle);
         letter.kept.sockets.network.keep_at_home(handle);
         return Ok(Inherited::Held(handle));
     }
@@ -318,7 +319,7 @@ fn object_of(
     let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}"))?;
     let link = link.into_os_string().into_encoded_bytes();
     if FileClass::of(&link) != FileClass::File {
-        let copy = copy_of(pid, &descriptors.mount, number as i32)?;
+        let copy = copy_of(pid, &descriptors.context, number as i32)?;
         letter.shares_memory |= fcntl_get_seals(&copy).is_ok_and(|seals| !seals.contains(SealFlags::WRITE));
         let promise = letter.kept.sockets.promotions.in_flight.keep(copy)?;
         letter.kept.placeholders.push(promise);
@@ -332,9 +333,7 @@ fn object_of(
     let node = CString::new(format!("/proc/{tid}/fd/{number}"))
         .ok()
         .and_then(|path| fuse_inode(&path))
-        .filter(|&(mount, node)| {
-            descriptors.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
-        });
+        .filter(|&(mount, node)| descriptors.tree.mounts.is_mount(mount) && node & RESERVED_BITS == 0);
     letter.files.push(File {
         index: letter.objects.len(),
         number,
@@ -404,7 +403,7 @@ fn send_on_local_socket(
         return Ok(EXECUTE);
     }
 
-    let handles = &calls.mount.files.handles;
+    let handles = calls.proxies.handles();
     if (has_directory || travelling.iter().any(|handle| handles.is_seekable(*handle)))
         && let Err(error) = sockets.file_receivers.add(calls, tid, arguments[0] as u32)
     {
@@ -430,8 +429,8 @@ pub(super) const REOPEN_FLAGS: u32 = (libc::O_ACCMODE
 ///
 /// FUSE files are rejected. If the server held one, it would hang on exit, waiting for itself to answer the
 /// close.
-pub(super) fn copy_of(pid: Pid, mount: &Shared, number: i32) -> Result<OwnedFd, Errno> {
-    let leader = mount.guests.leader_of(pid);
+pub(super) fn copy_of(pid: Pid, context: &Context, number: i32) -> Result<OwnedFd, Errno> {
+    let leader = context.guests.leader_of(pid);
     let leader = leader.ok_or(Errno::ESRCH)?;
     if FileClass::of_descriptor(leader, number as u32)? == FileClass::File {
         return Err(Errno::EOPNOTSUPP);
@@ -490,7 +489,7 @@ fn send_from(
         .first()
         .is_none_or(|layout| done + sent >= layout.total);
     let keeps = !letter.kept.placeholders.is_empty() || !letter.kept.opened.is_empty();
-    let may_get_heir = calls.mount.guests.member(tid).is_some();
+    let may_get_heir = calls.context.guests.member(tid).is_some();
     if many || !whole || done > 0 || keeps || may_get_heir {
         call.then = ReplyAction::Continue(Box::new(move |calls, call, reply| {
             handle_send_reply(calls, call, reply, letter, handle, flags, (done, sent));
@@ -503,14 +502,12 @@ fn send_from(
         Variant::Plain
     };
     calls.begin(call, true, |id| {
-        handles::send_operation_with(
-            &calls.mount,
-            id,
-            pid,
-            ((HandleOp::Send, variant), handle),
-            (0, u64::from(flags), 0),
-            (&request, 0),
-        )
+        Operation {
+            argument: u64::from(flags),
+            data: &request,
+            ..Operation::for_call((HandleOp::Send, variant), handle)
+        }
+        .send(&calls.proxies, pid, id)
     })
 }
 
@@ -527,14 +524,14 @@ fn send_files(
     let has_node_files = letter.files.iter().any(|file| file.inode.is_none());
     let is_guest = (letter.names.iter()).all(|name| {
         datagrams::reaches_guest(
-            &calls.mount,
+            &calls.proxies,
             &letter.kept.sockets.datagrams,
             call.tid,
             (handle, name.as_deref()),
             has_node_files,
         )
     });
-    if is_guest || calls.mount.files.handles.is_pair(handle) {
+    if is_guest || calls.proxies.handles().is_pair(handle) {
         send_files_to(calls, call, letter, (handle, flags), is_guest, Reply::from(0));
         return Ok(());
     }
@@ -553,8 +550,8 @@ fn send_files(
         let Some(peer) = peer.filter(|_| reply.result >= 0) else {
             return send_files_to(calls, call, letter, (handle, flags), false, reply);
         };
-        let is_guest = calls.mount.guests.process(peer).is_some();
-        if is_guest || !calls.mount.guests.was_ever_guest(peer) {
+        let is_guest = calls.context.guests.process(peer).is_some();
+        if is_guest || !calls.context.guests.was_ever_guest(peer) {
             return send_files_to(calls, call, letter, (handle, flags), is_guest, reply);
         }
         // The peer is either an exited guest whose socket was inherited, or a process at home that reuses its
@@ -567,7 +564,7 @@ fn send_files(
         }));
         let asked = calls.begin(call, false, |id| {
             let sent = calls
-                .mount
+                .context
                 .writer
                 .write_frame(Kind::Call, id, &[call_header.as_bytes()]);
             sent.map_err(|_| Errno::EIO)
@@ -604,9 +601,10 @@ pub(super) fn query_socket(
         wire::encode_buffer(&mut payload, &buffer);
     }
     calls.begin(call, false, |id| {
-        let send = || calls.mount.writer.write_frame(Kind::Call, id, &[&payload]);
-        let streams = &calls.mount.files.handles.streams;
-        streams.ask(&calls.mount, handle, id, || send().map_err(|_| Errno::EIO))
+        let send = || calls.context.writer.write_frame(Kind::Call, id, &[&payload]);
+        calls
+            .proxies
+            .ask_about_stream(handle, id, || send().map_err(|_| Errno::EIO))
     })
 }
 
@@ -760,8 +758,15 @@ fn open_files(
         fail_unsent(calls, gone_on, reply);
     }));
     calls.begin(call, false, |id| {
-        let what = (offset, u64::from(how), 0);
-        handles::send_operation(&calls.mount, id, pid, HandleOp::Open, node, what)
+        calls.send_operation(
+            pid,
+            id,
+            Operation {
+                offset,
+                argument: u64::from(how),
+                ..Operation::for_call(HandleOp::Open, node)
+            },
+        )
     })
 }
 
@@ -794,13 +799,9 @@ fn hold_files(installer: &Installer, pid: Pid, letter: &mut OutgoingMessages) ->
 
 /// Saves the errno in `reply` for the next call on socket `handle`. The current call has already transferred
 /// some data, so it returns the byte count instead of the error.
-pub(super) fn keep_failure(mount: &Shared, handle: u64, reply: &Reply) {
+pub(super) fn keep_failure(proxies: &Proxies, handle: u64, reply: &Reply) {
     let errno = i32::try_from(-reply.result).unwrap_or(0);
-    mount
-        .files
-        .handles
-        .streams
-        .keep_failure(handle, Errno::from_raw(errno));
+    proxies.streams().keep_failure(handle, Errno::from_raw(errno));
 }
 
 /// Calls `next` to transfer the next chunk of a large socket send or receive. If that fails, the guest's
@@ -858,7 +859,7 @@ fn handle_send_reply(
         .map(|count| done + count.min(sent))
         .filter(|done| *done < total)
     {
-        if let Some(member) = calls.mount.guests.member(call.tid) {
+        if let Some(member) = calls.context.guests.member(call.tid) {
             call.pid = member.guest;
         }
         return continue_transfer(calls, call, (done, reply), |call| {
@@ -866,7 +867,7 @@ fn handle_send_reply(
         });
     }
     if done > 0 {
-        keep_failure(&calls.mount, handle, &reply);
+        keep_failure(&calls.proxies, handle, &reply);
         reply.result = reply.result.max(0).saturating_add(done as i64);
         reply.notes = 0;
     }
@@ -876,7 +877,7 @@ fn handle_send_reply(
 /// Withdraws the cancellation of a partly done transfer if its contained job has passed to an heir, whose deputy can do the rest.
 /// Returns how much `reply` adds to the `done` bytes.
 fn count_for_heir(calls: &Calls, call: &mut Call, reply: &Reply, done: usize) -> Option<usize> {
-    let member = calls.mount.guests.member(call.tid)?;
+    let member = calls.context.guests.member(call.tid)?;
     let is_interrupted = [Errno::EINTR.negated(), -ERESTARTNOINTR].contains(&reply.result);
     let count = if is_interrupted {
         0
@@ -898,7 +899,7 @@ fn share(calls: &Calls, mut call: Call, mut objects: Vec<u64>) -> Result<(), Uns
         return Ok(());
     };
     let pid = call.pid;
-    calls.mount.files.handles.set_shared(handle);
+    calls.proxies.handles().set_shared(handle);
     call.then = ReplyAction::Continue(Box::new(move |calls, mut call, reply| {
         call.then = ReplyAction::Execute;
         if reply.result < 0 {
@@ -914,6 +915,6 @@ fn share(calls: &Calls, mut call: Call, mut objects: Vec<u64>) -> Result<(), Uns
         }
     }));
     calls.begin(call, false, |id| {
-        handles::send_operation(&calls.mount, id, pid, HandleOp::Share, handle, (0, 0, 0))
+        Operation::for_call(HandleOp::Share, handle).send(&calls.proxies, pid, id)
     })
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::syscalls::Restart;
+use afield_context::threads::start;
 use afield_linux::Errno;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -49,7 +50,7 @@ pub(super) fn begin(
             own.complete(call, &result.map_or_else(Errno::negated, |()| 0).into());
         }
     };
-    let start = |id| afield_fuse_server::session::start("connect", move || run(id)).map_err(Errno::from);
+    let start = |id| start("connect", move || run(id)).map_err(Errno::from);
     later(calls.begin(pending, true, start))
 }
 

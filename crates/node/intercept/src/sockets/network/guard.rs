@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::look_up;
 use afield_linux::{Errno, Pid, routes, socket_options};
 
@@ -33,7 +33,7 @@ pub(crate) fn guard(
     if !is_socket(call.tid, number as u32) {
         return Err(look_up(call.tid, number as u32).map_or(Errno::EBADF, |_| Errno::ENOTSOCK));
     }
-    let socket = copy_of(call.pid, &calls.mount, number)?;
+    let socket = copy_of(call.pid, &calls.context, number)?;
     if call.number != nr::CONNECT || !is_ip(&socket) {
         return Err(refusal);
     }
@@ -50,7 +50,7 @@ pub(crate) fn guard(
         Some(_) => return Err(Errno::EAFNOSUPPORT),
     };
     if let Some(destination) = destination {
-        check_destination(&calls.mount, call.pid, destination)?;
+        check_destination(&calls.context, call.pid, destination)?;
     }
     connect::begin(calls, call, socket, destination).map(Some)
 }
@@ -82,7 +82,7 @@ fn is_harmless(option: (i32, i32)) -> bool {
 }
 
 /// Refuses the addresses whose services trust the node's own processes.
-pub(super) fn check_destination(mount: &Shared, pid: Pid, destination: SocketAddr) -> Result<(), Errno> {
+pub(super) fn check_destination(context: &Context, pid: Pid, destination: SocketAddr) -> Result<(), Errno> {
     let address = destination.ip().to_canonical();
     let why = match addresses::refusal(address) {
         Some(why) => why.to_owned(),
@@ -96,6 +96,6 @@ pub(super) fn check_destination(mount: &Shared, pid: Pid, destination: SocketAdd
     let text = format!(
         "--node-network does not reach the address {address}, because {why}; without that option, connections leave from home"
     );
-    tell_user(mount, pid, text);
+    tell_user(context, pid, text);
     Err(Errno::EACCES)
 }

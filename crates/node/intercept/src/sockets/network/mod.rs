@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_linux::{Errno, Pid, proc, routes, socket_options};
+use afield_proxies::Proxies;
 use afield_sync::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tracing::debug;
 
-pub(crate) use self::guard::{guard, refusal};
 use super::layout::read_bytes;
 use super::{add_record, promotion, read_address};
 use crate::calls::ERESTARTNOINTR;
@@ -32,6 +32,8 @@ use crate::forwarded::{Call, Continuation};
 use crate::intercepted::InterceptedCall;
 use crate::sockets::Sockets;
 use crate::{Calls, Descriptors};
+
+pub(crate) use self::guard::{guard, refusal};
 
 /// Maximum number of `setsockopt` calls that are recorded for one socket.
 const OPTIONS_MAX: usize = 64;
@@ -97,7 +99,7 @@ pub(super) fn is_ip(socket: &OwnedFd) -> bool {
     )
 }
 
-pub(super) fn note_new(mount: &Shared, network: &Network, call: &InterceptedCall, handle: u64) {
+pub(super) fn note_new(proxies: &Proxies, network: &Network, call: &InterceptedCall, handle: u64) {
     if network.is_enabled() {
         let candidate = Candidate {
             family: AddressFamily::from_raw(call.arguments[0] as _),
@@ -105,7 +107,7 @@ pub(super) fn note_new(mount: &Shared, network: &Network, call: &InterceptedCall
             options: Vec::new(),
             special_option: None,
         };
-        add_record(mount, &mut network.candidates.lock(), handle, candidate);
+        add_record(proxies, &mut network.candidates.lock(), handle, candidate);
     }
 }
 
@@ -179,10 +181,10 @@ fn leave_home(
     (number, handle): (u32, u64),
     address: SocketAddr,
 ) {
-    if let Err(errno) = guard::check_destination(&calls.mount, call.pid, address) {
+    if let Err(errno) = guard::check_destination(&calls.context, call.pid, address) {
         return calls.complete(call, &errno.negated().into());
     }
-    if let Some(thread) = calls.mount.guests.lock().thread_mut(call.tid) {
+    if let Some(thread) = calls.context.guests.lock().thread_mut(call.tid) {
         thread.call = None;
     }
 
@@ -194,13 +196,13 @@ fn leave_home(
     let Some(((_, file), candidate)) = file.zip(candidate) else {
         return repeat(calls, call, Ok(()));
     };
-    let flags = calls.mount.files.handles.status_flags(handle, &file) as i32;
+    let flags = calls.proxies.handles().status_flags(handle, &file) as i32;
     let socket = match candidate.recreate(flags) {
         Ok(socket) => socket,
         Err(obstacle) => return repeat(calls, call, Err(obstacle)),
     };
 
-    if candidate.sole_holder == Some(call.pid) && !has_duplicate(&calls.mount, &call, handle) {
+    if candidate.sole_holder == Some(call.pid) && !has_duplicate(&calls.context, &call, handle) {
         let cloexec = flags & libc::O_CLOEXEC != 0;
         let replaced = call
             .listener
@@ -217,9 +219,9 @@ fn leave_home(
 }
 
 /// Returns whether the caller may have several descriptors for `handle`.
-fn has_duplicate(mount: &Shared, call: &Call, handle: u64) -> bool {
+fn has_duplicate(context: &Context, call: &Call, handle: u64) -> bool {
     let may_have =
-        (mount.guests.lock().process(call.pid)).is_some_and(|process| process.duplicates.may_have(handle));
+        (context.guests.lock().process(call.pid)).is_some_and(|process| process.duplicates.may_have(handle));
     let is_same = |(_, link): &(u32, Vec<u8>)| classify_link(link) == DescriptorKind::Handle(handle);
     may_have && !proc::links(call.tid).is_ok_and(|links| links.into_iter().filter(is_same).count() == 1)
 }
@@ -228,7 +230,7 @@ fn has_duplicate(mount: &Shared, call: &Call, handle: u64) -> bool {
 fn repeat(calls: &Calls, mut call: Call, outcome: Result<(), Obstacle>) {
     if let Err(obstacle) = outcome {
         tell_user(
-            &calls.mount,
+            &calls.context,
             call.pid,
             format!("a connection leaves from home despite --node-network, because {obstacle}"),
         );
@@ -238,8 +240,8 @@ fn repeat(calls: &Calls, mut call: Call, outcome: Result<(), Obstacle>) {
     calls.complete(call, &(-ERESTARTNOINTR).into());
 }
 
-fn tell_user(mount: &Shared, pid: Pid, text: String) {
-    if let Err(error) = mount.home.notice(pid, text) {
+fn tell_user(context: &Context, pid: Pid, text: String) {
+    if let Err(error) = context.home.notice(pid, text) {
         debug!("notifying home: {error}");
     }
 }

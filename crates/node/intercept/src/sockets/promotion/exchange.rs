@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::seccomp::{Listener, Pinned};
 use afield_linux::Pid;
 use afield_trace::{InjectedCall, Order};
@@ -62,7 +62,7 @@ impl Promotion {
     fn notifications(&self, calls: &Calls, call: &Call) -> Option<Notifications> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
-            if let Some(pid) = calls.mount.guests.pid_of(waiting.tid) {
+            if let Some(pid) = calls.context.guests.pid_of(waiting.tid) {
                 ways.insert(pid, (Arc::clone(&waiting.listener), waiting.notification));
             }
         }
@@ -76,7 +76,7 @@ impl Promotion {
                 Some(way) => {
                     ways.insert(pid, way);
                 }
-                None if calls.mount.guests.process(pid).is_some() => return None,
+                None if calls.context.guests.process(pid).is_some() => return None,
                 None => {}
             }
         }
@@ -127,15 +127,14 @@ impl Promotion {
                 offset: end.offset,
                 answers: false,
             };
-            self.note_holders(&calls.mount, end);
-            let files = &calls.mount.files;
-            files.handles.set_flags(end.handle, end.flags, !0);
-            files.home.keep_locks_of(ways.keys().copied().collect());
+            self.note_holders(&calls.context, end);
+            calls.proxies.handles().set_flags(end.handle, end.flags, !0);
+            calls.fuse.keep_locks_of(ways.keys().copied().collect());
             let replaced = calls.installer.replace(gift, &targets).unwrap_or_else(|error| {
                 debug!("object {}: {error}", end.handle);
                 0
             });
-            files.home.keep_locks_of(Vec::new());
+            calls.fuse.keep_locks_of(Vec::new());
             // A thread that is no longer waiting has been killed.
             let all_wait = ways.values().all(|(listener, id)| listener.is_waiting(*id));
             if replaced != targets.len() && all_wait || former[index].is_none() {
@@ -153,8 +152,8 @@ impl Promotion {
         self.finish(calls, call);
     }
 
-    fn note_holders(&self, mount: &Shared, end: &End) {
-        let mut register = mount.guests.lock();
+    fn note_holders(&self, context: &Context, end: &End) {
+        let mut register = context.guests.lock();
         let mut seen = BTreeSet::new();
         for holding in self.holdings_of(end) {
             let Some(process) = register.process_mut(holding.pid) else {

@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::{Errno, Pid};
+use afield_proxies::{Operation, Proxies};
 use afield_trace::{Handle, Order, Task, Watch};
+use afield_tree::Tree;
 
 use super::survey::{DescriptorRef, Object};
 use super::{OnPromoted, Promotion, Promotions, Refusal, ask, enter};
@@ -34,23 +35,22 @@ pub(in crate::sockets) struct SharedFile {
 ///
 /// Blocks while the sandbox's init process probes the descriptor.
 pub fn locked_file(
-    mount: &Shared,
+    tree: &Tree,
     installer: &Installer,
     pid: Pid,
     number: u32,
 ) -> std::io::Result<Option<u64>> {
-    let home = &mount.files.home;
-    if !home.cached().locks.has_handles() {
+    if !tree.cached().locks.has_handles() {
         return Ok(None);
     }
 
-    let probe = home.client().locks.new_probe();
+    let probe = tree.client().locks.new_probe();
     match installer.identify_file(pid, number, probe) {
         // A closed or `O_PATH` descriptor holds no lock.
         Err(error) if error.raw_os_error() == Some(libc::EBADF) => return Ok(None),
         probed => probed?,
     }
-    let mut client = home.client();
+    let mut client = tree.client();
     Ok(client
         .locks
         .take_probed(probe)
@@ -62,41 +62,37 @@ pub fn locked_file(
 /// They differ if the file was reopened, as through `/dev/stdin`. In that case this blocks while the sandbox's
 /// init probes the descriptor.
 pub fn own_handle(
-    mount: &Shared,
+    tree: &Tree,
+    proxies: &Proxies,
     installer: &Installer,
     (pid, number): (Pid, u32),
     handle: u64,
     file: &Descriptor,
 ) -> Result<u64, Errno> {
-    let is_reopened = mount.files.handles.is_reopened(handle) || mount.files.special.is_reopened(file.inode);
+    let is_reopened = proxies.handles().is_reopened(handle) || proxies.is_special_reopened(file.inode);
     if !is_reopened || file.flags & libc::O_PATH as u64 != 0 {
         return Ok(handle);
     }
 
-    let question = mount.files.home.client().locks.new_probe();
+    let question = tree.client().locks.new_probe();
     let probed = installer.identify_file(pid, number, question);
     probed?;
-    mount
-        .files
-        .home
-        .client()
-        .locks
-        .take_probed(question)
-        .ok_or(Errno::EBADF)
+    tree.client().locks.take_probed(question).ok_or(Errno::EBADF)
 }
 
 /// Like [`own_handle`], for a descriptor that leaves the node. Sends home the offset of a reopened file.
 pub fn outgoing_handle(
-    mount: &Shared,
+    tree: &Tree,
+    proxies: &Proxies,
     installer: &Installer,
     (pid, number): (Pid, u32),
     handle: u64,
     file: &Descriptor,
 ) -> Result<u64, Errno> {
-    let own = own_handle(mount, installer, (pid, number), handle, file)?;
-    mount.files.handles.set_local_flags(own, false);
+    let own = own_handle(tree, proxies, installer, (pid, number), handle, file)?;
+    proxies.handles().set_local_flags(own, false);
     if own != handle {
-        mount.files.handles.send_offset(mount, pid, own, file.offset)?;
+        proxies.send_offset(pid, own, file.offset)?;
     }
     Ok(own)
 }
@@ -156,7 +152,7 @@ impl Promotion {
         } else {
             flags
         };
-        let locked = match locked_file(&calls.mount, &calls.installer, call.pid, number) {
+        let locked = match locked_file(&calls.tree, &calls.installer, call.pid, number) {
             Ok(locked) => locked.map(u64::to_le_bytes),
             Err(error) => {
                 return self.fail(calls, call, Refusal::Failed(Errno::from(&error)));
@@ -172,7 +168,7 @@ impl Promotion {
                 Err(refusal) => return self.fail(calls, call, refusal),
             };
             let handle = reply.result as u64;
-            calls.mount.files.handles.add(handle, false, offset);
+            calls.proxies.handles().add(handle, false, offset);
             if reply.data.first() != Some(&REGULAR) {
                 self.turn.made.push(handle);
                 return self.fail(calls, call, Refusal::Directory(node));
@@ -183,15 +179,20 @@ impl Promotion {
                 .data
                 .last_chunk()
                 .map_or(0, |size| u64::from_le_bytes(*size));
-            calls.mount.files.handles.set_size(handle, size);
+            calls.proxies.handles().set_size(handle, size);
             self.made_file(calls, call, thing, (handle, flags, offset));
         };
         let how = u64::from(flags & REOPEN_FLAGS);
         let (variant, locked) = locked.as_ref().map_or((Variant::Replacement, &[][..]), |locked| {
             (Variant::LockedFile, locked)
         });
-        let what = ((HandleOp::Open, variant), node, (offset, how, 0));
-        ask(calls, call, what, (locked, 0), Box::new(then));
+        let open = Operation {
+            offset,
+            argument: how,
+            data: locked,
+            ..Operation::for_call((HandleOp::Open, variant), node)
+        };
+        ask(calls, call, open, Box::new(then));
     }
 
     /// Returns one thread of each guest that holds a file whose offset home has taken over.

@@ -3,12 +3,13 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::promotion::{Contents, MakeRequest, Object};
 use afield_link::wire::{self, HandleOp};
 use afield_linux::Errno;
 use afield_linux::pidfd::descriptor_of;
+use afield_proxies::Operation;
 
 use super::contents::{self, Memory};
 use super::{Refusal, ask};
@@ -42,9 +43,9 @@ pub(super) type OnCopied = Box<dyn FnOnce(&Arc<Calls>, Call, Result<Copied, Refu
 
 /// Returns a duplicate of a guest's descriptor `number`, obtained with `pidfd_getfd`. `call` identifies the
 /// guest.
-pub(super) fn open(mount: &Shared, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
+pub(super) fn open(context: &Context, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
     // `pidfd_getfd` takes a process, not a thread.
-    let register = mount.guests.lock();
+    let register = context.guests.lock();
     let leader = register.process(call.pid).map(|process| process.leader);
     drop(register);
     descriptor_of(leader.unwrap_or(call.tid), number as i32)
@@ -53,13 +54,13 @@ pub(super) fn open(mount: &Shared, call: &Call, number: u32) -> Result<OwnedFd, 
 
 /// Copies a guest's memfd to home. `number` is the guest's descriptor for the memfd.
 pub(super) fn copy(calls: &Arc<Calls>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
-    let memory = open(&calls.mount, &call, number).and_then(|file| contents::of_memory(file, link));
+    let memory = open(&calls.context, &call, number).and_then(|file| contents::of_memory(file, link));
     let (memory, descriptor) = match (memory, look_up(call.tid, number)) {
         (Ok(memory), Some(descriptor)) => (memory, descriptor),
         (Err(refusal), _) => return then(calls, call, Err(refusal)),
         (_, None) => return then(calls, call, Err(Refusal::Failed(Errno::EBADF))),
     };
-    let handle = calls.installer.new_handles(1);
+    let handle = calls.proxies.handles().allocate(1);
     let object = Object {
         ends: [Some(0), None],
         contents: Contents::Memfd {
@@ -82,8 +83,10 @@ pub(super) fn copy(calls: &Arc<Calls>, call: Call, (number, link): (u32, &[u8]),
     ask(
         calls,
         call,
-        (HandleOp::Make, handle, (0, 0, 0)),
-        (&request, 0),
+        Operation {
+            data: &request,
+            ..Operation::for_call(HandleOp::Make, handle)
+        },
         Box::new(move |calls, call, result| match result {
             Ok(_) => copying.send_next_chunk(calls, call),
             Err(refusal) => (copying.then)(calls, call, Err(refusal)),
@@ -119,8 +122,11 @@ impl Copying {
         ask(
             calls,
             call,
-            (HandleOp::Write, handle, (offset, 0, 0)),
-            (&piece, 0),
+            Operation {
+                offset,
+                data: &piece,
+                ..Operation::for_call(HandleOp::Write, handle)
+            },
             Box::new(move |calls, call, result| match result {
                 // A short write means that home is out of space.
                 Ok(reply) if reply.result == count as i64 => {
@@ -140,8 +146,12 @@ impl Copying {
         ask(
             calls,
             call,
-            (HandleOp::Seal, handle, (self.descriptor.offset, argument, 0)),
-            (&[], flags),
+            Operation {
+                offset: self.descriptor.offset,
+                argument,
+                flags,
+                ..Operation::for_call(HandleOp::Seal, handle)
+            },
             Box::new(move |calls, call, result| match result {
                 Ok(_) => {
                     let copied = Copied {

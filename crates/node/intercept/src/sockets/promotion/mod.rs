@@ -27,7 +27,7 @@
 //! - A file that a guest opened through FUSE is reopened at home by the same steps, so that all its holders
 //!   share one offset.
 //! - A signalfd or `epoll` instance is refused, because guests could not use one at home.
-//! - A memfd becomes a file at home, which guests map in its place. [`afield_fuse_server::fs::handles`]
+//! - A memfd becomes a file at home, which guests map in its place. [`afield_proxies`]
 //!   explains how that memory stays coherent.
 //!
 //! The same steps, except the third, substitute a socket of the node for one at home.
@@ -71,31 +71,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
-use afield_fuse_server::fs::{HANDLE, handles};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::HANDLE;
 use afield_guests::descriptors::look_up;
 use afield_link::promotion::MakeRequest;
-use afield_link::wire::{self, HandleOp, Variant};
+use afield_link::wire::{self, HandleOp};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::Operation;
 use tracing::debug;
 
-pub(super) use self::files::{SharedFile, begin_files};
-pub use self::files::{locked_file, outgoing_handle, own_handle};
 use self::memory::Copied;
-pub(crate) use self::owners::{repeat_at_home, set_owner};
 use self::peers::SockDiag;
-pub(super) use self::refusal::Refusal;
-pub use self::shared::{SharedDescriptors, promote_shared};
-pub use self::survey::are_related;
 use self::survey::{DescriptorRef, Mapping, Object, References, Watch, find_references};
-pub(super) use self::turn::exclusively;
-pub use self::turn::{Promotions, QuiesceGuard, acquire_guard};
-pub use self::unshared::UnsharedObjects;
 use crate::Calls;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::installer::Installer;
+
+pub(super) use self::files::{SharedFile, begin_files};
+pub use self::files::{locked_file, outgoing_handle, own_handle};
+pub(crate) use self::owners::{repeat_at_home, set_owner};
+pub(super) use self::refusal::Refusal;
+pub use self::shared::{SharedDescriptors, promote_shared};
+pub use self::survey::are_related;
+pub(super) use self::turn::exclusively;
+pub use self::turn::{Promotions, QuiesceGuard, acquire_guard};
+pub use self::unshared::UnsharedObjects;
 
 /// A node-local pipe, socket or similar object that a guest is passing with `SCM_RIGHTS`.
 ///
@@ -132,7 +134,7 @@ pub(super) fn begin(
 ) {
     let (mut things, mut sockets) = (Vec::new(), Vec::new());
     let identify = |&LocalObject { number, .. }: &LocalObject| {
-        let open = || memory::open(&calls.mount, &call, number);
+        let open = || memory::open(&calls.context, &call, number);
         let closed = Refusal::Failed(Errno::EBADF);
         match FileClass::of_descriptor(call.tid, number).map_err(|_| closed)? {
             FileClass::Pipe(inode) => things.push(Object::Pipe(inode)),
@@ -245,15 +247,9 @@ fn enter(
 /// file to home.
 type OnAnswer = Box<dyn FnOnce(&Arc<Calls>, Call, Result<Reply, Refusal>) + Send>;
 
-/// Asks the deputy of the guest that made `call` to perform the file operation `op`. Passes the deputy's
+/// Asks the deputy of the guest that made `call` to perform `operation`. Passes the deputy's
 /// reply, or the error, to `then`.
-fn ask(
-    calls: &Arc<Calls>,
-    mut call: Call,
-    (op, handle, what): (impl Into<(HandleOp, Variant)>, u64, (i64, u64, usize)),
-    (data, flags): (&[u8], u32),
-    then: OnAnswer,
-) {
+fn ask(calls: &Arc<Calls>, mut call: Call, operation: Operation<'_>, then: OnAnswer) {
     let pid = call.pid;
     call.object = None;
     // If sending fails, the call is handed back with this continuation still in it.
@@ -267,9 +263,7 @@ fn ask(
         };
         then(calls, call, result);
     }));
-    let sent = calls.begin(call, false, |id| {
-        handles::send_operation_with(&calls.mount, id, pid, (op, handle), what, (data, flags))
-    });
+    let sent = calls.begin(call, false, |id| calls.send_operation(pid, id, operation));
     if let Err(Unsent {
         errno,
         call: Some(mut call),
@@ -319,8 +313,8 @@ struct Promotion {
 }
 
 impl Promotion {
-    fn is_overdue(&self, mount: &Shared) -> bool {
-        mount.files.spool.time_in_contact(self.begun) > TIME_MAX
+    fn is_overdue(&self, context: &Context) -> bool {
+        context.spool.time_in_contact(self.begun) > TIME_MAX
     }
 
     fn fail(self, calls: &Arc<Calls>, call: Call, refusal: Refusal) {
@@ -353,7 +347,7 @@ impl Promotion {
             mappings,
             pids,
         } = match find_references(
-            &calls.mount,
+            &calls.context,
             &self.turn.promotions.in_flight,
             call.tid,
             (&self.objects, &self.placeholders),
@@ -364,7 +358,7 @@ impl Promotion {
             Err(Refusal::InFlight | Refusal::Busy)
                 if call.number != TAKE_DESCRIPTORS
                     && self.substitute.is_none()
-                    && !self.is_overdue(&calls.mount) =>
+                    && !self.is_overdue(&calls.context) =>
             {
                 return self.await_quiescence(calls, call, Vec::new(), true);
             }
@@ -379,7 +373,7 @@ impl Promotion {
                 false => self.fail(calls, call, Refusal::Failed(Errno::EBADF)),
             };
         }
-        if self.is_overdue(&calls.mount) {
+        if self.is_overdue(&calls.context) {
             return self.fail(calls, call, Refusal::Busy);
         }
         // A guest that no longer holds the object stays quiesced until all are resumed.
@@ -411,7 +405,7 @@ impl Promotion {
     ///
     /// The failed attempt must not have replaced any guest's descriptor.
     fn retry(mut self, calls: &Arc<Calls>, call: Call) {
-        if self.is_overdue(&calls.mount) {
+        if self.is_overdue(&calls.context) {
             return self.fail(calls, call, Refusal::Busy);
         }
         self.ends.clear();
@@ -454,37 +448,40 @@ impl Promotion {
             Object::File(number, node) => return self.open_file(calls, call, thing, (number, node)),
             _ => {}
         }
-        let request = match self.request_for(&calls.installer, thing) {
+        let request = match self.request_for(calls, thing) {
             Ok(request) => request,
             // The other end is about to be closed.
-            Err(Refusal::UnknownPeerHolder) if !self.is_overdue(&calls.mount) => {
+            Err(Refusal::UnknownPeerHolder) if !self.is_overdue(&calls.context) => {
                 return self.retry(calls, call);
             }
             Err(refusal) => return self.fail(calls, call, refusal),
         };
-        let raising = match self.async_ends(&calls.mount, thing) {
+        let raising = match self.async_ends(&calls.context, thing) {
             Ok(raising) => raising,
             Err(refusal) => return self.fail(calls, call, refusal),
         };
         let is_pair = matches!(self.objects[thing], Object::Pair(_));
         let of_thing = self.ends.iter().filter(|end| end.thing == thing);
         let handles: Vec<u64> = of_thing.map(|end| end.handle).collect();
-        let what = (HandleOp::Make, handles[0], (0, 0, 0));
+        let make = Operation {
+            data: &request,
+            ..Operation::for_call(HandleOp::Make, handles[0])
+        };
         let then = move |calls: &Arc<Calls>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
                 return self.fail(calls, call, refusal);
             }
             for &handle in &handles {
-                calls.mount.files.handles.add(handle, true, 0);
+                calls.proxies.handles().add(handle, true, 0);
                 if is_pair {
-                    calls.mount.files.handles.mark_pair(handle);
+                    calls.proxies.handles().mark_pair(handle);
                 }
             }
             self.turn.made.extend(handles);
             let next = move |moving: Self, calls: &Arc<Calls>, call| moving.make(calls, call, thing + 1);
             self.enable_async(calls, call, raising, Box::new(next));
         };
-        ask(calls, call, what, (&request, 0), Box::new(then));
+        ask(calls, call, make, Box::new(then));
     }
 
     /// Creates at home a copy of the guest's memfd at index `thing` of `self.objects`.
@@ -507,8 +504,8 @@ impl Promotion {
                 Ok(copied) => copied,
                 Err(refusal) => return self.fail(calls, call, refusal),
             };
-            calls.mount.files.handles.add(handle, false, offset);
-            calls.mount.files.handles.set_size(handle, size);
+            calls.proxies.handles().add(handle, false, offset);
+            calls.proxies.handles().set_size(handle, size);
             self.made_file(calls, call, thing, (handle, flags, offset));
         };
         memory::copy(calls, call, (number, &link), Box::new(then));
@@ -537,13 +534,13 @@ impl Promotion {
         self.make(calls, call, thing + 1);
     }
 
-    fn request_for(&mut self, installer: &Installer, thing: usize) -> Result<Vec<u8>, Refusal> {
+    fn request_for(&mut self, calls: &Calls, thing: usize) -> Result<Vec<u8>, Refusal> {
         let mut flags = [0; 2];
         let mut ends = [0; 2];
         for end in 0..2 {
             if let Some(holding) = self.first(thing, end) {
                 flags[end] = holding.flags;
-                ends[end] = installer.new_handles(1);
+                ends[end] = calls.proxies.handles().allocate(1);
                 self.ends.push(End {
                     thing,
                     end,
@@ -570,7 +567,7 @@ impl Promotion {
             self.first(thing, end)
                 .map(|holding| (holding.leader, holding.number))
         });
-        let object = unshared::describe(installer, class, held, sockets)?;
+        let object = unshared::describe(&calls.installer, class, held, sockets)?;
         wire::encode(&MakeRequest {
             handles: ends,
             object,
@@ -603,7 +600,7 @@ impl Promotion {
         if !self.is_shared(&end) {
             return self.share(calls, call, index + 1);
         }
-        calls.mount.files.handles.set_shared(end.handle);
+        calls.proxies.handles().set_shared(end.handle);
         let then = move |calls: &Arc<Calls>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
                 return self.fail(calls, call, refusal);
@@ -611,8 +608,12 @@ impl Promotion {
             self.turn.copied.push(end.handle);
             self.share(calls, call, index + 1);
         };
-        let what = (HandleOp::Share, end.handle, (0, 0, 0));
-        ask(calls, call, what, (&[], 0), Box::new(then));
+        ask(
+            calls,
+            call,
+            Operation::for_call(HandleOp::Share, end.handle),
+            Box::new(then),
+        );
     }
 }
 
@@ -620,7 +621,7 @@ impl Promotion {
 /// passed pipe, socket or file cannot be moved to home.
 pub(super) fn refuse(calls: &Calls, call: Call, refusal: Refusal) {
     let sent = calls
-        .mount
+        .context
         .home
         .refused(call.pid, survey::REFUSED, Errno::EOPNOTSUPP, refusal.to_string());
     if let Err(error) = sent {

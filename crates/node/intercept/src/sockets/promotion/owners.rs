@@ -5,11 +5,12 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, nr};
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
 use afield_guests::sys::memory;
 use afield_link::wire::HandleOp;
 use afield_linux::owner::{self, Owner};
 use afield_linux::{Pid, proc};
+use afield_proxies::Operation;
 use zerocopy::IntoBytes;
 
 use super::{LocalObject, Promoted, Promotion, Promotions, Refusal, ask, begin, refuse};
@@ -21,9 +22,8 @@ use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
 const F_SETSIG: u64 = 10;
 const F_SETOWN_EX: i32 = 15;
 
-/// An `fcntl` operation that sets up signal-driven I/O on a file moved to home. The fields are the operation,
-/// the file's handle and the arguments.
-pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
+/// An `fcntl` operation that sets up signal-driven I/O on a file moved to home.
+pub(super) type AsyncEnd = Operation<'static>;
 
 /// Callback that runs once home has set up signal-driven I/O (`O_ASYNC`). It performs the next step of moving
 /// a guest's pipes, sockets or files to home.
@@ -81,32 +81,34 @@ impl Promotion {
     /// Returns the `fcntl` operations that restore signal-driven I/O when a guest's file, pipe or socket pair
     /// is recreated at home. The operations set `O_ASYNC`, the signal owner and the signal number. `thing` is
     /// the object's index in `self.objects`.
-    pub(super) fn async_ends(&self, mount: &Shared, thing: usize) -> Result<Vec<AsyncEnd>, Refusal> {
+    pub(super) fn async_ends(&self, context: &Context, thing: usize) -> Result<Vec<AsyncEnd>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
             let (Some(holding), Some(copy)) = (self.first(thing, end.end), self.copy(thing, end.end)) else {
                 continue;
             };
             let Owner { kind, id, signal } = Owner::of(copy?.as_fd()).map_err(|_| Refusal::Signals)?;
+            let fcntl = |op, offset, argument| Operation {
+                offset,
+                argument,
+                ..Operation::for_call(op, end.handle)
+            };
+
             // They are sent in reverse order, so signals are enabled last.
             if holding.flags & libc::O_ASYNC as u32 != 0 {
-                found.push((
+                found.push(fcntl(
                     HandleOp::SetFlags,
-                    end.handle,
-                    (holding.number.into(), holding.flags.into(), 0),
+                    holding.number.into(),
+                    holding.flags.into(),
                 ));
             }
             if id != Pid::NONE {
-                let pid = mount.guests.pid_of(id).filter(|_| kind != owner::GROUP);
+                let pid = context.guests.pid_of(id).filter(|_| kind != owner::GROUP);
                 let pid = pid.ok_or(Refusal::Signals)?;
-                found.push((
-                    HandleOp::Control,
-                    end.handle,
-                    (pid.into(), libc::F_SETOWN as u64, 0),
-                ));
+                found.push(fcntl(HandleOp::Control, pid.into(), libc::F_SETOWN as u64));
             }
             if signal != 0 {
-                found.push((HandleOp::Control, end.handle, (signal.into(), F_SETSIG, 0)));
+                found.push(fcntl(HandleOp::Control, signal.into(), F_SETSIG));
             }
         }
         Ok(found)
@@ -123,6 +125,6 @@ impl Promotion {
             Ok(_) => self.enable_async(calls, call, raising, then),
             Err(refusal) => self.fail(calls, call, refusal),
         };
-        ask(calls, call, operation, (&[], 0), Box::new(next));
+        ask(calls, call, operation, Box::new(next));
     }
 }

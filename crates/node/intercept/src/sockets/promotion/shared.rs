@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use afield_abi::state::descriptors::REMOVED_LINK;
 use afield_abi::syscalls::{Restart, TAKE_DESCRIPTORS};
-use afield_fuse_server::facts::CacheEffect;
+use afield_context::facts::CacheEffect;
 use afield_link::migration;
 use afield_linux::Pid;
 use afield_trace::BlockedThread;

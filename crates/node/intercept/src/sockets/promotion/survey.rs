@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
-use afield_fuse_server::fs::HANDLE;
-use afield_fuse_server::session::Shared;
+use afield_context::Context;
+use afield_fuse_device::HANDLE;
 use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit, try_look_up};
 use afield_linux::kcmp::{self, other_open_file, same_open_file};
 use afield_linux::proc::{Census, FdInfo, FileClass, MapsEntry, empty_if_gone};
@@ -116,23 +116,23 @@ pub(super) struct References {
 /// cannot be replaced. A running guest can change its references at any time, so the result says which guests
 /// the caller must pause before scanning again.
 pub(super) fn find_references(
-    mount: &Shared,
+    context: &Context,
     in_flight: &DescriptorsInFlight,
     sender: Pid,
     (things, own_promises): (&[Object], &[u64]),
     still: &BTreeSet<Pid>,
 ) -> Result<References, Refusal> {
-    let guests = guests(mount);
+    let guests = guests(context);
     let asleep = CpuSnapshot::of(guests.iter().filter(|guest| !still.contains(&guest.pid)));
     let mut found = Vec::new();
     let mut epolls = Vec::new();
     let mut unclear = BTreeSet::new();
     // Check in-flight descriptors first: any that are received meanwhile show up in a table.
     if !things.is_empty() {
-        let own = mount.guests.pid_of(sender);
+        let own = context.guests.pid_of(sender);
         let relatives = guests
             .iter()
-            .filter(|guest| own.is_none_or(|own| are_related(mount, own, guest.pid)));
+            .filter(|guest| own.is_none_or(|own| are_related(context, own, guest.pid)));
         let census = Census::of(relatives.map(|guest| (guest.pid, guest.leader)));
         census
             .doubt(|_| true)
@@ -171,7 +171,7 @@ pub(super) fn find_references(
     unclear.extend(asleep.ran_since());
     // Include guests created during the scan.
     let known: BTreeSet<Pid> = guests.iter().map(|guest| guest.pid).collect();
-    let now = mount.guests.leaders().into_iter().map(|(pid, _)| pid);
+    let now = context.guests.leaders().into_iter().map(|(pid, _)| pid);
     unclear.extend(now.filter(|pid| !known.contains(pid)));
     let mut pids: BTreeSet<Pid> = found.iter().map(|holding| holding.pid).collect();
     pids.extend(mappings.iter().map(|mapping| mapping.pid));
@@ -206,8 +206,8 @@ pub(super) struct Guest {
     shares: bool,
 }
 
-fn guests(mount: &Shared) -> Vec<Guest> {
-    let register = mount.guests.lock();
+fn guests(context: &Context) -> Vec<Guest> {
+    let register = context.guests.lock();
     let pids = register.pids().into_iter();
     pids.filter_map(|pid| {
         let process = register.process(pid)?;
@@ -419,8 +419,8 @@ pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 /// Returns whether two guests may descend from one process of this node. The descriptors that any other guest has yet to receive
 /// must not obstruct a job.
-pub fn are_related(mount: &Shared, one: Pid, other: Pid) -> bool {
-    let register = mount.guests.lock();
+pub fn are_related(context: &Context, one: Pid, other: Pid) -> bool {
+    let register = context.guests.lock();
     let [one, other] = [one, other].map(|pid| Some(register.process(pid)?.deferral.0));
     one.zip(other).is_none_or(|(one, other)| one == other)
 }

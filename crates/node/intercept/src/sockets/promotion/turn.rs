@@ -230,10 +230,10 @@ impl QuiesceGuard {
     pub(super) fn undo(&mut self) {
         for handle in self.made.drain(..) {
             self.calls.close_object(self.pid, handle);
-            self.calls.mount.files.handles.forget(handle);
+            self.calls.proxies.handles().forget(handle);
         }
         for handle in self.copied.drain(..) {
-            if let Err(error) = self.calls.mount.home.released(handle) {
+            if let Err(error) = self.calls.context.home.released(handle) {
                 debug!("notifying home: {error}");
             }
         }

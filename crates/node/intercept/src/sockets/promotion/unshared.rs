@@ -2,8 +2,8 @@
 
 use std::os::fd::AsFd;
 
+use afield_context::Context;
 use afield_descriptors::capture;
-use afield_fuse_server::session::Shared;
 use afield_guests::descriptors::has_queued_descriptors;
 use afield_link::promotion::{Contents, Object};
 use afield_linux::pidfd::descriptor_of;
@@ -17,7 +17,7 @@ use crate::installer::Installer;
 /// Inspects the objects that only one stopped guest holds. `leader` is the ID of its main thread.
 #[derive(Debug, Clone, Copy)]
 pub struct UnsharedObjects<'a> {
-    pub mount: &'a Shared,
+    pub context: &'a Context,
     pub installer: &'a Installer,
     pub leader: Pid,
 }

@@ -1,0 +1,128 @@
+//! Tells the [receipts](afield_context::receipts) which files guests change, and which of them are still open.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use afield_abi::fuse::write_flag::RANGES;
+use afield_abi::fuse::{Opcode, OpenRequest, RequestHeader, SetAttributesRequest, WriteRequest, set_flag};
+use afield_context::receipts::{self, Change};
+use afield_link::deferred::{assigned_id, is_deferred};
+use afield_link::undelivered::Target;
+use afield_linux::Pid;
+use afield_linux::proc::{Stat, Status};
+use afield_undelivered::format::{Outcome, Position};
+use afield_undelivered::now_ms;
+use zerocopy::FromBytes;
+
+use crate::FuseServer;
+
+pub fn name_file(server: &FuseServer, handle: u64, path: Vec<u8>) {
+    server
+        .context
+        .receipts
+        .name_file(handle, path, || server.proxies.handles().seekable());
+}
+
+/// Tells the ledger which files are still open.
+pub fn note_closes(server: &FuseServer) {
+    let mut open = BTreeSet::new();
+    // The kernel releases the files of the last guest a moment after its exit.
+    if !server.context.guests.lock().pids().is_empty() {
+        open.extend(server.tree.cached().writable_inodes().map(Target::Inode));
+        open.extend(server.proxies.handles().seekable().into_iter().map(Target::File));
+    }
+    server
+        .context
+        .receipts
+        .ledger()
+        .note_closes(|target| open.contains(&target), now_ms());
+}
+
+/// Call before killing a guest, or the job with this pid. Its exit may have to wait for home.
+pub fn note_kill(server: &FuseServer, pid: Pid) {
+    if server.context.receipts.is_enabled() {
+        note_closes(server);
+        server.context.receipts.ledger().note_kill(pid);
+        receipts::note_outcome(&server.context, pid, Outcome::Killed(libc::SIGKILL));
+    }
+}
+
+/// Handles a close by thread `tid` of a contained job, which is all that the session sees of a member's death.
+pub(super) fn note_member_close(server: &FuseServer, inode: u64, tid: Pid) {
+    const FLAGS_FIELD: usize = 9;
+
+    // Reading `stat` could block during `execve`. A thread that is exiting has no memory.
+    let is_killed = server.context.spool.is_open()
+        && Status::of(tid).is_ok_and(|status| status.text("VmSize").is_none())
+        && Stat::of(tid)
+            .is_ok_and(|stat| stat.field::<u32>(FLAGS_FIELD).unwrap_or(0) & libc::PF_SIGNALED as u32 != 0);
+    if is_killed {
+        server
+            .context
+            .receipts
+            .ledger()
+            .note_dying_close(Target::Inode(inode));
+    }
+}
+
+/// Returns how a FUSE request for home changes a file's data.
+pub(super) fn change_of(server: &FuseServer, request: &[u8]) -> Option<Change> {
+    let (header, body) = RequestHeader::read_from_prefix(request)
+        .ok()
+        .filter(|_| server.context.receipts.is_enabled())?;
+    let truncation = |size| vec![(Position::Truncate(size), Arc::default())];
+
+    let (inode, parts) = match Opcode::from_wire(header.opcode)? {
+        Opcode::Write if !server.home.retained.has(header.inode) => {
+            let (write, data) = WriteRequest::read_from_prefix(body).ok()?;
+            let position = match write.flags & libc::O_APPEND as u32 {
+                _ if write.write_flags & RANGES != 0 => Position::Ranges(write.offset),
+                0 => Position::At(write.offset),
+                _ => Position::Next(None),
+            };
+            let part = (!data.is_empty()).then(|| (position, data.into()));
+            (header.inode, Vec::from_iter(part))
+        }
+        Opcode::SetAttributes => {
+            let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+            (set.valid & set_flag::SIZE != 0).then(|| (header.inode, truncation(set.size)))?
+        }
+        Opcode::Open => {
+            let (open, _) = OpenRequest::read_from_prefix(body).ok()?;
+            (open.flags & libc::O_TRUNC as u32 != 0).then(|| (header.inode, truncation(0)))?
+        }
+
+        Opcode::Rename | Opcode::Rename2 => {
+            server.context.receipts.note_rename();
+            return None;
+        }
+        Opcode::Create if is_deferred(&header) => (assigned_id(&header), truncation(0)),
+        _ => return None,
+    };
+    Some(Change {
+        target: Target::Inode(inode),
+        pid: header.pid,
+        parts,
+    })
+}
+
+/// Like [`ask`], unless a request is on its way. Also covers targets that are only open. Call periodically.
+pub fn refresh(server: &FuseServer) {
+    if !server.context.receipts.is_enabled() {
+        return;
+    }
+
+    let mut open: BTreeSet<Target> = server
+        .tree
+        .cached()
+        .writable_inodes()
+        .map(Target::Inode)
+        .collect();
+    open.extend(server.proxies.streams().spoolable().into_iter().map(|handle| {
+        match server.proxies.handles().is_seekable(handle) {
+            true => Target::File(handle),
+            false => Target::Stream(handle),
+        }
+    }));
+    receipts::refresh(&server.context, &open);
+}
