@@ -17,6 +17,7 @@ use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader};
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::ObjectKind;
 use afield_proxies::Operation;
 use afield_trace::{Handle, Order, Task, Watch};
 use tracing::debug;
@@ -280,7 +281,10 @@ impl Forwarder {
         let mut result = 0;
         if let Some(opens) = row.new_descriptor(&arguments) {
             result = self.supervisor.proxies.handles().allocate(1);
-            self.supervisor.proxies.handles().add(result, true, 0);
+            self.supervisor
+                .proxies
+                .handles()
+                .add(result, ObjectKind::Stream, 0);
             self.supervisor.proxies.handles().set_local_flags(result, true);
             let mut access = match number {
                 nr::INOTIFY_INIT | nr::INOTIFY_INIT1 => libc::O_RDONLY as u32,
@@ -288,7 +292,10 @@ impl Forwarder {
             };
             if number == nr::IOCTL {
                 // `TIOCGPTPEER` opens the slave side of a pseudo-terminal.
-                self.supervisor.proxies.handles().mark_terminal(result);
+                self.supervisor
+                    .proxies
+                    .handles()
+                    .set_kind(result, ObjectKind::Terminal);
                 access = arguments[2] as u32 & libc::O_ACCMODE as u32;
             }
             if number == nr::SOCKET {

@@ -9,6 +9,7 @@ use std::os::fd::AsFd;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::Errno;
+use afield_proxies::ObjectKind;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 use crate::intercepted::{EXECUTE, InterceptedCall, Verdict};
@@ -40,7 +41,7 @@ pub(super) fn notify_of_message(
         libc::SIGEV_THREAD => descriptors.home_handle(call.tid, number),
         _ => None,
     };
-    let Some(handle) = handle.filter(|&handle| handles.is_netlink(handle)) else {
+    let Some(handle) = handle.filter(|&handle| handles.kind(handle) == Some(ObjectKind::Netlink)) else {
         return Ok(EXECUTE);
     };
     let socket = socket_with(

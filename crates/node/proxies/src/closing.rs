@@ -15,6 +15,7 @@ use afield_linux::kcmp::same_table;
 use afield_linux::{Errno, Pid};
 use afield_sync::Mutex;
 
+use crate::ObjectKind;
 use crate::{Operation, Outcome, Proxies};
 
 type ScanTask = Box<dyn FnOnce() + Send>;
@@ -138,7 +139,10 @@ fn has_duplicate(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pi
 }
 
 fn close(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> Result<(), Errno> {
-    let is_terminal = proxies.handles.get(handle).is_some_and(|known| known.terminal);
+    let is_terminal = proxies
+        .handles
+        .get(handle)
+        .is_some_and(|known| known.kind == ObjectKind::Terminal);
     if let Some(process) = proxies.context.guests.lock().process_mut(pid) {
         process.duplicates.remove(handle);
         process.closed_terminal |= is_terminal;

@@ -61,7 +61,7 @@ pub use crate::fuse::Outcome;
 pub use crate::hidden::hidden_entry;
 pub use crate::offsets::Transfer;
 pub use crate::operations::Operation;
-pub use crate::table::{Handles, ReadinessSample, readiness_of};
+pub use crate::table::{Handles, ObjectKind, ReadinessSample, readiness_of};
 
 /// The queues through which the proxies reach the other parts of the session.
 #[derive(Debug)]

@@ -275,7 +275,7 @@ pub(super) fn follow_seek(
     known: ObjectState,
     position: i64,
 ) -> Result<(), Errno> {
-    if known.stream {
+    if known.kind.is_stream() {
         return Ok(());
     }
 

@@ -52,7 +52,7 @@ pub(super) fn open_known(proxies: &Proxies, header: &RequestHeader) -> Result<Ou
     let handle = header.inode & !HANDLE;
     let opened = proxies.handles.change(handle, |known| {
         known.opens += 1;
-        known.stream
+        known.kind.is_stream()
     });
     let stream = opened.ok_or(Errno::ENOENT)?;
 

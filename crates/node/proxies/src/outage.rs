@@ -13,6 +13,7 @@ use afield_link::wire::{HandleOp, Variant};
 use afield_linux::Pid;
 use zerocopy::IntoBytes;
 
+use crate::ObjectKind;
 use crate::pending::{OperationKind, PendingOperation};
 use crate::{Operation, Proxies, replies, terminals};
 
@@ -122,7 +123,11 @@ impl Proxies {
             })
             .collect();
 
-        let is_terminal = |handle| self.handles.get(handle).is_some_and(|known| known.terminal);
+        let is_terminal = |handle| {
+            self.handles
+                .get(handle)
+                .is_some_and(|known| known.kind == ObjectKind::Terminal)
+        };
         all.into_iter()
             .filter(|&(_, handle, reads)| !(reads && is_terminal(handle)))
             .map(|(tid, ..)| tid)

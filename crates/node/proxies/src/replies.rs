@@ -16,6 +16,7 @@ use afield_linux::{Errno, Pid};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
+use crate::ObjectKind;
 use crate::open::open_reply;
 use crate::pending::{OperationKind, PendingOperation};
 use crate::table::poll_events;
@@ -305,18 +306,22 @@ pub(super) fn succeeded(
 
 /// Records the handle of a special file that the deputy has opened.
 fn record_open(proxies: &Proxies, request: &PendingOperation, inode: u64, handle: u64, is_terminal: bool) {
-    proxies.handles.add(handle, true, 0);
-    if is_terminal {
-        if matches!(
+    let kind = if is_terminal {
+        ObjectKind::Terminal
+    } else {
+        ObjectKind::Stream
+    };
+    proxies.handles.add(handle, kind, 0);
+    if is_terminal
+        && matches!(
             request.kind,
             OperationKind::Open {
                 may_control: true,
                 ..
             }
-        ) {
-            proxies.context.facts.invalidate_all();
-        }
-        proxies.handles.mark_terminal(handle);
+        )
+    {
+        proxies.context.facts.invalidate_all();
     }
 
     let sharing = proxies.special.opened(inode, handle, request.pid);
@@ -333,7 +338,7 @@ fn record_open(proxies: &Proxies, request: &PendingOperation, inode: u64, handle
 /// Records `new` as a second open file on the inode of the request's handle.
 fn record_reopen(proxies: &Proxies, request: &PendingOperation, new: u64, truncates: bool) {
     let size = proxies.handles.get(request.handle).map_or(0, |known| known.size);
-    proxies.handles.add(new, false, 0);
+    proxies.handles.add(new, ObjectKind::File, 0);
     proxies.handles.set_size(new, if truncates { 0 } else { size });
     proxies.handles.change(new, |known| {
         known.opens = 1;

@@ -23,6 +23,7 @@ use afield_linux::proc::CurrentCall;
 use afield_linux::{Errno, Pid};
 use zerocopy::IntoBytes;
 
+use crate::ObjectKind;
 use crate::ioctl_sizes::{Transfer, legacy_transfer};
 use crate::keys::Wait;
 use crate::offsets::{follow_seek, hides_call, is_transfer, reads_at_offset, writes_at_offset};
@@ -306,12 +307,13 @@ impl Call<'_> {
         if mapped {
             handles.change(request.handle, |known| known.mapper = pid);
         }
-        let shared_offset = known.stream || !mapped && try_current_call(tid)?.is_some_and(reads_at_offset);
+        let shared_offset =
+            known.kind.is_stream() || !mapped && try_current_call(tid)?.is_some_and(reads_at_offset);
         if shared_offset {
             follow_seek(proxies, pid, request.handle, known, request.offset as i64)?;
         }
 
-        let size = match (known.stream, mapped) {
+        let size = match (known.kind.is_stream(), mapped) {
             (true, _) => piece,
             (_, true) => size,
             _ => handles.transfers.admit_read(tid, size),
@@ -319,7 +321,7 @@ impl Call<'_> {
         // The proxy keeps `O_DIRECT` after a splice, and home takes that flag to mean one.
         let (mut flags, direct) = (request.flags, libc::O_DIRECT as u32);
         let splices = |call: CurrentCall| matches!(call.number, nr::SPLICE | nr::SENDFILE);
-        if flags & direct != 0 && !(known.stream && current_call(tid).is_some_and(splices)) {
+        if flags & direct != 0 && !(known.kind.is_stream() && current_call(tid).is_some_and(splices)) {
             flags &= !direct;
         }
         let is_splice = flags & direct != 0 && is_nonblocking_splice(tid);
@@ -378,24 +380,25 @@ impl Call<'_> {
         let handles = &proxies.handles;
         let data = &self.request.body()[size_of::<WriteRequest>()..];
         let known = self.state_of(request.handle)?;
-        let writer = (known.stream && proxies.context.guests.member(tid).is_some()).then_some(Writer {
-            header: self.request.header,
-            request,
-            tid,
-            pid,
-        });
+        let writer =
+            (known.kind.is_stream() && proxies.context.guests.member(tid).is_some()).then_some(Writer {
+                header: self.request.header,
+                request,
+                tid,
+                pid,
+            });
         if let Some(writer) = writer
             && let Some(write) = LimitedWrite::of(proxies, writer)?
         {
             return write.start(proxies).map(|()| Outcome::Later);
         }
 
-        let call = if known.stream {
+        let call = if known.kind.is_stream() {
             None
         } else {
             try_current_call(tid)?
         };
-        let shared_offset = known.stream
+        let shared_offset = known.kind.is_stream()
             || call.is_some_and(writes_at_offset)
             || call.is_none() && known.offset == request.offset as i64 && hides_call(tid);
         let call_flags = call.map_or(0, write_flags);
@@ -411,14 +414,17 @@ impl Call<'_> {
             }
         };
         let who = (request.handle, pid);
-        let goes_on = match known.stream {
-            true => !(known.terminal && super::terminals::sends_query(proxies, (tid, request.handle), data)),
+        let goes_on = match known.kind.is_stream() {
+            true => {
+                !(known.kind == ObjectKind::Terminal
+                    && super::terminals::sends_query(proxies, (tid, request.handle), data))
+            }
             // Asynchronous writes use home's current file offset, so it must match.
             false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
         };
         if write_behind(proxies, who, (self.request.header.inode, known), goes_on, data).inspect_err(keep)? {
             handles.transfers.note_write(proxies, tid, data.len() as i64);
-            if !known.stream {
+            if !known.kind.is_stream() {
                 handles.advance(request.handle, data.len() as i64);
             }
             let reply = WriteReply {
@@ -435,7 +441,9 @@ impl Call<'_> {
         let is_splice = match call {
             Some(call) => is_transfer(call) || call.number == nr::SPLICE,
             None => {
-                known.stream && request.flags & libc::O_NONBLOCK as u32 == 0 && is_nonblocking_splice(tid)
+                known.kind.is_stream()
+                    && request.flags & libc::O_NONBLOCK as u32 == 0
+                    && is_nonblocking_splice(tid)
             }
         };
         let operation = Operation {
@@ -452,7 +460,7 @@ impl Call<'_> {
         };
         let kind = OperationKind::Write {
             shared_offset,
-            is_continuation: known.stream && is_continuation(tid, &request),
+            is_continuation: known.kind.is_stream() && is_continuation(tid, &request),
             spoolable: (goes_on && handles.streams.can_spool(request.handle)).then(|| data.to_vec()),
             rest: writer.filter(|_| !is_splice).map(|writer| {
                 Box::new(Rest {
@@ -475,14 +483,15 @@ impl Call<'_> {
 
         let initial = || {
             let is_check = !notify && checks_standard_descriptors(self.tid, request.events);
-            is_check.then(|| match handles.get(request.handle)?.stream {
+            is_check.then(|| match handles.get(request.handle)?.kind.is_stream() {
                 true => handles.streams.take_initial_events(request.handle),
                 false => Some(0),
             })?
         };
         let known = handles.get(request.handle).unwrap_or_default();
         let input = libc::POLLIN as u32;
-        let is_for_key = known.terminal && request.events & (input | libc::POLLOUT as u32) == input;
+        let is_for_key =
+            known.kind == ObjectKind::Terminal && request.events & (input | libc::POLLOUT as u32) == input;
         if is_for_key && let Some(is_readable) = handles.keys.poll((request.handle, self.tid), notify) {
             let events = poll_events(if is_readable { input } else { 0 });
             return Ok(self.reply(PollReply { events, padding: 0 }.as_bytes()));
@@ -773,7 +782,7 @@ pub(super) fn write_behind(
     let others = proxies.special.handles_of_file(inode);
     for other in others
         .into_iter()
-        .filter(|other| *other != handle && !known.terminal)
+        .filter(|other| *other != handle && known.kind != ObjectKind::Terminal)
     {
         streams.written_elsewhere(other, data.len());
         if is_sent {

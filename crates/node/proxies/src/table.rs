@@ -29,11 +29,32 @@ const HOME_FLAGS: u32 = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc
     as u32
     | INHERITED_EPOLL;
 
+/// What an object at home is, as far as the node treats it differently.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ObjectKind {
+    /// Has a file offset. Every other kind is a stream.
+    #[default]
+    File,
+    /// A pipe, socket, device or event descriptor of none of the kinds below.
+    Stream,
+    /// Job control (`SIGTTIN`, `SIGTTOU`) applies to operations on it.
+    Terminal,
+    /// A netlink socket that one of this node's guests has created.
+    Netlink,
+    /// One end of a guest's socket pair that lives at home. Its `SO_PEERCRED` names a guest, whoever holds the other end.
+    Pair,
+}
+
+impl ObjectKind {
+    pub(super) fn is_stream(self) -> bool {
+        self != Self::File
+    }
+}
+
 /// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ObjectState {
-    /// True if the open file at home has no file offset, like a socket or pipe.
-    pub(super) stream: bool,
+    pub(super) kind: ObjectKind,
     /// The status flags of the open file at home. Only the bits in [`HOME_FLAGS`] are recorded.
     flags: u32,
     /// No other machine can change the status flags: a guest has created the object, and it has not left this node.
@@ -60,9 +81,6 @@ pub(super) struct ObjectState {
     pub(super) size: u64,
     /// The pid of a process that has the file mapped. Its deputy performs the writeback.
     pub(super) mapper: Pid,
-    /// True if the open file at home is a terminal, so that job control (`SIGTTIN`, `SIGTTOU`) applies to
-    /// operations on it.
-    pub(super) terminal: bool,
     /// Follows the output to a terminal.
     pub(super) scanner: super::escapes::Scanner,
     /// True once home has reported that this open file is not a terminal. That cannot change, so the node
@@ -95,11 +113,6 @@ pub(super) struct ObjectState {
     pub(super) reopens: u32,
     /// Home has reported that the object's `fdinfo` has only the common fields.
     pub(super) lacks_details: bool,
-    /// The object is a netlink socket.
-    pub(super) netlink: bool,
-    /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed
-    /// one end to a process there.
-    pub(super) pair: bool,
 }
 
 /// Maximum number of deputies whose last readiness notification is remembered for one file or socket.
@@ -235,11 +248,11 @@ impl Handles {
         self.known.lock()
     }
 
-    /// Registers a file, pipe or socket that is open at home under the ID `handle`. `stream` is true if it
-    /// has no file position; otherwise `offset` is that position.
-    pub fn add(&self, handle: u64, stream: bool, offset: i64) {
+    /// Registers a file, pipe or socket that is open at home under the ID `handle`. `offset` is the position of a
+    /// file.
+    pub fn add(&self, handle: u64, kind: ObjectKind, offset: i64) {
         let known = ObjectState {
-            stream,
+            kind,
             offset,
             ..ObjectState::default()
         };
@@ -256,13 +269,16 @@ impl Handles {
                 && (known.opens > 0 || heirs > 1)
             {
                 known.several = true;
+                if (known.kind, kind) == (ObjectKind::Stream, ObjectKind::Terminal) {
+                    known.kind = kind;
+                }
                 return;
             }
             all.insert(handle, known);
         }
 
         // Home also grants write credit for files that a job has inherited.
-        if stream || handle & NODE_HANDLE == 0 {
+        if kind.is_stream() || handle & NODE_HANDLE == 0 {
             self.streams.opened(handle);
         }
     }
@@ -282,12 +298,15 @@ impl Handles {
             return;
         };
 
-        self.add(handle, stream, offset);
+        let kind = match (stream, terminal) {
+            (false, _) => ObjectKind::File,
+            (true, false) => ObjectKind::Stream,
+            (true, true) => ObjectKind::Terminal,
+        };
+        self.add(handle, kind, offset);
         self.set_size(handle, size);
         self.set_flags(handle, flags, !0);
-        if terminal {
-            self.mark_terminal(handle);
-        } else if !device {
+        if !terminal && !device {
             self.mark_no_terminal(handle);
         }
     }
@@ -295,6 +314,17 @@ impl Handles {
     pub fn is_epoll(&self, handle: u64) -> bool {
         self.get(handle)
             .is_some_and(|known| known.flags & INHERITED_EPOLL != 0)
+    }
+
+    /// Returns what `handle` refers to, if it is known.
+    pub fn kind(&self, handle: u64) -> Option<ObjectKind> {
+        Some(self.get(handle)?.kind)
+    }
+
+    /// Records a more specific kind for the stream `handle`.
+    pub fn set_kind(&self, handle: u64, kind: ObjectKind) {
+        debug_assert!(kind.is_stream(), "only streams have several kinds");
+        self.change(handle, |known| known.kind = kind);
     }
 
     /// Returns whether a guest has `handle` open, or is about to.
@@ -315,10 +345,10 @@ impl Handles {
         Some(Inherited::Handle {
             handle,
             flags: self.status_flags(handle, file),
-            stream: known.stream,
+            stream: known.kind.is_stream(),
             offset: file.offset,
             size: known.size,
-            terminal: known.terminal,
+            terminal: known.kind == ObjectKind::Terminal,
             device: !known.no_terminal,
         })
     }
@@ -383,40 +413,10 @@ impl Handles {
     /// Updates the node's cached size of the open file `handle` at home. Does nothing for a socket or pipe.
     pub fn set_size(&self, handle: u64, size: u64) {
         self.change(handle, |known| {
-            if !known.stream {
+            if !known.kind.is_stream() {
                 known.size = size;
             }
         });
-    }
-
-    /// Records that the open file `handle` at home is a terminal, so that job control applies to operations
-    /// on it.
-    pub fn mark_terminal(&self, handle: u64) {
-        self.change(handle, |known| known.terminal = true);
-    }
-
-    /// Records that `handle` is one end of a guest's socket pair that has been moved from the node to home.
-    pub fn mark_pair(&self, handle: u64) {
-        self.change(handle, |known| known.pair = true);
-    }
-
-    /// Returns whether a socket at home is one end of a guest's socket pair. Such a pair moves to home when
-    /// the guest passes one end to a process there.
-    ///
-    /// `SO_PEERCRED` cannot identify the peer of such a socket: it always names a guest, even if a non-guest
-    /// holds the other end.
-    pub fn is_pair(&self, handle: u64) -> bool {
-        self.get(handle).is_some_and(|known| known.pair)
-    }
-
-    /// Records that `handle` identifies a netlink socket at home.
-    pub fn mark_netlink(&self, handle: u64) {
-        self.change(handle, |known| known.netlink = true);
-    }
-
-    /// Returns whether `handle` identifies a netlink socket at home that one of this node's guests created.
-    pub fn is_netlink(&self, handle: u64) -> bool {
-        self.get(handle).is_some_and(|known| known.netlink)
     }
 
     /// Records that the open file `handle` at home is not a terminal, which cannot change.
@@ -427,7 +427,10 @@ impl Handles {
     /// Returns the [`tty_signals`] flags for an operation on a terminal: whether the thread blocks or ignores
     /// `SIGTTIN` and `SIGTTOU`.
     pub fn job_control_flags(&self, tid: Pid, handle: u64) -> u32 {
-        if !self.get(handle).is_some_and(|known| known.terminal) {
+        if !self
+            .get(handle)
+            .is_some_and(|known| known.kind == ObjectKind::Terminal)
+        {
             return 0;
         }
         let Ok(state) = signals::State::of(tid) else {
@@ -497,7 +500,7 @@ impl Handles {
     /// Returns true if `handle` identifies an open file at home that has a file offset, unlike a socket or
     /// pipe.
     pub fn is_seekable(&self, handle: u64) -> bool {
-        self.get(handle).is_some_and(|known| !known.stream)
+        self.get(handle).is_some_and(|known| !known.kind.is_stream())
     }
 
     /// Returns the handles of all files that [are seekable](Self::is_seekable).
@@ -505,7 +508,7 @@ impl Handles {
         let objects = self.known();
         objects
             .iter()
-            .filter_map(|(handle, known)| (!known.stream).then_some(*handle))
+            .filter_map(|(handle, known)| (!known.kind.is_stream()).then_some(*handle))
             .collect()
     }
 
@@ -654,7 +657,7 @@ mod tests {
     fn no_number_of_pollers_loses_an_event() {
         let handles = Handles::new((0, 0));
         let sample = |events, number| ReadinessSample { events, number };
-        handles.add(1, true, 0);
+        handles.add(1, ObjectKind::Stream, 0);
         for pid in (1..=200).map(Pid::new) {
             handles.note_poller(1, pid);
             handles.notify_ready(1, pid, sample(1, 2));
@@ -673,7 +676,7 @@ mod tests {
         let handles = Handles::new((0, 0));
         let sample = |events, number| ReadinessSample { events, number };
         let ready = || handles.get(1).unwrap().ready;
-        handles.add(1, true, 0);
+        handles.add(1, ObjectKind::Stream, 0);
         handles.notify_ready(1, Pid::new(7), sample(1, u32::MAX - 1));
         assert_eq!(ready(), None);
         handles.update_readiness(1, Pid::new(7), Some(sample(4, u32::MAX)));

@@ -20,6 +20,7 @@ use afield_linux::Pid;
 use afield_sync::Mutex;
 use zerocopy::FromBytes;
 
+use crate::ObjectKind;
 use crate::Proxies;
 use crate::escapes::Scanner;
 use crate::pending::{OperationKind, PendingOperation};
@@ -123,7 +124,9 @@ impl Terminals {
 pub(super) fn note_sent(proxies: &Proxies, op: HandleOp, handle: u64) {
     let handles = &proxies.handles;
     if !matches!(op, HandleOp::Write | HandleOp::Append)
-        || !handles.get(handle).is_some_and(|known| known.terminal)
+        || !handles
+            .get(handle)
+            .is_some_and(|known| known.kind == ObjectKind::Terminal)
     {
         return;
     }

@@ -30,6 +30,7 @@ use afield_linux::{Errno, Pid};
 use rustix::process::Resource;
 use zerocopy::IntoBytes;
 
+use crate::ObjectKind;
 use crate::pending::{OperationKind, PendingOperation};
 use crate::requests::write_behind;
 use crate::{Operation, Proxies, members, replies, terminals};
@@ -155,7 +156,8 @@ impl Writer {
     ) -> Result<(usize, bool), Failure> {
         let handle = self.request.handle;
         let known = proxies.handles.get(handle).ok_or(Errno::EBADF)?;
-        let goes_on = !(known.terminal && terminals::sends_query(proxies, (self.tid, handle), data));
+        let goes_on = !(known.kind == ObjectKind::Terminal
+            && terminals::sends_query(proxies, (self.tid, handle), data));
         if write_behind(
             proxies,
             (handle, self.pid),

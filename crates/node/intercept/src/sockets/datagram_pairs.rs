@@ -10,6 +10,7 @@ use afield_guests::descriptors::has_free_descriptors;
 use afield_link::promotion::{Contents, MakeRequest, Object, Pair};
 use afield_link::wire::{self, HandleOp};
 use afield_linux::Errno;
+use afield_proxies::ObjectKind;
 use afield_proxies::Operation;
 use zerocopy::IntoBytes;
 
@@ -92,8 +93,7 @@ pub(crate) fn create(
 /// Gives the caller a descriptor for one end, and returns its number.
 fn install(calls: &Calls, call: &Call, handle: u64, flags: u32) -> Result<i32, Errno> {
     let handles = calls.proxies.handles();
-    handles.add(handle, true, 0);
-    handles.mark_pair(handle);
+    handles.add(handle, ObjectKind::Pair, 0);
 
     let descriptor = NewDescriptor {
         handle,

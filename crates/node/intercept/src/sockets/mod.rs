@@ -30,6 +30,7 @@ use afield_link::wire::{CallContext, HandleOp};
 use afield_linux::Errno;
 use afield_linux::proc::FileClass;
 use afield_linux::socket_options::SO_INQ;
+use afield_proxies::ObjectKind;
 use afield_proxies::{Operation, Proxies};
 #[cfg(test)]
 use afield_sync::Mutex;
@@ -78,7 +79,7 @@ pub(crate) fn note_new(proxies: &Proxies, sockets: &Sockets, call: &InterceptedC
         kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK),
         protocol,
     ) {
-        (libc::AF_NETLINK, ..) => proxies.handles().mark_netlink(handle),
+        (libc::AF_NETLINK, ..) => proxies.handles().set_kind(handle, ObjectKind::Netlink),
         (libc::AF_UNIX, libc::SOCK_DGRAM, _) => datagrams::note_new(proxies, &sockets.datagrams, handle),
         (libc::AF_INET | libc::AF_INET6, libc::SOCK_STREAM, 0 | libc::IPPROTO_TCP) => {
             network::note_new(proxies, &sockets.network, call, handle)
@@ -240,7 +241,7 @@ fn peer_process(calls: &Calls, call: &InterceptedCall, handle: u64) -> Result<Ve
         return Err(Errno::EMFILE);
     }
     let process = calls.proxies.handles().allocate(1);
-    calls.proxies.handles().add(process, true, 0);
+    calls.proxies.handles().add(process, ObjectKind::Stream, 0);
     let go_on = move |calls: &Arc<Calls>, call: Call, reply: Reply| {
         let result = if reply.result < 0 {
             calls.proxies.handles().forget(process);

@@ -17,6 +17,7 @@ use afield_link::wire::{self, Buffer, CallContext, CallHeader, HandleOp, Inherit
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::ObjectKind;
 use afield_proxies::{Operation, Proxies};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
@@ -531,7 +532,7 @@ fn send_files(
             has_node_files,
         )
     });
-    if is_guest || calls.proxies.handles().is_pair(handle) {
+    if is_guest || calls.proxies.handles().kind(handle) == Some(ObjectKind::Pair) {
         send_files_to(calls, call, letter, (handle, flags), is_guest, Reply::from(0));
         return Ok(());
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::{Errno, Pid};
+use afield_proxies::ObjectKind;
 use afield_proxies::{Operation, Proxies};
 use afield_trace::{Handle, Order, Task, Watch};
 use afield_tree::Tree;
@@ -168,7 +169,7 @@ impl Promotion {
                 Err(refusal) => return self.fail(calls, call, refusal),
             };
             let handle = reply.result as u64;
-            calls.proxies.handles().add(handle, false, offset);
+            calls.proxies.handles().add(handle, ObjectKind::File, offset);
             if reply.data.first() != Some(&REGULAR) {
                 self.turn.made.push(handle);
                 return self.fail(calls, call, Refusal::Directory(node));

@@ -79,6 +79,7 @@ use afield_link::wire::{self, HandleOp};
 use afield_linux::pidfd::descriptor_of;
 use afield_linux::proc::FileClass;
 use afield_linux::{Errno, Pid};
+use afield_proxies::ObjectKind;
 use afield_proxies::Operation;
 use tracing::debug;
 
@@ -471,11 +472,13 @@ impl Promotion {
             if let Err(refusal) = result {
                 return self.fail(calls, call, refusal);
             }
+            let kind = if is_pair {
+                ObjectKind::Pair
+            } else {
+                ObjectKind::Stream
+            };
             for &handle in &handles {
-                calls.proxies.handles().add(handle, true, 0);
-                if is_pair {
-                    calls.proxies.handles().mark_pair(handle);
-                }
+                calls.proxies.handles().add(handle, kind, 0);
             }
             self.turn.made.extend(handles);
             let next = move |moving: Self, calls: &Arc<Calls>, call| moving.make(calls, call, thing + 1);
@@ -504,7 +507,7 @@ impl Promotion {
                 Ok(copied) => copied,
                 Err(refusal) => return self.fail(calls, call, refusal),
             };
-            calls.proxies.handles().add(handle, false, offset);
+            calls.proxies.handles().add(handle, ObjectKind::File, offset);
             calls.proxies.handles().set_size(handle, size);
             self.made_file(calls, call, thing, (handle, flags, offset));
         };
