@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use afield_guests::GuestThread;
 use afield_linux::{Errno, Pid};
 use tracing::debug;
 
@@ -15,7 +16,7 @@ use crate::Context;
 const PRUNING_INTERVAL_FORKS: u64 = 1024;
 
 /// Records that thread `tid` of guest `parent` has forked `child`.
-pub fn record_child(context: &Arc<Context>, (tid, parent): (Pid, Pid), child: Pid) {
+pub fn record_child(context: &Arc<Context>, GuestThread { tid, pid: parent }: GuestThread, child: Pid) {
     let mut registry = context.guests.lock();
     let Some(process) = registry.process_mut(parent) else {
         return;
@@ -69,8 +70,11 @@ impl ChildList {
     /// Recognizes the file of one of `owner`'s threads by the `path` that thread `caller` is opening.
     pub fn named(context: &Context, caller: Pid, owner: Pid, path: &[u8]) -> Option<Self> {
         let mut names = path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty());
-        let (tid, pid) = match [names.next()?, names.next()?, names.next()?] {
-            [b"children", b"thread-self", _] => (caller, context.guests.pid_of(caller)?),
+        let GuestThread { tid, pid } = match [names.next()?, names.next()?, names.next()?] {
+            [b"children", b"thread-self", _] => GuestThread {
+                tid: caller,
+                pid: context.guests.pid_of(caller)?,
+            },
             [b"children", thread, b"task"] => context
                 .guests
                 .find_inner(str::from_utf8(thread).ok()?.parse().ok()?)?,

@@ -246,7 +246,7 @@ impl Monitor {
 
             // Requests that have been attributed to the relay are then in the tables.
             drain_requests(&self.files)?;
-            proxies.pass_to_heir((relay, heir), &self.inherited)?;
+            proxies.pass_to_heir(relay, heir, &self.inherited)?;
             while proxies.restart_operations(relay)
                 | self.supervisor.calls.restart_calls(relay, &self.listener)
             {

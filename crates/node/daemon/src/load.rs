@@ -107,7 +107,7 @@ pub fn serve(
         });
         let second = sample(guests, init);
         before = second;
-        let load = load(guests, (limits, quota), first.zip(second));
+        let load = load(guests, limits, quota, first.zip(second));
         if let Err(error) = writer.overtaking(is_behind, || answer.send(&load)) {
             debug!("notifying home: {error}");
         }
@@ -163,7 +163,7 @@ fn children_time(process: Pid) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuSample, CpuSample)>) -> Load {
+fn load(guests: &Guests, limits: &Limits, quota: &Quota, looks: Option<(CpuSample, CpuSample)>) -> Load {
     let all = Cpus::now();
     let cpus = all.whole();
     let cpu = looks.map(CpuUse::between).unwrap_or_default();

@@ -296,7 +296,7 @@ fn serve_until_end(
         registration.note_init(sandbox.init)?;
     }
 
-    let served = serve_sandbox((reader, writer.clone()), name, terms, &hello, sandbox);
+    let served = serve_sandbox(reader, writer.clone(), name, terms, &hello, sandbox);
     end_link(&writer);
     drop(registration);
     served
@@ -304,7 +304,8 @@ fn serve_until_end(
 
 /// Runs a home's guests in the newly created `sandbox` until the home disconnects.
 fn serve_sandbox(
-    (mut reader, writer): (Reader, Writer),
+    mut reader: Reader,
+    writer: Writer,
     name: &str,
     terms: SessionOptions,
     hello: &Hello,

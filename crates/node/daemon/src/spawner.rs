@@ -217,7 +217,7 @@ impl Spawner {
     /// Starts a guest and reports any failure to home. A successful start is reported instead by the thread
     /// that traces guests.
     fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: Option<OwnedFd>) {
-        let start = || self.start((spawn, seekable), channel.as_ref(), self.admit(spawn)?);
+        let start = || self.start(spawn, seekable, channel.as_ref(), self.admit(spawn)?);
         let result = match &self.ready {
             Ok(()) => start().or_else(|error| {
                 let is_pid_refused = error == SpawnError::at_clone(spawn.pid, Errno::EINVAL);
@@ -329,7 +329,8 @@ impl Spawner {
     /// migration, the guest later receives its descriptors on `channel`.
     fn start(
         &self,
-        (spawn, seekable): (&Spawn, &[u32]),
+        spawn: &Spawn,
+        seekable: &[u32],
         channel: Option<&OwnedFd>,
         seat: QuotaPermit,
     ) -> Result<(), SpawnError> {

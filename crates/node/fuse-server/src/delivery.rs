@@ -116,7 +116,7 @@ impl<'a> Delivery<'a> {
         let goes_on = |delays: &Delays| delays.is_delayed && delays.ended == ended;
         let is_excused = || timeout::is_link_delayed(self.server);
 
-        let delays = timeout::wait_while((condition, self.delays), SETTLING_TIME_MAX, is_excused, goes_on);
+        let delays = timeout::wait_while(condition, self.delays, SETTLING_TIME_MAX, is_excused, goes_on);
         match goes_on(&delays) {
             true => Err(io::Error::new(
                 io::ErrorKind::TimedOut,

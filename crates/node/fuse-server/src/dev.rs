@@ -15,6 +15,7 @@ use std::sync::Arc;
 use afield_abi::fuse::{EntryReply, Opcode, device_number};
 use afield_context::facts::FactQuery;
 use afield_file_client::request::Request;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::current_call;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::shortcuts::Shortcut;
@@ -80,7 +81,7 @@ pub fn present(server: &Arc<FuseServer>, inner: Pid, directory: Option<u64>, ent
     entry.attributes_valid_nanoseconds = 0;
 
     let guest = server.context.guests.find_inner(inner);
-    if guest.and_then(|(tid, _)| opens_with(tid)).is_some_and(opens) {
+    if guest.and_then(|guest| opens_with(guest.tid)).is_some_and(opens) {
         debug!("inode {} is opened at home", entry.inode);
         entry.inode = server
             .proxies
@@ -117,14 +118,15 @@ pub fn tty_lookup_directory(request: &Request<'_>) -> Option<u64> {
 
 /// Returns whether a FUSE lookup belongs to an open of `/dev/tty` that must fail. That is the case if home
 /// has already reported that the guest has no controlling terminal.
-pub fn has_no_terminal(server: &FuseServer, request: &Request<'_>, caller: Option<(Pid, Pid)>) -> bool {
+pub fn has_no_terminal(server: &FuseServer, request: &Request<'_>, caller: Option<GuestThread>) -> bool {
     const PLAIN: i32 = libc::O_ACCMODE | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
     let Some(directory) = tty_lookup_directory(request) else {
         return false;
     };
     let is_plain = |flags: i32| flags & !PLAIN == 0;
     let fails = || {
-        let (tid, pid) = caller.filter(|_| *server.terminal_directory.0.lock() == Some(directory))?;
+        let GuestThread { tid, pid } =
+            caller.filter(|_| *server.terminal_directory.0.lock() == Some(directory))?;
         server.context.facts.get(pid, FactQuery::Terminal)?;
         opens_with(tid).filter(|flags| is_plain(*flags))
     };

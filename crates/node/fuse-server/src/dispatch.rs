@@ -38,6 +38,7 @@ use afield_file_client::request::{Request, data_reply, error_reply};
 use afield_fuse_device::connections::connection_of;
 use afield_fuse_device::write_coalescing::WRITE_HEAD_BYTES;
 use afield_fuse_device::{HANDLE, HIDDEN, PROC, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX};
+use afield_guests::GuestThread;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::frame::FILE_ID;
 use afield_linux::{Errno, Pid};
@@ -72,14 +73,15 @@ pub(crate) fn serve_again(server: &Arc<FuseServer>, bytes: &mut [u8]) {
     if let Some(request) = Request::parse(bytes) {
         let (opcode, header) = (request.opcode, request.header);
         let outcome = server.lanes.run(None, || serve_one(server, request));
-        complete(server, (opcode, &header), outcome);
+        complete(server, opcode, &header, outcome);
     }
 }
 
 /// Makes the system calls that serving a request has left. They need no turn.
 pub(crate) fn complete(
     server: &Arc<FuseServer>,
-    (opcode, header): (Opcode, &RequestHeader),
+    opcode: Opcode,
+    header: &RequestHeader,
     outcome: Result<Outcome, Errno>,
 ) {
     use Opcode::{Access, Open, OpenDirectory, Read, Release, SetLock, SetLockWait};
@@ -232,7 +234,7 @@ fn reply_paced(server: &Arc<FuseServer>, request: &RequestHeader, reply: Vec<u8>
         && request.pid != Pid::NONE
         && let Some(link) = pacing::congestion(&server.context, bytes)
         && !server.home.retained.has(request.inode)
-        && let Some((_, pid)) = server.context.guests.find_inner(request.pid)
+        && let Some(GuestThread { pid, .. }) = server.context.guests.find_inner(request.pid)
     {
         let own = Arc::clone(server);
         return pacing::pace(

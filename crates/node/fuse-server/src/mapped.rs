@@ -304,7 +304,7 @@ fn serve(server: &Arc<FuseServer>, place: usize) {
                 mapped.held.lock().places.remove(&header.unique);
                 serve_one(server, request)
             });
-            complete(server, (opcode, &header), outcome);
+            complete(server, opcode, &header, outcome);
         }
     }
 }

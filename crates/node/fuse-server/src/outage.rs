@@ -40,7 +40,7 @@ pub fn waiting_threads(server: &FuseServer) -> Vec<(Pid, Option<Subject>)> {
     let on_files = server.tree.cached().waiting_threads();
     let on_files = on_files.into_iter().filter_map(|(inner, file)| {
         let inner = Some(inner).filter(|inner| *inner != Pid::NONE)?;
-        Some((server.context.guests.find_inner(inner)?.0, Some(file)))
+        Some((server.context.guests.find_inner(inner)?.tid, Some(file)))
     });
     on_files
         .chain(

@@ -13,6 +13,7 @@ use afield_abi::fuse::{
 };
 use afield_file_client::request::Request;
 use afield_fuse_device::RESERVED_BITS;
+use afield_guests::GuestThread;
 use afield_link::invalidation::Change;
 use afield_linux::Pid;
 use afield_sync::Mutex;
@@ -90,7 +91,7 @@ impl Programs {
             Opcode::Open => {
                 let caller = request.header.pid;
                 let job = if request.record::<OpenRequest>().ok()?.flags & OPEN_FOR_EXECUTION != 0 {
-                    let (_, pid) = server.context.guests.find_inner(caller)?;
+                    let GuestThread { pid, .. } = server.context.guests.find_inner(caller)?;
                     let job = server.context.guests.lock().process(pid)?.deferral.0;
                     if job == Pid::NONE { pid } else { job }
                 } else {

@@ -208,7 +208,7 @@ fn serve_request(
                 closing.run(&server.proxies)
             })?);
         }
-        Some(outcome) => complete(server, (opcode, &header), outcome),
+        Some(outcome) => complete(server, opcode, &header, outcome),
         None => {}
     }
     Ok(())

@@ -20,7 +20,8 @@ pub(super) fn is_link_delayed(server: &FuseServer) -> bool {
 /// Waits while `is_pending` holds, until `limit` has passed without a notification of `changed` and without
 /// `is_excused`. The caller must check the condition afterwards.
 pub(super) fn wait_while<'a, T>(
-    (changed, mut state): (&Condvar, MutexGuard<'a, T>),
+    changed: &Condvar,
+    mut state: MutexGuard<'a, T>,
     limit: Duration,
     mut is_excused: impl FnMut() -> bool,
     is_pending: impl Fn(&T) -> bool,
@@ -49,7 +50,7 @@ mod tests {
         let mut outages = [true, false, true, false, false, true].into_iter();
 
         let is_excused = || outages.next().unwrap();
-        drop(wait_while((&changed, state.lock()), 2 * STEP, is_excused, |()| {
+        drop(wait_while(&changed, state.lock(), 2 * STEP, is_excused, |()| {
             true
         }));
         assert_eq!(outages.len(), 1);

@@ -222,6 +222,15 @@ pub struct Registry {
 /// Maximum number of entries in the map from pidfd inodes to guest pids. The map is cleared when it is full.
 const DESCRIPTORS_MAX: usize = 65536;
 
+/// A thread of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GuestThread {
+    /// The thread's ID on the node, outside the sandbox's pid namespace.
+    pub tid: Pid,
+    /// The pid of its process, which is the deputy's at home.
+    pub pid: Pid,
+}
+
 /// The guest registry and its lock. The lock is held only for lookups, never across a blocking system call.
 #[derive(Debug, Default)]
 pub struct Guests {
@@ -356,9 +365,8 @@ impl Guests {
             .or_else(|| self.lock().descriptors.get(&descriptor.inode).copied())
     }
 
-    /// Finds the guest thread whose ID inside the sandbox's pid namespace is `inner`. Returns the thread's ID
-    /// outside that namespace, and the guest's pid at home.
-    pub fn find_inner(&self, inner: Pid) -> Option<(Pid, Pid)> {
+    /// Finds the guest thread whose ID inside the sandbox's pid namespace is `inner`.
+    pub fn find_inner(&self, inner: Pid) -> Option<GuestThread> {
         if let Some(found) = self.lock().find_inner(inner) {
             return Some(found);
         }
@@ -375,8 +383,10 @@ impl Guests {
 
         let traced = self.lock().find_inner(inner);
         traced.or_else(|| {
-            self.find_inner_member(inner)
-                .map(|member| (member.tids[0], member.guest))
+            self.find_inner_member(inner).map(|member| GuestThread {
+                tid: member.tids[0],
+                pid: member.guest,
+            })
         })
     }
 }
@@ -387,12 +397,18 @@ pub fn read_inner(tid: Pid) -> Option<Pid> {
 }
 
 impl Registry {
-    fn find_inner(&self, inner: Pid) -> Option<(Pid, Pid)> {
+    fn find_inner(&self, inner: Pid) -> Option<GuestThread> {
         if let Some(process) = self.processes.get(&inner) {
-            return Some((process.leader, inner));
+            return Some(GuestThread {
+                tid: process.leader,
+                pid: inner,
+            });
         }
         let tid = *self.inner.get(&inner)?;
-        Some((tid, self.threads.get(&tid)?.pid))
+        Some(GuestThread {
+            tid,
+            pid: self.threads.get(&tid)?.pid,
+        })
     }
 
     fn without_inner(&self) -> Vec<Pid> {

@@ -22,7 +22,13 @@ pub(super) fn set_affinity(
     let [inner, length, mask, ..] = arguments;
     let target = match inner as u32 {
         0 => tid,
-        inner => context.guests.find_inner(Pid::new(inner)).ok_or(Errno::ESRCH)?.0,
+        inner => {
+            context
+                .guests
+                .find_inner(Pid::new(inner))
+                .ok_or(Errno::ESRCH)?
+                .tid
+        }
     };
     let mut bytes = [0; CpuSet::MAX_CPU / 8];
     let length = (length as u32 as usize).min(bytes.len());

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{GET_FLOAT_REGISTERS, GET_REGISTERS};
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::read_inner;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -38,7 +39,7 @@ pub(super) fn trace(calls: &Calls, call: &InterceptedCall) -> Result<Verdict, Er
     let caller = call.caller();
     if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
         let is_own = match calls.context.guests.find_inner(Pid::new(arguments[1] as u32)) {
-            Some((target, _)) => kcmp::same_memory(caller.0, target),
+            Some(target) => kcmp::same_memory(caller.tid, target.tid),
             // The target may be a process at home, or may have migrated there to be traced.
             None => uses_parents_memory(&calls.context, &calls.families, caller),
         };
@@ -104,7 +105,11 @@ pub(super) fn migrate_home_before_exec(calls: &Calls, call: &InterceptedCall) ->
 }
 
 /// Returns whether a guest shares its parent's address space, as after `vfork`.
-fn uses_parents_memory(context: &Context, families: &SharedProcessTree, (tid, pid): (Pid, Pid)) -> bool {
+fn uses_parents_memory(
+    context: &Context,
+    families: &SharedProcessTree,
+    GuestThread { tid, pid }: GuestThread,
+) -> bool {
     let parent = families.lock().parent_of(pid);
     let parent = parent.and_then(|parent| context.guests.leader_of(parent));
     parent.is_some_and(|parent| kcmp::same_memory(tid, parent))
@@ -117,13 +122,13 @@ pub(super) fn wait_for_attached(
     tracer: &Handle,
     call: &InterceptedCall,
 ) -> Option<Verdict> {
-    let (tid, pid) = call.caller();
+    let GuestThread { tid, pid } = call.caller();
     let [which, place, options, ..] = call.arguments;
     if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
         return None;
     }
     let guests = &context.guests;
-    let (target, _) = guests.find_inner(Pid::new(which as u32))?;
+    let GuestThread { tid: target, .. } = guests.find_inner(Pid::new(which as u32))?;
     if !guests.lock().thread(target)?.attached {
         return None;
     }
@@ -146,11 +151,11 @@ pub(super) fn wait_for_attached(
 fn request(
     context: &Context,
     tracer: &Handle,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     arguments: [u64; 6],
 ) -> Result<(), Errno> {
     let [request, target, address, data, ..] = arguments;
-    let (target, _) = context
+    let GuestThread { tid: target, .. } = context
         .guests
         .find_inner(Pid::new(target as u32))
         .ok_or(Errno::ESRCH)?;

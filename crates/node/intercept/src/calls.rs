@@ -5,6 +5,7 @@ use std::sync::Arc;
 use afield_abi::siginfo::INFO_BYTES;
 use afield_abi::syscalls::{Restart, nr};
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
@@ -156,7 +157,13 @@ impl Calls {
             }
         };
 
-        self.proxies.raise_signals((call.pid, call.tid), reply.notes);
+        self.proxies.raise_signals(
+            GuestThread {
+                tid: call.tid,
+                pid: call.pid,
+            },
+            reply.notes,
+        );
         if [Errno::EINTR.negated(), -ERESTARTNOINTR].contains(&result) && call.cancelled {
             let error = match call.restart {
                 // The cancellation came before home had begun the call.

@@ -237,7 +237,7 @@ pub(super) fn seek(
             calls.migrate_home_as(call, nr::LSEEK, arguments)
         }
         Some((handle, descriptor)) if calls.proxies.handles().is_seekable(handle) => {
-            calls.proxies.settle_file((tid, pid), handle);
+            calls.proxies.settle_file(call.caller(), handle);
 
             // The node's file offset does not change. Record it so that the next read is not mistaken for
             // a seek.

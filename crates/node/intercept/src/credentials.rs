@@ -10,6 +10,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::nr;
 use afield_context::Context;
 use afield_context::facts::FactQuery;
+use afield_guests::GuestThread;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::{credentials, memory};
 use afield_linux::{Errno, Pid, proc};
@@ -60,7 +61,7 @@ pub(super) fn get_capabilities(
     forwarder: &mut Forwarder,
     call: &InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
-    let ([header, place, ..], (tid, pid)) = (call.arguments, call.caller());
+    let ([header, place, ..], GuestThread { tid, pid }) = (call.arguments, call.caller());
     if call.number != nr::CAPGET || place == 0 {
         return Ok(None);
     }

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Arg, Len, Restart, nr};
+use afield_guests::GuestThread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::frame::Kind;
@@ -199,7 +200,7 @@ impl Forwarder {
                         )? {
                             return Ok(verdict);
                         }
-                        return self.on_local_descriptor((tid, pid), number, address as u32);
+                        return self.on_local_descriptor(GuestThread { tid, pid }, number, address as u32);
                     };
                     object = Some(handle);
                     sent[index] = handle;
@@ -208,9 +209,12 @@ impl Forwarder {
                 Arg::String => {
                     let mut path = match paths.next() {
                         Some(path) => path.to_vec(),
-                        None if matches!(number, nr::INOTIFY_ADD_WATCH | nr::CHROOT) => {
-                            self.forwarded_path((tid, pid), number, &arguments, read_path(tid, address)?)?
-                        }
+                        None if matches!(number, nr::INOTIFY_ADD_WATCH | nr::CHROOT) => self.forwarded_path(
+                            GuestThread { tid, pid },
+                            number,
+                            &arguments,
+                            read_path(tid, address)?,
+                        )?,
                         None => read_path(tid, address)?,
                     };
                     path.push(0);
@@ -368,7 +372,7 @@ impl Forwarder {
     /// to run at home.
     fn on_local_descriptor(
         &mut self,
-        (tid, pid): (Pid, Pid),
+        GuestThread { tid, pid }: GuestThread,
         number: u32,
         descriptor: u32,
     ) -> Result<Verdict, Errno> {
@@ -382,7 +386,7 @@ impl Forwarder {
     /// Translates the path of a call that only home can execute: `inotify_add_watch` or `chroot`.
     fn forwarded_path(
         &mut self,
-        (tid, pid): (Pid, Pid),
+        GuestThread { tid, pid }: GuestThread,
         number: u32,
         arguments: &[u64; 6],
         path: Vec<u8>,

@@ -93,7 +93,8 @@ impl DescriptorsInFlight {
     pub fn keep_with_init(
         &self,
         installer: &Installer,
-        (pid, descriptor): (Pid, u32),
+        pid: Pid,
+        descriptor: u32,
         only_path: bool,
     ) -> Result<u64, Errno> {
         let number = self.enter(Holder::Init { only_path })?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
 use afield_context::facts::CacheEffect;
+use afield_guests::GuestThread;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification};
 use afield_link::wire::CallContext;
 use afield_linux::{Errno, Pid};
@@ -55,8 +56,11 @@ pub(crate) struct InterceptedCall<'a> {
 
 impl InterceptedCall<'_> {
     /// Returns the caller's thread id and home pid.
-    pub fn caller(&self) -> (Pid, Pid) {
-        (self.tid, self.pid)
+    pub fn caller(&self) -> GuestThread {
+        GuestThread {
+            tid: self.tid,
+            pid: self.pid,
+        }
     }
 
     /// Returns the call that home executes in place of this one.

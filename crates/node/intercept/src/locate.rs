@@ -10,6 +10,7 @@ use std::path::Path;
 use afield_abi::syscalls::nr;
 use afield_context::Context;
 use afield_fuse_device::RESERVED_BITS;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_guests::links::MagicLink;
 use afield_guests::sys::memory;
@@ -279,7 +280,10 @@ pub(super) fn is_lent(tree: &Tree, tid: Pid, path: &[u8]) -> bool {
 /// `tid` is a thread that wants to inspect that guest's descriptors. Returns `None` unless `tid` belongs
 /// to that guest or runs as the same user.
 pub(super) fn readable_guest(context: &Context, tid: Pid, pid: Pid) -> Option<(Pid, Pid)> {
-    let (leader, owner) = context.guests.find_inner(pid)?;
+    let GuestThread {
+        tid: leader,
+        pid: owner,
+    } = context.guests.find_inner(pid)?;
     let user = |tid: Pid| {
         std::fs::metadata(format!("/proc/{tid}"))
             .ok()

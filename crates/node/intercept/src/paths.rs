@@ -97,7 +97,7 @@ pub(super) fn read_link(
 
     let entry = link.entry();
     if let Some(name) = UncertainName::of(&calls.tree, place, &entry) {
-        return read_uncertain_link(&calls.context, &calls.tree, call, name, (buffer, size));
+        return read_uncertain_link(&calls.context, &calls.tree, call, name, buffer, size);
     }
 
     // Files in the sandbox's own `/proc` must show the path by which they were opened.
@@ -119,7 +119,8 @@ fn read_uncertain_link(
     tree: &Arc<Tree>,
     call: &InterceptedCall,
     name: UncertainName,
-    (buffer, size): (u64, usize),
+    buffer: u64,
+    size: usize,
 ) -> Result<Verdict, Errno> {
     let (tid, listener, notification) = (call.tid, Arc::clone(call.listener), *call.notification);
     let root = afield_linux::proc::link(&format!("{tid}/root"))?;
@@ -195,7 +196,8 @@ pub(super) fn attribute(
         descriptors,
         forwarder,
         &call.replaced_by(by_path, arguments),
-        (directory, &path),
+        directory,
+        &path,
     )
 }
 
@@ -228,7 +230,8 @@ fn forward_attribute(
     descriptors: &Descriptors,
     forwarder: &mut Forwarder,
     call: &InterceptedCall,
-    (directory, path): (u32, &[u8]),
+    directory: u32,
+    path: &[u8],
 ) -> Result<Verdict, Errno> {
     let InterceptedCall {
         tid,
@@ -358,7 +361,8 @@ pub(super) fn attribute_at(
         descriptors,
         forwarder,
         &call.replaced_by(by_path, arguments),
-        (directory as u32, &path),
+        directory as u32,
+        &path,
     )
 }
 

@@ -4,6 +4,7 @@
 use afield_abi::syscalls::nr;
 use afield_context::Context;
 use afield_context::facts::FactQuery;
+use afield_guests::GuestThread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::Errno;
@@ -27,7 +28,7 @@ pub(crate) fn answer_from_cache(
     call: &mut InterceptedCall,
 ) -> Result<Option<Verdict>, Errno> {
     threads::targets_single_thread(context, call.number, &mut call.arguments, call.tid);
-    let (tid, pid) = call.caller();
+    let GuestThread { tid, pid } = call.caller();
     // The node learns of a deputy's exit before any other message from home can reveal it.
     if call.number == nr::GETPPID
         && let Some(parent) = families.lock().living_parent_of(pid)
@@ -87,7 +88,7 @@ pub(crate) fn control_process(
 
 /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
 fn set_name(context: &Context, call: &InterceptedCall) -> Result<Verdict, Errno> {
-    let (tid, pid) = call.caller();
+    let GuestThread { tid, pid } = call.caller();
     if context.guests.leader_of(pid) == Some(tid) {
         let place = call.arguments[1];
         let name = memory::read_string(tid, place, NAME_BYTES_MAX).or_else(|_| {

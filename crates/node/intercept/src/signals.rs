@@ -2,6 +2,7 @@
 
 use afield_abi::syscalls::nr;
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -162,15 +163,17 @@ pub(super) fn signal_thread(
         return Err(Errno::EINVAL);
     }
     match calls.context.guests.find_inner(Pid::new(target)) {
-        Some((_, owner)) if number != nr::TKILL && owner != Pid::new(arguments[0] as u32) => {
+        Some(GuestThread { pid: owner, .. })
+            if number != nr::TKILL && owner != Pid::new(arguments[0] as u32) =>
+        {
             Err(Errno::ESRCH)
         }
-        Some((_, owner)) if owner == pid || !must_be_sent_by_home(signal) => {
+        Some(GuestThread { pid: owner, .. }) if owner == pid || !must_be_sent_by_home(signal) => {
             expect_queued(&calls.tracer, call, owner);
             signal_natively(calls, call, owner);
             Ok(Verdict::Later)
         }
-        Some((_, owner)) => {
+        Some(GuestThread { pid: owner, .. }) => {
             // Home knows only a guest's main thread, and these signals affect the whole process anyway.
             let place = if number == nr::TKILL { 0 } else { 1 };
             arguments[place] = u64::from(owner);

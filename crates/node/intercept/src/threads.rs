@@ -3,6 +3,7 @@
 
 use afield_abi::syscalls::nr;
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::sys::signals;
 use afield_linux::Pid;
 
@@ -40,7 +41,7 @@ pub(super) fn targets_single_thread(
     }
     match guests.find_inner(Pid::new(named as u32)) {
         Some(_) if place == 1 => true,
-        Some((_, process)) => {
+        Some(GuestThread { pid: process, .. }) => {
             arguments[place] = process.into();
             false
         }

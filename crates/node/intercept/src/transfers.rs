@@ -10,6 +10,7 @@ use std::fs::File;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_link::wire::{CallHeader, HandleOp};
@@ -68,7 +69,15 @@ pub(crate) fn splice(
         if is_synthetic(call.tid, number)
             && (!calls.context.guests.are_contained() || is_on_fuse(call.tid, number))
         {
-            bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
+            bypass_page_cache(
+                calls,
+                GuestThread {
+                    tid: call.tid,
+                    pid: call.pid,
+                },
+                number,
+                false,
+            )?;
         }
         let target = (may_wait && !waits(third)).then(|| descriptors.open_file(call.tid, third));
         return target
@@ -86,7 +95,15 @@ pub(crate) fn splice(
         calls.proxies.begin_transfer(call.tid, transfer);
     }
     if source.flags & libc::O_DIRECT as u64 == 0 {
-        bypass_page_cache(calls, (call.tid, call.pid), number, false)?;
+        bypass_page_cache(
+            calls,
+            GuestThread {
+                tid: call.tid,
+                pid: call.pid,
+            },
+            number,
+            false,
+        )?;
     }
 
     // A pipe is no valid source. Waiting for its proxy would lock the target against its reader.
@@ -255,7 +272,15 @@ impl RangeCopy {
                 .with_visible_writes(is_on_fuse(call.tid, target.number));
             let transfer = transfer.limited(source.start.unwrap_or(source.file.offset), rest);
             calls.proxies.begin_transfer(call.tid, transfer);
-            bypass_page_cache(calls, (call.tid, call.pid), source.number, true)
+            bypass_page_cache(
+                calls,
+                GuestThread {
+                    tid: call.tid,
+                    pid: call.pid,
+                },
+                source.number,
+                true,
+            )
         });
         inquiry.execute_unless(prepared);
     }
@@ -306,7 +331,7 @@ fn may_fill_up(call: &InterceptedCall, target: u32) -> bool {
 /// Prepares the source, or returns the error after which programs fall back to `read`.
 fn bypass_page_cache(
     calls: &Calls,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     number: u32,
     refreshes: bool,
 ) -> Result<(), Errno> {

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use afield_context::threads;
 use afield_file_client::request::error_reply;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::holds_inode;
 use afield_link::wire::HandleOp;
 use afield_linux::kcmp::same_table;
@@ -47,8 +48,9 @@ impl DescriptorScanner {
 pub(super) fn flush(
     proxies: &Arc<Proxies>,
     unique: u64,
-    (handle, inode): (u64, u64),
-    (pid, tid): (Pid, Pid),
+    handle: u64,
+    inode: u64,
+    GuestThread { tid, pid }: GuestThread,
 ) -> Result<Outcome, Errno> {
     let (closes, duplicates, others) = {
         let register = proxies.context.guests.lock();
@@ -74,14 +76,14 @@ pub(super) fn flush(
         _ => Vec::new(),
     };
     if !duplicates && others.is_empty() {
-        close(proxies, (handle, inode), (pid, tid))?;
+        close(proxies, (handle, inode), GuestThread { tid, pid })?;
         return Ok(Outcome::Reply(done));
     }
 
     Ok(Outcome::Close(Closing {
         unique,
         file: (handle, inode),
-        caller: (pid, tid),
+        caller: GuestThread { tid, pid },
         duplicates,
         others,
     }))
@@ -94,7 +96,7 @@ pub struct Closing {
     /// The handle and the inode.
     file: (u64, u64),
     /// The process and the thread.
-    caller: (Pid, Pid),
+    caller: GuestThread,
     /// Whether the thread's own descriptors must be searched.
     duplicates: bool,
     /// The threads with another descriptor table.
@@ -126,7 +128,11 @@ impl Closing {
 }
 
 /// A program that redirects its output again and again keeps the original in one place, so that is remembered.
-fn has_duplicate(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> bool {
+fn has_duplicate(
+    proxies: &Proxies,
+    (handle, inode): (u64, u64),
+    GuestThread { tid, pid }: GuestThread,
+) -> bool {
     let exchange = |hint| {
         let mut register = proxies.context.guests.lock();
         std::mem::replace(register.process_mut(pid)?.duplicates.hint(handle)?, hint)
@@ -138,7 +144,11 @@ fn has_duplicate(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pi
     is_open
 }
 
-fn close(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> Result<(), Errno> {
+fn close(
+    proxies: &Proxies,
+    (handle, inode): (u64, u64),
+    GuestThread { tid, pid }: GuestThread,
+) -> Result<(), Errno> {
     let is_terminal = proxies
         .handles
         .get(handle)
@@ -148,7 +158,7 @@ fn close(proxies: &Proxies, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid))
         process.closed_terminal |= is_terminal;
     }
     let handles = &proxies.handles;
-    if !handles.is_seekable(handle) || !handles.mapped.keeps((handle, inode), (pid, tid)) {
+    if !handles.is_seekable(handle) || !handles.mapped.keeps(handle, inode, GuestThread { tid, pid }) {
         let send = || Operation::new(HandleOp::Close, handle).send(proxies, pid, 0);
         match is_exiting(tid) {
             true => proxies.context.writer.holding(send)?,

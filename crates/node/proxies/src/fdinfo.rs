@@ -11,6 +11,7 @@ use afield_abi::fuse::{Attributes, EntryReply, Opcode, ReadRequest};
 use afield_context::children::ChildList;
 use afield_file_client::request::{Request, attributes_reply, data_reply, error_reply};
 use afield_fuse_device::HIDDEN;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{DescriptorKind, HIDDEN_DIRECTORY, descriptor_kind};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
@@ -80,7 +81,11 @@ pub(super) struct PendingLink {
 }
 
 /// If `path` is the caller's `fdinfo` of an object that may have more lines at home, returns its handle and the node's lines.
-fn candidate(proxies: &Proxies, (tid, pid): (Pid, Pid), path: &[u8]) -> Option<(u64, Vec<u8>)> {
+fn candidate(
+    proxies: &Proxies,
+    GuestThread { tid, pid }: GuestThread,
+    path: &[u8],
+) -> Option<(u64, Vec<u8>)> {
     let (process, number) = str::from_utf8(path)
         .ok()?
         .strip_prefix("/proc/")?
@@ -143,7 +148,7 @@ pub(super) fn serve(proxies: &Arc<Proxies>, request: &Request<'_>, number: u64) 
 
     Ok(Outcome::Reply(match request.opcode {
         Opcode::Lookup => {
-            let (_, caller) = proxies
+            let GuestThread { pid: caller, .. } = proxies
                 .context
                 .guests
                 .find_inner(request.header.pid)
@@ -210,14 +215,14 @@ impl Proxies {
     pub fn follow_fdinfo(
         &self,
         unique: u64,
-        (tid, pid): (Pid, Pid),
+        GuestThread { tid, pid }: GuestThread,
         owner: Pid,
         path: &[u8],
         target: String,
     ) {
         let target = ChildList::named(&self.context, tid, owner, path)
             .map_or(target, |list| self.fdinfo.add(pid, Vec::new(), Some(list)));
-        let Some((handle, text)) = candidate(self, (tid, pid), path) else {
+        let Some((handle, text)) = candidate(self, GuestThread { tid, pid }, path) else {
             return self.reply(&data_reply(unique, &[target.as_bytes()]));
         };
 

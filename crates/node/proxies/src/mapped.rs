@@ -14,6 +14,7 @@ use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest, RequestHeader, Writ
 use afield_file_client::page_snapshots::LostSnapshot;
 use afield_file_client::request::{data_reply, error_reply};
 use afield_fuse_device::HANDLE;
+use afield_guests::GuestThread;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::{HandleOp, Variant};
 use afield_link::write_ranges;
@@ -68,7 +69,7 @@ impl MappedObjects {
     ///
     /// The deputy must keep a mapped file open. This method records `pid` in that case, so that the deputy
     /// can close the file on the final FUSE release.
-    pub(super) fn keeps(&self, (handle, inode): (u64, u64), (pid, tid): (Pid, Pid)) -> bool {
+    pub(super) fn keeps(&self, handle: u64, inode: u64, GuestThread { tid, pid }: GuestThread) -> bool {
         let has = maps(tid, inode);
         if has {
             self.kept.lock().entry(handle).or_default().push(pid);
@@ -152,14 +153,17 @@ impl MappedObjects {
 
 /// Returns the thread id and pid of the guest whose deputy serves a page fault of the session itself. The session
 /// causes one when it accesses a guest's memory, for example to restore a modified page of a private mapping.
-pub(super) fn page_reader(proxies: &Proxies, opcode: Opcode, body: &[u8]) -> Option<(Pid, Pid)> {
+pub(super) fn page_reader(proxies: &Proxies, opcode: Opcode, body: &[u8]) -> Option<GuestThread> {
     let (request, _) = ReadRequest::read_from_prefix(body).ok()?;
     if opcode != Opcode::Read || request.read_flags & READ_LOCK_OWNER != 0 {
         return None;
     }
 
     let pid = proxies.handles.get(request.handle)?.mapper;
-    Some((proxies.context.guests.leader_of(pid)?, pid))
+    Some(GuestThread {
+        tid: proxies.context.guests.leader_of(pid)?,
+        pid,
+    })
 }
 
 /// Sends home the dirty pages of a memory-mapped file when the node's kernel writes them back. The FUSE
@@ -263,8 +267,10 @@ fn maps(tid: Pid, inode: u64) -> bool {
 /// Handles home's reply to the writeback of mapped pages. If that failed, home has ended the job.
 pub(super) fn writeback_completed(
     proxies: &Proxies,
-    (pid, handle): (Pid, u64),
-    (length, waited): (usize, Option<(u64, u32)>),
+    pid: Pid,
+    handle: u64,
+    length: usize,
+    waited: Option<(u64, u32)>,
     result: i64,
 ) {
     let handles = &proxies.handles;

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use afield_abi::fuse::{ReplyHeader, RequestHeader, WriteReply};
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{Descriptor, current_call, look_up};
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
@@ -178,7 +179,7 @@ impl Transfers {
     /// Call before serving a write to a file in home's tree.
     pub(crate) fn note_request(&self, proxies: &Proxies, write: &RequestHeader) {
         if self.has_any.load(Ordering::Acquire)
-            && let Some((tid, _)) = proxies.context.guests.find_inner(write.pid)
+            && let Some(GuestThread { tid, .. }) = proxies.context.guests.find_inner(write.pid)
         {
             self.settle_requester(proxies, tid);
             if let Some(transfer) = self.by_thread.lock().get_mut(&tid) {
@@ -225,7 +226,12 @@ impl Transfers {
         self.settle(proxies, None, |tid, _| tid == caller && is_other_call());
     }
 
-    pub(super) fn settle_file(&self, proxies: &Proxies, (caller, pid): (Pid, Pid), handle: u64) {
+    pub(super) fn settle_file(
+        &self,
+        proxies: &Proxies,
+        GuestThread { tid: caller, pid }: GuestThread,
+        handle: u64,
+    ) {
         self.settle(proxies, Some(pid), |tid, transfer| {
             tid != caller && transfer.handle == handle && transfer.has_ended(tid)
         });
@@ -333,7 +339,7 @@ impl Proxies {
     }
 
     /// Settles other threads' finished transfers from `handle`, before `caller` uses its offset.
-    pub fn settle_file(&self, caller: (Pid, Pid), handle: u64) {
+    pub fn settle_file(&self, caller: GuestThread, handle: u64) {
         self.handles.transfers.settle_file(self, caller, handle);
     }
 

@@ -7,6 +7,7 @@ use afield_abi::fuse::{AttributesReply, Opcode, OpenReply, ReleaseRequest, Reque
 use afield_context::facts::{CacheEffect, FactQuery};
 use afield_file_client::request::{data_reply, error_reply};
 use afield_fuse_device::HANDLE;
+use afield_guests::GuestThread;
 use afield_guests::calls::try_current_call;
 use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
@@ -163,7 +164,7 @@ fn open_reply_with(unique: u64, handle: u64, stream: bool, flags: u32) -> Vec<u8
 pub(super) fn open_special(
     proxies: &Arc<Proxies>,
     header: &RequestHeader,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     flags: u32,
 ) -> Result<Outcome, Errno> {
     let (unique, inode) = (header.unique, header.inode);

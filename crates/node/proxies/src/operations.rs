@@ -167,7 +167,8 @@ impl Proxies {
         &self,
         handle: u64,
         read: BlockedRead,
-        (request, flags): (&[u8], u32),
+        request: &[u8],
+        flags: u32,
     ) -> Result<(), Errno> {
         let operation = Operation {
             offset: 0,

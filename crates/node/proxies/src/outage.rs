@@ -66,7 +66,7 @@ impl Proxies {
         writes.sort_unstable();
         for (unique, handle, bytes) in writes {
             let id = unique | FILE_ID;
-            self.handles.streams.spool_again(self, (handle, id), bytes, || {
+            self.handles.streams.spool_again(self, handle, id, bytes, || {
                 let write = self.take(unique)?;
                 let repetition = Operation {
                     variant: Variant::Repeated,

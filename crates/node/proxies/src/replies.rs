@@ -8,6 +8,7 @@ use afield_abi::fuse::{
 };
 use afield_context::tracer::{Correction, TracerCommand};
 use afield_file_client::request::{data_reply, error_reply};
+use afield_guests::GuestThread;
 use afield_guests::sys::{memory, signals};
 use afield_link::identity::STAT_BYTES;
 use afield_link::stream::LinkError;
@@ -40,7 +41,7 @@ pub fn replied(
     proxies.handles.terminals.note_reply(unique, request.handle);
 
     if let OperationKind::Store { length, waited } = request.kind {
-        mapped::writeback_completed(proxies, (request.pid, request.handle), (length, waited), result);
+        mapped::writeback_completed(proxies, request.pid, request.handle, length, waited, result);
         return Ok(());
     }
     if let OperationKind::FollowSeek = request.kind {
@@ -71,7 +72,13 @@ pub fn replied(
         failed(proxies, unique, &request, result, notes);
         return Ok(());
     }
-    proxies.raise_signals((request.pid, request.tid), notes);
+    proxies.raise_signals(
+        GuestThread {
+            tid: request.tid,
+            pid: request.pid,
+        },
+        notes,
+    );
     succeeded(proxies, unique, &request, result, data)
 }
 
@@ -137,7 +144,13 @@ pub(super) fn failed(proxies: &Proxies, unique: u64, request: &PendingOperation,
         proxies.handles.streams.keep_failure(request.handle, errno);
     }
     if !is_rest || notes & reply_flags::SOCKET == 0 {
-        proxies.raise_signals((request.pid, request.tid), notes);
+        proxies.raise_signals(
+            GuestThread {
+                tid: request.tid,
+                pid: request.pid,
+            },
+            notes,
+        );
     }
 
     // `tcdrain` is not restarted after a signal.
@@ -167,13 +180,7 @@ pub(super) fn succeeded(
         OperationKind::Attributes { inode, correct } | OperationKind::Statx { inode, correct } => {
             proxies.handles.record_status(request.handle, data);
             let is_extended = matches!(request.kind, OperationKind::Statx { .. });
-            return give_status(
-                proxies,
-                (unique, inode),
-                request.tid,
-                (is_extended, correct),
-                data,
-            );
+            return give_status(proxies, unique, inode, request.tid, (is_extended, correct), data);
         }
         OperationKind::Open { inode, .. } => {
             record_open(proxies, request, inode, result as u64, data.first() == Some(&1));
@@ -385,7 +392,8 @@ fn stand_in_statx(attributes: &Attributes) -> StatxReply {
 /// `struct stat`.
 pub(super) fn give_status(
     proxies: &Proxies,
-    (unique, inode): (u64, u64),
+    unique: u64,
+    inode: u64,
     tid: Pid,
     (is_extended, correct): (bool, bool),
     status: &[u8],
@@ -434,7 +442,7 @@ impl Proxies {
 impl Proxies {
     /// Sends `SIGPIPE` or `SIGXFSZ` to a guest thread if its write raised that signal at home. A FUSE
     /// reply alone would raise no signal.
-    pub fn raise_signals(&self, (pid, tid): (Pid, Pid), notes: u32) {
+    pub fn raise_signals(&self, GuestThread { tid, pid }: GuestThread, notes: u32) {
         for (signal, note) in [
             (libc::SIGPIPE, reply_flags::PIPE_SIGNAL),
             (libc::SIGXFSZ, reply_flags::SIZE_SIGNAL),

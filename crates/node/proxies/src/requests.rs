@@ -12,6 +12,7 @@ use afield_context::facts::{CacheEffect, FactQuery};
 use afield_file_client::page_snapshots::PageFill;
 use afield_file_client::request::{Request, data_reply, error_reply};
 use afield_fuse_device::{HANDLE, TRANSFER_BYTES_MAX};
+use afield_guests::GuestThread;
 use afield_guests::calls::{appends, is_status_call, mark_description_lock, try_current_call, write_flags};
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
@@ -46,7 +47,8 @@ const TERMINAL_IOCTLS: [u32; 4] = [
 pub(super) fn serve(proxies: &Arc<Proxies>, request: &Request<'_>) -> Result<Outcome, Errno> {
     let RequestHeader { unique, inode, .. } = request.header;
     let caller = proxies.context.guests.find_inner(request.header.pid);
-    let Some((tid, pid)) = caller.or_else(|| mapped::page_reader(proxies, request.opcode, request.body()))
+    let Some(GuestThread { tid, pid }) =
+        caller.or_else(|| mapped::page_reader(proxies, request.opcode, request.body()))
     else {
         return without_caller(proxies, request.opcode, &request.header, request.body());
     };
@@ -90,8 +92,11 @@ pub(super) fn serve(proxies: &Arc<Proxies>, request: &Request<'_>) -> Result<Out
             let FlushRequest { handle, .. } = request.record()?;
             // A thread that a signal has killed still shows its last call.
             proxies.handles.transfers.settle_thread(proxies, tid);
-            proxies.handles.transfers.settle_file(proxies, (tid, pid), handle);
-            closing::flush(proxies, unique, (handle, inode), (pid, tid))
+            proxies
+                .handles
+                .transfers
+                .settle_file(proxies, GuestThread { tid, pid }, handle);
+            closing::flush(proxies, unique, handle, inode, GuestThread { tid, pid })
         }
         Opcode::Release => {
             release(proxies, &request.header, request.body());
@@ -122,9 +127,14 @@ impl Call<'_> {
     /// Returns the state of an object that is about to be read or written.
     fn state_of(&self, handle: u64) -> Result<ObjectState, Errno> {
         let handles = &self.proxies.handles;
-        handles
-            .transfers
-            .settle_file(self.proxies, (self.tid, self.pid), handle);
+        handles.transfers.settle_file(
+            self.proxies,
+            GuestThread {
+                tid: self.tid,
+                pid: self.pid,
+            },
+            handle,
+        );
         handles.get(handle).ok_or(Errno::EBADF)
     }
 
@@ -162,7 +172,7 @@ impl Call<'_> {
         let correct = current_call(tid).is_some_and(|call| is_status_call(call.number));
         let is_statx = self.request.opcode == Opcode::Statx;
         if let Some(status) = proxies.handles.streams.status(handle) {
-            let given = replies::give_status(proxies, (unique, inode), tid, (is_statx, correct), &status);
+            let given = replies::give_status(proxies, unique, inode, tid, (is_statx, correct), &status);
             return given.map(|()| Outcome::Later).map_err(|_| Errno::EIO);
         }
 
@@ -227,7 +237,7 @@ impl Call<'_> {
         } = *self;
         let header = &self.request.header;
         if header.inode & HANDLE == 0 {
-            return open_special(proxies, header, (tid, pid), request.flags);
+            return open_special(proxies, header, GuestThread { tid, pid }, request.flags);
         }
 
         let handle = header.inode & !HANDLE;
@@ -417,12 +427,12 @@ impl Call<'_> {
         let goes_on = match known.kind.is_stream() {
             true => {
                 !(known.kind == ObjectKind::Terminal
-                    && super::terminals::sends_query(proxies, (tid, request.handle), data))
+                    && super::terminals::sends_query(proxies, tid, request.handle, data))
             }
             // Asynchronous writes use home's current file offset, so it must match.
             false => shared_offset && call_flags == 0 && (appends || known.is_at(request.offset as i64)),
         };
-        if write_behind(proxies, who, (self.request.header.inode, known), goes_on, data).inspect_err(keep)? {
+        if write_behind(proxies, who, self.request.header.inode, known, goes_on, data).inspect_err(keep)? {
             handles.transfers.note_write(proxies, tid, data.len() as i64);
             if !known.kind.is_stream() {
                 handles.advance(request.handle, data.len() as i64);
@@ -772,7 +782,8 @@ fn checks_standard_descriptors(tid: Pid, events: u32) -> bool {
 pub(super) fn write_behind(
     proxies: &Proxies,
     who @ (handle, _): (u64, Pid),
-    (inode, known): (u64, ObjectState),
+    inode: u64,
+    known: ObjectState,
     goes_on: bool,
     data: &[u8],
 ) -> Result<bool, Errno> {

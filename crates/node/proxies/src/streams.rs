@@ -85,7 +85,7 @@ pub struct ReadOptions {
 
 /// Tells home that a guest has read `count` bytes of the data sent ahead for a socket or pipe. `who` is the
 /// ID of that socket or pipe, and the guest's pid.
-fn consume(proxies: &Proxies, (handle, pid): (u64, Pid), count: usize) {
+fn consume(proxies: &Proxies, handle: u64, pid: Pid, count: usize) {
     let operation = Operation {
         argument: count as u64,
         ..Operation::new(HandleOp::Consume, handle)
@@ -359,7 +359,7 @@ impl Streams {
 
         if !how.peek {
             flow.await_delivery();
-            consume(proxies, (handle, pid), count);
+            consume(proxies, handle, pid, count);
         }
         Read::Some(count)
     }
@@ -452,7 +452,8 @@ impl Streams {
     pub(super) fn spool_again(
         &self,
         proxies: &Proxies,
-        (handle, id): (u64, u64),
+        handle: u64,
+        id: u64,
         bytes: usize,
         repeat: impl FnOnce() -> Option<()>,
     ) {

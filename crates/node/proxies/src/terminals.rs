@@ -135,7 +135,7 @@ pub(super) fn note_sent(proxies: &Proxies, op: HandleOp, handle: u64) {
 }
 
 /// Returns whether thread `tid` completes a query by writing `data` to a terminal. Call once for each write.
-pub(super) fn sends_query(proxies: &Proxies, (tid, handle): (Pid, u64), data: &[u8]) -> bool {
+pub(super) fn sends_query(proxies: &Proxies, tid: Pid, handle: u64, data: &[u8]) -> bool {
     // The relay of a contained job passes on what has been written before, and must not hold up the rest.
     if proxies.context.guests.are_contained() && proxies.context.guests.member(tid).is_none() {
         return false;

@@ -18,6 +18,7 @@ use afield_context::threads;
 use afield_context::tracer::{Correction, TracerCommand};
 use afield_file_client::request::{data_reply, error_reply};
 use afield_fuse_device::TRANSFER_BYTES_MAX;
+use afield_guests::GuestThread;
 use afield_guests::calls::{appends, write_flags};
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::credentials::{self, UNLIMITED};
@@ -110,7 +111,7 @@ impl Writer {
     ) -> Result<bool, Failure> {
         loop {
             let sender = self.follow_job(proxies)?;
-            let (count, is_restarted) = self.write_piece(proxies, (sender, events), data)?;
+            let (count, is_restarted) = self.write_piece(proxies, sender, events, data)?;
             *done += count as u32;
             data = &data[count..];
 
@@ -151,17 +152,19 @@ impl Writer {
     fn write_piece(
         &self,
         proxies: &Proxies,
-        (sender, events): (Sender<Event>, &Receiver<Event>),
+        sender: Sender<Event>,
+        events: &Receiver<Event>,
         data: &[u8],
     ) -> Result<(usize, bool), Failure> {
         let handle = self.request.handle;
         let known = proxies.handles.get(handle).ok_or(Errno::EBADF)?;
-        let goes_on = !(known.kind == ObjectKind::Terminal
-            && terminals::sends_query(proxies, (self.tid, handle), data));
+        let goes_on =
+            !(known.kind == ObjectKind::Terminal && terminals::sends_query(proxies, self.tid, handle, data));
         if write_behind(
             proxies,
             (handle, self.pid),
-            (self.header.inode, known),
+            self.header.inode,
+            known,
             goes_on,
             data,
         )? {
@@ -194,7 +197,13 @@ impl Writer {
                         Some(count) => Ok((count.min(data.len()), true)),
                         None if result < 0 => Err(Failure(result, notes)),
                         None => {
-                            proxies.raise_signals((self.pid, self.tid), notes);
+                            proxies.raise_signals(
+                                GuestThread {
+                                    tid: self.tid,
+                                    pid: self.pid,
+                                },
+                                notes,
+                            );
                             Ok((data.len().min(result as usize), false))
                         }
                     };
@@ -224,7 +233,13 @@ impl Writer {
                     .streams
                     .keep_failure(pending.handle, replies::errno_of(result));
                 if notes & reply_flags::SOCKET == 0 {
-                    proxies.raise_signals((self.pid, self.tid), notes);
+                    proxies.raise_signals(
+                        GuestThread {
+                            tid: self.tid,
+                            pid: self.pid,
+                        },
+                        notes,
+                    );
                 }
             }
         }

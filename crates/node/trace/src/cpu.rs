@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use afield_abi::native_flags;
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_image::{IllegalInstruction, Origin};
 use afield_link::control::CpuNeed;
 use afield_linux::Pid;
@@ -41,7 +42,7 @@ impl CpuRequests {
                 let origin = Origin::of(tid).cpu.features;
                 return self.retry_elsewhere(
                     tracees,
-                    (tid, pid),
+                    GuestThread { tid, pid },
                     address,
                     CpuNeed::Instruction { address, origin },
                 );
@@ -55,7 +56,7 @@ impl CpuRequests {
     pub fn retry_elsewhere(
         &mut self,
         tracees: &mut Tracees,
-        (tid, pid): (Pid, Pid),
+        GuestThread { tid, pid }: GuestThread,
         address: u64,
         need: CpuNeed,
     ) -> bool {

@@ -19,6 +19,7 @@ use std::time::Instant;
 use afield_context::Context;
 use afield_context::children::record_child;
 use afield_context::facts::Inheritance;
+use afield_guests::GuestThread;
 use afield_guests::quota::{Quota, QuotaPermit, limit_message};
 use afield_guests::read_inner;
 use afield_guests::sys::{process, signals};
@@ -126,12 +127,19 @@ impl Forks {
     /// Handles the seccomp stop of a call that creates a thread or process. Returns false, with the thread still
     /// stopped, if only home can execute the call.
     #[must_use]
-    pub fn begin(&mut self, tracees: &mut Tracees, (tid, parent): (Pid, Pid), registers: Registers) -> bool {
+    pub fn begin(
+        &mut self,
+        tracees: &mut Tracees,
+        GuestThread { tid, pid: parent }: GuestThread,
+        registers: Registers,
+    ) -> bool {
         match clone_arguments::read(tid, &registers) {
             Err(error) => fail(tracees, tid, &registers, error),
             Ok(arguments) if clone_arguments::is_thread(&arguments) => tracees.resume(tid, Resume::Run(0)),
             Ok(arguments) if clone_arguments::needs_home(&arguments) => return false,
-            Ok(arguments) => self.begin_process(tracees, (tid, parent), registers, arguments),
+            Ok(arguments) => {
+                self.begin_process(tracees, GuestThread { tid, pid: parent }, registers, arguments)
+            }
         }
         true
     }
@@ -139,7 +147,7 @@ impl Forks {
     fn begin_process(
         &mut self,
         tracees: &mut Tracees,
-        (tid, parent): (Pid, Pid),
+        GuestThread { tid, pid: parent }: GuestThread,
         registers: Registers,
         arguments: CloneArguments,
     ) {
@@ -277,7 +285,7 @@ impl Forks {
 
         let is_sibling = has_flag(&arguments, libc::CLONE_PARENT);
         if !is_sibling {
-            record_child(&self.context, (tid, parent), pid);
+            record_child(&self.context, GuestThread { tid, pid: parent }, pid);
         }
         supervisor.record_fork(parent, pid, (!is_sibling).then_some(arguments.exit_signal as i32));
         if has_flag(&arguments, libc::CLONE_PIDFD) {

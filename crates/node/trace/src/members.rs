@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use afield_context::{Context, threads};
+use afield_guests::GuestThread;
 use afield_guests::sys::process;
 use afield_guests::sys::seccomp::Answer;
 use afield_linux::{Errno, Pid, ptrace};
@@ -266,7 +267,13 @@ impl MemberStops {
             log_failure(
                 tid,
                 "correcting a result",
-                self.apply(fixup, (event.tid, member.guest)),
+                self.apply(
+                    fixup,
+                    GuestThread {
+                        tid: event.tid,
+                        pid: member.guest,
+                    },
+                ),
             );
         }
 
@@ -285,7 +292,7 @@ impl MemberStops {
         Ok(())
     }
 
-    fn apply(&self, mut fixup: Fixup, ids @ (tid, _): (Pid, Pid)) -> io::Result<()> {
+    fn apply(&self, mut fixup: Fixup, ids @ GuestThread { tid, .. }: GuestThread) -> io::Result<()> {
         fixup.apply(&self.context, &self.tree, ids)?;
 
         // After a reply for which the thread did not wait, the stop may have interrupted any call.

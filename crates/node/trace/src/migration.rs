@@ -241,7 +241,8 @@ impl Migrations {
         &self,
         pid: Pid,
         image: Image,
-        (files, closed): (&[i32], &[u32]),
+        files: &[i32],
+        closed: &[u32],
     ) -> Result<Restore, Refusal> {
         let leader = self.leader(pid).ok_or("it was killed")?;
         self.context.guests.inject(pid, || {
@@ -285,7 +286,8 @@ impl Migrations {
     /// next one, whose other end is returned.
     pub fn begin_forked(
         &self,
-        (pid, image): (Pid, Image),
+        pid: Pid,
+        image: Image,
         template: &Template,
         channel: u32,
     ) -> Result<(Restore, OwnedFd), Refusal> {

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{DescriptorKind, descriptor_kind, has_queued_descriptors};
 use afield_guests::sys::memory;
 use afield_image::transfers::{Remainder, Transfer};
@@ -44,7 +45,7 @@ impl PartialWrite {
     pub fn plan(
         context: &Context,
         proxies: &Arc<Proxies>,
-        (tid, pid): (Pid, Pid),
+        GuestThread { tid, pid }: GuestThread,
         filters: Filters,
         registers: Registers,
     ) -> io::Result<Option<Box<Injection>>> {

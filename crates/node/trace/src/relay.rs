@@ -1,5 +1,6 @@
 //! Makes signals from home pending for guests. Unlike their delivery, this needs no ptrace and runs on any thread.
 
+use afield_guests::GuestThread;
 use afield_guests::Guests;
 use afield_guests::sys::signals::{self, INFO_BYTES, State, bit};
 use afield_linux::Pid;
@@ -41,7 +42,9 @@ impl Handle {
                 return false;
             }
         };
-        !is_dropped(&self.context.guests, leader, signal) && is_new() && self.queue((pid, leader), siginfo)
+        !is_dropped(&self.context.guests, leader, signal)
+            && is_new()
+            && self.queue(GuestThread { tid: leader, pid }, siginfo)
     }
 
     /// Lets the signal described by `info` reach guest `pid` even if it has no sender pid.
@@ -60,7 +63,7 @@ impl Handle {
         let leader = self.context.guests.leader_of(pid);
         if let Some(leader) = leader
             && !is_dropped(&self.context.guests, leader, siginfo[0].into())
-            && self.queue((pid, leader), siginfo)
+            && self.queue(GuestThread { tid: leader, pid }, siginfo)
         {
             self.report_pending(pid, siginfo);
         }
@@ -71,7 +74,7 @@ impl Handle {
         self.send(Order::Signalled { pid, info });
     }
 
-    fn queue(&self, (pid, leader): (Pid, Pid), siginfo: &[u8; INFO_BYTES]) -> bool {
+    fn queue(&self, GuestThread { tid: leader, pid }: GuestThread, siginfo: &[u8; INFO_BYTES]) -> bool {
         let signal = siginfo[0].into();
         let value = self.siginfos.store(pid, signal, siginfo);
         let mark = signals::queued_info(signal, value);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use afield_context::Context;
 use afield_context::tracer::Correction;
+use afield_guests::GuestThread;
 use afield_linux::arch::{Call, nr};
 use afield_linux::inject::Injector;
 use afield_linux::{Errno, Pid, ptrace};
@@ -35,7 +36,7 @@ impl Fixup {
         &mut self,
         context: &Context,
         tree: &Tree,
-        ids @ (tid, _): (Pid, Pid),
+        ids @ GuestThread { tid, .. }: GuestThread,
     ) -> io::Result<Option<Box<Injection>>> {
         if std::mem::take(&mut self.restart) {
             restarts::allow_restart(tid)?;
@@ -148,7 +149,7 @@ impl Fixups {
     fn apply(&mut self, tid: Pid, thread: &mut Thread) -> io::Result<()> {
         if let Some(fixup) = self.threads.get_mut(&tid) {
             thread.completion = fixup
-                .apply(&self.context, &self.tree, (tid, thread.pid))?
+                .apply(&self.context, &self.tree, GuestThread { tid, pid: thread.pid })?
                 .or(thread.completion.take());
         }
         Ok(())
@@ -169,7 +170,7 @@ impl Fixups {
             thread.completion = PartialWrite::plan(
                 &self.context,
                 &self.proxies,
-                (tid, thread.pid),
+                GuestThread { tid, pid: thread.pid },
                 filters,
                 registers,
             )?;

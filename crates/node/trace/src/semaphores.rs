@@ -7,6 +7,7 @@
 use std::io;
 
 use afield_abi::semaphore::placeholder_handle;
+use afield_guests::GuestThread;
 use afield_guests::sys::signals::info;
 use afield_link::control::CpuNeed;
 use afield_linux::arch::{Registers, page_bytes};
@@ -88,7 +89,7 @@ pub(crate) fn finish(
     if let Some(registers) = registers {
         ptrace::set_registers(tid, registers)?;
         tracees.resume(tid, Resume::Run(0));
-    } else if !requests.retry_elsewhere(tracees, (tid, pid), instruction, CpuNeed::Semaphore) {
+    } else if !requests.retry_elsewhere(tracees, GuestThread { tid, pid }, instruction, CpuNeed::Semaphore) {
         tracees.resume(tid, Resume::Run(libc::SIGBUS));
     }
     Ok(())

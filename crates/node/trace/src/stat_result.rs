@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use afield_abi::fuse::Statx;
 use afield_context::Context;
 use afield_fuse_device::OWN_DEVICES;
+use afield_guests::GuestThread;
 use afield_guests::sys::memory;
 use afield_link::identity::{STAT_BYTES, STAT_MOUNT, merged_inode};
 use afield_linux::Pid;
@@ -139,7 +140,7 @@ pub fn encode_status(
 pub(crate) fn correct(
     context: &Context,
     tree: &Tree,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     registers: &Registers,
     at_home: Option<[u8; STAT_BYTES]>,
 ) -> io::Result<()> {

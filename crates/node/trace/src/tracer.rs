@@ -12,6 +12,7 @@ use afield_abi::syscalls::CLONE3_AT_HOME;
 use afield_abi::usage::Usage;
 use afield_context::tracer::Correction;
 use afield_context::{Context, receipts};
+use afield_guests::GuestThread;
 use afield_guests::contained::{Job, ToInit};
 use afield_guests::quota::{Quota, QuotaPermit};
 use afield_guests::sys::seccomp::Answer;
@@ -493,7 +494,7 @@ impl Tracer {
                 self.file_limits.write_call(&self.proxies, tid, pid, call)
             }
             _ => {
-                if self.forks.begin(tracees, (tid, pid), registers) {
+                if self.forks.begin(tracees, GuestThread { tid, pid }, registers) {
                     return Ok(());
                 }
                 // The filter itself sends such a `clone` to the listener, so this is a `clone3`.

@@ -252,7 +252,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     supervisor.tracer.run(move |tracer| {
         tracer
             .migrations
-            .begin_restore(pid, image, (&files, &closed_on_execve))
+            .begin_restore(pid, image, &files, &closed_on_execve)
     })?
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use afield_context::Context;
 use afield_descriptors::open_files;
 use afield_fuse_device::{HANDLE, RESERVED_BITS};
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{Descriptor, is_directory, look_up};
 use afield_guests::sys::seccomp::Answer;
 use afield_intercept::Calls;
@@ -36,7 +37,7 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn promote_descriptors(
     calls: &Arc<Calls>,
     promotions: &Arc<Promotions>,
-    (pid, leader): (Pid, Pid),
+    GuestThread { tid: leader, pid }: GuestThread,
 ) -> Result<(), Refusal> {
     // With one table, every descriptor would count as shared.
     if calls
@@ -53,7 +54,7 @@ pub(super) fn promote_descriptors(
         &calls.tree,
         &calls.proxies,
         &calls.installer,
-        (pid, leader),
+        GuestThread { tid: leader, pid },
     )? == SharedDescriptors::default()
     {
         return Ok(());
@@ -68,7 +69,7 @@ pub(super) fn promote_descriptors(
         &calls.tree,
         &calls.proxies,
         &calls.installer,
-        (pid, leader),
+        GuestThread { tid: leader, pid },
     )?;
     if common == SharedDescriptors::default() {
         let _ = waiting.listener.answer(waiting.notification, Answer::Result(0));
@@ -77,7 +78,7 @@ pub(super) fn promote_descriptors(
     let (sender, given) = channel();
     // The receiver may have timed out.
     let then = move |result| drop(sender.send(result));
-    promote_shared(calls, promotions, (pid, waiting), common, Box::new(then));
+    promote_shared(calls, promotions, pid, waiting, common, Box::new(then));
     match given.recv_timeout(PROMOTION_TIMEOUT) {
         Ok(result) => result.map_err(|refusal| Refusal {
             why: format!(
@@ -150,7 +151,8 @@ fn force(tracer: &Handle, pid: Pid) -> Result<Option<BlockedThread>, Refusal> {
 fn is_unlinked(
     context: &Context,
     tree: &Tree,
-    (leader, number): (Pid, u32),
+    leader: Pid,
+    number: u32,
     link: &[u8],
 ) -> std::io::Result<bool> {
     match UncertainName::of(tree, leader, &format!("fd/{number}")) {
@@ -165,7 +167,7 @@ fn find(
     tree: &Tree,
     proxies: &Proxies,
     installer: &Installer,
-    (pid, leader): (Pid, Pid),
+    GuestThread { tid: leader, pid }: GuestThread,
 ) -> std::io::Result<SharedDescriptors> {
     let mut common = SharedDescriptors::default();
     let others = OtherGuests::new(
@@ -180,7 +182,7 @@ fn find(
     // An object with unknown holders cannot be promoted, and postpones the move when the guest is captured.
     let is_shared = |number, class| matches!(others.holders(number, class), Holders::Some(_));
 
-    let leaves = leaves_behind(context, tree, proxies, (pid, leader));
+    let leaves = leaves_behind(context, tree, proxies, GuestThread { tid: leader, pid });
     for (number, link) in descriptors_of(leader)?.filter(|(number, _)| !leaves(*number)) {
         match FileClass::of(&link) {
             FileClass::Memfd => common.own.push(number),
@@ -188,7 +190,7 @@ fn find(
                 let is_path =
                     || look_up(leader, number).is_some_and(|file| file.flags & libc::O_PATH as u64 != 0);
                 if let Some(node) = inode_of(tree, leader, number)
-                    && (is_unlinked(context, tree, (leader, number), &link)?
+                    && (is_unlinked(context, tree, leader, number, &link)?
                         || locked_file(tree, installer, pid, number)?.is_some()
                         || !is_path() && is_shared(number, FileClass::File))
                 {
@@ -314,9 +316,9 @@ pub(super) fn leaves_behind(
     context: &Context,
     tree: &Tree,
     proxies: &Proxies,
-    (pid, leader): (Pid, Pid),
+    GuestThread { tid: leader, pid }: GuestThread,
 ) -> impl Fn(u32) -> bool {
-    let deferred = super::sharing::deferred(context, tree, (pid, leader));
+    let deferred = super::sharing::deferred(context, tree, GuestThread { tid: leader, pid });
     let executes = {
         let register = context.guests.lock();
         register

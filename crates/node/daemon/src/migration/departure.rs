@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use afield_context::Context;
 use afield_fuse_server::drain_requests;
 use afield_fuse_server::mapped;
+use afield_guests::GuestThread;
 use afield_guests::sys::credentials;
 use afield_image::{Image, Pages, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
@@ -249,14 +250,18 @@ fn leave(
     if let Some(parent) = parent {
         waits::defer_to_home(&supervisor.calls, parent);
     }
-    common::promote_descriptors(&supervisor.calls, &supervisor.sockets.promotions, (pid, leader))?;
+    common::promote_descriptors(
+        &supervisor.calls,
+        &supervisor.sockets.promotions,
+        GuestThread { tid: leader, pid },
+    )?;
     // Exclude other operations that pause guests or replace descriptors until the capture is done.
     let turn = acquire_guard(&supervisor.calls, &supervisor.sockets.promotions, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     let sleepers = Arc::new(SleepSamples::sample(leader));
     pause_guest(&turn, pid)?;
-    let mut image = capture(&supervisor.calls, (pid, leader), &sleepers)?;
-    sharing::check_address_space(&supervisor.context.guests, (pid, leader))?;
+    let mut image = capture(&supervisor.calls, GuestThread { tid: leader, pid }, &sleepers)?;
+    sharing::check_address_space(&supervisor.context.guests, GuestThread { tid: leader, pid })?;
     // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
     if supervisor.tree.has_mappings() {
         mapped::flush(&moves.files, None);
@@ -268,7 +273,7 @@ fn leave(
         &supervisor.proxies,
         &moves.files,
         &supervisor.descriptors.installer,
-        (pid, leader),
+        GuestThread { tid: leader, pid },
         &mut image,
     )?;
     let pages = match precopy.take() {
@@ -278,7 +283,7 @@ fn leave(
     let mut described = guest.describe(&supervisor.proxies, &image, open)?;
     described
         .sharers
-        .extend(sharing::is_involved(&supervisor.context, (pid, leader)).then_some(pid));
+        .extend(sharing::is_involved(&supervisor.context, GuestThread { tid: leader, pid }).then_some(pid));
     drop(turn);
     Ok((described, pages, image))
 }
@@ -296,7 +301,7 @@ pub(super) fn pause_guest(turn: &QuiesceGuard, pid: Pid) -> Result<(), Refusal> 
 /// restarted.
 pub(super) fn capture(
     calls: &Calls,
-    (pid, leader): (Pid, Pid),
+    GuestThread { tid: leader, pid }: GuestThread,
     sleepers: &Arc<SleepSamples>,
 ) -> Result<Image, Refusal> {
     let until = Instant::now() + PAUSE_TIMEOUT;

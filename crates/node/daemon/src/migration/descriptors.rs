@@ -13,6 +13,7 @@ use afield_context::Context;
 use afield_descriptors::open_files::{self, refuse};
 use afield_fuse_device::{HANDLE, HIDDEN, PROC, SPECIAL};
 use afield_fuse_server::FuseServer;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Binding, Image};
@@ -67,14 +68,14 @@ pub fn describe_table(
     proxies: &Proxies,
     server: &FuseServer,
     installer: &Installer,
-    (pid, leader): (Pid, Pid),
+    GuestThread { tid: leader, pid }: GuestThread,
     image: &mut Image,
 ) -> Result<Table, Refusal> {
     open_files::check_table(leader, context.guests.leaders())?;
     proxies.settle_process(pid);
 
     let mut numbers = proc::descriptors(leader)?;
-    let leaves = leaves_behind(context, tree, proxies, (pid, leader));
+    let leaves = leaves_behind(context, tree, proxies, GuestThread { tid: leader, pid });
     numbers.retain(|number| !leaves(*number));
     let mut table = Table::default();
     // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
@@ -192,7 +193,7 @@ pub fn describe_table(
                         Inherited::Duplicate { number: of }
                     }
                     None => {
-                        let object = kernel_file(pid, (number, &text), &file, image)?;
+                        let object = kernel_file(pid, number, &text, &file, image)?;
                         kernel_files.push(Descriptor {
                             number,
                             object: object.clone(),
@@ -331,7 +332,8 @@ impl LocalDescriptor {
 /// descriptor refers to the same path on the target node.
 fn kernel_file(
     pid: Pid,
-    (number, link): (u32, &[u8]),
+    number: u32,
+    link: &[u8],
     file: &descriptors::Descriptor,
     image: &mut Image,
 ) -> Result<Inherited, Refusal> {

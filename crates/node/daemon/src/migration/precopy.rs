@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
+use afield_guests::GuestThread;
 use afield_image::{Image, SleepSamples, Throttle, Tracking};
 use afield_intercept::sockets::promotion::acquire_guard;
 use afield_link::migration::{MovedGuest, Refusal};
@@ -113,7 +114,10 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
     common::promote_descriptors(
         &supervisor.calls,
         &supervisor.sockets.promotions,
-        (pid, guest.leader),
+        GuestThread {
+            tid: guest.leader,
+            pid,
+        },
     )?;
     let track = |image: Image| {
         supervisor
@@ -124,7 +128,15 @@ fn begin(moves: &Moves, pid: Pid) -> Result<(MovedGuest, u64, Tracking), Refusal
     let (tracking, image) = tracked?;
     let tracking = tracking?;
     if image.files.iter().any(|file| file.memory)
-        && !super::sharing::deferred(&supervisor.context, &supervisor.tree, (pid, guest.leader)).is_empty()
+        && !super::sharing::deferred(
+            &supervisor.context,
+            &supervisor.tree,
+            GuestThread {
+                tid: guest.leader,
+                pid,
+            },
+        )
+        .is_empty()
     {
         return Err(Refusal::new("it has descriptors of shared memory"));
     }
@@ -150,7 +162,7 @@ fn while_stopped<T>(moves: &Moves, pid: Pid, work: impl FnOnce(Image) -> T) -> R
     let sleepers = Arc::new(SleepSamples::sample(leader));
     let begun = Instant::now();
     let result = pause_guest(&turn, pid)
-        .and_then(|()| capture(&supervisor.calls, (pid, leader), &sleepers))
+        .and_then(|()| capture(&supervisor.calls, GuestThread { tid: leader, pid }, &sleepers))
         .map(work);
     drop(turn);
     stay(moves, pid);

@@ -88,7 +88,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     {
         let task = Task::Fork(Box::new(spawn.clone()), Arc::clone(&sibling.template));
         match arrival::start(moves, pid, task) {
-            Ok(()) => return prepare_forked(moves, (spawn, image, &mapped), first, (heap, sibling)),
+            Ok(()) => return prepare_forked(moves, spawn, image, &mapped, first, (heap, sibling)),
             Err(refusal) => debug!("{pid} is not forked from its sibling: {refusal}"),
         }
     }
@@ -121,7 +121,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     sharing::note_mapped(&supervisor.proxies, &moves.files, pid, &mapped)?;
     let restore = supervisor
         .tracer
-        .run(move |tracer| tracer.migrations.begin_restore(pid, image, (&files, &[])))?;
+        .run(move |tracer| tracer.migrations.begin_restore(pid, image, &files, &[]))?;
     let precopy = Precopy {
         spawn,
         seekable,
@@ -137,7 +137,9 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
 /// Gives a fork of a sibling's template the guest's mappings. Its descriptors stay below `limit`.
 fn prepare_forked<'a>(
     moves: &Moves,
-    (spawn, image, mapped): (Spawn, Image, &[Inherited]),
+    spawn: Spawn,
+    image: Image,
+    mapped: &[Inherited],
     limit: u32,
     (mut heap, sibling): (Option<Heap<'a>>, Arc<Sibling>),
 ) -> Result<(Restore, Precopy<'a>), Refusal> {
@@ -147,7 +149,7 @@ fn prepare_forked<'a>(
     let program = first.checked_add(image.executable).map(u32::cast_signed);
     let template = Arc::clone(&sibling.template);
     let (restore, channel) =
-        tracer.run(move |tracer| tracer.migrations.begin_forked((pid, image), &template, number))??;
+        tracer.run(move |tracer| tracer.migrations.begin_forked(pid, image, &template, number))??;
 
     let files = (3..).zip(mapped.iter().cloned());
     let files = files.map(|(number, object)| Descriptor { number, object });

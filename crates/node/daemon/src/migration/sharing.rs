@@ -7,6 +7,7 @@ use std::sync::Arc;
 use afield_context::Context;
 use afield_fuse_device::HANDLE;
 use afield_fuse_server::{FuseServer, mapped};
+use afield_guests::GuestThread;
 use afield_guests::{Guests, descriptors};
 use afield_image::{Image, MappedFile, Pages};
 use afield_link::migration::Refusal;
@@ -75,7 +76,10 @@ pub fn sharers(guests: &Guests, seeds: &[Pid]) -> Sharers {
 }
 
 /// Checks that a stopped guest has an address space of its own.
-pub(super) fn check_address_space(guests: &Guests, (pid, leader): (Pid, Pid)) -> Result<(), Refusal> {
+pub(super) fn check_address_space(
+    guests: &Guests,
+    GuestThread { tid: leader, pid }: GuestThread,
+) -> Result<(), Refusal> {
     let others = guests
         .leaders()
         .into_iter()
@@ -85,7 +89,7 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (Pid, Pid)) ->
 
 /// Returns true if a departing guest may share memory with other guests. The target node then needs a
 /// description of that memory, which [`describe`] builds.
-pub(super) fn is_involved(context: &Context, (pid, leader): (Pid, Pid)) -> bool {
+pub(super) fn is_involved(context: &Context, GuestThread { tid: leader, pid }: GuestThread) -> bool {
     takes_part(&context.guests, pid) && may_share(leader)
 }
 
@@ -101,8 +105,12 @@ fn carried<'a>(tree: &Tree, survey: &'a Survey, pid: Pid) -> Vec<&'a OpenFile> {
 
 /// Returns a migrating guest's descriptors that refer to shared memory. They are sent to the target machine
 /// after the other descriptors, once every guest sharing the memory has stopped (see [`describe`]).
-pub(super) fn deferred(context: &Context, tree: &Tree, (pid, leader): (Pid, Pid)) -> Vec<u32> {
-    if !is_involved(context, (pid, leader)) {
+pub(super) fn deferred(
+    context: &Context,
+    tree: &Tree,
+    GuestThread { tid: leader, pid }: GuestThread,
+) -> Vec<u32> {
+    if !is_involved(context, GuestThread { tid: leader, pid }) {
         return Vec::new();
     }
     let survey = survey(&context.guests, &[pid]).unwrap_or_default();

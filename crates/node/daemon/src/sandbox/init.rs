@@ -50,7 +50,7 @@ pub(super) fn stage(
     session_end: SessionEnd,
     (has_account, contained): (bool, Option<&Terms>),
 ) -> Result<(), SandboxError> {
-    match enter(hello, loan, session, &channel, (has_account, contained)) {
+    match enter(hello, loan, session, &channel, has_account, contained) {
         Ok((devices, mut errors)) => {
             drop(channel);
             // The name is only informational.
@@ -79,7 +79,8 @@ fn enter(
     loan: &Loan,
     session: Pid,
     mut channel: &UnixStream,
-    (has_account, contained): (bool, Option<&Terms>),
+    has_account: bool,
+    contained: Option<&Terms>,
 ) -> Result<(Vec<OwnedFd>, UnixStream), SandboxError> {
     // The session writes the id maps first.
     let mut go = [0; 1];

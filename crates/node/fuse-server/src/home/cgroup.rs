@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use afield_abi::fuse::{EntryReply, Opcode, OpenReply, ReadRequest, ReleaseRequest, open_reply_flag};
 use afield_context::facts::FactQuery;
 use afield_file_client::request::{Request, attributes_reply, data_reply};
+use afield_guests::GuestThread;
 use afield_guests::descriptors::current_call;
 use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::nr;
@@ -88,7 +89,7 @@ impl LimitFiles {
     }
 
     /// Records home's reply to the lookup of `file` in `directory`.
-    pub(super) fn looked_up(&self, (directory, file): (u64, LimitFile), entry: Option<EntryReply>) {
+    pub(super) fn looked_up(&self, directory: u64, file: LimitFile, entry: Option<EntryReply>) {
         let mut lookups = self.lookups.lock();
         lookups.retain(|known| (known.directory, known.file) != (directory, file));
         if lookups.len() == LOOKUPS_MAX {
@@ -109,7 +110,7 @@ impl LimitFiles {
     /// Starts tracking a cgroup limit file that thread `inner` has opened. Does nothing unless home's `reply`
     /// identifies the file as one. The file is set to bypass the page cache, so that the node can answer every
     /// read with its own limits.
-    pub(super) fn opened(&self, server: &FuseServer, (inode, inner): (u64, Pid), reply: &mut OpenReply) {
+    pub(super) fn opened(&self, server: &FuseServer, inode: u64, inner: Pid, reply: &mut OpenReply) {
         let Some(file) = LimitFile::from_code(std::mem::take(&mut reply.backing)) else {
             return;
         };
@@ -117,7 +118,7 @@ impl LimitFiles {
         self.open.lock().insert(reply.handle, (file, String::new()));
 
         if let Some((Lookup { directory, .. }, _)) = self.lookup_of(inode)
-            && let Some((_, pid)) = server.context.guests.find_inner(inner)
+            && let Some(GuestThread { pid, .. }) = server.context.guests.find_inner(inner)
             && server
                 .context
                 .facts
@@ -172,7 +173,7 @@ impl LimitFiles {
         let is_it = |known: &Lookup| (known.directory, known.file) == (directory, file);
         let known = self.lookups.lock().iter().copied().find(is_it);
         let known = known
-            .filter(|_| member(server, request, directory).is_some_and(|(tid, _)| opens_for_reading(tid)));
+            .filter(|_| member(server, request, directory).is_some_and(|guest| opens_for_reading(guest.tid)));
         if let Some(entry) = known.and_then(|known| known.entry)
             && let Some(reply) = server.tree.client().repeat_lookup(&request.header, &entry)
         {
@@ -191,7 +192,7 @@ impl LimitFiles {
 
     fn open_behind(&self, server: &Arc<FuseServer>, request: &Request<'_>) -> Option<Vec<u8>> {
         let (known, _) = self.lookup_of(request.header.inode)?;
-        let (_, pid) = member(server, request, known.directory)?;
+        let GuestThread { pid, .. } = member(server, request, known.directory)?;
         let open = || step(server, Sending::Now, |client| client.open_behind(request, pid));
         let handle = server.tree.try_shortcut(Shortcut::LimitFiles, open)?;
 
@@ -239,14 +240,14 @@ pub(super) fn sought_by(request: &Request<'_>) -> Option<(u64, LimitFile)> {
 }
 
 /// Returns the calling thread and its process if that is known to be in or below the cgroup `directory`.
-fn member(server: &FuseServer, request: &Request<'_>, directory: u64) -> Option<(Pid, Pid)> {
-    let (tid, pid) = server.context.guests.find_inner(request.header.pid)?;
+fn member(server: &FuseServer, request: &Request<'_>, directory: u64) -> Option<GuestThread> {
+    let GuestThread { tid, pid } = server.context.guests.find_inner(request.header.pid)?;
     server.context.facts.get(pid, FactQuery::Cgroup(directory))?;
     server
         .tree
         .cached()
         .uses(Shortcut::LimitFiles)
-        .then_some((tid, pid))
+        .then_some(GuestThread { tid, pid })
 }
 
 fn opens_for_reading(tid: Pid) -> bool {

@@ -12,6 +12,7 @@ use afield_file_client::request::{Request, error_reply, header_of};
 use afield_file_client::{Client, Context, Event, Question, Treatment};
 use afield_fuse_device::turns::Ticket;
 use afield_fuse_device::write_coalescing::WriteCoalescer;
+use afield_guests::GuestThread;
 use afield_link::shortcuts::Shortcut;
 use afield_link::stream::LinkError;
 use afield_linux::{Errno, Pid};
@@ -241,7 +242,7 @@ fn reply(server: &FuseServer, reply: Vec<u8>, treatment: Treatment) {
         | Treatment::ExecuteAtHome(thread)
         | Treatment::FileSystem { thread, .. } => thread,
     };
-    let Some((tid, _)) = (inner != Pid::NONE)
+    let Some(GuestThread { tid, .. }) = (inner != Pid::NONE)
         .then(|| server.context.guests.find_inner(inner))
         .flatten()
     else {

@@ -24,6 +24,7 @@ use afield_file_client::request::{Request, data_reply};
 use afield_file_client::{Caller, Client, Context, Question};
 use afield_fuse_device::connections::Connections;
 use afield_fuse_device::kernel_cache::Invalidation;
+use afield_guests::GuestThread;
 use afield_guests::calls::mark_description_lock;
 use afield_linux::{Errno, Pid};
 use afield_proxies::Outcome;
@@ -89,7 +90,7 @@ impl Home {
     fn caller(&self, server: &FuseServer, request: &Request<'_>) -> Option<(Pid, Caller)> {
         // `RELEASE` has no caller, and searching for one would visit every thread.
         let inner = Some(request.header.pid).filter(|inner| *inner != Pid::NONE)?;
-        let (tid, pid) = server.context.guests.find_inner(inner)?;
+        let GuestThread { tid, pid } = server.context.guests.find_inner(inner)?;
         if request.opcode == Opcode::Flush && self.replacing.lock().contains(&pid) {
             return None;
         }
@@ -116,15 +117,17 @@ impl Home {
             return Ok(Some(outcome));
         }
 
-        let caller = tid.zip(context.caller.map(|caller| caller.pid));
+        let caller = tid
+            .zip(context.caller)
+            .map(|(tid, caller)| GuestThread { tid, pid: caller.pid });
         if let Some(outcome) =
             self.shared_directories
-                .intercept(server, request, caller.map(|(_, pid)| pid))?
+                .intercept(server, request, caller.map(|caller| caller.pid))?
         {
             return Ok(Some(outcome));
         }
         let is_contained = server.context.guests.are_contained();
-        if let Some((tid, pid)) = caller.filter(|_| is_contained)
+        if let Some(GuestThread { tid, pid }) = caller.filter(|_| is_contained)
             && let Some(outcome) = contained::answer(server, request, tid, pid)?
         {
             return Ok(Some(outcome));
@@ -135,7 +138,8 @@ impl Home {
                 if dev::has_no_terminal(server, request, caller) {
                     return Err(Errno::ENXIO);
                 }
-                if let Some(reply) = caller.and_then(|(_, pid)| proc::look_up_own(server, request, pid)) {
+                if let Some(reply) = caller.and_then(|caller| proc::look_up_own(server, request, caller.pid))
+                {
                     return Ok(Some(Outcome::Reply(reply)));
                 }
                 context.note = Note::for_lookup(server, request);

@@ -68,14 +68,14 @@ fn edit(server: &Arc<FuseServer>, mut awaited: Awaited, reply: &mut HomeReply) -
             );
         }
         (_, error, Some(Note::LimitFile(file))) if error == -libc::ENOENT => {
-            limit_files.looked_up((awaited.inode, file), None);
+            limit_files.looked_up(awaited.inode, file, None);
         }
         (_, 0, Some(Note::Merge(read))) => {
             reply.bytes = data_reply(reply.unique, &[&proc::merged(server, &read, reply.body())]);
         }
         (Opcode::Open, ..) => match OpenReply::mut_from_prefix(reply.body()) {
             Ok((open, _)) if !awaited.is_behind => {
-                limit_files.opened(server, (awaited.inode, awaited.thread), open)
+                limit_files.opened(server, awaited.inode, awaited.thread, open)
             }
             Ok((open, _)) if open.backing != 0 => {}
             _ if awaited.is_behind => limit_files.revoke(server, awaited.inode),
@@ -90,7 +90,7 @@ fn edit_entry(server: &Arc<FuseServer>, awaited: &Awaited, note: Option<Note>, e
     let home = &server.home;
     let terminal_directory = matches!(note, Some(Note::Terminal)).then_some(awaited.inode);
     match note {
-        Some(Note::LimitFile(file)) => home.limit_files.looked_up((awaited.inode, file), Some(*entry)),
+        Some(Note::LimitFile(file)) => home.limit_files.looked_up(awaited.inode, file, Some(*entry)),
         Some(Note::Proc(sought)) => {
             server.proc.found(server, sought, entry);
             (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);

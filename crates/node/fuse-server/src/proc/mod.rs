@@ -22,6 +22,7 @@ use afield_context::facts::{CacheEffect, FactQuery};
 use afield_context::tracer::{Correction, TracerCommand};
 use afield_file_client::request::{Request, attributes_reply, data_reply, error_reply};
 use afield_fuse_device::{HIDDEN_PROC, PROC};
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{HIDDEN_DIRECTORY, current_call};
 use afield_guests::links::file_link;
 use afield_guests::sys::memory;
@@ -247,7 +248,7 @@ impl Proc {
                 .context
                 .guests
                 .find_inner(request.header.pid)
-                .is_some_and(|(_, own)| own == pid);
+                .is_some_and(|own| own.pid == pid);
             return Some(ProcLookup {
                 target: Target::Known(ProcInode::Directory(pid)),
                 effect: match is_own {
@@ -388,8 +389,9 @@ impl Proc {
                     if server.context.guests.process(inner).is_some() {
                         return None;
                     }
-                    let (_, own) = server.context.guests.find_inner(request.header.pid)?;
-                    let (_, owner) = server.context.guests.find_inner(inner)?;
+                    let GuestThread { pid: own, .. } =
+                        server.context.guests.find_inner(request.header.pid)?;
+                    let GuestThread { pid: owner, .. } = server.context.guests.find_inner(inner)?;
                     (owner == own).then_some(Link::Thread(inner))
                 }
             };
@@ -443,24 +445,19 @@ impl Proc {
             Opcode::Lookup => {
                 let link = self.link_of(server, &request).ok_or(Errno::ENOENT)?;
                 if let Link::Name(name, _) = link
-                    && let Some((tid, _)) = server.context.guests.find_inner(header.pid)
+                    && let Some(GuestThread { tid, .. }) = server.context.guests.find_inner(header.pid)
                     && let Some(path) = path_not_followed(tid, name < LINKS)
                 {
                     let request = (request.opcode, request.header, request.bytes.to_vec());
-                    look_up_unfollowed(server, request, link.inode(), NODE_ENTRIES[name], (tid, path));
+                    look_up_unfollowed(server, request, link.inode(), NODE_ENTRIES[name], tid, path);
                     return Ok(Outcome::Later);
                 }
                 if let Link::Name(name, _) = link
                     && name >= NATIVE_LINKS
-                    && let Some((tid, _)) = server.context.guests.find_inner(header.pid)
+                    && let Some(GuestThread { tid, .. }) = server.context.guests.find_inner(header.pid)
                     && let Some(path) = path_opened(tid)
                 {
-                    open_unfollowed(
-                        server,
-                        entry(unique, link.inode()),
-                        NODE_ENTRIES[name],
-                        (tid, path),
-                    );
+                    open_unfollowed(server, entry(unique, link.inode()), NODE_ENTRIES[name], tid, path);
                     return Ok(Outcome::Later);
                 }
                 entry(unique, link.inode())
@@ -530,7 +527,7 @@ fn is_last(name: &str, tid: Pid, path: u64) -> bool {
 ///
 /// afield implements the entry as a symlink, which such an `open` would not follow. If `name` is the last
 /// path component, afield therefore makes the guest repeat the `open` without the flag.
-fn open_unfollowed(server: &FuseServer, reply: Vec<u8>, name: &'static str, (tid, path): (Pid, u64)) {
+fn open_unfollowed(server: &FuseServer, reply: Vec<u8>, name: &'static str, tid: Pid, path: u64) {
     server.with_memory(Box::new(move |server| {
         if is_last(name, tid, path) {
             return server.order(TracerCommand::Correct {
@@ -553,7 +550,8 @@ fn look_up_unfollowed(
     (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),
     inode: u64,
     name: &'static str,
-    (tid, path): (Pid, u64),
+    tid: Pid,
+    path: u64,
 ) {
     let own = Arc::clone(server);
     server.with_memory(Box::new(move |_| {
@@ -568,7 +566,7 @@ fn look_up_unfollowed(
             bytes: &mut bytes,
         };
         let outcome = own.home.request(&own, request);
-        complete(&own, (opcode, &header), outcome);
+        complete(&own, opcode, &header, outcome);
     }));
 }
 
@@ -578,7 +576,7 @@ fn look_up_unfollowed(
 /// link under `/proc/PID` to resolve a path, it gets a target in the node's procfs instead.
 fn read_link(server: &Arc<FuseServer>, header: RequestHeader) -> Result<Outcome, Errno> {
     let RequestHeader { unique, inode, .. } = header;
-    let (tid, own) = server
+    let GuestThread { tid, pid: own } = server
         .context
         .guests
         .find_inner(header.pid)
@@ -603,7 +601,7 @@ fn read_link(server: &Arc<FuseServer>, header: RequestHeader) -> Result<Outcome,
             let path = memory::read_string(tid, address, libc::PATH_MAX as usize).unwrap_or_default();
             server
                 .proxies
-                .follow_fdinfo(unique, (tid, own), pid, &path, followed);
+                .follow_fdinfo(unique, GuestThread { tid, pid: own }, pid, &path, followed);
         }));
         return Ok(Outcome::Later);
     }
@@ -627,7 +625,7 @@ fn read_link(server: &Arc<FuseServer>, header: RequestHeader) -> Result<Outcome,
         let reply = if last != name.as_bytes() {
             let reply = data_reply(unique, &[followed.as_bytes()]);
             if leads_to_descriptors {
-                return reply_with_link(server, (tid, own), &call, &path, reply);
+                return reply_with_link(server, GuestThread { tid, pid: own }, &call, &path, reply);
             }
             reply
         } else if let Some(leader) = server.context.guests.leader_of(pid)
@@ -670,14 +668,15 @@ fn readlink_arguments(call: &CurrentCall) -> Option<[u64; 4]> {
 /// link there, its result is corrected where necessary. Accesses guest memory.
 fn reply_with_link(
     server: &FuseServer,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     call: &CurrentCall,
     path: &[u8],
     reply: Vec<u8>,
 ) {
     let needs_correction = |[directory, ..]: &[u64; 4]| {
-        file_link(tid, pid, path, *directory as u32)
-            .is_some_and(|(owner, link)| owner != pid || !own::has_right_name(server, (tid, pid), link))
+        file_link(tid, pid, path, *directory as u32).is_some_and(|(owner, link)| {
+            owner != pid || !own::has_right_name(server, GuestThread { tid, pid }, link)
+        })
     };
     let Some([_, _, buffer, size]) = readlink_arguments(call).filter(needs_correction) else {
         return server.reply(&reply);

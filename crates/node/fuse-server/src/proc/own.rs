@@ -8,6 +8,7 @@ use afield_abi::fuse::{EntryReply, Opcode, ROOT_INODE, RequestHeader};
 use afield_context::facts::FactQuery;
 use afield_file_client::request::{Request, data_reply, error_reply};
 use afield_fuse_device::RESERVED_BITS;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::current_call;
 use afield_guests::links::MagicLink;
 use afield_guests::sys::memory;
@@ -34,7 +35,7 @@ pub fn reads_self(request: &Request<'_>) -> bool {
 
 /// Answers such a request. Accesses guest memory.
 pub fn follow_self(server: &FuseServer, request: &RequestHeader) {
-    let Some((tid, pid)) = server.context.guests.find_inner(request.pid) else {
+    let Some(GuestThread { tid, pid }) = server.context.guests.find_inner(request.pid) else {
         return server.reply(&error_reply(request.unique, Errno::ENOENT));
     };
     let target = match request.inode {
@@ -51,12 +52,22 @@ pub fn follow_self(server: &FuseServer, request: &RequestHeader) {
             server.reply(&reply(pid.to_string()))
         }
         Some((path, call)) if ends_on_node(&path) && matches!(call.number, nr::OPEN | nr::OPENAT) => {
-            server
-                .proxies
-                .follow_fdinfo(request.unique, (tid, pid), pid, &path, hidden_path(target));
+            server.proxies.follow_fdinfo(
+                request.unique,
+                GuestThread { tid, pid },
+                pid,
+                &path,
+                hidden_path(target),
+            );
         }
         Some((path, call)) if ends_on_node(&path) => {
-            reply_with_link(server, (tid, pid), &call, &path, reply(hidden_path(target)));
+            reply_with_link(
+                server,
+                GuestThread { tid, pid },
+                &call,
+                &path,
+                reply(hidden_path(target)),
+            );
         }
         _ => server.reply(&reply(target)),
     }
@@ -64,7 +75,11 @@ pub fn follow_self(server: &FuseServer, request: &RequestHeader) {
 
 /// Returns whether the node's procfs shows the blocked thread `tid` the same target of its `link` as home would. A
 /// descriptor must refer to a file of home's tree, and no other thread must be able to replace it.
-pub(super) fn has_right_name(server: &FuseServer, (tid, pid): (Pid, Pid), link: MagicLink) -> bool {
+pub(super) fn has_right_name(
+    server: &FuseServer,
+    GuestThread { tid, pid }: GuestThread,
+    link: MagicLink,
+) -> bool {
     let entry = link.entry();
     let is_alone = (server.context.guests.lock().process(pid))
         .is_some_and(|process| process.threads == [tid] && !process.shares_descriptors);

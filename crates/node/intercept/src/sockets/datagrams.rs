@@ -92,7 +92,7 @@ fn record_automatic(calls: &Calls, datagrams: &Arc<Datagrams>, mut call: Call, h
     }));
 
     let header = query(&call, nr::GETSOCKNAME, [handle, 0, 0, 0, 0]);
-    let sent = query_socket(calls, call, header, (1, AUTOMATIC_BYTES));
+    let sent = query_socket(calls, call, header, 1, AUTOMATIC_BYTES);
     fail_unsent(calls, sent, Reply::from(0));
 }
 
@@ -114,7 +114,8 @@ pub(super) fn reaches_guest(
     proxies: &Proxies,
     datagrams: &Datagrams,
     tid: Pid,
-    (handle, address): (u64, Option<&[u8]>),
+    handle: u64,
+    address: Option<&[u8]>,
     has_node_files: bool,
 ) -> bool {
     let name = match address.filter(|address| !address.is_empty()) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::look_up;
 use afield_link::wire::{HandleOp, Variant};
 use afield_linux::proc::Status;
@@ -127,7 +128,7 @@ fn take_from(
 
 /// Returns the thread and the process of `target`, if the caller may take its descriptors.
 fn find_guest(context: &Context, call: &Call, target: Pid) -> Result<(Pid, Pid), Errno> {
-    let Some((tid, pid)) = context.guests.find_inner(target) else {
+    let Some(GuestThread { tid, pid }) = context.guests.find_inner(target) else {
         let why = format!(
             "process {target} does not run in this session on the node; start both in one job with --stay"
         );
@@ -215,7 +216,7 @@ fn install(
     }
 
     let only_path = look_up(source.tid, source.number).ok_or(Errno::EBADF)?.flags & libc::O_PATH as u64 != 0;
-    let held = in_flight.keep_with_init(installer, (source.pid, source.number), only_path)?;
+    let held = in_flight.keep_with_init(installer, source.pid, source.number, only_path)?;
     let (caller, cloexec) = ((&*call.listener, call.notification), true);
     let given = in_flight
         .install(installer, caller, held, (cloexec, false))

@@ -247,7 +247,7 @@ fn peer_process(calls: &Calls, call: &InterceptedCall, handle: u64) -> Result<Ve
             calls.proxies.handles().forget(process);
             reply.result
         } else {
-            match give_process(calls, &call, process, (place, length), length_place) {
+            match give_process(calls, &call, process, place, length, length_place) {
                 Ok(()) => 0,
                 Err(errno) => errno.negated(),
             }
@@ -273,7 +273,8 @@ fn give_process(
     calls: &Calls,
     call: &Call,
     handle: u64,
-    (place, length): (u64, usize),
+    place: u64,
+    length: usize,
     length_place: u64,
 ) -> Result<(), Errno> {
     let gift = NewDescriptor {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::nr;
 use afield_context::Context;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
@@ -106,7 +107,7 @@ pub(crate) fn receive(
                 && look_up(tid, arguments[0] as u32)
                     .is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
         };
-        match receive_buffered(&calls.proxies, (tid, pid), handle, layout, flags) {
+        match receive_buffered(&calls.proxies, GuestThread { tid, pid }, handle, layout, flags) {
             Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
             Read::WouldBlock if waits() => blocked = Some(layout.clone()),
             Read::WouldBlock => return Err(Errno::EAGAIN),
@@ -180,8 +181,8 @@ pub(crate) fn receive(
         match incoming.put(calls, &promotions.in_flight, &call, &reply) {
             Ok(received) if received.is_complete() => match rest {
                 Some((done, layout)) if reply.result == done as i64 && !call.cancelled => {
-                    send::continue_transfer(calls, call, (done, reply), |call| {
-                        receive_rest(calls, call, layout, (handle, flags), done)
+                    send::continue_transfer(calls, call, done, reply, |call| {
+                        receive_rest(calls, call, layout, handle, flags, done)
                     });
                 }
                 _ => calls.complete(call, &reply),
@@ -207,7 +208,7 @@ pub(crate) fn receive(
                 how: read_options(flags),
                 complete: completion(calls, id, layout),
             };
-            return calls.proxies.block_receive(handle, read, (&request, flags));
+            return calls.proxies.block_receive(handle, read, &request, flags);
         }
         Operation {
             argument: u64::from(flags),
@@ -222,7 +223,7 @@ pub(crate) fn receive(
 /// Tries to answer a guest's socket receive call from data that home has already sent to the node.
 fn receive_buffered(
     proxies: &Proxies,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     handle: u64,
     layout: &Layout,
     flags: u32,
@@ -315,7 +316,8 @@ fn receive_rest(
     calls: &Calls,
     mut call: Call,
     layout: Layout,
-    (handle, flags): (u64, u32),
+    handle: u64,
+    flags: u32,
     done: usize,
 ) -> Result<(), Unsent> {
     let size = (layout.total - done).min(DATA_BYTES_MAX);
@@ -340,8 +342,8 @@ fn receive_rest(
         let count = if reply.result > 0 { put().unwrap_or(0) } else { 0 };
         let all = done + count;
         if count == size && all < layout.total && !call.cancelled {
-            return send::continue_transfer(calls, call, (all, reply), |call| {
-                receive_rest(calls, call, layout, (handle, flags), all)
+            return send::continue_transfer(calls, call, all, reply, |call| {
+                receive_rest(calls, call, layout, handle, flags, all)
             });
         }
         let result = all as i64;

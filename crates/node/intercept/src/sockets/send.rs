@@ -8,6 +8,7 @@ use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
 use afield_context::{Context, pacing};
 use afield_fuse_device::RESERVED_BITS;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::{directory_handle, is_directory, look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::Answer;
@@ -157,7 +158,7 @@ pub(crate) fn send(
         _ => (read_vector(tid, arguments[1], arguments[2])?, Some(arguments[1])),
     };
     if let ([layout], None) = (&layouts[..], vector)
-        && let Some(sent) = send_on_credit(&calls.proxies, (tid, pid), handle, layout, flags)?
+        && let Some(sent) = send_on_credit(&calls.proxies, GuestThread { tid, pid }, handle, layout, flags)?
     {
         return Ok(pace(&calls.context, call, sent));
     }
@@ -237,7 +238,7 @@ fn pace(context: &Context, call: &InterceptedCall, bytes: usize) -> Verdict {
 /// Returns the number of bytes sent, or `None` if the system call must be forwarded as usual.
 fn send_on_credit(
     proxies: &Proxies,
-    (tid, pid): (Pid, Pid),
+    GuestThread { tid, pid }: GuestThread,
     handle: u64,
     layout: &Layout,
     flags: u32,
@@ -528,7 +529,8 @@ fn send_files(
             &calls.proxies,
             &letter.kept.sockets.datagrams,
             call.tid,
-            (handle, name.as_deref()),
+            handle,
+            name.as_deref(),
             has_node_files,
         )
     });
@@ -574,7 +576,7 @@ fn send_files(
     }));
     // `SO_PEERCRED` returns a `struct ucred`, which begins with the pid.
     const CREDENTIALS_BYTES: usize = 12;
-    query_socket(calls, call, header, (3, CREDENTIALS_BYTES))
+    query_socket(calls, call, header, 3, CREDENTIALS_BYTES)
 }
 
 /// Sends a [`query`] about a socket. The argument `output` is a buffer of `bytes`, and the next one points to its length.
@@ -582,7 +584,8 @@ pub(super) fn query_socket(
     calls: &Calls,
     call: Call,
     header: CallHeader,
-    (output, bytes): (u8, usize),
+    output: u8,
+    bytes: usize,
 ) -> Result<(), Unsent> {
     let handle = header.arguments[0].get();
     let header = CallHeader {
@@ -791,7 +794,7 @@ pub(super) fn fail_unsent(calls: &Calls, outcome: Result<(), Unsent>, reply: Rep
 fn hold_files(installer: &Installer, pid: Pid, letter: &mut OutgoingMessages) -> Result<(), Errno> {
     for file in std::mem::take(&mut letter.files) {
         let in_flight = &letter.kept.sockets.promotions.in_flight;
-        let promise = in_flight.keep_with_init(installer, (pid, file.number), file.only_path)?;
+        let promise = in_flight.keep_with_init(installer, pid, file.number, file.only_path)?;
         letter.kept.placeholders.push(promise);
         letter.objects[file.index] = Inherited::InFlight(promise);
     }
@@ -810,7 +813,8 @@ pub(super) fn keep_failure(proxies: &Proxies, handle: u64, reply: &Reply) {
 pub(super) fn continue_transfer(
     calls: &Calls,
     call: Call,
-    (done, reply): (usize, Reply),
+    done: usize,
+    reply: Reply,
     next: impl FnOnce(Call) -> Result<(), Unsent>,
 ) {
     let (tid, listener, notification) = (call.tid, Arc::clone(&call.listener), call.notification);
@@ -863,7 +867,7 @@ fn handle_send_reply(
         if let Some(member) = calls.context.guests.member(call.tid) {
             call.pid = member.guest;
         }
-        return continue_transfer(calls, call, (done, reply), |call| {
+        return continue_transfer(calls, call, done, reply, |call| {
             send_from(calls, call, letter, handle, flags, done)
         });
     }

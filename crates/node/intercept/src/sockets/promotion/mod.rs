@@ -73,6 +73,7 @@ use std::time::{Duration, Instant};
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
 use afield_context::Context;
 use afield_fuse_device::HANDLE;
+use afield_guests::GuestThread;
 use afield_guests::descriptors::look_up;
 use afield_link::promotion::MakeRequest;
 use afield_link::wire::{self, HandleOp};
@@ -220,7 +221,14 @@ fn enter(
 
     let own = Arc::clone(promotions);
     let begin = move |calls: &Arc<Calls>, call: Call| {
-        let turn = QuiesceGuard::new(calls, own, (call.pid, call.tid));
+        let turn = QuiesceGuard::new(
+            calls,
+            own,
+            GuestThread {
+                tid: call.tid,
+                pid: call.pid,
+            },
+        );
         let mut moving = Promotion {
             objects,
             passed,
@@ -351,7 +359,8 @@ impl Promotion {
             &calls.context,
             &self.turn.promotions.in_flight,
             call.tid,
-            (&self.objects, &self.placeholders),
+            &self.objects,
+            &self.placeholders,
             &self.quiesced,
         ) {
             Ok(survey) => survey,

@@ -36,7 +36,8 @@ pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Sen
 pub fn promote_shared(
     calls: &Arc<Calls>,
     promotions: &Arc<Promotions>,
-    (pid, waiting): (Pid, BlockedThread),
+    pid: Pid,
+    waiting: BlockedThread,
     SharedDescriptors { files, own }: SharedDescriptors,
     then: OnSharedPromoted,
 ) {

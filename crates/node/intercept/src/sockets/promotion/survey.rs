@@ -119,7 +119,8 @@ pub(super) fn find_references(
     context: &Context,
     in_flight: &DescriptorsInFlight,
     sender: Pid,
-    (things, own_promises): (&[Object], &[u64]),
+    things: &[Object],
+    own_promises: &[u64],
     still: &BTreeSet<Pid>,
 ) -> Result<References, Refusal> {
     let guests = guests(context);
@@ -152,7 +153,7 @@ pub(super) fn find_references(
         })?;
     }
     for guest in &guests {
-        match scan_guest(sender, guest, things, (&mut found, &mut epolls)) {
+        match scan_guest(sender, guest, things, &mut found, &mut epolls) {
             Err(refusal) if still.contains(&guest.pid) => return Err(refusal),
             Err(_) => {
                 unclear.insert(guest.pid);
@@ -226,7 +227,8 @@ fn scan_guest(
     sender: Pid,
     guest: &Guest,
     things: &[Object],
-    (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(Pid, Pid, u32)>),
+    found: &mut Vec<DescriptorRef>,
+    epolls: &mut Vec<(Pid, Pid, u32)>,
 ) -> Result<(), Refusal> {
     let census = Census::of([(guest.pid, guest.leader)]);
     // The caller has checked that none of the sender's relatives is hidden.

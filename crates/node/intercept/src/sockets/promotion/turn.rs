@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use afield_guests::GuestThread;
 use afield_guests::sys::seccomp::{Answer, Listener};
 use afield_linux::Pid;
 use afield_sync::{Mutex, MutexGuard};
@@ -145,8 +146,16 @@ pub fn acquire_guard(calls: &Calls, promotions: &Arc<Promotions>, limit: Duratio
     let (sender, turns) = channel();
     let own = Arc::clone(promotions);
     // If the caller has timed out, the guard is dropped immediately.
-    let begin =
-        move |calls: &Arc<Calls>| drop(sender.send(QuiesceGuard::new(calls, own, (Pid::NONE, Pid::NONE))));
+    let begin = move |calls: &Arc<Calls>| {
+        drop(sender.send(QuiesceGuard::new(
+            calls,
+            own,
+            GuestThread {
+                tid: Pid::NONE,
+                pid: Pid::NONE,
+            },
+        )))
+    };
     promotions.queue(calls, Box::new(begin));
     turns.recv_timeout(limit).ok()
 }
@@ -190,7 +199,11 @@ pub struct QuiesceGuard {
 impl QuiesceGuard {
     /// Creates a guard for pausing guests on afield's own initiative, for example for a migration. Dropping
     /// the guard resumes the guests.
-    pub(super) fn new(calls: &Arc<Calls>, promotions: Arc<Promotions>, (pid, tid): (Pid, Pid)) -> Self {
+    pub(super) fn new(
+        calls: &Arc<Calls>,
+        promotions: Arc<Promotions>,
+        GuestThread { tid, pid }: GuestThread,
+    ) -> Self {
         Self {
             calls: Arc::clone(calls),
             promotions,
