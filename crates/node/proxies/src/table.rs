@@ -205,7 +205,7 @@ pub struct Handles {
 
 impl Handles {
     /// Creates an empty table of the sockets, pipes and inherited files that are open at home.
-    pub fn new(owner: Owner) -> Self {
+    pub(crate) fn new(owner: Owner) -> Self {
         Self {
             owner,
             handle_next: AtomicU64::new(first_handle()),
@@ -420,13 +420,13 @@ impl Handles {
     }
 
     /// Records that the open file `handle` at home is not a terminal, which cannot change.
-    pub fn mark_no_terminal(&self, handle: u64) {
+    pub(crate) fn mark_no_terminal(&self, handle: u64) {
         self.change(handle, |known| known.no_terminal = true);
     }
 
     /// Returns the [`tty_signals`] flags for an operation on a terminal: whether the thread blocks or ignores
     /// `SIGTTIN` and `SIGTTOU`.
-    pub fn job_control_flags(&self, tid: Pid, handle: u64) -> u32 {
+    pub(crate) fn job_control_flags(&self, tid: Pid, handle: u64) -> u32 {
         if !self
             .get(handle)
             .is_some_and(|known| known.kind == ObjectKind::Terminal)
@@ -551,7 +551,7 @@ impl Handles {
 
     /// Updates the cached poll events of a file or socket at home from an unsolicited report by the deputy of
     /// guest `pid`.
-    pub fn notify_ready(&self, handle: u64, pid: Pid, sample: ReadinessSample) {
+    pub(crate) fn notify_ready(&self, handle: u64, pid: Pid, sample: ReadinessSample) {
         self.streams.record_readiness(handle, sample.events);
         self.change(handle, |known| {
             known.record_notification(pid, sample);
@@ -587,7 +587,7 @@ impl Handles {
 
     /// Removes and returns the kernel's FUSE poll handles that await a wake-up for the file or socket
     /// `handle`. The kernel registers each again with its next poll.
-    pub fn take_watchers(&self, handle: u64) -> Vec<u64> {
+    pub(crate) fn take_watchers(&self, handle: u64) -> Vec<u64> {
         let mut watchers = self.watchers.lock();
         watchers.remove(&handle).unwrap_or_default()
     }
@@ -596,13 +596,13 @@ impl Handles {
     ///
     /// The node sends one wake-up per process, because each wake-up reaches only one `EPOLLEXCLUSIVE` waiter.
     /// That waiter may find that another process has already consumed its event.
-    pub fn poller_count(&self, handle: u64) -> usize {
+    pub(crate) fn poller_count(&self, handle: u64) -> usize {
         let pollers = self.pollers.lock();
         pollers.get(&handle).map_or(1, Vec::len)
     }
 
     /// Removes a process that has ended from the pollers, and returns the handles that it has polled.
-    pub fn remove_poller(&self, pid: Pid) -> Vec<u64> {
+    pub(crate) fn remove_poller(&self, pid: Pid) -> Vec<u64> {
         let mut pollers = self.pollers.lock();
         let mut polled = Vec::new();
         pollers.retain(|&handle, list| {
