@@ -48,6 +48,10 @@ pub fn refresh(context: &Context) {
 /// Returns whether no guest is left, and home knows how each has ended.
 pub fn are_complete(context: &Context) -> bool {
     let exits = &context.exits;
+    debug_assert!(
+        exits.confirmed.load(SeqCst) <= exits.count.load(SeqCst),
+        "home has confirmed an exit before its report"
+    );
     has_no_guests(context) && exits.confirmed.load(SeqCst) == exits.count.load(SeqCst)
 }
 

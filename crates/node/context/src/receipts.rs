@@ -227,7 +227,8 @@ pub fn ask(context: &Context) {
                 }
                 answers.ledger.lock().settle(target, through, receipt);
             }
-            answers.outstanding.fetch_sub(1, Ordering::AcqRel);
+            let before = answers.outstanding.fetch_sub(1, Ordering::AcqRel);
+            debug_assert!(before > 0, "receipts arrived without a question");
         });
         if let Err(error) = asked {
             return debug!("asking for receipts: {error}");

@@ -64,6 +64,10 @@ pub struct Spool {
 impl Spool {
     /// Starts admitting writes, up to `bytes`.
     pub fn open(&self, bytes: usize) {
+        debug_assert!(
+            !self.is_open(),
+            "a second outage would reset the budget of the first"
+        );
         *self.budget.lock() = Budget {
             capacity_bytes: bytes,
             ..Budget::default()
@@ -72,6 +76,7 @@ impl Spool {
     }
 
     pub fn close(&self) {
+        debug_assert!(self.is_open(), "there is no outage to end");
         *self.closed_at.lock() = Some(Instant::now());
         self.is_open.store(false, Ordering::Release);
         self.set_disk_room(0);

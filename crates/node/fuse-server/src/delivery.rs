@@ -155,6 +155,10 @@ impl<'a> Delivery<'a> {
 
     /// Records that a delayed invalidation has finished. Then call [`next_waiting`](Self::next_waiting).
     pub fn invalidated(&mut self) {
+        debug_assert!(
+            self.delays.is_delayed,
+            "frames were not held back during an invalidation"
+        );
         self.server.tree.client().handle_invalidated();
         self.invalidate(false);
     }

@@ -9,6 +9,7 @@ use afield_guests::GuestThread;
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
+use afield_link::frame::FILE_ID;
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
 use afield_linux::proc::Stat;
@@ -54,6 +55,7 @@ impl Calls {
     /// Handles the deputy's reply to a file or socket operation (`HandleOp`). The node requested the operation in
     /// order to serve the intercepted system call `id`.
     pub fn handle_reply(&self, id: u64, mut payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
+        debug_assert_eq!(id & FILE_ID, 0, "this reply is for the proxies");
         let (head, data) = wire::split::<HandleReply>(&payload, "handle reply")?;
         let head = *head;
         let Some(call) = self.take_call(id) else {

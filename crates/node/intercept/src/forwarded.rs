@@ -14,6 +14,7 @@ use afield_context::facts::CacheEffect;
 use afield_context::threads::Queue;
 use afield_guests::sys::seccomp::Listener;
 use afield_guests::sys::signals::State;
+use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use afield_linux::{Errno, Pid};
 use afield_proxies::{Operation, Proxies};
@@ -204,6 +205,7 @@ impl Calls {
     ) -> Result<(), Unsent> {
         let (pid, tid) = (call.pid, call.tid);
         let id = self.new_id();
+        debug_assert_eq!(id & FILE_ID, 0, "its reply would go to the proxies");
         self.calls().insert(id, call);
         if waits && let Some(thread) = self.context.guests.lock().thread_mut(tid) {
             thread.call = Some(id);

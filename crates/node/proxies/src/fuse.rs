@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use afield_abi::fuse::{Attributes, Opcode, RequestHeader};
 use afield_file_client::request::Request;
-use afield_fuse_device::HIDDEN;
+use afield_fuse_device::{HANDLE, HIDDEN, SPECIAL};
 use afield_linux::{Errno, Pid};
 
 use crate::closing::Closing;
@@ -29,6 +29,10 @@ impl Proxies {
     /// # Errors
     /// Returns the errno to reply with.
     pub fn serve(self: &Arc<Self>, request: &Request<'_>) -> Result<Outcome, Errno> {
+        debug_assert!(
+            request.header.inode & (HANDLE | HIDDEN | SPECIAL) != 0,
+            "not an inode of the proxies"
+        );
         if request.header.inode & HIDDEN != 0 {
             return hidden(self, request);
         }
@@ -53,6 +57,7 @@ impl Proxies {
 
     /// Observes a write to a file in home's tree, which may be part of a transfer from a proxy.
     pub fn note_file_write(&self, request: &RequestHeader) {
+        debug_assert_eq!(request.inode & (HANDLE | SPECIAL), 0, "a write to a proxy");
         self.handles.transfers.note_request(self, request);
     }
 

@@ -180,7 +180,8 @@ pub(crate) const IS_TERMINAL: u32 = libc::TCGETS as u32;
 
 impl Proxies {
     pub(crate) fn expect(&self, unique: u64, pending: PendingOperation) {
-        self.operations.lock().insert(unique, pending);
+        let earlier = self.operations.lock().insert(unique, pending);
+        debug_assert!(earlier.is_none(), "request {unique} awaits two replies");
     }
 
     pub(crate) fn take(&self, unique: u64) -> Option<PendingOperation> {

@@ -430,6 +430,11 @@ impl Proxies {
     /// sockets, pipes and files that are held open at home. Does nothing if the requesting guest has been
     /// killed.
     pub fn handle_replied(self: &Arc<Self>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
+        debug_assert_eq!(
+            unique & afield_link::frame::FILE_ID,
+            0,
+            "an ID of the link instead of the kernel"
+        );
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         match self.take(unique) {
             Some(asked) => replied(self, unique, asked, payload),

@@ -480,7 +480,9 @@ impl Handles {
     pub fn end_inheriting(&self, handles: &HashSet<u64>) {
         for &handle in handles {
             let mut inherited = self.inherited.lock();
-            if let Some(index) = inherited.iter().position(|other| *other == handle) {
+            let index = inherited.iter().position(|other| *other == handle);
+            debug_assert!(index.is_some(), "no guest was about to inherit object {handle}");
+            if let Some(index) = index {
                 inherited.swap_remove(index);
             }
             drop(inherited);

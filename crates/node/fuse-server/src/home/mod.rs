@@ -190,6 +190,12 @@ impl Home {
         mut request: Request<'_>,
     ) -> Result<Outcome, Errno> {
         let header = request.header;
+        debug_assert_eq!(
+            header.inode & afield_fuse_device::RESERVED_BITS,
+            0,
+            "home must not see the node's own inodes"
+        );
+
         let (tid, caller) = self.caller(server, &request).unzip();
         if let (Opcode::Write, Some(tid)) = (request.opcode, tid)
             && self.overriding.lock().contains(&tid)
