@@ -1,6 +1,6 @@
 //! The `afield` command-line tool. See `afield --help`.
 //!
-//! The entry point is a C `main` (`sys::entry`), so that `afield run` sees the inherited signal
+//! The entry point is a C `main` (`entry` in `sys`), so that `afield run` sees the inherited signal
 //! dispositions and descriptors unchanged. The Rust runtime would ignore `SIGPIPE` and open `/dev/null` in
 //! place of closed standard descriptors.
 //!
@@ -13,7 +13,6 @@
 //! | signals, stops, process groups | `trace::{relay, signals, tracees, groups, siginfo}`, `deputy::signals` |
 //! | terminals | `deputy::terminal` |
 //! | waiting for children | `intercept::{process_tree, waits}`, `agent::process::exiting` |
-//! | spare deputies | `agent::session::spares`, `deputy::spares`, `trace::spares` |
 //! | converting node-local objects to objects at home | `intercept::sockets::promotion` |
 //! | descriptor passing | `intercept::in_flight`, `agent::process::placeholders` |
 //! | file identity, `stat`, and paths through `/proc/self/fd` | `trace::{identities, stat_result}`, `intercept::{status, locate}`, `file_client::client::status`, `link::identity` |
