@@ -1,4 +1,4 @@
-// Executes the programs of tests/generated, natively or with the guest on a node.
+// Executes the programs of tests/calls/generated, natively or with the guest on a node.
 //
 //   interpreter serve SOCKET AFIELD NODE   runs each program that arrives on the socket, and replies with its results
 //   interpreter guest MODE SLOTS PROGRAM   the guest's part of one run

@@ -1,4 +1,4 @@
-// Probes for the state table; tests/state.rs runs them.
+// Probes for the state table; tests/moves/state.rs runs them.
 //
 // A probe sets up one kind of state, calls move_here() and prints what it then observes. It has the name of its row,
 // optionally followed by two underscores and a variant. It starts in an empty directory and must reap its children.

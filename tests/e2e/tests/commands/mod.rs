@@ -1,0 +1,8 @@
+//! What the command line prints: errors, reports on jobs and nodes, and benchmarks (`docs/reference/observing.md`).
+
+mod bench;
+mod errors;
+mod explain;
+mod launchers;
+mod nodes;
+mod reports;

@@ -1,0 +1,248 @@
+//! An object whose holders are on several machines, or unknown, is shared or refused, but never copied.
+
+use afield_e2e::{Case, cases, script};
+
+fn setup() -> String {
+    format!(
+        "cat > holders.py <<'END'\n{}\nEND\n",
+        script!("holders/holders.py")
+    )
+}
+
+fn case(name: &str) -> Case {
+    Case::home(&format!("python3 holders.py {name} $AF"))
+        .setup(&setup())
+        .tools(&["python3"])
+}
+
+fn check(command: &str, expected: &str) {
+    crate::placement::spread_safely::check(
+        &["python3"],
+        &format!("{}python3 holders.py {command}", setup()),
+        expected,
+    );
+}
+
+cases! {
+    a_passed_timer_stays_shared: case("timer");
+    a_sealed_memfd_has_one_offset: case("sealed");
+    a_file_that_is_passed_twice_has_one_offset: case("twice");
+    a_user_of_asynchronous_io_shares_its_offset: case("asynchronous");
+    a_socket_pair_keeps_its_options: case("options");
+    an_unlinked_file_is_readable_through_proc: case("shown");
+    an_unread_urgent_byte_joins_the_stream: case("urgent");
+    an_urgent_byte_at_the_mark_is_replaced: case("replaced");
+    a_pipe_in_transit_stays_connected [remote]: case("transit");
+    a_move_does_not_disturb_peeks [remote]: case("peeked");
+    an_inherited_directory_has_one_offset: case("listed").comes_home();
+    a_sent_directory_has_one_offset: case("sent").comes_home();
+    a_received_directory_has_one_offset: case("received").comes_home();
+    a_received_directory_keeps_its_lock_without_a_move: case("locked");
+    each_open_file_of_a_directory_has_its_own_lock: case("separate 9< .");
+    an_inherited_directory_is_locked_until_its_last_close: case("inherited");
+    an_inherited_directory_has_one_set_of_flags: case("flags 9< .");
+    a_passed_file_is_not_closed_early: case("written");
+    a_childs_registration_lasts: case("registered");
+    two_open_files_of_a_directory_come_home: case("both 8< . 9< .").comes_home();
+    paths_from_an_inherited_directory_need_no_move:
+        Case::home("mkdir d; echo text > d/f; exec 9< d; flock d $AF find d -type f -exec cat {} /dev/fd/9/f ';'");
+}
+
+#[test]
+fn what_cannot_be_shared_is_refused() {
+    check(
+        "refused afield run -v --on node 2> why; grep -oE 'a signalfd|an epoll instance|in-flight descriptors' why | LC_ALL=C sort -u",
+        "True\nTrue\nTrue\na signalfd\nan epoll instance\nin-flight descriptors\n",
+    );
+}
+
+#[test]
+fn a_directory_that_cannot_be_sent_is_named() {
+    check(
+        "sent afield run --stay --on node 2> why || grep -c 'to pass a directory' why",
+        "[]\n1\n",
+    );
+}
+
+#[test]
+fn a_descriptor_that_misses_a_confined_guest_is_unusable() {
+    check("missed afield run --on node --read-only /usr", "b'te'\nEBADF\n");
+}
+
+#[test]
+fn a_checkpoint_that_would_omit_unread_data_is_refused() {
+    check("unread afield", "True False\n");
+}
+
+#[test]
+fn an_indirect_path_does_not_reach_the_deputys_descriptor() {
+    let results = "True 2\n95 95\n95 95\n";
+    check(
+        "indirect afield run --on node 2> why; grep -q 'leads indirectly' why && python3 holders.py indirect afield run --on node --read-only /usr",
+        &results.repeat(2),
+    );
+}
+
+#[test]
+fn a_fork_leaves_home_and_returns_to_use_what_it_shares() {
+    check(
+        "forks afield",
+        "wait [] True\nadd [1, 1] True\nremove [] True\nlist [1] False\n",
+    );
+}
+
+#[test]
+fn a_pool_moves_with_its_event_loop() {
+    check("pool afield run --on node", &"1 []\n".repeat(3));
+}
+
+#[test]
+fn a_directory_that_cannot_be_shared_is_named() {
+    let script = r#"exec 9< .
+        for option in --stay --read-only=/usr --contain; do
+            afield run $option --on node python3 -c 'import os; os.listdir(9)' 2> why || grep -c 'come home to use a directory' why
+        done"#;
+    crate::placement::spread_safely::check(&["python3"], script, "1\n1\n1\n");
+}
+
+#[test]
+fn another_jobs_queued_descriptors_obstruct_nothing() {
+    check("stranger afield run --on node", "b'one'\nb'two'\n");
+}
+
+#[test]
+fn restored_processes_share_what_they_shared() {
+    let script = r#"
+        save() {
+            touch go; python3 restored.py $1 9< /usr > native; rm go ready
+            { $launcher python3 restored.py $1 < /dev/null > out 2> errors & } 9< /usr
+            until [ -e ready ]; do sleep 0.02; done
+            afield checkpoint --exit -o image $! > why 2>&1 || cat why
+            wait $! 2> /dev/null || touch go
+        }
+        compare() { : > out; afield restore "$@" image 2> why || cat why; diff native out && echo same; }
+        for launcher in env 'afield run --portable --on node'; do
+            save empty; compare --force --on node2
+            save watch; compare
+        done
+        : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
+        test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out"#;
+    let program = script!("holders/restored.py");
+    crate::placement::spread_safely::check(
+        &["python3"],
+        &format!("cat > restored.py <<'END'\n{program}\nEND\n{script}"),
+        "same\nsame\nsame\nsame\n1\n3\n",
+    );
+}
+
+#[test]
+fn a_contained_job_seeks_on_a_duplicate_of_its_output() {
+    let script = r#"code='import os; os.dup2(1, 40); os.write(1, b"abcdef"); os.lseek(1, 0, 1); os.write(40, b"gh"); os.lseek(40, -3, 1)'
+        for launcher in env 'afield run --contain --on node'; do
+            { $launcher python3 -c "$code" < /dev/null; printf X; } 2>&1 > out | cat
+            cat out; echo
+        done"#;
+    crate::placement::spread_safely::check(&["python3"], script, &"abcdeXgh\n".repeat(2));
+}
+
+#[test]
+fn a_directorys_lock_follows_its_holder() {
+    check("carried afield run --portable --on node", "0\n0\n");
+}
+
+#[test]
+fn a_contained_job_shares_an_inherited_directory() {
+    check("inherited afield run --contain --on node
+        python3 holders.py flags 9< . > native; python3 holders.py flags afield run --contain --on node 9< . | diff native -", "0\n0\n0\n");
+}
+
+#[test]
+fn a_checkpoint_keeps_a_directory_that_is_open_at_home() {
+    let script = r#"mkdir d; cat > job.py <<'END'
+import ctypes, os, select, sys, time
+libc = ctypes.CDLL(None)
+if 'signals' in sys.argv: (poll := select.epoll()).register(libc.signalfd(-1, bytes(128), 0))
+if 'poll' in sys.argv: poll = select.epoll()
+if child := os.fork():
+    os.symlink(str(child), 'child')
+    os.wait()
+    print(os.lseek(9, 0, os.SEEK_CUR) == 0, os.system('flock -n d true') == 0)
+else:
+    while not os.path.exists('go'): time.sleep(0.02)
+    libc.getdents64(9, ctypes.create_string_buffer(999), 999)
+END
+        start() { rm -f go child; "$@" < /dev/null > out 2> errors & until [ -L child ]; do sleep 0.02; done; }
+        save() { afield checkpoint --exit -o image $! > why 2>&1 || cat why; wait $! 2> /dev/null || touch go; }
+        restore() { for option in '' --on=node2; do : > out; afield restore $option image 2> why || cat why; cat out; done; }
+
+        start python3 job.py 9< d; afield move $(readlink child) node > why; save; restore
+        { flock 9; start afield run --portable --on node python3 job.py; } 9< d; save; restore
+        start python3 job.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
+        touch go; wait $!
+        start python3 job.py poll 9< d; afield move $(readlink child) node > why
+        afield checkpoint -o image $! 2> why || grep -c 'epoll instance.*move it home' why
+        touch go; wait $!"#;
+    crate::placement::spread_safely::check(
+        &["python3"],
+        script,
+        "False True\nFalse True\nFalse False\nFalse False\n1\n1\n",
+    );
+}
+
+#[test]
+fn memory_that_a_hidden_process_shares_stays_at_home() {
+    check("hidden afield", "True\nTrue\n3\n");
+}
+
+#[test]
+fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
+    let commands = r#"
+        save() {
+            rm -f ready go image; "$@" < /dev/null > out 2> errors &
+            until [ -e ready -o -s errors ]; do sleep 0.02; done
+            afield checkpoint -o image $! 2>&1 | grep -oE 'multicast|packet filter' || echo $?
+            touch go; wait $!; cat out errors; : > out
+        }
+        for launcher in env 'afield run --portable --on node'; do
+            save $launcher python3 options.py
+            afield restore --on node2 image 2> why || cat why
+            cat out
+        done
+        save python3 options.py filter; test ! -e image"#;
+    crate::placement::spread_safely::check(
+        &["python3"],
+        &format!(
+            "cat > options.py <<'END'\n{}\nEND{commands}",
+            script!("holders/options.py")
+        ),
+        &("multicast\n[] 30000\n[] 30000\n".repeat(2) + "packet filter\n125\n[] 30000\n"),
+    );
+}
+
+#[test]
+fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
+    let commands = r#"
+        python3 peek.py < /dev/null > out 2> errors &
+        until [ -e ready -o -s errors ]; do sleep 0.02; done
+        afield checkpoint -o image $! > why 2>&1 || cat why
+        touch go; wait $! || echo $?; cat out errors
+        if [ -e has-offset ]; then grep -q 'connection.*cannot be restored' why; fi"#;
+    crate::placement::spread_safely::check(
+        &["python3"],
+        &format!(
+            "cat > peek.py <<'END'\n{}\nEND{commands}",
+            script!("holders/peek.py")
+        ),
+        "b'hello'\n",
+    );
+}
+
+#[test]
+fn a_checkpoint_names_the_options_that_it_cannot_read() {
+    let script = script!("holders/hidden_options.py");
+    crate::placement::spread_safely::check(
+        &["python3"],
+        &format!("python3 - <<'END'\n{script}\nEND"),
+        "[]\n",
+    );
+}

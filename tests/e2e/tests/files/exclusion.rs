@@ -1,0 +1,78 @@
+//! Tests what programs rely on when they share a directory. Jobs on two nodes and a process at home take part.
+
+use std::fs;
+use std::time::Duration;
+
+use afield_e2e::script;
+
+use crate::files::unpacking::arena;
+
+/// Runs a scenario of `rivals.py` with `--on`, `--spread` and `--contain`, in an old directory and in one that a job makes.
+fn compete(scenario: &str) {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(1));
+    arena.start_more_nodes(1);
+    fs::write(arena.work().join("rivals.py"), script!("exclusion/rivals.py")).unwrap();
+
+    arena.prepare(&format!(
+        "PATH={}:$PATH; node={} scenario={scenario}\n{}",
+        arena.bin().display(),
+        arena.node_address(),
+        script!("exclusion/rivals.sh")
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn no_update_is_lost_under_any_kind_of_lock() {
+    compete("Counters");
+}
+
+#[test]
+fn each_task_is_claimed_once() {
+    compete("Claims");
+}
+
+#[test]
+fn a_rename_has_one_winner_without_caching() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(1));
+    fs::write(arena.work().join("race.py"), script!("exclusion/same_rename.py")).unwrap();
+
+    arena.prepare(&format!(
+        "PATH={}:$PATH; afield agent stop --force; AFIELD_FILES_CACHE=false python3 race.py afield run --on {}",
+        arena.bin().display(),
+        arena.node_address(),
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn shared_logs_and_markers_fail_no_job() {
+    compete("Logs");
+}
+
+#[test]
+fn a_collector_that_goes_by_a_stamp_gets_every_file() {
+    compete("Collector");
+}
+
+#[test]
+fn a_backup_has_the_database_that_jobs_use() {
+    compete("Backup");
+}
+
+#[test]
+fn a_lost_claim_under_own_reaches_no_server_on_the_node() {
+    let mut arena = arena();
+    fs::write(arena.work().join("submit.py"), script!("exclusion/submit.py")).unwrap();
+    arena.start_delay(Duration::from_millis(10));
+
+    let afield = arena.bin().join("afield");
+    arena.prepare(&format!(
+        "python3 -S submit.py home {} run --stay --on {}",
+        afield.display(),
+        arena.node_address()
+    ));
+    arena.expect_clean();
+}

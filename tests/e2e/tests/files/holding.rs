@@ -1,0 +1,215 @@
+//! Tests the trees that a job holds under `--own`.
+
+use std::fs;
+use std::time::Duration;
+
+use afield_e2e::{Random, script};
+
+use crate::files::unpacking::{FILES, arena, expect_trips, job, race, trips};
+
+#[test]
+fn random_changes_have_native_results() {
+    let mut arena = arena();
+    let mut random = Random::seeded("random_changes_have_native_results");
+    // Changes stay unconfirmed for a while.
+    arena.start_delay(Duration::from_millis(1));
+    fs::write(arena.work().join("churn.py"), script!("holding/churn.py")).unwrap();
+
+    let show = |tree: &str| {
+        let files = "find . -type f -exec md5sum {} + | sort";
+        format!("(cd {tree}; chmod -R u+rwX .; find . -printf '%p %y %m %n %l\\n' | sort; {files})")
+    };
+    for (options, is_old) in [("", false), ("--own there", false), ("--own there", true)] {
+        let seed = random.number();
+        let churn = |tree: &str| format!("python3 -S churn.py {tree} {seed} 600");
+        arena.prepare("rm -rf here there");
+        if is_old {
+            arena.prepare("for tree in here there; do python3 -S churn.py $tree 1 100 > /dev/null; done");
+        }
+        arena.prepare(&format!("{} > native", churn("here")));
+
+        let outcome = arena.run(&job(&arena, options, &format!("{} > remote", churn("there"))));
+        outcome.expect_exit(0);
+        let (here, there) = (show("here"), show("there"));
+        arena.prepare(&format!(
+            "{here} >> native; {there} >> remote; diff native remote >&2"
+        ));
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn unpacking_does_not_wait_for_each_file() {
+    let mut arena = arena();
+    arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree); rm src/c/link");
+    arena.start_delay(Duration::from_millis(5));
+    for command in [
+        "echo unpacking; mkdir out; tar xf src.tar -C out",
+        "mkdir out; cp -r src out",
+        "unzip -q src.zip -d out",
+        "python3 -S -m zipfile -e src.zip out",
+        "git checkout-index -a --prefix=out/",
+    ] {
+        arena.prepare("rm -rf out");
+        expect_trips(&arena, ("--own out", command), &["change"], FILES / 3);
+        arena.prepare("diff -r -x link src out/src");
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn extended_attributes_are_native_and_their_absence_is_known() {
+    let mut arena = arena();
+    fs::write(arena.work().join("xattrs.py"), script!("holding/xattrs.py")).unwrap();
+    arena
+        .run(&job(&arena, "", "python3 -S xattrs.py there > remote"))
+        .expect_exit(0);
+    arena.prepare("python3 -S xattrs.py here | diff - remote >&2");
+
+    // These would wait several times for each file.
+    let copy = "mkdir out; (cd out; tar xf ../src.tar; cp -a src copy; install -t . src/a/f*; sed -i '' f*)";
+    let (_, all) = trips(&arena, ("", copy), &[]);
+    let causes = all.as_object().unwrap().values();
+    let waits = causes.flat_map(|cause| {
+        ["listxattr", "getxattr", "setxattr"].map(|call| cause["operations"][call]["trips"].as_u64())
+    });
+    assert!((1..FILES / 2).contains(&waits.flatten().sum()), "{all:#}");
+    arena.expect_clean();
+}
+
+#[test]
+fn a_named_directory_is_held_only_by_that_job() {
+    let mut arena = arena();
+    let script = "rm out/src/a/f*; tar xf src.tar -C out";
+    let changes = |options| {
+        arena.prepare("rm -rf out; mkdir out; tar xf src.tar -C out");
+        let (count, _) = trips(&arena, (options, script), &["change"]);
+        arena.prepare("diff -r src out/src");
+        count
+    };
+
+    let (owned, shared) = (changes("--own out"), changes(""));
+    assert!(owned < FILES / 4 && shared > FILES, "{owned}, {shared}");
+    arena.expect_clean();
+}
+
+#[test]
+fn a_taken_name_stops_the_job_and_both_sides_keep_their_data() {
+    let mut arena = arena();
+    arena.install_program("deferred_failure");
+
+    let exclusive = job(&arena, "--own d", "exec ../bin/deferred_failure exclusive");
+    let outcome = race(&arena, &exclusive, "echo theirs > d/contested");
+    outcome.expect_exit(125);
+    assert_eq!(
+        fs::read_to_string(arena.work().join("d/contested")).unwrap(),
+        "theirs\n"
+    );
+
+    let message = outcome.message();
+    let (_, rest) = message.split_once("is saved in \"").expect(&message);
+    let (store, _) = rest.split_once('"').expect(&message);
+    assert!(
+        message.contains("contested\": another process has changed"),
+        "{message}"
+    );
+    arena.prepare(&format!(
+        "until grep -qsx result '{store}/1-contested'; do sleep 0.01; done"
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn by_default_a_job_gets_its_errors_itself() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(1));
+    let writer = job(
+        &arena,
+        "",
+        "mkdir d; n=0; while echo > d/$n; do n=$((n + 1)); done",
+    );
+
+    let writer = arena.start(&writer);
+    arena.prepare("until [ -e d/20 ]; do sleep 0.01; done; chmod a-w d");
+    writer.wait().expect_exit(0);
+    arena.prepare("chmod u+w d");
+    arena.expect_clean();
+}
+
+#[test]
+fn written_data_is_read_back_on_the_node() {
+    let mut arena = arena();
+    let program = r#"
+import os
+file = os.open("data", os.O_RDWR | os.O_CREAT)
+for round in range(3):
+    for block in range(round, 1000, 1 + round): os.pwrite(file, bytes([round]) * 4000, 4000 * block)
+    os.fsync(file); os.fstat(file); os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+    print(sum(os.pread(file, 1, 4000 * block)[0] for block in range(1000)))"#;
+    fs::write(arena.work().join("back.py"), program).unwrap();
+    arena.prepare("python3 -S back.py > native; rm data");
+    arena.run(&job(&arena, "", "python3 -S -c ''")).expect_exit(0);
+
+    let (_, all) = trips(&arena, ("", "python3 -S back.py > remote"), &[]);
+    let bytes = all["miss"]["operations"]["read"]["bytes"].as_u64();
+    assert!(bytes < Some(100_000), "{all:#}");
+    arena.prepare("cmp native remote");
+    arena.expect_clean();
+}
+
+/// Each of these leaves the job's own request free to succeed.
+#[test]
+fn any_overlapping_change_to_the_tree_stops_the_job() {
+    let mut arena = arena();
+    arena.install_program("deferred_failure");
+
+    for (options, interference) in [
+        (
+            "--own d",
+            ": > d/contested; echo theirs > d/first; rm d/contested",
+        ),
+        ("--own d", "echo theirs > d/new; mv d/new d/first"),
+        ("--own .", "echo theirs > d/first; mkdir lock"),
+    ] {
+        let outcome = race(
+            &arena,
+            &job(&arena, options, "exec ../bin/deferred_failure exclusive"),
+            interference,
+        );
+        outcome.expect_exit(125);
+        assert!(
+            outcome.message().contains("another process has changed"),
+            "{}",
+            outcome.message()
+        );
+        arena.prepare("grep -qx theirs d/first; test ! -e d/contested");
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn a_kept_promise_stops_no_job() {
+    let mut arena = arena();
+    arena.start_delay(Duration::from_millis(2));
+    arena.prepare(&format!(
+        "PATH={}:$PATH; node={}\n{}",
+        arena.bin().display(),
+        arena.node_address(),
+        script!("holding/kept_promise.sh")
+    ));
+    arena.expect_clean();
+}
+
+#[test]
+fn only_the_named_tree_is_held() {
+    let mut arena = arena();
+    let fill = |directory: &str| format!("for n in $(seq {FILES}); do echo > {directory}/$n; done");
+    for script in [
+        format!("mkdir -p out/a other; {}", fill("other")),
+        format!("mkdir -p out/b/c; mv out/b published; {}", fill("published/c")),
+    ] {
+        let (count, all) = trips(&arena, ("--own out", &script), &["change"]);
+        assert!(count >= FILES, "{script}: {all:#}");
+    }
+    arena.expect_clean();
+}

@@ -1,0 +1,17 @@
+//! Home's files as guests see them: caching, coherence, writes, locks and mappings (`docs/guarantees.md`).
+
+mod coherence;
+mod coherence_random;
+mod conformance;
+mod contents;
+mod exclusion;
+mod file_identity;
+mod file_systems;
+mod holding;
+mod live_names;
+mod lock_memory;
+mod mapped_stores;
+mod shared_files;
+mod trees;
+mod unpacking;
+mod writes;

@@ -1,0 +1,72 @@
+//! Homes that are not plain Debian, by stand-ins. `tests/external/machines/desktop` has the real SELinux, eCryptfs and fscrypt.
+
+use afield_e2e::{Case, cases, require, script};
+
+use crate::machines::saved_nodes::{check, check_with_mounts};
+
+cases! {
+    process_attributes_are_homes: Case::guest("stat -c %d /proc/thread-self/attr/current /proc/$$/attr/current | uniq | wc -l").needs("/proc/self/attr");
+}
+
+/// Skips the test unless a user namespace can have its own formats.
+pub(crate) fn require_own_formats() {
+    require(&["unshare"]);
+    let mount = std::process::Command::new("unshare")
+        .args([
+            "-rm",
+            "mount",
+            "-t",
+            "binfmt_misc",
+            "none",
+            "/proc/sys/fs/binfmt_misc",
+        ])
+        .output();
+    if !mount.unwrap().status.success() {
+        afield_runner::skip("binfmt_misc in a user namespace needs Linux 6.7");
+    }
+}
+
+#[test]
+fn registered_formats_run_at_home() {
+    require(&["perl"]);
+    require_own_formats();
+    check_with_mounts(script!("homes/formats.sh"));
+}
+
+#[test]
+fn overwriting_a_running_program_ends_its_job() {
+    require(&["cc"]);
+    check(script!("homes/overwritten.sh"));
+}
+
+#[test]
+fn snaps_start_at_home_or_are_explained() {
+    check(script!("homes/snaps.sh"));
+}
+
+#[test]
+fn perf_record_works_or_is_explained() {
+    require(&["perf"]);
+    check(script!("homes/perf.sh"));
+}
+
+#[test]
+fn the_settings_of_wsl_are_named() {
+    require(&["python3"]);
+    check(script!("homes/wsl.sh"));
+}
+
+#[test]
+fn a_wrong_clock_is_reported() {
+    check(script!("homes/clock.sh"));
+}
+
+#[test]
+fn listing_allocates_nothing_and_outlasts_no_timeout() {
+    check(script!("homes/listing.sh"));
+}
+
+#[test]
+fn commands_take_ranges() {
+    check(script!("homes/ranges.sh"));
+}

@@ -1,0 +1,12 @@
+//! Setting up homes and nodes, and a node's own devices, directories and network (`docs/reference/nodes.md`).
+
+mod bootstrap;
+mod clusters;
+mod devices;
+mod homes;
+mod node_costs;
+mod node_directories;
+mod node_network;
+pub mod saved_nodes;
+mod storage;
+mod ways;

@@ -1,0 +1,138 @@
+//! `--node-dir`, `--node-volume` and `afield.toml`. The scripts are in the directory `node_directories`.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, require};
+
+use crate::machines::homes::require_own_formats;
+
+/// Runs a function of the script `scenarios`, whose nodes have the same account as home.
+fn scenario(mode: Mode, function: &str) {
+    require(&["python3", "script"]);
+    let mut arena = Arena::new(mode);
+    let calls = include_str!("../../programs/node_directories/calls.py");
+    let variables = [
+        format!("PATH={}:/usr/bin:/bin", arena.bin().display()),
+        format!("CALLS={calls}"),
+    ];
+    let script = include_str!("../../programs/node_directories/scenarios");
+
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = [
+        "env",
+        &variables[0],
+        &variables[1],
+        "bash",
+        "-c",
+        script,
+        "scenarios",
+        function,
+    ]
+    .map(Into::into)
+    .into();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn calls_act_on_the_nodes_files_or_fail() {
+    scenario(Mode::EMBEDDED, "calls");
+}
+
+#[test]
+fn calls_need_no_subordinate_ids() {
+    scenario(Mode::EMBEDDED_NO_SUBIDS, "calls");
+}
+
+#[test]
+fn a_lent_node_offers_only_what_is_granted() {
+    scenario(Mode::EMBEDDED, "grants");
+}
+
+#[test]
+fn the_owners_sockets_are_out_of_reach() {
+    scenario(Mode::EMBEDDED, "owners_sockets");
+}
+
+#[test]
+fn a_busy_session_takes_no_jobs_beyond_a_narrowed_grant() {
+    scenario(Mode::EMBEDDED, "narrowed");
+}
+
+#[test]
+fn volumes_last_until_they_are_removed() {
+    scenario(Mode::EMBEDDED, "volumes");
+}
+
+#[test]
+fn a_volume_knows_its_project() {
+    scenario(Mode::EMBEDDED, "adoption");
+}
+
+#[test]
+fn files_are_copied_home_from_a_volume() {
+    scenario(Mode::EMBEDDED, "copying");
+}
+
+#[test]
+fn a_project_file_applies_only_as_approved() {
+    scenario(Mode::EMBEDDED, "project_approval");
+}
+
+#[test]
+fn a_project_file_yields_to_options() {
+    scenario(Mode::EMBEDDED, "project_yielding");
+}
+
+#[test]
+fn a_proposed_project_file_contains_a_build() {
+    require(&["cmake", "make", "cc"]);
+    scenario(Mode::EMBEDDED, "project_contained");
+}
+
+#[test]
+fn a_purge_asks_about_volumes() {
+    scenario(Mode::EMBEDDED, "purge");
+}
+
+#[test]
+fn saved_directories_apply_to_every_job() {
+    scenario(Mode::EMBEDDED, "saved");
+}
+
+#[test]
+fn jobs_stay_on_their_node() {
+    scenario(Mode::EMBEDDED, "staying");
+}
+
+#[test]
+fn programs_are_found_in_volumes() {
+    scenario(Mode::EMBEDDED, "programs");
+}
+
+#[test]
+fn homes_formats_apply_in_volumes() {
+    require_own_formats();
+    scenario(Mode::EMBEDDED, "with_formats formats_apply");
+}
+
+#[test]
+fn jobs_run_where_homes_formats_cannot_apply() {
+    require_own_formats();
+    scenario(Mode::EMBEDDED_NO_SUBIDS, "with_formats scripts_run");
+}
+
+#[test]
+fn sessions_are_reused_until_a_directory_changes() {
+    scenario(Mode::EMBEDDED, "warm");
+}
+
+#[test]
+fn volumes_need_no_answer_from_home() {
+    scenario(Mode::EMBEDDED, "absent_home");
+}
+
+#[test]
+fn a_node_run_by_root_maps_the_owner() {
+    scenario(Mode::EMBEDDED_ROOT, "root_node");
+}

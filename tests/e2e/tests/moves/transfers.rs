@@ -1,0 +1,176 @@
+//! No stop by afield cuts a write or a large read short.
+
+use afield_e2e::script;
+
+fn check(commands: &str, expected: &str) {
+    let programs = [
+        ("transfers", script!("transfers/transfers.py")),
+        ("pipeline", script!("transfers/pipeline.py")),
+        ("later", script!("transfers/later.py")),
+    ];
+    let setup = programs.map(|(name, text)| format!("cat > {name}.py <<'END'\n{text}\nEND\n"));
+    crate::placement::spread_safely::check(&["python3"], &(setup.concat() + commands), expected);
+}
+
+#[test]
+fn a_transfer_continues_after_each_move() {
+    check(
+        "python3 transfers.py env 'afield move $p '{node,node2,home,node}",
+        "status 0\n",
+    );
+}
+
+#[test]
+fn a_transfer_continues_after_a_freeze() {
+    let commands = "for launcher in env 'afield run --on node'; do
+            python3 transfers.py \"$launcher\" 'afield freeze $p && afield thaw $p'{,}
+        done";
+    check(commands, "status 0\nstatus 0\n");
+}
+
+#[test]
+fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
+    let commands = r#"afield run --on node python3 -c 'if 1:
+            import os, resource, signal
+            resource.setrlimit(resource.RLIMIT_FSIZE, (999, 999))
+            parent, (reader, writer) = os.getpid(), os.pipe()
+            if os.fork():
+                print(os.write(writer, bytes(2_000_000)))
+                os.close(writer)
+                os.wait()
+            else:
+                os.close(writer)
+                while os.read(reader, 99999): os.kill(parent, signal.SIGWINCH)' | cat"#;
+    check(commands, "2000000\n");
+}
+
+#[test]
+fn a_restored_pipeline_completes_its_write() {
+    let commands = r#"
+        for launcher in env 'afield run --portable --on node'; do
+            $launcher python3 pipeline.py < /dev/null > out 2> errors &
+            until [ -e ready ]; do sleep 0.02; done
+            afield checkpoint -o image $! > why 2>&1 || cat why
+            touch go; wait $!; cat out; : > out
+            afield restore --on node2 image 2> why || cat why
+            cat out; rm -r ready go
+        done"#;
+    check(commands, &"2000000 0\n".repeat(4));
+}
+
+#[test]
+fn a_continued_transfer_keeps_its_file_and_its_error() {
+    let commands = "mkfifo asleep thawed
+        for _ in 1 2; do p=$(cat asleep); afield freeze $p; afield thaw $p; : > thawed; done > /dev/null &
+        python3 later.py; wait";
+    check(commands, "2000000 0\nreset\n");
+}
+
+#[test]
+fn a_contained_job_completes_its_writes_after_a_freeze() {
+    let commands = r#"mkfifo output
+        afield run --contain --on node sh -c 'python3 pipeline.py > out & python3 -c "import os, signal; signal.signal(signal.SIGCONT, print); os.write(1, bytes(9_000_001))"; wait' > output &
+        exec < output; head -c 1 > /dev/null
+        until [ -e ready ]; do sleep 0.02; done
+        for _ in 1 2; do afield freeze $!; afield thaw $!; done > /dev/null
+        touch go; wc -c; wait $!; cat out"#;
+    check(commands, "9000000\n2000000 0\n");
+}
+
+/// A debugger holds the deputy, so that home cancels the write only after the thaw.
+#[test]
+fn a_write_continues_after_a_brief_freeze() {
+    let commands = r#"mkfifo output
+        afield run --on node python3 -c 'import os; os.write(1, bytes(9_000_001))' > output &
+        exec < output; head -c 1 > /dev/null
+        for _ in 1 2 3 4 5 6; do python3 -c "if 1:
+            import ctypes, os
+            for thread in os.listdir('/proc/$!/task'):
+                for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
+            assert os.system('afield freeze $! && afield thaw $!') == 0" > /dev/null
+        done
+        wc -c; wait $!"#;
+    check(commands, "9000000\n");
+}
+
+/// As above, but for longer than the two seconds for which the job's init waits for other calls. Nothing shows when they have passed.
+#[test]
+fn a_contained_write_continues_after_a_late_stop() {
+    let commands = r#"mkfifo output
+        for limit in unlimited 8; do
+            afield run --contain --on node sh -c "ulimit -f $limit; exec python3 -c 'import os; os.write(1, bytes(9_000_001))'" > output &
+            exec < output; head -c 1 > /dev/null
+            until grep -qs pipe_write /proc/$!/task/*/wchan || [ ! -e /proc/$! ]; do sleep 0.02; done
+            python3 -c "if 1:
+                import ctypes, os, time
+                for thread in os.listdir('/proc/$!/task'):
+                    for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
+                assert os.system('afield freeze $! && afield thaw $!') == 0
+                time.sleep(3)" > /dev/null
+            wc -c; wait $!
+        done"#;
+    check(commands, "9000000\n9000000\n");
+}
+
+#[test]
+fn a_contained_parent_does_not_see_a_freeze() {
+    let commands = r#"cat > parent.py <<'END'
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGCONT])
+os.kill(os.getpid(), signal.SIGCONT)
+if not os.fork():
+    open('ready', 'w').close()
+    while not os.path.exists('go'): time.sleep(0.02)
+    os._exit(0)
+print(os.waitpid(-1, os.WUNTRACED)[1], signal.sigwaitinfo([signal.SIGCHLD]).si_code == os.CLD_EXITED, signal.SIGCONT in signal.sigpending())
+END
+        afield run --contain --on node python3 parent.py &
+        until [ -e ready ]; do sleep 0.02; done
+        for _ in 1 2 3; do afield freeze $!; afield thaw $!; done > /dev/null
+        touch go; wait $!"#;
+    check(commands, "0 True True\n");
+}
+
+#[test]
+fn a_write_that_loses_its_reader_raises_sigpipe() {
+    let commands = r#"for launcher in env 'afield run --on node'; do
+            for action in signal.SIG_DFL signal.SIG_IGN 'lambda *_: os.write(2, b"caught ")'; do
+                $launcher python3 -c "import os, signal; signal.signal(signal.SIGPIPE, $action); assert os.write(1, bytes(9_000_000)) < 9_000_000" |
+                    head -c 1 > /dev/null && echo 0 || echo $?
+            done 2>&1
+        done"#;
+    check(commands, &"141\n0\ncaught 0\n".repeat(2));
+}
+
+#[test]
+fn a_contained_send_outlasts_the_first_process() {
+    let commands = r#"python3 -c 'if 1:
+        import socket, subprocess
+        send = "import socket; socket.socket(fileno=1).send(bytes(range(250)) * $0)"
+        for count in 36_000, 200:
+            near, far = socket.socketpair()
+            far.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+            script = f"python3 -c \"{send}\" & read line"
+            command = ["afield", "run", "--contain", "--on", "node", "sh", "-c", script, str(count)]
+            job = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=far)
+            far.close()
+            data = near.recv(1)
+            job.communicate(b"\n")
+            print(job.returncode, data + near.makefile("rb").read() == bytes(range(250)) * count)'"#;
+    check(commands, "0 True\n0 True\n");
+}
+
+#[test]
+fn a_contained_write_outlasts_the_first_process() {
+    let commands = r#"mkfifo output
+        write='import os, random; os.write(1, random.Random(1).randbytes(9_000_000))'
+        python3 -c "$write" | tail -c +2 > expected
+        for limit in unlimited 8; do
+            afield run --contain --on node sh -c "ulimit -f $limit; python3 -c '$write' & until [ -e go ]; do sleep 0.02; done" > output &
+            exec < output; head -c 1 > /dev/null
+            until grep -qs pipe_write /proc/$!/task/*/wchan; do sleep 0.02; done
+            touch go; wait $!; rm go
+            cmp - expected 2>&1
+        done"#;
+    check(commands, "");
+}

@@ -1,0 +1,47 @@
+//! Work that mostly waits on a distant node stays there and says why, unless its job is spread.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, require, script};
+
+/// Runs a function of the script at home.
+fn check(function: &str) {
+    require(&["perl", "script", "cc", "python3", "unshare"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.start_node();
+    arena.start_delay(Duration::from_millis(25));
+    std::fs::write(
+        arena.work().join("configure"),
+        include_str!("../../programs/configure.sh"),
+    )
+    .unwrap();
+
+    let script = format!(
+        "PATH={}:$PATH\n{}\n{function}",
+        arena.bin().display(),
+        script!("waiting/scenarios.sh")
+    );
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+macro_rules! scenarios {
+    ($($name:ident)*) => {$(
+        #[test]
+        fn $name() {
+            check(stringify!($name));
+        }
+    )*};
+}
+
+scenarios! {
+    a_job_stays_on_its_node
+    a_waiting_job_names_a_remedy
+    a_forced_move_is_announced_once
+    a_summarized_job_gets_signals
+    a_spread_process_follows_its_phases
+    a_spread_script_comes_home
+    a_spread_archive_is_unpacked_exactly
+}

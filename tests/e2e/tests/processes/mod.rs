@@ -1,0 +1,12 @@
+//! A guest as a process: its start, identity, limits and children, and its control from home
+//! (`docs/compatibility.md`).
+
+mod first_process;
+mod forks;
+mod identity;
+mod jobs;
+mod known;
+pub mod limits;
+mod names;
+mod own_queries;
+mod start;

@@ -1,0 +1,13 @@
+//! Slow and broken links, lost nodes, and killed afield processes (`docs/reference/recovery.md`).
+
+mod death;
+mod link_faults;
+mod losses;
+mod orphans;
+mod outages;
+mod partitions;
+mod recovering;
+mod rerun;
+mod slow_links;
+mod spooling;
+mod stale_reads;
