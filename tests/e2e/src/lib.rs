@@ -1,11 +1,12 @@
 //! The end-to-end test harness. Each [`Case`] runs natively and under afield, and the output, exit status and
 //! resulting file tree of the two runs are compared.
 //!
-//! `tests/*.rs` define the cases as data, one module per family. A case becomes one test per [`Mode`]:
+//! The files in `tests` define the cases as data, in one folder per subject. A case becomes one test per [`Mode`]:
 //!
 //! ```text
 //! cargo test --test e2e            # the cases that need neither root nor packages
-//! tests/run shell::                # a family
+//! tests/run applications::         # a subject
+//! tests/run shell::                # a file
 //! tests/run shell::pipeline::      # one case
 //! tests/long shell::               # the long run: all modes, and many more rounds
 //! ```
@@ -58,7 +59,7 @@ pub use arena::{Arena, Job};
 pub use case::{Case, Stdin, check, check_with};
 pub use mode::{Account, Mode, Place};
 pub use network::free_address;
-pub use process::{Backoff, Process, Watch};
+pub use process::{Backoff, Process, Watch, until};
 pub use random::Random;
 pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};

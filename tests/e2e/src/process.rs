@@ -41,6 +41,20 @@ impl Backoff {
     }
 }
 
+/// Polls until `find` returns something. `what` names it if that takes two minutes.
+#[track_caller]
+pub fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + afield_runner::time_limit(Duration::from_secs(120));
+    let mut pace = Backoff::new();
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        pace.pause();
+    }
+}
+
 /// A process as `/proc` shows it.
 #[derive(Clone, Debug)]
 pub struct Process {

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use crate::product;
 
-const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs");
+pub(crate) const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs");
 
 /// Installs `programs/NAME.c` in `folder`, compiling it unless the cached binary is current.
 pub(crate) fn install(name: &str, is_static: bool, folder: &Path) {

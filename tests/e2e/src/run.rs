@@ -91,6 +91,18 @@ impl Outcome {
         self.expect(Ended::Signal { number, core: false });
     }
 
+    /// Panics unless afield itself failed, with a message that contains all of `words`, and without output.
+    #[track_caller]
+    pub fn expect_refusal(&self, words: &[&str]) {
+        self.expect_exit(125);
+        let message = self.message();
+        assert!(self.stdout.is_empty(), "{}", self.output());
+        assert!(message.starts_with("afield: "), "{message}");
+        for word in words {
+            assert!(message.contains(word), "no {word:?} in: {message}");
+        }
+    }
+
     #[track_caller]
     fn expect(&self, ended: Ended) {
         let trouble = self.problems.join("\n");

@@ -8,6 +8,7 @@ mod applications;
 mod basics;
 mod calls;
 mod commands;
+mod common;
 mod contain;
 mod coordination;
 mod descriptors;

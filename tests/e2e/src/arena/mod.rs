@@ -1,6 +1,7 @@
 //! The per-test fixture: directories, environment, network, and afield's daemons at home and on the node.
 
 mod nodes;
+mod shortcuts;
 
 use std::ffi::OsString;
 use std::fs;
@@ -56,6 +57,12 @@ impl Job {
             timeout,
             as_node: false,
         }
+    }
+
+    /// Appends to the command line.
+    pub fn with_arguments(mut self, words: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+        self.arguments.extend(words.into_iter().map(Into::into));
+        self
     }
 }
 
@@ -402,10 +409,7 @@ impl Arena {
 
     /// Builds a job that runs a shell script on the test's node.
     pub fn afield_script(&self, script: &str) -> Job {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = self.prefix();
-        job.arguments.extend(["sh".into(), "-c".into(), script.into()]);
-        job
+        self.guest(&["sh", "-c", script], Duration::from_secs(60))
     }
 
     fn user_of(&self, job: &Job) -> Option<User> {

@@ -2,6 +2,8 @@
 
 use afield_e2e::{Case, Mode, cases, check, script};
 
+use crate::common::python_case;
+
 /// Shell prelude that derives a per-test port from the pid and defines `until_served`, which waits for a
 /// listener.
 const PORT: &str = script!("servers/port.sh");
@@ -138,13 +140,6 @@ fn ssh_both() {
     check("ssh_both", &ssh("$AF", "$AF").comes_home(), Mode::EMBEDDED);
 }
 
-fn python(script: &str) -> Case {
-    Case::guest("python3 script.py; echo $?")
-        .setup(&format!("cat > script.py <<'END'\n{script}\nEND\n"))
-        .tools(&["python3"])
-        .seconds(120)
-}
-
 const ASYNCIO: &str = script!("servers/asyncio.py");
 
 const MULTIPROCESSING: &str = script!("servers/multiprocessing.py");
@@ -160,9 +155,9 @@ const NODE: &str = script!("servers/node.js");
 const GO: &str = script!("servers/go.go");
 
 cases! {
-    python_asyncio: python(ASYNCIO);
-    python_multiprocessing_forkserver [long]: python(FORKSERVER);
-    python_socketserver [long]: python(SOCKETSERVER);
+    python_asyncio: python_case(ASYNCIO);
+    python_multiprocessing_forkserver [long]: python_case(FORKSERVER);
+    python_socketserver [long]: python_case(SOCKETSERVER);
     node [long]: Case::guest("node main.js; echo $?; rm -f u")
         .tools(&["node"])
         .seconds(120)
@@ -229,5 +224,5 @@ flock $SHARED/go.lock go build -o program main.go"));
     x11_server [long]: x11("server=$AF");
     display_both [long]: Case::guest_bash(&format!("{PICTURE}\n{DISPLAY}\n")).tools(WAYLAND_TOOLS);
     x11_both [long]: Case::guest_bash(&format!("{PICTURE}\n{X11}\n")).tools(X11_TOOLS);
-    python_multiprocessing [long]: python(MULTIPROCESSING);
+    python_multiprocessing [long]: python_case(MULTIPROCESSING);
 }

@@ -131,13 +131,10 @@ fn new_files_get_their_modes_in_docker() {
     let modes = |prefix: &str| {
         let create = "for umask in 0 027; do umask $umask; for d in . acl; do \
             touch $d/f$umask; mkdir $d/d$umask; mkfifo $d/p$umask; done; done";
-        crate::processes::limits::output(
-            &arena,
-            &format!(
-                "set -e; afield agent stop --force >&2; cd $(mktemp -dp .); mkdir acl; setfacl -dm g::rwx acl
+        arena.output(&format!(
+            "set -e; afield agent stop --force >&2; cd $(mktemp -dp .); mkdir acl; setfacl -dm g::rwx acl
             {prefix} sh -ec '{create}'; stat -c '%n %a' * acl/*"
-            ),
-        )
+        ))
     };
     assert_eq!(
         modes(&format!("deny '{}' afield run --on node", rules(DOCKER))),
@@ -162,9 +159,9 @@ fn with_node(script: impl FnOnce(&Arena) -> String) -> String {
     arena.install_program("deny_proc");
     arena.start_node();
     // The agent must not inherit the script's filters.
-    crate::processes::limits::output(&arena, "afield run --on node true");
+    arena.output("afield run --on node true");
 
-    let output = crate::processes::limits::output(&arena, &script(&arena));
+    let output = arena.output(&script(&arena));
     arena.expect_clean();
     output
 }

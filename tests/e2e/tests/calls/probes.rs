@@ -24,8 +24,7 @@ fn run_verbosely(arena: &Arena, words: &[String]) -> Outcome {
 
 fn refused(mode: Mode) {
     require(&["cc"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.install_program("probes");
     let rows: Vec<_> = syscalls::rows()
         .filter(|row| matches!(row.class, Class::Never(_)) && row.rules.is_empty())
@@ -126,8 +125,7 @@ fn without_notices(message: &str) -> String {
 }
 
 fn tools(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for (tool, script, status, says, call) in TOOLS {
         require(&[tool]);
         let words = ["sh", "-c", script].map(str::to_owned);
@@ -145,8 +143,7 @@ fn tools(mode: Mode) {
 /// With `--stay`, a guest's `clone3` fails if it requests new namespaces, specific pids or a target cgroup.
 fn odd(mode: Mode) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let script = "import ctypes, errno, struct
 libc = ctypes.CDLL(None, use_errno=True)
 def clone3(flags, tids=0, size=88):
@@ -174,8 +171,7 @@ clone3(0)
 
 fn named(mode: Mode) {
     require(&["cc", "python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.install_program("namespaces");
     let namespaces = arena.bin().join("namespaces").display().to_string();
     let notices = |options: &[&str], script: &str| {

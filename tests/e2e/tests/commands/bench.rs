@@ -138,9 +138,8 @@ fn a_signal_leaves_no_processes_or_files() {
 /// An ordinary user can count round trips, and gets a list of the missing tools.
 #[test]
 fn trips() {
-    let mode = Mode::EMBEDDED;
     require(&["gcc"]);
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     arena.prepare("mkdir bin; for tool in as gcc mkdir sh true; do ln -s $(which $tool) bin; done");
     let mut job = arena.afield(&["bench", "trips", "--json", "--delay=0", "--tools=gcc,jest"]);
     job.environment

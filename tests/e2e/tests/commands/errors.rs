@@ -46,16 +46,8 @@ cases! {
 #[track_caller]
 fn refused(arena: &Arena, arguments: &[&str], words: &[&str]) -> Outcome {
     let outcome = arena.run(&arena.afield(arguments));
-    outcome.expect_exit(125);
-    let message = outcome.message();
-    assert!(outcome.stdout.is_empty(), "{}", outcome.output());
-    assert!(
-        message.starts_with("afield: ") && message.lines().count() <= 3,
-        "{message}"
-    );
-    for word in words {
-        assert!(message.contains(word), "no {word:?} in: {message}");
-    }
+    outcome.expect_refusal(words);
+    assert!(outcome.message().lines().count() <= 3, "{}", outcome.message());
     outcome
 }
 
@@ -86,8 +78,7 @@ fn unreachable_node() {
 
 #[test]
 fn unreachable_node_over_the_cable() {
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     let address = arena.node_address();
     arena.exchange_keys(&address);
     refused(&arena, &["run", "--on", &address, "true"], &[&address]);

@@ -18,16 +18,6 @@ modes! {
 /// that program.
 const COUNT: u64 = 20;
 
-fn json(arena: &Arena, arguments: &[&str]) -> Value {
-    let outcome = arena.run(&arena.afield(arguments));
-    outcome.expect_exit(0);
-    serde_json::from_slice(&outcome.stdout).expect("JSON")
-}
-
-fn explain(arena: &Arena, pid: i32) -> Value {
-    json(arena, &["explain", "--json", &pid.to_string()])
-}
-
 fn trips(explained: &Value, whose: &str, cause: &str, operation: &str) -> u64 {
     explained[whose]["causes"][cause]["operations"][operation]["trips"]
         .as_u64()
@@ -60,7 +50,7 @@ impl Stepped {
             .open(arena.work().join("go"));
         let mut job = arena.start(&job);
         job.until_output("ready\n");
-        let last = explain(arena, job.pid());
+        let last = arena.explain(job.pid());
         Self {
             job,
             go: go.expect("just made"),
@@ -75,7 +65,7 @@ impl Stepped {
     fn step<const N: usize>(&mut self, arena: &Arena, done: &str, what: [[&str; 3]; N]) -> [u64; N] {
         self.go.write_all(b"x").expect("the FIFO is open");
         self.job.until_output(&format!("{done}\n"));
-        let now = explain(arena, self.job.pid());
+        let now = arena.explain(self.job.pid());
         let before = std::mem::replace(&mut self.last, now);
         what.map(|[whose, cause, operation]| {
             trips(&self.last, whose, cause, operation) - trips(&before, whose, cause, operation)
@@ -89,8 +79,7 @@ fn by_cause(mode: Mode) {
 }
 
 fn count(mode: Mode, keeps: bool) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let mut job = Stepped::start(&arena, keeps);
     let made = job.step(&arena, "made", [["process", "change", "mkdir"]]);
     assert_eq!(made, [COUNT]);
@@ -140,7 +129,7 @@ fn count(mode: Mode, keeps: bool) {
     assert_eq!(job.last["processes"], 2);
 
     let pid = job.job.pid();
-    let listed = json(&arena, &["ps", "--json"]);
+    let listed = arena.json(&["ps", "--json"]);
     let changes = &job.last["process"]["causes"]["change"]["trips"];
     assert_eq!(&listed[0]["round_trips"]["change"], changes, "{listed:#}");
 
@@ -156,7 +145,7 @@ fn count(mode: Mode, keeps: bool) {
     job.job.wait().expect_exit(0);
     // The statistics remain available after the job has exited.
     arena.wait_for_orphans();
-    let ended = explain(&arena, pid);
+    let ended = arena.explain(pid);
     assert_eq!(
         (&ended["ended"], &ended["process"]),
         (&Value::Bool(true), &Value::Null)
@@ -166,8 +155,7 @@ fn count(mode: Mode, keeps: bool) {
 }
 
 fn unknown(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for _ in 0..2 {
         let outcome = arena.run(&arena.afield(&["explain", "1"]));
         outcome.expect_exit(125);
@@ -194,8 +182,7 @@ mod on_a_long_link {
 
 /// The measured round-trip time includes the link's added latency.
 fn delayed(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_delay(Duration::from_millis(20));
     let mut job = Stepped::start(&arena, true);
     let made = job.step(&arena, "made", [["process", "change", "mkdir"]]);
@@ -204,7 +191,7 @@ fn delayed(mode: Mode) {
     // Wait for the first measurement.
     let deadline = Instant::now() + Duration::from_secs(20);
     let measured = loop {
-        match explain(&arena, pid)["rtt_seconds"].as_f64() {
+        match arena.explain(pid)["rtt_seconds"].as_f64() {
             None => {
                 assert!(Instant::now() < deadline, "no round trip is measured");
                 std::thread::sleep(Duration::from_millis(20));
@@ -219,8 +206,7 @@ fn delayed(mode: Mode) {
 }
 
 fn shortcuts_are_counted_unless_they_are_off(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let arena = Arena::with_node(mode);
     let run = |arguments: &[&str]| {
         let mut job = arena.afield(arguments);
         job.environment

@@ -2,7 +2,7 @@
 
 use afield_e2e::{require, script};
 
-use crate::machines::saved_nodes::check;
+use crate::common::accounts::check;
 
 #[test]
 fn a_step_gets_its_machines_share_and_no_inherited_options() {

@@ -6,24 +6,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Running};
-use serde_json::Value;
-
-/// Creates a test fixture with a running node, reached over TCP.
-fn arena() -> Arena {
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
-    arena.start_node();
-    arena
-}
 
 fn afield(arena: &Arena, arguments: &[&str]) -> Outcome {
     arena.run(&arena.afield(arguments))
-}
-
-fn json(arena: &Arena, arguments: &[&str]) -> Value {
-    let outcome = afield(arena, arguments);
-    outcome.expect_exit(0);
-    serde_json::from_slice(&outcome.stdout).expect("JSON")
 }
 
 /// Starts a job on the node that exits when a line is written to the FIFO `go`.
@@ -32,7 +17,7 @@ fn start_waiting(arena: &Arena) -> (Running, File) {
 }
 
 fn start_with_fifo(arena: &Arena, script: &str) -> (Running, File) {
-    afield_e2e_setup(arena);
+    arena.prepare("mkfifo go");
     let mut job = arena.start(&arena.afield_script(script));
     job.until_output("there\n");
     let go = File::options()
@@ -42,15 +27,9 @@ fn start_with_fifo(arena: &Arena, script: &str) -> (Running, File) {
     (job, go.expect("just made"))
 }
 
-fn afield_e2e_setup(arena: &Arena) {
-    let mut make = Job::new(Duration::from_secs(10));
-    make.arguments = vec!["mkfifo".into(), "go".into()];
-    arena.run(&make).expect_exit(0);
-}
-
 #[test]
 fn nodes_are_listed_whether_they_answer_or_not() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     let trusted = arena.config().join("afield/trusted_nodes");
     let text = std::fs::read_to_string(&trusted).unwrap();
     let address = arena.node_address();
@@ -58,7 +37,7 @@ fn nodes_are_listed_whether_they_answer_or_not() {
     std::fs::write(&trusted, text + &closed).unwrap();
     let (job, mut go) = start_waiting(&arena);
 
-    let nodes = json(&arena, &["nodes", "--json"]);
+    let nodes = arena.json(&["nodes", "--json"]);
     let [node, gone] = nodes.as_array().unwrap().as_slice() else {
         panic!("{nodes:#}");
     };
@@ -90,7 +69,7 @@ fn nodes_are_listed_whether_they_answer_or_not() {
 
 #[test]
 fn a_drained_node_ends_after_its_guests() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     // A System V segment keeps the job on its node.
     let script = "exec python3 -c 'import ctypes; c = ctypes.CDLL(None); c.shmat(c.shmget(0, 4096, 0o600), None, 0)\n\
         print(\"there\", flush=True); open(\"go\").readline(); exit(7)'";
@@ -99,7 +78,7 @@ fn a_drained_node_ends_after_its_guests() {
     draining.timeout = Duration::from_secs(120);
     let draining = arena.start(&draining);
     let began = Instant::now();
-    while json(&arena, &["nodes", "--json"])[0]["state"] != "draining" {
+    while arena.json(&["nodes", "--json"])[0]["state"] != "draining" {
         assert!(began.elapsed() < Duration::from_secs(20), "it does not drain");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -117,12 +96,12 @@ fn a_drained_node_ends_after_its_guests() {
     waiting.timeout = Duration::from_secs(60);
     let waiting = arena.start(&waiting);
     let pid = waiting.pid().to_string();
-    while json(&arena, &["queue", "--json"]).as_array().unwrap().is_empty() {
+    while arena.json(&["queue", "--json"]).as_array().unwrap().is_empty() {
         assert!(began.elapsed() < Duration::from_secs(40), "it does not wait");
         std::thread::sleep(Duration::from_millis(20));
     }
     afield(&arena, &["queue", "priority", &pid, "-5"]).expect_exit(0);
-    let queue = json(&arena, &["queue", "--json"]);
+    let queue = arena.json(&["queue", "--json"]);
     assert_eq!(
         (&queue[0]["priority"], &queue[0]["command"]),
         (&(-5).into(), &"echo run".into())
@@ -147,7 +126,7 @@ fn a_drained_node_ends_after_its_guests() {
 /// On a node with one CPU, a second queued job waits until the first has exited.
 #[test]
 fn queued_job_starts_when_capacity_is_free() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     let home = arena.fingerprint(arena.afield(&[]));
     arena.admit(&format!("cpus=1,priority=normal {home}\n"));
     let queue = |options: &[&str], script: &str| {
@@ -161,7 +140,7 @@ fn queued_job_starts_when_capacity_is_free() {
         job.timeout = Duration::from_secs(60);
         job
     };
-    afield_e2e_setup(&arena);
+    arena.prepare("mkfifo go");
     let mut first = arena.start(&queue(&[], "echo first; read line < go; exit 3"));
     first.until_output("first\n");
     // A job is listed at once, but learns its position only if it still waits after a scheduling pass.
@@ -172,8 +151,8 @@ fn queued_job_starts_when_capacity_is_free() {
     second.arguments.extend(queue(&[], "exit 4").arguments);
     let mut second = arena.start(&second);
     second.until_output("queued (position 1 of 1)");
-    assert_eq!(json(&arena, &["queue", "--json"]).as_array().unwrap().len(), 1);
-    std::fs::write(arena.work().join("go"), "\n").unwrap();
+    assert_eq!(arena.json(&["queue", "--json"]).as_array().unwrap().len(), 1);
+    arena.write("go", "\n");
     first.wait().expect_exit(3);
     second.wait().expect_exit(4);
     // With `--spread`, the top-level command runs at home.
@@ -189,19 +168,19 @@ fn queued_job_starts_when_capacity_is_free() {
 
 #[test]
 fn guests_of_a_drained_node_continue_elsewhere() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     arena.start_more_nodes(1);
     let (job, mut go) = start_waiting(&arena);
     // Evacuation considers only nodes that respond promptly, so connect first.
     let began = Instant::now();
-    while json(&arena, &["nodes", "--json"])[1]["reachable"] != true {
+    while arena.json(&["nodes", "--json"])[1]["reachable"] != true {
         assert!(began.elapsed() < Duration::from_secs(20), "node2 is not reached");
         std::thread::sleep(Duration::from_millis(20));
     }
     arena
         .run(&arena.afield_at_node(&["node", "drain"]))
         .expect_exit(0);
-    assert_eq!(json(&arena, &["ps", "--json"])[0]["node"], "node2");
+    assert_eq!(arena.json(&["ps", "--json"])[0]["node"], "node2");
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);
     arena.expect_clean();
@@ -209,14 +188,14 @@ fn guests_of_a_drained_node_continue_elsewhere() {
 
 #[test]
 fn guests_of_the_only_node_come_home_when_it_is_drained() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     let (job, mut go) = start_waiting(&arena);
     arena
         .run(&arena.afield_at_node(&["node", "drain"]))
         .expect_exit(0);
     // The node may exit before the agent has finished the move.
     arena.wait_for_orphans();
-    assert_eq!(json(&arena, &["ps", "--json"]).as_array().unwrap().len(), 0);
+    assert_eq!(arena.json(&["ps", "--json"]).as_array().unwrap().len(), 0);
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);
     arena.expect_clean();
@@ -226,7 +205,7 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
 /// with batch systems and service managers.
 #[test]
 fn guests_come_home_when_the_whole_node_terminates() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     let (job, mut go) = start_waiting(&arena);
     let daemon = arena.node_pid().expect("a node");
     let signalled = Command::new("sh")
@@ -238,7 +217,7 @@ fn guests_come_home_when_the_whole_node_terminates() {
         .status();
     assert!(signalled.is_ok_and(|status| status.success()));
     let began = Instant::now();
-    while !json(&arena, &["ps", "--json"]).as_array().unwrap().is_empty() {
+    while !arena.json(&["ps", "--json"]).as_array().unwrap().is_empty() {
         assert!(began.elapsed() < Duration::from_secs(20), "it does not come home");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -249,7 +228,7 @@ fn guests_come_home_when_the_whole_node_terminates() {
 
 #[test]
 fn top_shows_and_ends_processes() {
-    let mut arena = arena();
+    let mut arena = Arena::with_node(Mode::TCP);
     let (job, _go) = start_waiting(&arena);
     let mut top = arena.afield(&["top"]);
     top.environment.push(("TERM".into(), "vt100".into()));

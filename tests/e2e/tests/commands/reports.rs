@@ -21,12 +21,6 @@ export -f await logged sent
 export AFIELD_STAY=bash,sh,grep,sleep,make,cc,python3,seq,stty
 "#;
 
-fn arena(mode: Mode) -> Arena {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
-    arena
-}
-
 fn script(arena: &Arena, script: &str) -> Job {
     let mut job = Job::new(BOUND);
     let script = format!("PATH={}:$PATH\n{FUNCTIONS}{script}", arena.bin().display());
@@ -74,7 +68,7 @@ fn close(mut arena: Arena, terminal: Terminal, rows: usize) {
 
 #[test]
 fn three_commands_lead_to_a_spread_build_with_a_summary() {
-    let arena = arena(Mode::EMBEDDED);
+    let arena = Arena::with_node(Mode::EMBEDDED);
     let terminal = shell(
         &arena,
         r#"export AFIELD_GO=cc1 there="env HOME=$PWD/n XDG_CONFIG_HOME=$PWD/n AFIELD_RUNTIME_DIR=$PWD/r"
@@ -99,7 +93,7 @@ fn three_commands_lead_to_a_spread_build_with_a_summary() {
 
 #[test]
 fn the_status_line_leaves_the_output_intact() {
-    let arena = arena(Mode::EMBEDDED);
+    let arena = Arena::with_node(Mode::EMBEDDED);
     let terminal = shell(
         &arena,
         r#"mkfifo gate
@@ -126,7 +120,7 @@ END"#,
 
 #[test]
 fn the_status_line_yields_the_terminal() {
-    let arena = arena(Mode::EMBEDDED);
+    let arena = Arena::with_node(Mode::EMBEDDED);
     let terminal = shell(
         &arena,
         r#"cat >job.py <<'END'
@@ -174,7 +168,7 @@ END"#,
 
 #[test]
 fn a_summary_goes_to_a_pipe_only_on_request() {
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     assert_eq!(run(&arena, "afield run --spread sleep 0.7 2>&1"), "");
     let summary = run(
         &arena,
@@ -202,7 +196,7 @@ fn a_summary_goes_to_a_pipe_only_on_request() {
 
 #[test]
 fn the_summary_counts_the_descendants_of_a_program_on_a_node() {
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let summary = run(
         &arena,
         r#"cp /bin/sh worker
@@ -221,7 +215,7 @@ while time.process_time() < 0.2: pass' >burn.py
 
 #[test]
 fn the_timeline_has_lanes_programs_moves_and_waits() {
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let trace = run(
         &arena,
         r#"cp /bin/sh worker
@@ -282,7 +276,7 @@ fn the_timeline_has_lanes_programs_moves_and_waits() {
 
 #[test]
 fn the_log_tells_the_story_of_each_process() {
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let printed = run(
         &arena,
         r#"story() { await logged "end +$1 "; afield log | sed -nE "s/^ *[0-9]+ [0-9:]+ ([a-z]+) +$1 /\1 /p"; }
@@ -318,7 +312,7 @@ fn the_log_tells_the_story_of_each_process() {
 
 #[test]
 fn top_and_log_cover_home_and_other_mount_namespaces() {
-    let arena = arena(Mode::TCP);
+    let arena = Arena::with_node(Mode::TCP);
     let terminal = shell(&arena, "afield agent start");
     terminal.keys("unshare -cm afield run --on node sleep 1001 &\r");
     terminal.keys("afield run --spread sh -c 'trap \"kill \\$!\" TERM; sleep 1002 & wait' & afield top\r");

@@ -3,8 +3,6 @@
 mod callers;
 mod services;
 
-use std::fs;
-
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
 
 /// The tests of other families that also run contained, by the start of their names.
@@ -44,15 +42,14 @@ pub fn is_shared(name: &str) -> bool {
 /// Runs a function of `scenarios.sh`.
 fn scenario(mode: Mode, function: &str) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
 
     for (name, text) in [
         ("confinement.py", script!("contain/confinement.py")),
         ("network.py", script!("contain/network.py")),
         ("watching.py", script!("contain/watching.py")),
     ] {
-        fs::write(arena.work().join(name), text).unwrap();
+        arena.write(name, text);
     }
     let node = if arena.node_pid().is_some() {
         "node"

@@ -27,12 +27,10 @@ const EXCHANGES: &str = r#"
 
 /// Starts a home with `1 + more_nodes` nodes.
 fn begin(more_nodes: u16) -> Arena {
-    let mode = Mode::TCP;
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     arena.start_more_nodes(more_nodes);
-    std::fs::write(arena.work().join("mail_sockets.py"), PROGRAM).expect("the directory is ours");
+    arena.write("mail_sockets.py", PROGRAM);
     arena
 }
 
@@ -145,7 +143,7 @@ fn reads_end_as_they_do_at_home() {
 fn programs_in_go_exchange_messages() {
     require(&["go"]);
     let mut arena = begin(1);
-    std::fs::write(arena.work().join("mail_sockets.go"), GO_PROGRAM).expect("the directory is ours");
+    arena.write("mail_sockets.go", GO_PROGRAM);
     let script = r#"
         use="./mail_sockets $($AFIELD mail open go)"
         $ON1 $use serve 200 & $ON2 $use call 200; wait"#;

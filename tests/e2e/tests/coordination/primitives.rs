@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, modes, require, script};
+use afield_e2e::{Arena, Job, Mode, modes, require, script};
 
 modes! {
     counter in locked_counter_has_no_duplicates [basic];
@@ -71,8 +71,7 @@ fn tokens_and_names_go_between_homes() {
 /// reconnection.
 #[test]
 fn a_cut_off_holder_loses_its_lock() {
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("60");
     arena.start_node();
     let hold = "exec $RUN $AFIELD lock --lease 3 x -- sh -c 'echo held; while :; do sleep 0.1; done'";
@@ -90,8 +89,7 @@ fn a_cut_off_holder_loses_its_lock() {
 
 /// Starts a home with three TCP nodes.
 fn three_nodes() -> Arena {
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("60");
     arena.start_node();
     arena.start_more_nodes(2);
@@ -194,8 +192,7 @@ fn script(arena: &Arena, text: &str) -> Job {
             .collect();
         words.join(" ")
     };
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = ["sh", "-c", text].map(Into::into).to_vec();
+    let mut job = Job::new(Duration::from_secs(60)).with_arguments(["sh", "-c", text]);
     job.environment.push(("AFIELD".into(), program));
     job.environment.push(("RUN".into(), words(arena.prefix()).into()));
     job
@@ -208,17 +205,9 @@ fn prints(arena: &Arena, text: &str) -> String {
     outcome.output()
 }
 
-fn begin(mode: Mode) -> Arena {
-    let mut arena = Arena::new(mode);
-    if mode.place == Place::Tcp {
-        arena.start_node();
-    }
-    arena
-}
-
 /// Two jobs and a process at home increment a counter under a lock, whose first holder is killed.
 fn counter(mode: Mode) {
-    let mut arena = begin(mode);
+    let mut arena = Arena::with_node(mode);
     let printed = prints(
         &arena,
         r#"
@@ -242,7 +231,7 @@ fn counter(mode: Mode) {
 }
 
 fn mail(mode: Mode) {
-    let mut arena = begin(mode);
+    let mut arena = Arena::with_node(mode);
     let printed = prints(
         &arena,
         r#"
@@ -283,8 +272,8 @@ else:
 
 fn sockets(mode: Mode) {
     require(&["python3"]);
-    let mut arena = begin(mode);
-    std::fs::write(arena.work().join("use.py"), SERVER).expect("the directory is ours");
+    let mut arena = Arena::with_node(mode);
+    arena.write("use.py", SERVER);
     let printed = prints(
         &arena,
         r#"
@@ -298,7 +287,7 @@ fn sockets(mode: Mode) {
 }
 
 fn services(mode: Mode) {
-    let mut arena = begin(mode);
+    let mut arena = Arena::with_node(mode);
     let printed = prints(
         &arena,
         r#"

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, require, script};
-use serde_json::Value;
+use afield_e2e::{Arena, Mode, modes, require, script};
 
 modes! {
     batches in shared_memory_stays_on_the_node [remote];
@@ -20,12 +19,6 @@ const BATCH_BYTES_MAX: u64 = 64 << 10;
 /// Number of lines written to each of two channels. All fit into the buffers, so a slow reader adds no wait.
 const LINES: u64 = 150;
 
-fn report(arena: &Arena, arguments: &[&str]) -> Value {
-    let outcome = arena.run(&arena.afield(arguments));
-    outcome.expect_exit(0);
-    serde_json::from_slice(&outcome.stdout).expect("JSON")
-}
-
 /// Runs a Python `program` on the node once with each of `arguments`. Returns the values of `measure` after each
 /// run, which gets the pid of the job.
 fn measured<const N: usize>(
@@ -34,16 +27,12 @@ fn measured<const N: usize>(
     arguments: [u64; N],
     measure: impl Fn(&Arena, &str) -> u64,
 ) -> [u64; N] {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare("mkfifo go");
 
     let script =
         "exec 3<> go; p=$1; shift; for n; do python3 -S -c \"$p\" $n || exit; echo done $n; read x <&3; done";
-    let mut job = Job::new(Duration::from_secs(100));
-    job.arguments = arena.prefix();
-    job.arguments
-        .extend(["sh", "-c", script, "sh", program].map(Into::into));
+    let mut job = arena.guest(&["sh", "-c", script, "sh", program], Duration::from_secs(100));
     job.arguments
         .extend(arguments.map(|argument| argument.to_string().into()));
     let mut job = arena.start(&job);
@@ -63,7 +52,7 @@ fn batches(mode: Mode) {
     require(&["python3"]);
 
     let bytes = |arena: &Arena, _: &str| {
-        let links = report(arena, &["ps", "--links", "--json"]);
+        let links = arena.json(&["ps", "--links", "--json"]);
         links[0]["bytes_in"].as_u64().expect("a count")
     };
     // The first run fills the node's caches.
@@ -85,7 +74,7 @@ fn requests(mode: Mode) {
     require(&["python3"]);
 
     let waits = |arena: &Arena, pid: &str| {
-        let explained = report(arena, &["explain", "--json", pid]);
+        let explained = arena.json(&["explain", "--json", pid]);
         explained["all"]["causes"]["home_call"]["trips"]
             .as_u64()
             .expect("a count")
@@ -103,7 +92,7 @@ fn lines(mode: Mode) {
     require(&["python3"]);
 
     let waits = |arena: &Arena, pid: &str| {
-        let explained = report(arena, &["explain", "--json", pid]);
+        let explained = arena.json(&["explain", "--json", pid]);
         let operations = &explained["all"]["causes"]["home_call"]["operations"];
         let trips = |name| operations[format!("{name} on a descriptor of home's")]["trips"].as_u64();
         trips("write").expect("the first writes wait") + trips("send").expect("the first sends wait")

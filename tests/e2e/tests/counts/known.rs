@@ -46,9 +46,7 @@ fn explain_under(arena: &Arena, wrapper: &[&str], words: &[&str]) -> Value {
     let pid = running.pid().to_string();
     running.wait().expect_exit(0);
 
-    let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-    explained.expect_exit(0);
-    let mut explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+    let mut explained = arena.json(&["explain", "--json", &pid]);
     explained["all"]["causes"].take()
 }
 

@@ -51,9 +51,7 @@ fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
 #[track_caller]
 fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments.extend(words.iter().map(Into::into));
+        let mut job = arena.guest(words, Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         job.environment.push((name.into(), value.into()));
         job
@@ -61,9 +59,7 @@ fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str
     let running = arena.start(&job(program));
     let pid = running.pid().to_string();
     running.wait().expect_exit(0);
-    let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-    explained.expect_exit(0);
-    let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+    let explained = arena.json(&["explain", "--json", &pid]);
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
     let of = |cause: &str| {
         explained["all"]["causes"][cause]["trips"]
@@ -236,18 +232,14 @@ fn huge(arena: &mut Arena) {
 fn small_writes(arena: &mut Arena) {
     const WRITES: u64 = 20_000;
     arena.start_node();
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = arena.prefix();
     let script = format!(
         "import os\nfd = os.open('f', os.O_WRONLY | os.O_CREAT)\nfor i in range({WRITES}): os.write(fd, b'%07d' % i)"
     );
-    job.arguments.extend(["python3", "-c", &script].map(Into::into));
+    let job = arena.guest(&["python3", "-c", &script], Duration::from_secs(60));
     arena.run(&job).expect_exit(0);
     let all: String = (0..WRITES).map(|number| format!("{number:07}")).collect();
     assert!(fs::read_to_string(arena.work().join("f")).is_ok_and(|text| text == all));
-    let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
-    links.expect_exit(0);
-    let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
+    let links = arena.json(&["ps", "--links", "--json"]);
     let frames = links[0]["frames_in"].as_u64().expect("a count");
     assert!(frames < WRITES / 2, "{frames} frames for {WRITES} writes");
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
@@ -278,10 +270,7 @@ fn changed(arena: &mut Arena) {
     // The first run trains the prefetcher and the second uses it. In the third, the prefetched files change
     // before use.
     for (change, seen) in [("", before), ("", before), (CHANGE, after)] {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments
-            .extend(["./shell", "-c", ". ./look 3< to"].map(Into::into));
+        let mut job = arena.guest(&["./shell", "-c", ". ./look 3< to"], Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let go = File::options()
             .read(true)
@@ -331,9 +320,7 @@ fn filled(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(FILL);
     for _ in 0..2 {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments.extend(["python3", "fill.py"].map(Into::into));
+        let mut job = arena.guest(&["python3", "fill.py"], Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let mut running = arena.start(&job);
         running.until_output("201\n");
@@ -346,9 +333,7 @@ fn filled(arena: &mut Arena) {
             outcome.output(),
             "home a7 b7+ b8+ new\n201\nhome+ a7 b7 b8+ new+\nhome+ a7+ b7 b8 new+\n202 ['b8'] done\n"
         );
-        let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-        explained.expect_exit(0);
-        let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+        let explained = arena.json(&["explain", "--json", &pid]);
         let trips = |cause: &str| {
             explained["all"]["causes"][cause]["trips"]
                 .as_u64()

@@ -72,12 +72,6 @@ const READS_MAX: u64 = FILES / 4;
 /// Idle period between runs, longer than home keeps an unused file open.
 const IDLE: Duration = Duration::from_secs(7);
 
-fn trips(arena: &Arena, pid: i32) -> Value {
-    let outcome = arena.run(&arena.afield(&["explain", "--json", &pid.to_string()]));
-    outcome.expect_exit(0);
-    serde_json::from_slice(&outcome.stdout).expect("JSON")
-}
-
 fn settings(mode: Mode) {
     require(&["perl"]);
     let mut arena = Arena::undisturbed(mode);
@@ -85,17 +79,11 @@ fn settings(mode: Mode) {
 
     let script = "umask 027; sigaction SIGCHLD, POSIX::SigAction->new('DEFAULT', undef, $_) for SA_NOCLDSTOP, 0; \
                   getpriority 0, 0; print $$";
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = arena.prefix();
-    job.arguments
-        .extend(["perl", "-MPOSIX", "-e", script].map(Into::into));
+    let job = arena.guest(&["perl", "-MPOSIX", "-e", script], Duration::from_secs(60));
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
 
-    let explained = trips(
-        &arena,
-        String::from_utf8_lossy(&outcome.stdout).parse().expect("a pid"),
-    );
+    let explained = arena.explain(String::from_utf8_lossy(&outcome.stdout).parse().expect("a pid"));
     let operations = &explained["all"]["causes"]["home_call"]["operations"];
     let counts = ["umask", "rt_sigaction", "getpriority"].map(|call| operations[call]["trips"].as_u64());
     assert_eq!(counts, [None, None, Some(1)]);
@@ -137,11 +125,9 @@ fn warm(mode: Mode) {
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare(TREE);
-    let mut job = Job::new(Duration::from_secs(200));
-    job.arguments = arena.prefix();
     let script =
         "exec 3< go; echo ready; while read -r n line <&3; do eval \"$line\" > /dev/null; echo done $n; done";
-    job.arguments.extend(["sh", "-c", script].map(Into::into));
+    let job = arena.guest(&["sh", "-c", script], Duration::from_secs(200));
     let go = File::options()
         .read(true)
         .write(true)
@@ -160,7 +146,7 @@ fn warm(mode: Mode) {
     for turn in 0..2 {
         for (number, (command, ..)) in COMMANDS.iter().enumerate() {
             if turn == 1 {
-                read.push(reads(&trips(&arena, pid)));
+                read.push(reads(&arena.explain(pid)));
             }
             run(turn, number, command);
         }
@@ -169,9 +155,9 @@ fn warm(mode: Mode) {
 
     for (number, (command, asks_max, changes_max, children_max)) in COMMANDS.iter().enumerate() {
         for turn in 2..2 + RUNS {
-            let before = trips(&arena, pid);
+            let before = arena.explain(pid);
             run(turn, number, command);
-            let after = trips(&arena, pid);
+            let after = arena.explain(pid);
 
             let more = |cause| of(&after, cause) - of(&before, cause);
             let again = reads(&after) - reads(&before);
@@ -239,21 +225,22 @@ const REQUESTS: u64 = 200;
 /// asynchronous.
 fn served(mode: Mode) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare("mkfifo go");
-    let mut job = Job::new(Duration::from_secs(100));
-    job.arguments = arena.prefix();
-    job.arguments.extend(["python3", "-c", SERVER].map(Into::into));
+    let job = arena.guest(&["python3", "-c", SERVER], Duration::from_secs(100));
     let mut server = arena.start(&job);
     server.until_output("\n");
     let port = String::from_utf8_lossy(&server.output_so_far()).trim().to_owned();
-    let mut job = Job::new(Duration::from_secs(100));
-    job.arguments
-        .extend(["python3", "-c", CLIENT, &port, &REQUESTS.to_string()].map(Into::into));
+    let job = Job::new(Duration::from_secs(100)).with_arguments([
+        "python3",
+        "-c",
+        CLIENT,
+        &port,
+        &REQUESTS.to_string(),
+    ]);
     let mut client = arena.start(&job);
     client.until_output("begun\n");
-    let asked = || of(&trips(&arena, server.pid()), "home_call");
+    let asked = || of(&arena.explain(server.pid()), "home_call");
     let before = asked();
     let go = File::options()
         .read(true)
@@ -300,8 +287,7 @@ const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
 fn printed(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare("mkfifo go");
     let mut job = Job::new(Duration::from_secs(100));
     let script = "exec 4> file; exec \"$@\"";
@@ -313,7 +299,7 @@ fn printed(mode: Mode) {
     job.stdin = Stdin::Pipe(lines.clone().into());
     let mut job = arena.start(&job);
     job.until_output("done\n");
-    let explained = trips(&arena, job.pid());
+    let explained = arena.explain(job.pid());
     let operations = &explained["all"]["causes"]["home_call"]["operations"];
     let waits = ["read", "write"].map(|operation| {
         let operation = format!("{operation} on a descriptor of home's");
@@ -348,17 +334,14 @@ fn sequential_read(mode: Mode) {
 /// Runs `script` on the node and passes the job's `afield explain` report to `inspect`. The script `setup`
 /// runs first, at home. The report is taken before the job's shell exits.
 fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare("mkfifo go");
     arena.prepare(setup);
-    let mut job = Job::new(Duration::from_secs(100));
-    job.arguments = arena.prefix();
     let script = format!("{script}; echo done; read x < go");
-    job.arguments.extend(["sh", "-c", &script].map(Into::into));
+    let job = arena.guest(&["sh", "-c", &script], Duration::from_secs(100));
     let mut job = arena.start(&job);
     job.until_output("done\n");
-    inspect(&trips(&arena, job.pid()));
+    inspect(&arena.explain(job.pid()));
     arena.prepare("echo go > go");
     job.wait().expect_exit(0);
     arena.expect_clean();
@@ -398,18 +381,12 @@ fn warm_start(mode: Mode) {
     let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
-    let job = |words: &[&str]| {
-        let mut job = Job::new(Duration::from_secs(100));
-        job.arguments = arena.prefix();
-        job.arguments.extend(words.iter().map(Into::into));
-        job
-    };
+    let job = |words: &[&str]| arena.guest(words, Duration::from_secs(100));
     // This job keeps the session alive.
     let mut first = arena.start(&job(&["sh", "-c", "echo up; read x < go"]));
     first.until_output("up\n");
     let read_count = || -> Option<u64> {
-        let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
-        let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
+        let links = arena.json(&["ps", "--links", "--json"]);
         links[0]["frames_out"].as_u64()
     };
 
@@ -422,7 +399,7 @@ fn warm_start(mode: Mode) {
         let pid = running.pid();
         running.wait().expect_exit(0);
 
-        let explained = trips(&arena, pid);
+        let explained = arena.explain(pid);
         let waited = ["miss", "revalidation", "change", "home_call"].map(|cause| of(&explained, cause));
         assert_eq!(waited, [0; 4], "{explained:#}");
     }

@@ -2,6 +2,8 @@
 
 use afield_e2e::{Case, cases, script};
 
+use crate::common::two_nodes;
+
 fn setup() -> String {
     format!(
         "cat > holders.py <<'END'\n{}\nEND\n",
@@ -16,7 +18,7 @@ fn case(name: &str) -> Case {
 }
 
 fn check(command: &str, expected: &str) {
-    crate::placement::spread_safely::check(
+    two_nodes::check(
         &["python3"],
         &format!("{}python3 holders.py {command}", setup()),
         expected,
@@ -102,7 +104,7 @@ fn a_directory_that_cannot_be_shared_is_named() {
         for option in --stay --read-only=/usr --contain; do
             afield run $option --on node python3 -c 'import os; os.listdir(9)' 2> why || grep -c 'come home to use a directory' why
         done"#;
-    crate::placement::spread_safely::check(&["python3"], script, "1\n1\n1\n");
+    two_nodes::check(&["python3"], script, "1\n1\n1\n");
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn restored_processes_share_what_they_shared() {
         : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
         test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out"#;
     let program = script!("holders/restored.py");
-    crate::placement::spread_safely::check(
+    two_nodes::check(
         &["python3"],
         &format!("cat > restored.py <<'END'\n{program}\nEND\n{script}"),
         "same\nsame\nsame\nsame\n1\n3\n",
@@ -142,7 +144,7 @@ fn a_contained_job_seeks_on_a_duplicate_of_its_output() {
             { $launcher python3 -c "$code" < /dev/null; printf X; } 2>&1 > out | cat
             cat out; echo
         done"#;
-    crate::placement::spread_safely::check(&["python3"], script, &"abcdeXgh\n".repeat(2));
+    two_nodes::check(&["python3"], script, &"abcdeXgh\n".repeat(2));
 }
 
 #[test]
@@ -182,7 +184,7 @@ END
         start python3 job.py poll 9< d; afield move $(readlink child) node > why
         afield checkpoint -o image $! 2> why || grep -c 'epoll instance.*move it home' why
         touch go; wait $!"#;
-    crate::placement::spread_safely::check(
+    two_nodes::check(
         &["python3"],
         script,
         "False True\nFalse True\nFalse False\nFalse False\n1\n1\n",
@@ -209,7 +211,7 @@ fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
             cat out
         done
         save python3 options.py filter; test ! -e image"#;
-    crate::placement::spread_safely::check(
+    two_nodes::check(
         &["python3"],
         &format!(
             "cat > options.py <<'END'\n{}\nEND{commands}",
@@ -227,7 +229,7 @@ fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
         afield checkpoint -o image $! > why 2>&1 || cat why
         touch go; wait $! || echo $?; cat out errors
         if [ -e has-offset ]; then grep -q 'connection.*cannot be restored' why; fi"#;
-    crate::placement::spread_safely::check(
+    two_nodes::check(
         &["python3"],
         &format!(
             "cat > peek.py <<'END'\n{}\nEND{commands}",
@@ -240,9 +242,5 @@ fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
 #[test]
 fn a_checkpoint_names_the_options_that_it_cannot_read() {
     let script = script!("holders/hidden_options.py");
-    crate::placement::spread_safely::check(
-        &["python3"],
-        &format!("python3 - <<'END'\n{script}\nEND"),
-        "[]\n",
-    );
+    two_nodes::check(&["python3"], &format!("python3 - <<'END'\n{script}\nEND"), "[]\n");
 }

@@ -6,14 +6,9 @@ use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Case, Mode, Process, Running, cases, modes, require, script};
 
-const BOUND: Duration = Duration::from_secs(20);
+use crate::common::python_case;
 
-fn python(script: &str) -> Case {
-    Case::guest("python3 script.py; echo $?")
-        .setup(&format!("cat > script.py <<'END'\n{script}\nEND\n"))
-        .tools(&["python3"])
-        .seconds(120)
-}
+const BOUND: Duration = Duration::from_secs(20);
 
 /// Builds a case from two Python fragments joined by the TCP connection `c`. `guest` is under test; `peer`
 /// always runs natively at home.
@@ -96,7 +91,7 @@ cases! {
     full_table: Case::home(script!("network_faults/full_table.sh"))
         .setup(&format!("cat > script.py <<'END'\n{FULL}\nEND\n"))
         .tools(&["python3"]);
-    many_sockets: python(script!("network_faults/many_sockets.py"));
+    many_sockets: python_case(script!("network_faults/many_sockets.py"));
 }
 
 cases! {
@@ -144,7 +139,7 @@ cases! {
     slow_peer: against_peer(script!("network_faults/slow_peer.py"), script!("network_faults/slow_peer_guest.py"));
     /// A guest opens and closes more connections than its descriptor limit, which would fail if descriptors
     /// leaked.
-    connections_in_turn: python(script!("network_faults/connections_in_turn.py"));
+    connections_in_turn: python_case(script!("network_faults/connections_in_turn.py"));
     peer_killed: against_peer("os.kill(os.getpid(), 9)", script!("network_faults/peer_killed.py"));
     guest_killed: against_peer(
         script!("network_faults/guest_killed.py"),
@@ -197,8 +192,7 @@ fn sockets_of_agent(arena: &Arena) -> usize {
 fn leak(mode: Mode) {
     const COUNT: usize = 1_200;
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.run(&arena.afield_script("exit 3")).expect_exit(3);
     let before = sockets_of_agent(&arena);
     let script = format!(
@@ -266,8 +260,7 @@ fn port_of(job: &Running) -> u16 {
 
 fn listeners(mode: Mode) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let mut port = "0".to_owned();
     for _ in 0..5 {
         let mut job = arena.start(&arena.afield_script(&LISTENER.replace("PORT", &port)));
@@ -289,8 +282,7 @@ fn listeners(mode: Mode) {
 /// local process dies.
 fn connections(mode: Mode) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let mut job = arena.start(&arena.afield_script(&LISTENER.replace("PORT", "0")));
     job.until_output("ready");
     let mut peer = afield_e2e::Job::new(BOUND);

@@ -2,8 +2,6 @@
 
 use afield_e2e::{Arena, Mode, require, script};
 
-use crate::processes::limits::output;
-
 /// Each `chdir` makes home hold the next output until the deputy has changed its directory too.
 const SCRIPT: &str = r#"cat > reader.py <<'END'
 import os, select, signal, subprocess
@@ -29,26 +27,19 @@ END
 
 #[test]
 fn output_precedes_a_later_signal() {
-    let mode = Mode::TCP;
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
-    assert_eq!(output(&arena, SCRIPT), "0 late, status 0\n");
+    let mut arena = Arena::with_node(Mode::TCP);
+    assert_eq!(arena.output(SCRIPT), "0 late, status 0\n");
     arena.expect_clean();
 }
 
 /// Returns the status and the messages of a job whose deputy has this `cause` to block.
 fn blocked(cause: &str) -> String {
     require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
-    std::fs::write(
-        arena.work().join("blocked.py"),
-        script!("output_order/blocked.py"),
-    )
-    .unwrap();
+    let mut arena = Arena::with_node(Mode::TCP);
+    arena.write("blocked.py", script!("output_order/blocked.py"));
 
-    let result = output(&arena, &format!("/usr/bin/python3 blocked.py {cause}"));
+    let result = arena.output(&format!("/usr/bin/python3 blocked.py {cause}"));
     arena.expect_clean();
     result
 }

@@ -7,18 +7,13 @@ use afield_e2e::{Arena, Job, Mode, require, script};
 /// Runs a scenario natively, and on a remote node.
 fn check(scenario: &str) {
     require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     arena.start_delay(Duration::from_millis(1));
-    std::fs::write(
-        arena.work().join("scenarios.py"),
-        script!("terminal_state/scenarios.py"),
-    )
-    .unwrap();
+    arena.write("scenarios.py", script!("terminal_state/scenarios.py"));
 
     for prefix in [Vec::new(), arena.prefix()] {
-        let mut job = Job::new(Duration::from_secs(120));
-        job.arguments = ["python3", "scenarios.py", scenario].map(Into::into).to_vec();
+        let mut job =
+            Job::new(Duration::from_secs(120)).with_arguments(["python3", "scenarios.py", scenario]);
         job.arguments.extend(prefix);
         arena.run(&job).expect_exit(0);
     }

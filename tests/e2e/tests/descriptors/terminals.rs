@@ -346,8 +346,7 @@ fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();
     let pair = open(mode, session, &["top"]);
     // Restrict `top` to a stopped process. Any other could be runnable in only one of the two samples.
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = ["sh", "-c", "kill -STOP $$"].map(Into::into).into();
+    let job = Job::new(Duration::from_secs(60)).with_arguments(["sh", "-c", "kill -STOP $$"]);
     let stopped = pair.arena.start(&job);
     let pid = stopped.pid();
     waitid(WaitId::Pid(Pid::from_raw(pid).unwrap()), WaitIdOptions::STOPPED).unwrap();
@@ -578,8 +577,7 @@ fn hung_up_raw(mode: Mode) {
 
 /// Starts an interactive shell at home, in which `$AF` runs a command on the node.
 fn shell(arena: &Arena) -> Terminal {
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = ["bash", "--norc", "--noprofile", "-i"].map(Into::into).into();
+    let mut job = Job::new(Duration::from_secs(60)).with_arguments(["bash", "--norc", "--noprofile", "-i"]);
     let prefix = arena.prefix();
     let words: Vec<_> = prefix.iter().map(|word| word.to_str().unwrap()).collect();
     for (name, value) in [("PS1", "$ "), ("TERM", "xterm"), ("AF", &words.join(" "))] {
@@ -603,8 +601,7 @@ fn until_modes_restored(terminal: &Terminal) {
 fn node_killed(mode: Mode) {
     require(&["vim"]);
     for agent in [false, true] {
-        let mut arena = Arena::new(mode);
-        arena.start_node();
+        let mut arena = Arena::with_node(mode);
         let terminal = shell(&arena);
         terminal.keys("stty -a > before; echo noted $((1))\r");
         terminal.until("noted 1");
@@ -638,8 +635,7 @@ fn node_killed(mode: Mode) {
 /// dies.
 fn moved_before(mode: Mode) {
     require(&["vim"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let terminal = shell(&arena);
     terminal.keys("stty -a > before; vim -u NONE -N -n text\r");
     terminal.until("\"text\" [New");

@@ -144,8 +144,7 @@ fn ahead(arena: &mut Arena, sum: &str) {
     let mut job = arena.start(&script(arena, "md5sum < data; exec sleep 1000"));
     job.until_output(sum);
     let pid = job.pid().to_string();
-    let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-    let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+    let explained = arena.json(&["explain", "--json", &pid]);
     let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();
     // The kernel reads 128 KiB at a time, which would be 23 requests for this file, plus those for the
     // programs.
@@ -176,7 +175,7 @@ fn large_program(arena: &mut Arena, _: &str) {
     let program = "import mmap, os
 memory = mmap.mmap(os.open('large', 0), 0, prot=mmap.PROT_READ); memory.madvise(mmap.MADV_RANDOM)
 print(sum(memory[(256 << 20) + (page * 611 % 2048 << 12)] for page in range(2048)))";
-    fs::write(arena.work().join("fault.py"), program).unwrap();
+    arena.write("fault.py", program);
     arena.prepare("cp /bin/true large; truncate -s 256M large; head -c 8M /dev/urandom >> large; python3 -S fault.py > native");
     arena.start_node();
 

@@ -1,18 +1,17 @@
 //! Tests what programs rely on when they share a directory. Jobs on two nodes and a process at home take part.
 
-use std::fs;
 use std::time::Duration;
 
 use afield_e2e::script;
 
-use crate::files::unpacking::arena;
+use crate::common::trees::arena;
 
 /// Runs a scenario of `rivals.py` with `--on`, `--spread` and `--contain`, in an old directory and in one that a job makes.
 fn compete(scenario: &str) {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
-    fs::write(arena.work().join("rivals.py"), script!("exclusion/rivals.py")).unwrap();
+    arena.write("rivals.py", script!("exclusion/rivals.py"));
 
     arena.prepare(&format!(
         "PATH={}:$PATH; node={} scenario={scenario}\n{}",
@@ -37,7 +36,7 @@ fn each_task_is_claimed_once() {
 fn a_rename_has_one_winner_without_caching() {
     let mut arena = arena();
     arena.start_delay(Duration::from_millis(1));
-    fs::write(arena.work().join("race.py"), script!("exclusion/same_rename.py")).unwrap();
+    arena.write("race.py", script!("exclusion/same_rename.py"));
 
     arena.prepare(&format!(
         "PATH={}:$PATH; afield agent stop --force; AFIELD_FILES_CACHE=false python3 race.py afield run --on {}",
@@ -65,7 +64,7 @@ fn a_backup_has_the_database_that_jobs_use() {
 #[test]
 fn a_lost_claim_under_own_reaches_no_server_on_the_node() {
     let mut arena = arena();
-    fs::write(arena.work().join("submit.py"), script!("exclusion/submit.py")).unwrap();
+    arena.write("submit.py", script!("exclusion/submit.py"));
     arena.start_delay(Duration::from_millis(10));
 
     let afield = arena.bin().join("afield");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use afield_e2e::{Random, script};
 
-use crate::files::unpacking::{FILES, arena, expect_trips, job, race, trips};
+use crate::common::trees::{FILES, arena, expect_trips, job, race, trips};
 
 #[test]
 fn random_changes_have_native_results() {
@@ -13,7 +13,7 @@ fn random_changes_have_native_results() {
     let mut random = Random::seeded("random_changes_have_native_results");
     // Changes stay unconfirmed for a while.
     arena.start_delay(Duration::from_millis(1));
-    fs::write(arena.work().join("churn.py"), script!("holding/churn.py")).unwrap();
+    arena.write("churn.py", script!("holding/churn.py"));
 
     let show = |tree: &str| {
         let files = "find . -type f -exec md5sum {} + | sort";
@@ -60,7 +60,7 @@ fn unpacking_does_not_wait_for_each_file() {
 #[test]
 fn extended_attributes_are_native_and_their_absence_is_known() {
     let mut arena = arena();
-    fs::write(arena.work().join("xattrs.py"), script!("holding/xattrs.py")).unwrap();
+    arena.write("xattrs.py", script!("holding/xattrs.py"));
     arena
         .run(&job(&arena, "", "python3 -S xattrs.py there > remote"))
         .expect_exit(0);
@@ -146,7 +146,7 @@ for round in range(3):
     for block in range(round, 1000, 1 + round): os.pwrite(file, bytes([round]) * 4000, 4000 * block)
     os.fsync(file); os.fstat(file); os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
     print(sum(os.pread(file, 1, 4000 * block)[0] for block in range(1000)))"#;
-    fs::write(arena.work().join("back.py"), program).unwrap();
+    arena.write("back.py", program);
     arena.prepare("python3 -S back.py > native; rm data");
     arena.run(&job(&arena, "", "python3 -S -c ''")).expect_exit(0);
 

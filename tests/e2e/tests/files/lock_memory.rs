@@ -29,7 +29,7 @@ impl Scene {
         arena.set_grace("120");
         arena.start_node();
         arena.start_more_nodes(1);
-        fs::write(arena.work().join("store.py"), script!("lock_memory/store.py")).unwrap();
+        arena.write("store.py", script!("lock_memory/store.py"));
         arena.prepare(&format!(
             "printf '\\n[files]\\n%s\\n' '{files}' >> $XDG_CONFIG_HOME/afield/config.toml"
         ));

@@ -1,11 +1,8 @@
 //! Tests that writing mapped pages back preserves other processes' changes. A process at home and jobs on two nodes take part.
 
-use std::fs;
 use std::time::Duration;
 
 use afield_e2e::{Arena, Case, Mode, cases, require, script};
-
-use crate::processes::limits::output;
 
 /// With normal limits, the ballast exceeds a node's memory for snapshots. With small ones, it also exceeds the disk's space.
 fn run(script: &str, has_small_limits: bool, disturb: fn(&mut Arena)) {
@@ -19,13 +16,12 @@ fn run(script: &str, has_small_limits: bool, disturb: fn(&mut Arena)) {
     disturb(&mut arena);
     arena.start_more_nodes(1);
 
-    fs::write(arena.work().join("common.py"), script!("mapped_stores/common.py")).unwrap();
-    fs::write(arena.work().join("test.py"), script).unwrap();
+    arena.write("common.py", script!("mapped_stores/common.py"));
+    arena.write("test.py", script);
     let (size, node) = (if has_small_limits { "20M" } else { "70M" }, arena.node_address());
-    output(
-        &arena,
-        &format!("yes ballast. | head -c {size} > ballast; NODE={node} /usr/bin/python3 -B test.py"),
-    );
+    arena.output(&format!(
+        "yes ballast. | head -c {size} > ballast; NODE={node} /usr/bin/python3 -B test.py"
+    ));
     arena.expect_clean();
 }
 

@@ -1,22 +1,11 @@
 //! Tests guests that create and remove files. A remote node defers these changes for build steps and under `--own`.
 
-use std::fs::{self, File};
-use std::io::{Read as _, Write as _};
-use std::path::PathBuf;
+use std::fs::{self};
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Outcome, Process, Random, cases, require, script};
-use serde_json::Value;
+use afield_e2e::{Case, Random, cases, script};
 
-/// Number of regular files that `TREE` creates.
-pub const FILES: u64 = 120;
-
-/// Creates the tree `src`, whose contents do not compress, and an archive of it.
-const TREE: &str = r#"mkdir -p src/a/b src/c
-    perl -e 'srand 1; for $d (qw(a a/b c)) { for (1..40) {
-        open F, ">src/$d/f$_"; print F pack "N*", map { rand 2**32 } 1..100 * $_ } }'
-    ln -s f1 src/c/link; chmod 400 src/c/f2; chmod 751 src/c/f3 src/a/b
-    find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
+use crate::common::trees::{FILES, TREE, arena, expect_trips, job, race, trips};
 
 /// Python prelude that creates the directory `d` and 16 files in it. The node then creates the program's further
 /// files without waiting for home.
@@ -96,58 +85,6 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
         script!("unpacking/moved_with_new_files_open.sh"));
 }
 
-pub fn arena() -> Arena {
-    let mode = Mode::TCP;
-    require(&["git", "perl", "python3", "unzip"]);
-    let mut arena = Arena::new(mode);
-    arena.set_grace("30");
-    arena.start_node();
-    arena.prepare(TREE);
-    arena.prepare("mkfifo go; ln -s /bin/sh cc");
-    arena
-}
-
-pub fn job(arena: &Arena, options: &str, script: &str) -> Job {
-    let mut job = arena.afield_script(script);
-    // With the option `cc`, the shell has the name of a build step.
-    if options.starts_with("cc") {
-        let shell = job.arguments.len() - 3;
-        job.arguments[shell] = "./cc".into();
-    }
-    let options = options.split_whitespace().filter(|option| *option != "cc");
-    job.arguments
-        .splice(2..2, options.chain(["--stay"]).map(Into::into));
-    job
-}
-
-fn json(arena: &Arena, arguments: &[&str]) -> Value {
-    serde_json::from_slice(&arena.run(&arena.afield(arguments)).stdout).expect("JSON")
-}
-
-/// Runs a script on the node, and returns its round trips to home in the categories `causes` of the `afield
-/// explain` report, and all categories.
-pub fn trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str]) -> (u64, Value) {
-    let mut running = arena.start(&job(
-        arena,
-        options,
-        &format!("{script} && echo done && read x < go"),
-    ));
-    running.until_output("done\n");
-    let all = &json(arena, &["explain", "--json", &running.pid().to_string()])["all"]["causes"];
-    arena.prepare("echo > go");
-    running.wait().expect_exit(0);
-    let trips: u64 = causes
-        .iter()
-        .map(|cause| all[cause]["trips"].as_u64().expect("a count"))
-        .sum();
-    (trips, all.clone())
-}
-
-pub fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max: u64) {
-    let (trips, all) = trips(arena, job, causes);
-    assert!(trips <= trips_max, "{job:?}: {all:#}");
-}
-
 #[test]
 fn layers_allow_deferral_except_above_protected_paths() {
     let mut arena = arena();
@@ -197,7 +134,7 @@ for number in range(20):
 #[test]
 fn changes_to_names_wait_except_in_build_steps_and_named_trees() {
     let mut arena = arena();
-    fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
+    arena.write("temporary.py", TEMPORARY_FILES);
 
     // Each round has one `mkdir`, a creation in the new directory, and five other changes to names.
     for (options, name, waits) in [
@@ -226,7 +163,7 @@ import os
 for number in range(20):
     os.mkdir(f"d{number}"); open(f"d{number}/t", "w").close(); os.rename(f"d{number}/t", f"f{number}")
     os.mkdir(f"e{number}"); assert not os.listdir(f"d{number}")"#;
-    fs::write(arena.work().join("spent.py"), program).unwrap();
+    arena.write("spent.py", program);
 
     let (_, all) = trips(&arena, ("cc", "python3 -S spent.py"), &[]);
     assert!(
@@ -243,7 +180,7 @@ fn races_for_names_have_one_winner() {
     // A deferred request can lose a race only while it is on its way.
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
-    fs::write(arena.work().join("race.py"), script!("unpacking/race.py")).unwrap();
+    arena.write("race.py", script!("unpacking/race.py"));
 
     // A process at home cannot be made to wait, so its rival holds nothing.
     let rounds = [("afield run --stay --on node2", "--own d0"), ("", "")];
@@ -274,47 +211,6 @@ fn a_new_file_is_copied_at_once() {
     outcome.expect_exit(0);
     assert_eq!(outcome.output(), "text\n");
     arena.expect_clean();
-}
-
-/// Runs `deferred_failure` as `job`. While the agent is stopped, runs the script `interference` at home, and lets the
-/// guest create a file. So the node reports success before it learns of the conflict.
-pub fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
-    arena.prepare("chmod -f u+w d || :; rm -rf d raced; echo datum > original");
-    let running = arena.start(job);
-    let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
-    let is_ready = |process: &Process| {
-        process.is_guest() && process.comm != "sh" && process.comm != "afield" && pipe(process, 11).exists()
-    };
-    let guest = arena
-        .watch()
-        .until_some(Duration::from_secs(60), is_ready)
-        .expect("the program starts");
-    let agent = arena.agent().expect("a job is running");
-    let mut to_guest = File::options().write(true).open(pipe(&guest, 10)).unwrap();
-    let mut from_guest = File::open(pipe(&guest, 11)).unwrap();
-    to_guest.write_all(b".").unwrap();
-    from_guest
-        .read_exact(&mut [0; 2])
-        .expect("the first file is created");
-
-    agent.stop();
-    arena.prepare(&format!(": > raced; {interference}"));
-    to_guest.write_all(b".").unwrap();
-    from_guest
-        .read_exact(&mut [0])
-        .expect("the creation does not wait for home");
-    agent.resume();
-
-    let outcome = running.wait();
-    assert!(
-        arena
-            .watch()
-            .until_none(Duration::from_secs(60), Process::is_guest)
-            .is_empty()
-    );
-    assert_eq!(outcome.output(), "");
-    arena.prepare("test -e original");
-    outcome
 }
 
 #[test]
@@ -378,7 +274,7 @@ fn removing_a_tree_does_not_send_its_contents() {
     );
     let sent_after = |script| {
         arena.run(&job(&arena, "", script)).expect_exit(0);
-        json(&arena, &["ps", "--links", "--json"])[0]["bytes_out"]
+        arena.json(&["ps", "--links", "--json"])[0]["bytes_out"]
             .as_u64()
             .expect("a count")
     };

@@ -1,6 +1,6 @@
 //! Tests `--read-only`, `--hide` and `--allow`, and real programs under combinations of file access options.
 
-use crate::layers::transcript::transcripts;
+use crate::common::transcript::transcripts;
 
 /// Shell prelude that defines a test workload and records its native results. The workload installs a C
 /// program and a Python package, and uses git and SQLite. `same OPTIONS` repeats the workload under afield

@@ -1,6 +1,6 @@
 //! Tests of the log of file accesses that `--audit` writes.
 
-use crate::layers::transcript::transcripts;
+use crate::common::transcript::transcripts;
 
 /// Shell prelude that creates the directory `d` and defines the function `show`. That function prints the
 /// audit log's entries for files in `d`.

@@ -1,7 +1,7 @@
 //! Tests that each key in the configuration file's `[layers]` table takes effect. The keys restrict, log or
 //! redirect a job's access to files and the network.
 
-crate::layers::transcript::transcripts! {
+crate::common::transcript::transcripts! {
     every_key_takes_effect: r#"
         layers() { printf '%s\n' '[layers]' "$@" > $XDG_CONFIG_HOME/afield/config.toml; }
         mkdir -p $XDG_CONFIG_HOME/afield fixed hidden vault; echo secret > ~/password

@@ -12,4 +12,3 @@ mod restricted;
 mod spread;
 mod storage;
 mod test_node;
-mod transcript;

@@ -2,7 +2,7 @@
 
 use afield_e2e::Place;
 
-use crate::layers::transcript::check;
+use crate::common::transcript::check;
 
 /// Checks that two shells of one job see each other's file changes across nodes.
 ///

@@ -2,7 +2,7 @@
 
 use afield_e2e::Place;
 
-use crate::layers::transcript::{check, transcripts};
+use crate::common::transcript::{check, transcripts};
 
 transcripts! {
     files_are_private_and_removed: r#"

@@ -8,7 +8,7 @@ fn scenario(name: &str) {
         include_str!("../../programs/layers/change.py"),
         include_str!("../../programs/layers/repositories.sh")
     );
-    crate::layers::restricted::check(&["git", "hg", "python3"], &script);
+    crate::common::restricted::check(&["git", "hg", "python3"], &script);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use afield_e2e::Mode;
 
-use crate::layers::restricted::{LOCAL_IPC, check, check_as};
+use crate::common::restricted::{LOCAL_IPC, check, check_as};
 
 /// Defines the shell function `spread SCRIPT`, which runs a script at home as a `--spread` job.
 ///

@@ -199,7 +199,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
     let work = arena.work().display().to_string();
     let shell = format!("cd {work}; ! cat stopped || exit; echo $$ > bridge; XDG_CACHE_HOME={work} exec sh");
     let config = format!("[node.box]\noptions = 'priority=normal'\ncommand = ['sh', '-c', '{shell}']\n");
-    fs::write(arena.work().join("config.toml"), config).unwrap();
+    arena.write("config.toml", config);
 
     let mut job = afield_e2e::Job::new(Duration::from_secs(60));
     let script = r#"
@@ -222,8 +222,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
 #[test]
 #[ignore = "long run"]
 fn commands_that_give_a_shell() {
-    let mode = Mode::EMBEDDED;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     // Use an absolute path: the agent has a different working directory.
     let shell = format!(
         "export XDG_CACHE_HOME={}/cache$AFIELD_INSTANCE; mkdir -p $XDG_CACHE_HOME; printf 'prompt> '; exec sh",
@@ -263,7 +262,7 @@ fn commands_that_give_a_shell() {
     for instance in 1..=2 {
         assert!(arena.work().join(format!("cache{instance}/afield")).exists());
     }
-    fs::write(arena.work().join("go"), "").unwrap();
+    arena.write("go", "");
     first.wait().expect_exit(4);
     // The nodes exit when idle and restart on demand.
     let left = arena.watch().until_none(Duration::from_secs(20), |process| {
@@ -444,10 +443,9 @@ fn gated(site: &Site) {
 /// job that is not interrupted resumes when the node returns.
 #[test]
 fn unreachable_node_is_reported() {
-    let mode = Mode::EMBEDDED;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let config = "[node.box]\noptions = 'priority=normal'\ncommand = [\"sh\"]\n";
-    fs::write(arena.work().join("config.toml"), config).unwrap();
+    arena.write("config.toml", config);
     let words = ["--config", "config.toml", "run", "--on", "box", "--", "sh", "-c"];
     let script = "echo begun; while [ ! -e go ]; do sleep 0.1; done; exit 4";
     let job = arena.afield(&[&words[..], &[script]].concat());
@@ -479,7 +477,7 @@ fn unreachable_node_is_reported() {
     assert_eq!(how, by_key, "{trouble:?}");
     signal_node(rustix::process::Signal::CONT);
     kept.until("in contact again");
-    fs::write(arena.work().join("go"), "").unwrap();
+    arena.write("go", "");
     let (how, trouble) = kept.wait();
     assert_eq!(how, Ended::Exit(4), "{trouble:?}");
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);

@@ -1,23 +1,13 @@
 //! Batch jobs, shared file systems and pools of nodes. A script stands for the batch system's launcher, and a
 //! FUSE mount for a cluster's file system; changes below that mount are another client's, and raise no events.
 
-use std::time::Duration;
-
-use afield_e2e::{Arena, Job, Mode, require, script};
+use afield_e2e::{Arena, Mode, require, script};
 
 /// Runs `script` at home, after the shared definitions.
 fn check(tools: &[&str], script: &str) {
     require(tools);
     let mut arena = Arena::new(Mode::EMBEDDED);
-    let script = format!(
-        "PATH={}:$PATH\n{}\n{script}",
-        arena.bin().display(),
-        script!("clusters/common.sh")
-    );
-
-    let mut job = Job::new(Duration::from_secs(180));
-    job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
-    arena.run(&job).expect_exit(0);
+    arena.output(&format!("{}\n{script}", script!("clusters/common.sh")));
     arena.expect_clean();
 }
 

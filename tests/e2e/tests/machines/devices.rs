@@ -16,10 +16,8 @@ fn scenario(function: &str, uid: &str) {
     let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/devices/scenarios");
     let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
-    let mut job = Job::new(Duration::from_secs(180));
-    job.arguments = ["env", &path, "unshare", "--mount", script, function, uid]
-        .map(Into::into)
-        .into();
+    let job = Job::new(Duration::from_secs(180))
+        .with_arguments(["env", &path, "unshare", "--mount", script, function, uid]);
     arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }

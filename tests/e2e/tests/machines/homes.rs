@@ -2,28 +2,11 @@
 
 use afield_e2e::{Case, cases, require, script};
 
-use crate::machines::saved_nodes::{check, check_with_mounts};
+use crate::common::accounts::{check, check_with_mounts};
+use crate::common::require_own_formats;
 
 cases! {
     process_attributes_are_homes: Case::guest("stat -c %d /proc/thread-self/attr/current /proc/$$/attr/current | uniq | wc -l").needs("/proc/self/attr");
-}
-
-/// Skips the test unless a user namespace can have its own formats.
-pub(crate) fn require_own_formats() {
-    require(&["unshare"]);
-    let mount = std::process::Command::new("unshare")
-        .args([
-            "-rm",
-            "mount",
-            "-t",
-            "binfmt_misc",
-            "none",
-            "/proc/sys/fs/binfmt_misc",
-        ])
-        .output();
-    if !mount.unwrap().status.success() {
-        afield_runner::skip("binfmt_misc in a user namespace needs Linux 6.7");
-    }
 }
 
 #[test]

@@ -7,6 +7,6 @@ mod homes;
 mod node_costs;
 mod node_directories;
 mod node_network;
-pub mod saved_nodes;
+mod saved_nodes;
 mod storage;
 mod ways;

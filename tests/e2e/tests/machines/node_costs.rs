@@ -26,13 +26,10 @@ set -x
 "#;
 
 fn check(script: &str) {
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     let node = arena.node_pid().expect("the node was started").to_string();
     let script = format!("{PRELUDE}{script}");
-    let mut job = Job::new(Duration::from_secs(180));
-    job.arguments
-        .extend(["bash", "-euc", &script, "test", &node].map(Into::into));
+    let mut job = Job::new(Duration::from_secs(180)).with_arguments(["bash", "-euc", &script, "test", &node]);
     job.arguments.extend(arena.prefix());
     arena.run(&job).expect_exit(0);
     arena.expect_clean();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, require};
 
-use crate::machines::homes::require_own_formats;
+use crate::common::require_own_formats;
 
 /// Runs a function of the script `scenarios`, whose nodes have the same account as home.
 fn scenario(mode: Mode, function: &str) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, require, rounds, script};
 
-use crate::machines::saved_nodes::PRELUDE;
+use crate::common::accounts::PRELUDE;
 
 /// Runs a function of `scenarios.sh`. With `mounts`, it runs as root of a user namespace.
 fn scenario(function: &str, mounts: bool) {

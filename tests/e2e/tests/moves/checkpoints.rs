@@ -1,6 +1,5 @@
 //! Tests checkpointing and restoring jobs. The scripts and test programs are in the directory `checkpoints`.
 
-use std::fs;
 use std::time::Duration;
 
 use afield_e2e::{Arena, Ended, Job, Mode, require};
@@ -21,12 +20,7 @@ fn scenario(words: &str, mode: Mode) {
     arena.set_grace("600");
     arena.start_node();
     arena.start_more_nodes(1);
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/checkpoints"))
-        .unwrap()
-        .flatten()
-    {
-        fs::copy(file.path(), arena.work().join(file.file_name())).unwrap();
-    }
+    arena.copy_programs("checkpoints");
     let (bin, nodes) = (arena.bin().display(), arena.node_pids());
     let script = format!(
         "PATH={bin}:$PATH NODE_PIDS='{} {}' exec bash scenarios {words}",

@@ -2,7 +2,6 @@
 //!
 //! `AFIELD_MOVE_ROUNDS` sets the number of rounds.
 
-use std::fs;
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Random, require, rounds};
@@ -11,17 +10,13 @@ fn run(arguments: &str) {
     require(&["python3", "strace"]);
     let mut arena = Arena::new(Mode::TCP);
     arena.install_program("restless");
-    let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/move_rounds"));
-    for file in files.unwrap().flatten() {
-        fs::copy(file.path(), arena.work().join(file.file_name())).unwrap();
-    }
+    arena.copy_programs("move_rounds");
 
     let script = format!(
         "PATH={}:$PATH exec python3 -BS {arguments}",
         arena.bin().display()
     );
-    let mut job = Job::new(Duration::from_secs(rounds(280, 3500)));
-    job.arguments = ["sh", "-c", &script].map(Into::into).to_vec();
+    let job = Job::new(Duration::from_secs(rounds(280, 3500))).with_arguments(["sh", "-c", &script]);
     let outcome = arena.run(&job);
 
     eprint!("{}{}", outcome.output(), outcome.message());

@@ -1,28 +1,17 @@
 //! Tests faults, signals and debuggers at chosen steps of a move. The scenarios are in the directory `move_steps`.
 
-use std::fs;
+use afield_e2e::Arena;
 
-use afield_e2e::{Arena, require};
+use crate::common::scheduling::scenarios;
 
 fn install(arena: &Arena) -> &'static str {
-    let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/move_steps"));
-    for file in files.unwrap().flatten() {
-        fs::copy(file.path(), arena.work().join(file.file_name())).unwrap();
-    }
+    arena.copy_programs("move_steps");
     "source ./scenarios; "
 }
 
-macro_rules! scenarios {
-    ($($name:ident: $tool:literal;)*) => {$(
-        #[test]
-        fn $name() {
-            require(&[$tool]);
-            crate::placement::drain::run_with(stringify!($name), install);
-        }
-    )*};
-}
-
 scenarios! {
+    prepare = install;
+
     a_traced_deputy_keeps_its_guest: "strace";
     gdb_attaches_to_a_deputy: "gdb";
     a_process_survives_the_agent_during_its_capture: "strace";

@@ -264,8 +264,7 @@ cases! {
 
 #[test]
 fn verbose_names_the_member_that_cannot_come_home() {
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     arena.install_program("harness");
     arena.start_node();
     let program = arena.bin().join("harness").display().to_string();

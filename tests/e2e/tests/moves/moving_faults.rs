@@ -69,8 +69,7 @@ fn check(name: &str, fault: Fault) {
 /// Migrates a process between two nodes and injects `fault`. `moment` is the delay from the start of the
 /// migration to the fault.
 fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_more_nodes(1);
     if fault == Fault::MemoryRefused {
         let home = arena.fingerprint(arena.afield(&[]));

@@ -35,8 +35,7 @@ fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, e
         afield_runner::require_x86_64("the CPU features that it hides");
     }
 
-    let mode = Mode::TCP;
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     arena.mask_cpu_features(home_lacks, node_lacks);
     arena.start_node();
     arena.install_program("other_machine");

@@ -12,6 +12,8 @@ use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
 use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::common::two_nodes;
+
 /// Exit status with which a test program reports an unsupported feature. The program exits this way when a
 /// call in its `OPTIONAL` macro fails.
 const UNSUPPORTED: Ended = Ended::Exit(77);
@@ -224,7 +226,7 @@ data, [copy, _], *_ = socket.recv_fds(theirs, 9, 2)
 print(data.decode(), os.eventfd_read(copy))
 END
         /usr/bin/python3 queued.py"#;
-    crate::placement::spread_safely::check(&["python3"], script, "refused\n1\nmoved\ntext. 5\n");
+    two_nodes::check(&["python3"], script, "refused\n1\nmoved\ntext. 5\n");
 }
 
 /// A server such as tmux collects messages and connections with descriptors while it is stopped for a move.
@@ -243,7 +245,7 @@ assert theirs.recv(4, socket.MSG_PEEK) == theirs.recv(4, socket.MSG_PEEK) == the
 print(*(os.eventfd_read(socket.recv_fds(each, 1, 1)[1][0]) for each in [theirs, theirs, theirs, listener.accept()[0]]))
 END
         for kind in STREAM DGRAM SEQPACKET; do /usr/bin/python3 queued.py $kind; done"#;
-    crate::placement::spread_safely::check(&["python3"], script, &"1 2 3 4\n".repeat(3));
+    two_nodes::check(&["python3"], script, &"1 2 3 4\n".repeat(3));
 }
 
 #[test]
@@ -260,7 +262,7 @@ assert socket.recv_fds(connection, 1, 1)[1]
 if child: print(os.wait()[1])
 END
         /usr/bin/python3 pending.py 2> errors; grep -c 'has received an epoll instance from home' errors"#;
-    crate::placement::spread_safely::check(&["python3"], script, "0\n1\n");
+    two_nodes::check(&["python3"], script, "0\n1\n");
 }
 
 #[test]
@@ -268,5 +270,5 @@ fn a_descriptor_that_cannot_be_executed_is_reported() {
     let script = r#"afield run --on node env /dev/fd/3 works 3< /bin/echo
         afield run --stay --on node env /dev/fd/3 3< /bin/echo 2> errors || echo $?
         grep -c 'cannot come home to execute a descriptor' errors"#;
-    crate::placement::spread_safely::check(&[], script, "works\n126\n1\n");
+    two_nodes::check(&[], script, "works\n126\n1\n");
 }

@@ -2,6 +2,8 @@
 
 use afield_e2e::script;
 
+use crate::common::two_nodes;
+
 fn check(commands: &str, expected: &str) {
     let programs = [
         ("transfers", script!("transfers/transfers.py")),
@@ -9,7 +11,7 @@ fn check(commands: &str, expected: &str) {
         ("later", script!("transfers/later.py")),
     ];
     let setup = programs.map(|(name, text)| format!("cat > {name}.py <<'END'\n{text}\nEND\n"));
-    crate::placement::spread_safely::check(&["python3"], &(setup.concat() + commands), expected);
+    two_nodes::check(&["python3"], &(setup.concat() + commands), expected);
 }
 
 #[test]

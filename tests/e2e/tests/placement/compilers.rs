@@ -37,11 +37,9 @@ results | diff native -
 fn assembly_text_is_readable_at_home() {
     require(&["gcc"]);
 
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     let script = format!("PATH={}:$PATH\n{SCRIPT}", arena.bin().display());
-    let mut job = Job::new(Duration::from_secs(120));
-    job.arguments.extend(["bash", "-ec", &script].map(Into::into));
+    let job = Job::new(Duration::from_secs(120)).with_arguments(["bash", "-ec", &script]);
     arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }

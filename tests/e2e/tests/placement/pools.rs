@@ -2,8 +2,6 @@
 
 use afield_e2e::{Arena, Mode, require, rounds};
 
-use crate::processes::limits::output;
-
 /// `spread COMMAND…` runs a job in which only `afield move` moves processes. `same COMMAND…` compares its output
 /// with that of a native run. `stop_node` serves the request of `pools.py` to signal the second node.
 const FUNCTIONS: &str = r#"
@@ -21,21 +19,13 @@ fn run(needs: &[&'static str], script: &str) {
     require(&["python3"]);
     require(needs);
 
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_more_nodes(1);
     arena.install_program("semaphore_code");
-    std::fs::write(
-        arena.work().join("pools.py"),
-        include_str!("../../programs/pools.py"),
-    )
-    .unwrap();
+    arena.write("pools.py", include_str!("../../programs/pools.py"));
 
     let (node, tours) = (arena.node_pids()[1], rounds(1, 20));
-    output(
-        &arena,
-        &format!("export NODE2={node} TOURS={tours}{FUNCTIONS}{script}"),
-    );
+    arena.output(&format!("export NODE2={node} TOURS={tours}{FUNCTIONS}{script}"));
     arena.expect_clean();
 }
 

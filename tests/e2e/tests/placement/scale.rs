@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, require};
+use afield_e2e::{Arena, Mode, require, script};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 fn check(scenario: &str) {
-    let (mut arena, mut job) = (Arena::new(Mode::EMBEDDED), Job::new(TIMEOUT));
-    let script = format!("PATH=$0:$PATH; {}", afield_e2e::script!("scale/scenarios.sh"));
-    job.arguments
-        .extend(["bash".into(), "-c".into(), script.into(), arena.bin().into()]);
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let mut job = arena.bash(script!("scale/scenarios.sh"));
+    job.arguments.push("bash".into());
     job.arguments.extend(scenario.split(' ').map(Into::into));
+    job.timeout = TIMEOUT;
     arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use afield_e2e::samples::PROJECT;
 use afield_e2e::{Arena, Case, Ended, Job, Mode, cases, modes, require, script};
 
-use crate::processes::limits::Limit;
+use crate::common::cgroup::Limit;
 
 /// Builds a test case from a shell script, in which `$S COMMAND` runs a command with `--spread`. Once the
 /// node is connected, that command's `awk`, C compiler and `burn` subprocesses run on the node. `burn` is a
@@ -78,8 +78,7 @@ wait $make; wait; diff -r far native"#;
 /// A parallel make with compilers on three nodes produces the same files as natively.
 fn over_three_nodes(mode: Mode) {
     require(&["make"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_more_nodes(2);
     arena.prepare(PROJECT);
     arena.prepare("cp -r p native; make -s -C native -j2");
@@ -106,8 +105,7 @@ on_node() {
 }
 mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
     require(&["awk"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let script = format!("A={}{SCRIPT}", arena.bin().join("afield").display());
     let mut job = spread_script(&arena, "builder,forker", &script);
     job.arguments[4] = "bash".into();
@@ -254,8 +252,7 @@ fn kill_node(arena: &Arena, number: usize) {
 /// A program in a `--spread` job exits with status 125 when its node dies. The program's parent sees that
 /// status, afield's error message names the node, and the job fails too.
 fn node_killed(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_more_nodes(2);
     let script = sleep_until_on(&arena, "node3")
         + "echo up; wait -n; echo first $?; kill $(jobs -p); wait; true; echo again $?";
@@ -322,8 +319,7 @@ fn a_silent_node_is_given_up() {
 #[test]
 #[ignore = "long run"]
 fn long_programs_move_to_a_free_node() {
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get());
     let burn = format!(
         r#"for i in $(seq {}); do awk "BEGIN {{ for (i = 0; i < 100000000; i++) x += i % $i; print x }}" > $i & done
@@ -355,8 +351,7 @@ fn a_long_program_comes_home_from_a_slow_node() {
         afield_runner::skip("control groups cannot be created");
     };
     // The job enters its control group itself, which needs root.
-    let mut arena = Arena::new(Mode::TCP_ROOT);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     let pid = arena.node_pid().expect("a node");
     fs::write(node.processes(), pid.to_string()).expect("a control group");
     let run = |script: &str| {
@@ -387,8 +382,7 @@ fn a_long_program_comes_home_from_a_slow_node() {
 
 /// Ctrl-C ends a spread job on all nodes.
 fn interrupted(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_more_nodes(2);
     let script = sleep_until_on(&arena, "node3") + "echo up $((1)); wait";
     let terminal = arena.open_terminal(&spread_script(&arena, "dash", &script), &arena.work(), (24, 80));

@@ -1,37 +1,8 @@
 //! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
-use afield_e2e::{Arena, Mode, require, script};
+use afield_e2e::script;
 
-use crate::processes::limits::output;
-
-/// Defines the shell function `sent NAME COMMAND…`, which forces program `NAME` onto a node.
-///
-/// afield uses a node only once it is connected and has free capacity. So `sent` repeats the command until
-/// `NAME` has started on a node. It prints each distinct output line once.
-///
-/// `spread GO SCRIPT [STAY]` runs a job. A busy home may send any unlisted program to a node. If it shares
-/// memory there, it is never sent again, so a program that a later job needs on a node belongs in `STAY`.
-const FUNCTIONS: &str = r#"
-set -eo pipefail
-starts() { afield log | grep -E ' start +[0-9]+ on ' | grep -cw -- "$1" || :; }
-sent() {
-    local before=$(starts $1)
-    while "${@:2}" || exit; [ $(starts $1) = $before ]; do :; done | awk '!seen[$0]++'
-}
-export -f starts sent
-spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent${3:+,$3} afield run --spread bash -eo pipefail -c "$2"; }
-"#;
-
-pub fn check(tools: &[&'static str], script: &str, expected: &str) {
-    let mode = Mode::TCP;
-    require(tools);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
-    arena.start_more_nodes(1);
-    arena.install_program("rendezvous");
-    assert_eq!(output(&arena, &format!("{FUNCTIONS}{script}")), expected);
-    arena.expect_clean();
-}
+use crate::common::two_nodes::check;
 
 #[test]
 fn sharers_come_home_and_are_remembered() {

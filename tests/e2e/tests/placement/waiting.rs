@@ -2,28 +2,16 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, require, script};
+use afield_e2e::{Arena, Mode, require, script};
 
 /// Runs a function of the script at home.
 fn check(function: &str) {
     require(&["perl", "script", "cc", "python3", "unshare"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.start_node();
+    let mut arena = Arena::with_node(Mode::TCP);
     arena.start_delay(Duration::from_millis(25));
-    std::fs::write(
-        arena.work().join("configure"),
-        include_str!("../../programs/configure.sh"),
-    )
-    .unwrap();
+    arena.write("configure", include_str!("../../programs/configure.sh"));
 
-    let script = format!(
-        "PATH={}:$PATH\n{}\n{function}",
-        arena.bin().display(),
-        script!("waiting/scenarios.sh")
-    );
-    let mut job = Job::new(Duration::from_secs(180));
-    job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
-    arena.run(&job).expect_exit(0);
+    arena.output(&format!("{}\n{function}", script!("waiting/scenarios.sh")));
     arena.expect_clean();
 }
 

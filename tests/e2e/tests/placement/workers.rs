@@ -1,32 +1,18 @@
 //! Tests how a spread job's workers reach the nodes, and what happens when those go away. The scenarios and the jobs are
 //! in the directory `workers`.
 
-use std::fs;
+use afield_e2e::Arena;
 
-use afield_e2e::{Arena, require};
+use crate::common::scheduling::scenarios;
 
 fn install(arena: &Arena) -> &'static str {
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/programs/workers"))
-        .unwrap()
-        .flatten()
-    {
-        fs::copy(file.path(), arena.work().join(file.file_name())).unwrap();
-    }
+    arena.copy_programs("workers");
     "source ./scenarios; source ./counts; "
 }
 
-macro_rules! scenarios {
-    ($($(#[$attribute:meta])* $name:ident: $tool:literal;)*) => {$(
-        #[test]
-        $(#[$attribute])*
-        fn $name() {
-            require(&[$tool]);
-            crate::placement::drain::run_with(stringify!($name), install);
-        }
-    )*};
-}
-
 scenarios! {
+    prepare = install;
+
     shell_workers_use_three_nodes: "bash";
     #[ignore = "long run"]
     perl_workers_use_three_nodes: "perl";
@@ -81,6 +67,8 @@ scenarios! {
 }
 
 scenarios! {
+    prepare = install;
+
     tools_count_the_cpus_of_all_machines: "ninja";
     workers_can_be_pinned_to_any_counted_cpu: "taskset";
     python_counts_them_only_for_processes: "python3";

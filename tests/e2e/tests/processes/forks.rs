@@ -18,8 +18,7 @@ const BOUND: Duration = Duration::from_secs(120);
 /// Creates a test fixture whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Arena {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_delay(Duration::from_millis(10));
     arena
 }

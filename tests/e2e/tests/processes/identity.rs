@@ -158,15 +158,14 @@ modes! {
 /// node the account that it promises.
 fn owners(mode: Mode) {
     // Only root can create the files of other users.
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare("touch zero high; chmod 666 high; mkfifo go");
     chown(arena.work().join("zero"), Some(0), Some(0)).unwrap();
     chown(arena.work().join("high"), Some(5), Some(70000)).unwrap();
 
     let script = "exec 2>&1; id; echo z > high; cat high; : > own; stat -c %n:%u:%g:%U:%G zero own . /etc/passwd; \
         chown $(id -u) own && echo mine; chown 0 own; chgrp 5 own; rm own";
-    let native = crate::processes::limits::output(&arena, script);
+    let native = arena.output(script);
     let mut job = arena.start(&arena.afield_script(&format!("{script}; echo end; read x < go")));
     job.until_output("end\n");
 

@@ -25,8 +25,7 @@ fn start(arena: &mut Arena, script: &str) -> Running {
 }
 
 fn kill(pid: i32, signal: &str, arena: &Arena) {
-    let mut job = Job::new(BOUND);
-    job.arguments = ["kill", "-s", signal, &pid.to_string()].map(Into::into).to_vec();
+    let job = Job::new(BOUND).with_arguments(["kill", "-s", signal, &pid.to_string()]);
     arena.run(&job).expect_exit(0);
 }
 
@@ -131,8 +130,7 @@ fn halves(mode: Mode) {
 }
 
 fn one_agent(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let jobs: Vec<_> = (0..16)
         .map(|number| arena.start(&arena.afield_script(&format!("echo {number}; exit {number}"))))
         .collect();
@@ -150,8 +148,7 @@ fn one_agent(mode: Mode) {
 }
 
 fn no_leak(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let script = "(echo a | cat) > f; sh -c 'kill -9 $$'; exit 3";
     let run = || {
         for _ in 0..10 {

@@ -2,33 +2,15 @@
 //! a node.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, require};
+use afield_e2e::{Arena, Mode, require};
 
-/// Tests that create time namespaces, pid namespaces or control groups need [`Mode::TCP_ROOT`].
-fn arena(mode: Mode) -> Arena {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
-    arena
-}
-
-/// Runs a script at home with `afield` and the test programs on its path, and returns its output.
-pub fn output(arena: &Arena, script: &str) -> String {
-    let mut job = Job::new(Duration::from_secs(180));
-    let script = format!("PATH={}:$PATH\n{script}", arena.bin().display());
-    job.arguments = vec!["bash".into(), "-c".into(), script.into()];
-    let outcome = arena.run(&job);
-    eprint!("{}", outcome.message());
-    outcome.expect_exit(0);
-    outcome.output()
-}
+use crate::common::cgroup::Limit;
 
 /// Runs `programs/suspended.c`, which simulates home having been suspended, and migrates it to each machine
 /// in `route`. Returns any migration errors and the program's output.
 fn after_suspension(arguments: &str, route: &str) -> String {
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     arena.install_program("suspended");
     let script = format!(
         "unshare -T --monotonic 100000 --boottime 100000 suspended {arguments} > out & p=$!
@@ -36,7 +18,7 @@ fn after_suspension(arguments: &str, route: &str) -> String {
          for to in {route}; do afield move $p $to > log 2>&1 || cat log; done
          touch enough; wait $p; cat out"
     );
-    let text = output(&arena, &script);
+    let text = arena.output(&script);
     arena.expect_clean();
     text
 }
@@ -65,7 +47,7 @@ fn a_long_pause_is_refused() {
 
 #[test]
 fn a_pause_does_not_hold_up_a_drain() {
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     arena.install_program("suspended");
     let script = format!(
         "set -e; for i in 1 2; do
@@ -76,26 +58,26 @@ fn a_pause_does_not_hold_up_a_drain() {
          for p in $(jobs -p); do basename $(readlink /proc/$p/exe); kill -9 $p; done; wait",
         arena.node_pid().unwrap()
     );
-    assert_eq!(output(&arena, &script), "suspended\nsuspended\n");
+    assert_eq!(arena.output(&script), "suspended\nsuspended\n");
     arena.expect_clean();
 }
 
 #[test]
 fn each_job_starts_with_homes_current_clock() {
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     let script = "afield run --on node true
         for offset in 5000 0 9000; do
             unshare -Tf --boottime $offset sh -c 'cat /proc/uptime; afield run --on node cat /proc/uptime; cat /proc/uptime' |
                 awk '{ t[NR] = $1 } END { print NR, t[1] <= t[2], t[2] <= t[3] }'
         done";
-    assert_eq!(output(&arena, script), "3 1 1\n".repeat(3));
+    assert_eq!(arena.output(script), "3 1 1\n".repeat(3));
     arena.expect_clean();
 }
 
 #[test]
 fn taskset_limits_the_number_of_cpus_across_moves() {
     require(&["taskset"]);
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let script = r#"cpu=$(taskset -cp $$ | grep -o '[0-9]*$'); mkfifo ask answer
         for prefix in "taskset -c $cpu afield run --on node" "afield run --on node taskset -c $cpu" "afield run --on node"; do
             $prefix sh -c 'while read x; do nproc; done' < ask > answer & p=$!
@@ -107,60 +89,10 @@ fn taskset_limits_the_number_of_cpus_across_moves() {
             exec 3>&- 4<&-; wait $p
         done"#;
     assert_eq!(
-        output(&arena, script),
-        "1\n".repeat(8) + &output(&arena, "nproc").repeat(4)
+        arena.output(script),
+        "1\n".repeat(8) + &arena.output("nproc").repeat(4)
     );
     arena.expect_clean();
-}
-
-/// A cgroup with a CPU or memory limit, removed when dropped.
-pub struct Limit(PathBuf);
-
-impl Limit {
-    /// Creates a cgroup limited to `percent` of one CPU. Returns `None` if this machine does not allow it.
-    pub fn cpu(name: &str, percent: u32) -> Option<Self> {
-        Self::new(
-            name,
-            "cpu",
-            ["cpu.cfs_quota_us", "cpu.max"],
-            u64::from(percent) * 1000,
-        )
-    }
-
-    fn memory(name: &str, bytes: u64) -> Option<Self> {
-        Self::new(name, "memory", ["memory.limit_in_bytes", "memory.max"], bytes)
-    }
-
-    fn new(name: &str, controller: &str, files: [&str; 2], limit: u64) -> Option<Self> {
-        let name = format!("afield-e2e-{}-{name}", std::process::id());
-        // Version 1 allows a group below the test's own, whose limits then still apply.
-        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let own = groups
-            .lines()
-            .find_map(|line| line.split_once(&format!(":{controller}:")));
-        let parents = [
-            format!("{controller}{}", own.map_or("", |(_, path)| path)),
-            String::new(),
-        ];
-        parents.iter().zip(files).find_map(|(parent, file)| {
-            let group = Path::new("/sys/fs/cgroup").join(parent).join(&name);
-            fs::create_dir_all(group.parent()?.join("cgroup.procs").exists().then_some(&group)?).ok()?;
-            let group = Self(group);
-            fs::write(group.0.join(file), limit.to_string()).ok()?;
-            Some(group)
-        })
-    }
-
-    pub fn processes(&self) -> PathBuf {
-        self.0.join("cgroup.procs")
-    }
-}
-
-impl Drop for Limit {
-    fn drop(&mut self) {
-        // The kernel refuses while a process is in it; an empty group does no harm.
-        let _ = fs::remove_dir(&self.0);
-    }
 }
 
 #[test]
@@ -170,7 +102,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
         afield_runner::skip("control groups cannot be created");
     };
     require(&["java"]);
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     arena.start_more_nodes(1);
     let mut enter = String::new();
     for group in [&cpu, &memory] {
@@ -180,7 +112,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     let java = |prefix: &str| {
         let sizes =
             "java -XX:+UseG1GC -XX:+PrintFlagsFinal -version | grep -Ew 'MaxHeapSize|ParallelGCThreads'";
-        output(&arena, &format!("{prefix} {sizes}"))
+        arena.output(&format!("{prefix} {sizes}"))
     };
     let (free, limited) = (java(""), java(&enter));
     assert_ne!(free, limited);
@@ -191,9 +123,9 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     let script = r#"cd $(findmnt -fnt cgroup2 -o TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)
         afield run --on node -- sh -ec 'cat cpu.max memory.max; exec 3< cpu.max; echo $$; exec sleep 1000' |
             { read a; read b; read p; echo $a $b; afield move $p node2 >&2 && afield move $p home >&2 && echo moved; kill $p; }"#;
-    assert_eq!(output(&arena, script), format!("100000 100000 {MEMORY}\nmoved\n"));
+    assert_eq!(arena.output(script), format!("100000 100000 {MEMORY}\nmoved\n"));
 
-    let nodes: Vec<serde_json::Value> = serde_json::from_str(&output(&arena, "afield nodes --json")).unwrap();
+    let nodes: Vec<serde_json::Value> = serde_json::from_str(&arena.output("afield nodes --json")).unwrap();
     let node = nodes.iter().find(|node| node["node"] == "node").unwrap();
     assert!(
         (1..=MEMORY).contains(&node["memory_bytes_free"].as_u64().unwrap()),
@@ -206,11 +138,11 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
 /// but may not call `setgroups`.
 #[test]
 fn a_guest_drops_capabilities_in_a_rootless_home() {
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let script =
         "echo contents > file; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Ur sh -c '
         afield run --stay --on node setpriv --bounding-set -sys_time cat file; afield agent stop'";
-    assert_eq!(output(&arena, script), "contents\n");
+    assert_eq!(arena.output(script), "contents\n");
     arena.expect_clean();
 }
 
@@ -219,13 +151,13 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     let Some(memory) = Limit::memory("full", 600 << 20) else {
         afield_runner::skip("control groups cannot be created");
     };
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     arena.install_program("holder");
     fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
     let script = "afield run --on node holder big 545 &
         while kill -0 $! && ! afield log | grep 'is short of memory: process'; do sleep 0.1; done
         touch big.end; wait $!";
-    assert!(output(&arena, script).contains("has moved to home"));
+    assert!(arena.output(script).contains("has moved to home"));
     arena.expect_clean();
 }
 
@@ -235,7 +167,7 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
     if !std::path::Path::new("/proc/self/numa_maps").exists() {
         afield_runner::missing("the kernel lacks NUMA support");
     }
-    let mut arena = arena(Mode::TCP);
+    let mut arena = Arena::with_node(Mode::TCP);
     let script = r#"mkfifo ready moved
         /usr/bin/python3 -c 'if True:
             import ctypes, os
@@ -245,19 +177,19 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
                 open("ready", "w").close(); open("moved").read()
                 print(open("/proc/self/numa_maps").read().split()[1])' &
         for to in node home; do cat ready; afield move $! $to >&2 || echo refused; : > moved; done; wait $!"#;
-    assert_eq!(output(&arena, script), "local\ndefault\n");
+    assert_eq!(arena.output(script), "local\ndefault\n");
     arena.expect_clean();
 }
 
 /// In a new pid namespace, the inherited process group has the ID 0. Forwarding a signal must not change it.
 #[test]
 fn spreading_works_in_a_process_group_from_another_pid_namespace() {
-    let mut arena = arena(Mode::TCP_ROOT);
+    let mut arena = Arena::with_node(Mode::TCP_ROOT);
     let script = r#"cat > job <<'END'
         trap 'cut -d" " -f5 /proc/$PPID/stat; exit 7' USR1
         kill -USR1 $PPID; while :; do sleep 0.02; done
 END
         unshare -pf --mount-proc sh -c 'afield run --spread --on home bash job; echo $?; afield agent stop --force >&2'"#;
-    assert_eq!(output(&arena, script), "0\n7\n");
+    assert_eq!(arena.output(script), "0\n7\n");
     arena.expect_clean();
 }

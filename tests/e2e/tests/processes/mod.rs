@@ -6,7 +6,7 @@ mod forks;
 mod identity;
 mod jobs;
 mod known;
-pub mod limits;
+mod limits;
 mod names;
 mod own_queries;
 mod start;

@@ -3,8 +3,8 @@
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require, rounds};
+use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, require};
+use afield_e2e::{rounds, samples::PROJECT};
 
 modes! {
     kills in kills_at_random;
@@ -88,8 +88,7 @@ fn kill_part(arena: &Arena, part: Part, job: i32) {
 
 /// A job that starts while the node's sandbox for guests is being torn down gets a new sandbox.
 fn start_during_teardown(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for round in 0..rounds(4, 20) {
         arena.run(&arena.afield_script("exit 3")).expect_exit(3);
         kill_part(&arena, if round % 2 == 0 { Part::Init } else { Part::Session }, 0);
@@ -102,8 +101,7 @@ fn start_during_teardown(mode: Mode) {
 /// A job reports that its node is gone when the node process serving it is killed. The deputy must print this
 /// message even if it first sees its own children exit.
 fn node_loss_message(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for round in 0..rounds(4, 20) {
         let mut job = arena
             .start(&arena.afield_script("for i in 1 2 3 4 5 6 7 8; do sleep 1000 & done; echo ready; wait"));
@@ -124,8 +122,7 @@ fn node_loss_message(mode: Mode) {
 /// process block in invalidations, home keeps writing to a file that guests are reading.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let file = arena.work().join("file");
     std::fs::write(&file, vec![1; FILE_BYTES as usize]).expect("there is free capacity");
     for round in 0..rounds(2, 12) {
@@ -154,8 +151,7 @@ fn changes(mode: Mode) {
 
 /// `afield agent stop` succeeds right after a job ends, even if one of the job's processes is still exiting.
 fn stops(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for _ in 0..rounds(4, 20) {
         arena
             .run(&arena.afield_script("sleep 0 & (sleep 0; sleep 0); exit 4"))
@@ -169,8 +165,7 @@ fn stops(mode: Mode) {
 /// Killing a deputy while the sandbox is still being created leaves no guest behind.
 fn starts(mode: Mode) {
     let mut random = Random::seeded(&format!("starts {mode:?}"));
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for round in 0..rounds(4, 20) {
         let job = arena.start(&arena.afield_script("exec sleep 1000"));
         let until = Instant::now() + Duration::from_micros(random.below(40_000));
@@ -199,8 +194,7 @@ fn starts(mode: Mode) {
 /// `SIGKILL` or exit status 125.
 fn kill_during_startup(mode: Mode) {
     let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let mut hits = [0; 2];
     for round in 0..rounds(8, 40) {
         let job = arena.start(&arena.afield_script("exec sleep 1000"));
@@ -259,8 +253,7 @@ fn kills(mode: Mode) {
 }
 
 fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.prepare(PROJECT);
     // A killed compiler leaves temporary files; keep them out of the leftover check.
     let job = arena.start(&arena.afield_script("export TMPDIR=$PWD/p; exec make -s -j2 -C p"));

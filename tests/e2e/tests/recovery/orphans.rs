@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use afield_e2e::{Arena, Ended, Job, Mode, Process, Running, modes, require, script};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::recovery::stale_reads::until_named;
+use crate::common::outage::{self, until_named};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -38,8 +38,7 @@ fn session_of(arena: &Arena, job: i32) -> Process {
 /// triggers this. The test stops that process with `SIGSTOP` beforehand, so that it cannot notice the old
 /// daemon's death by itself.
 fn reincarnation(mode: Mode) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     for round in 0..2 {
         let mut job = arena.start(&arena.afield_script("echo ready; exec sleep 1000"));
         job.until_output("ready");
@@ -148,16 +147,12 @@ fn farewell(mode: Mode) {
 
 /// Starts a patient node with volumes, behind a relay.
 fn patient_node() -> Arena {
-    require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.set_grace("600");
-    arena.start_node();
-    arena.start_relay(&[]);
+    let arena = outage::patient_node();
     arena.admit(&format!(
         "priority=normal,volumes=yes {}\n",
         arena.fingerprint(arena.afield(&[]))
     ));
-    std::fs::write(arena.work().join("waits.py"), script!("orphans/waits.py")).unwrap();
+    arena.write("waits.py", script!("orphans/waits.py"));
     arena
 }
 

@@ -15,9 +15,8 @@ const PIPELINE: &str = script!("outages/pipeline.sh");
 #[test]
 #[ignore = "long run"]
 fn tcp() {
-    let mode = Mode::TCP;
     require(&["make", "cc", "vim"]);
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("120");
     arena.start_node();
     arena.prepare(PROJECT);
@@ -52,7 +51,7 @@ fn tcp() {
     let text = std::fs::read_to_string(arena.work().join("text")).expect("the editor has written it");
     let lines = [1, 20, 90].map(|seconds| format!("before {seconds}\nduring {seconds}\n"));
     assert_eq!(text, format!("\n{}", lines.concat()));
-    std::fs::write(arena.work().join("enough"), "").expect("the test's own directory");
+    arena.write("enough", "");
     build.wait().expect_exit(3);
     pipeline.wait().expect_exit(0);
     arena.expect_clean();
@@ -117,7 +116,7 @@ fn a_reconnection_is_announced_and_shows_its_link() {
     let gate = arena.work().join("gate");
     std::fs::write(&gate, GATE).unwrap();
     let config = format!("[node.box]\noptions = 'priority=normal'\ncommand = ['sh', {gate:?}]\n");
-    std::fs::write(arena.work().join("config.toml"), config).unwrap();
+    arena.write("config.toml", config);
 
     let script = "echo begun; while [ ! -e go ]; do sleep 0.1; done";
     let job = arena.afield(&["--config=config.toml", "run", "--on=box", "sh", "-c", script]);

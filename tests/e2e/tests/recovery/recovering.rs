@@ -4,13 +4,13 @@ use std::fs::{self, File};
 use std::process::Command;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, require, script};
+use afield_e2e::{Arena, Job, Mode, require, script, until};
 use afield_link::undelivered::Target;
 use afield_undelivered::format::{self, Header, Position, Record};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::recovery::spooling::{self, kill_agent, leave, node_keeps, start, until, until_guest};
+use crate::common::outage::{self, kill_agent, leave, node_keeps, start, until_guest};
 
 /// Runs a function of `restricted.sh`.
 fn restricted(mut arena: Arena, arguments: &[&str]) {
@@ -75,8 +75,8 @@ fn a_recovered_copy_stays_within_the_grant() {
 }
 
 fn arena() -> Arena {
-    let arena = spooling::arena("");
-    fs::write(arena.work().join("ends.py"), script!("recovering/ends.py")).unwrap();
+    let arena = outage::arena("");
+    arena.write("ends.py", script!("recovering/ends.py"));
     arena
 }
 

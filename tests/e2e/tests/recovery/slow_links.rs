@@ -12,15 +12,8 @@ modes! {
     intact in paced_transfers_arrive_intact [remote];
 }
 
-fn json(arena: &Arena, arguments: &[&str]) -> Vec<Value> {
-    let outcome = arena.run(&arena.afield(arguments));
-    outcome.expect_exit(0);
-    serde_json::from_slice(&outcome.stdout).expect("a JSON array")
-}
-
 fn start(mode: Mode, bytes_per_second: u64) -> Arena {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     arena.start_slow_link(Duration::from_millis(1), Some(bytes_per_second));
     arena
 }
@@ -32,8 +25,12 @@ fn keys(mode: Mode) {
     pair.keys("head -c 5 | tr a-z A-Z; echo\nahead");
     pair.until("AHEAD\n$");
 
-    let shortcuts = json(&pair.arena, &["explain", "--shortcuts", "--json"]);
-    let keys = shortcuts.iter().find(|shortcut| shortcut["name"] == "keys");
+    let shortcuts = pair.arena.json(&["explain", "--shortcuts", "--json"]);
+    let keys = shortcuts
+        .as_array()
+        .expect("an array")
+        .iter()
+        .find(|shortcut| shortcut["name"] == "keys");
     let hits = keys.and_then(|keys| keys["hits"].as_object()?.values().next()?.as_u64());
     assert!(hits > Some(40), "{keys:?}");
 
@@ -76,12 +73,16 @@ fn progress(mode: Mode) {
     let terminal = arena.open_terminal(&job, &arena.work(), (24, 100));
     terminal.until("sending big: ");
 
-    let processes = json(&arena, &["ps", "--json"]);
+    let processes = arena.json(&["ps", "--json"]);
     let path = arena.work().join("big");
     let is_upload =
         |transfer: &Value| transfer["path"].as_str() == path.to_str() && transfer["direction"] == "to_node";
     assert!(
-        processes.iter().any(|process| is_upload(&process["transfer"])),
+        processes
+            .as_array()
+            .expect("an array")
+            .iter()
+            .any(|process| is_upload(&process["transfer"])),
         "{processes:#?}"
     );
 

@@ -1,73 +1,12 @@
 //! Jobs compute on while home is away, and their writes arrive afterwards.
 
 use std::fs;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use afield_e2e::{Arena, Ended, Job, Mode, Running, require, script};
+use afield_e2e::{Arena, Ended, Mode, Running, require, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Starts a node with these `options`, behind a relay.
-pub(crate) fn arena(options: &str) -> Arena {
-    require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.set_grace("600");
-    arena.start_node();
-    arena.start_relay(&[]);
-    let home = arena.fingerprint(arena.afield(&[]));
-    arena.admit(&format!("priority=normal{options} {home}\n"));
-    fs::write(arena.work().join("work.py"), script!("spooling/work.py")).unwrap();
-    arena
-}
-
-/// Starts a script at home, whose arguments run a command on the node.
-pub(crate) fn start(arena: &Arena, script: &str) -> Running {
-    let mut job = Job::new(TIMEOUT);
-    job.arguments = ["bash", "-o", "pipefail", "-c", script, "bash"]
-        .map(Into::into)
-        .to_vec();
-    job.arguments.extend(arena.prefix());
-    arena.start(&job)
-}
-
-#[track_caller]
-pub(crate) fn until<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT / 2;
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "never seen: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
-/// Waits for a guest whose `/proc/PID/stat` contains `text`.
-pub(crate) fn until_guest(arena: &Arena, text: &str) -> Pid {
-    let matches = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(text));
-    until(text, || {
-        let guest = arena
-            .watch()
-            .all()
-            .into_iter()
-            .find(|it| it.is_guest() && matches(it.pid))?;
-        Pid::from_raw(guest.pid)
-    })
-}
-
-/// Cuts the link once `tasks` are ready, and lets them begin.
-pub(crate) fn leave(arena: &mut Arena, tasks: &[&str]) {
-    let guests: Vec<_> = tasks
-        .iter()
-        .map(|task| until_guest(arena, &format!("({task} ready)")))
-        .collect();
-    arena.stop_relay();
-    for guest in guests {
-        kill_process(guest, Signal::USR1).unwrap();
-    }
-}
+use crate::common::outage::{arena, kill_agent, leave, node_keeps, start, until_guest};
 
 /// Waits until the file `said` reports a long outage.
 fn until_reported(arena: &Arena) {
@@ -84,25 +23,6 @@ fn until_recovered(arena: &Arena, check: &str) {
         r#"until rm -rf copies && "$1" recover --to copies > /dev/null && {check}; do sleep 0.2; done"#
     );
     start(arena, &script).wait().expect_exit(0);
-}
-
-/// Returns whether a file on the node's disk contains `text`.
-pub(crate) fn node_keeps(arena: &Arena, text: &str) -> bool {
-    Command::new("grep")
-        .args(["-rqsF", text])
-        .arg(arena.node_data())
-        .status()
-        .unwrap()
-        .success()
-}
-
-/// Kills the agent, whose `job` then fails. If home `restarts`, the next agent also has another identity.
-pub(crate) fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
-    kill_process(Pid::from_raw(arena.agent().unwrap().pid).unwrap(), Signal::KILL).unwrap();
-    until("the job's end", || (!job.is_alive()).then_some(()));
-    if restarts {
-        fs::remove_file(arena.runtime().join("incarnation")).unwrap();
-    }
 }
 
 #[test]
@@ -237,7 +157,7 @@ fn a_start_that_an_outage_delays_gets_the_current_clocks() {
     let mut job = start(&arena, script);
     job.until_output("connected");
     arena.stop_relay();
-    fs::write(arena.work().join("cut"), "").unwrap();
+    arena.write("cut", "");
     job.until_output("delayed");
     arena.start_relay(&[]);
     job.wait().expect_exit(0);
@@ -373,7 +293,7 @@ fn the_spool_of_a_killed_job_is_saved() {
 #[test]
 fn a_killed_job_holds_its_lock_while_its_writes_arrive() {
     let mut arena = arena("");
-    fs::write(arena.work().join("locked.py"), script!("spooling/locked.py")).unwrap();
+    arena.write("locked.py", script!("spooling/locked.py"));
     let job = start(
         &arena,
         r#""$@" python3 locked.py fills & job=$!
@@ -392,7 +312,7 @@ fn a_killed_job_holds_its_lock_while_its_writes_arrive() {
 #[test]
 fn no_store_arrives_without_the_refused_write_before_it() {
     let mut arena = arena("");
-    fs::write(arena.work().join("locked.py"), script!("spooling/locked.py")).unwrap();
+    arena.write("locked.py", script!("spooling/locked.py"));
     arena.prepare("head -c 4096 /dev/zero | tee zeros > index");
     let writer = start(&arena, r#"exec "$@" python3 locked.py commits"#);
     until_guest(&arena, "(commits ready)");
@@ -503,7 +423,7 @@ fn an_idle_session_ends_after_a_restart_of_home() {
 #[test]
 fn a_copy_follows_a_rename_and_has_both_streams() {
     let mut arena = arena("");
-    fs::write(arena.work().join("renames.py"), script!("spooling/renames.py")).unwrap();
+    arena.write("renames.py", script!("spooling/renames.py"));
     arena.prepare("mkdir native; cd native; python3 ../renames.py native >> log 2>> log");
     let job = start(&arena, r#"exec "$@" python3 renames.py >> log 2>> log"#);
     leave(&mut arena, &["renames"]);
@@ -545,7 +465,7 @@ fn writes_outlast_the_grace_period() {
     arena.set_grace("8");
     arena.start_node();
     arena.start_relay(&[]);
-    fs::write(arena.work().join("work.py"), script!("spooling/work.py")).unwrap();
+    arena.write("work.py", script!("spooling/work.py"));
     let job = start(&arena, r#""$@" python3 work.py prints"#);
     leave(&mut arena, &["prints"]);
     job.wait().expect_exit(125);
@@ -594,7 +514,7 @@ fn an_orphan_outlives_the_agent() {
 
 fn orphans_are_shown(restarts: bool) {
     let mut arena = arena(",volumes=yes");
-    fs::write(arena.work().join("train.py"), script!("spooling/train.py")).unwrap();
+    arena.write("train.py", script!("spooling/train.py"));
     let run = r#""${@:1:$#-1}" --node-volume volume --"#;
     let jobs = start(
         &arena,

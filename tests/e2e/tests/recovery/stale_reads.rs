@@ -1,10 +1,9 @@
 //! A job that reads a file's former contents during an outage causes a lasting warning.
 
-use std::fs;
-use std::time::Duration;
+use afield_e2e::{Arena, Outcome, script};
+use rustix::process::{Signal, kill_process};
 
-use afield_e2e::{Arena, Mode, Outcome, Process, require, script};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::common::outage::{patient_node, until_named};
 
 /// The files that the job opens after [`EDITS`] has changed them.
 const STALE: [&str; 5] = ["backed-up", "checked-out", "d/moved", "in-place", "renamed"];
@@ -14,28 +13,11 @@ const EDITS: &str = "sleep 2; for name in early in-place unread draft; do echo n
     mv draft renamed; mv backed-up backed-up~; echo new > backed-up; rm checked-out removed; echo new > checked-out
     mv d former; mv next d; cat same";
 
-/// Waits until the job's process has this name.
-pub fn until_named(arena: &Arena, name: &str) -> Pid {
-    let has_name = |it: &Process| {
-        !it.is_afield()
-            && fs::read_to_string(format!("/proc/{}/comm", it.pid)).is_ok_and(|it| it.trim() == name)
-    };
-    let process = arena
-        .watch()
-        .until_some(Duration::from_secs(60), has_name)
-        .expect(name);
-    Pid::from_raw(process.pid).unwrap()
-}
-
 /// Starts a node behind a relay, and makes the files.
 fn arena() -> Arena {
-    require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
-    arena.set_grace("600");
-    arena.start_node();
-    arena.start_relay(&[]);
+    let arena = patient_node();
 
-    fs::write(arena.work().join("reads.py"), script!("stale_reads/reads.py")).unwrap();
+    arena.write("reads.py", script!("stale_reads/reads.py"));
     arena.prepare(&format!(
         "mkdir d next; echo new > next/moved; echo old | tee early same removed unread {}",
         STALE.join(" ")

@@ -7,8 +7,7 @@ use afield_e2e::{Arena, Case, Mode, cases, modes, require, script};
 /// Runs a function of `scenarios.sh` with a node that has these options.
 fn scenario(mode: Mode, options: &str, function: &str) {
     require(&["python3"]);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let key = arena.fingerprint(arena.afield(&[]));
     arena.admit(&format!("priority=normal,{options} {key} home\n"));
 

@@ -33,8 +33,7 @@ modes! {
 }
 
 fn with_node(mode: Mode, test: fn(&mut Arena)) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     test(&mut arena);
     arena.expect_clean();
 }
@@ -45,20 +44,6 @@ const KEY: &str = "SHA256:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 /// Runs a shell script on the node.
 fn run(arena: &Arena, script: &str) -> Outcome {
     arena.run(&arena.afield_script(script))
-}
-
-/// Asserts that a run failed with status 125 and a message that contains `words`.
-#[track_caller]
-fn refused(outcome: &Outcome, words: &[&str]) {
-    outcome.expect_exit(125);
-    let message = outcome.message();
-    assert!(
-        message.starts_with("afield: ") && outcome.stdout.is_empty(),
-        "{message}"
-    );
-    for word in words {
-        assert!(message.contains(word), "no {word:?} in: {message}");
-    }
 }
 
 fn home_key(arena: &Arena) -> String {
@@ -72,13 +57,10 @@ fn node_key(arena: &Arena) -> String {
 fn unknown(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("{KEY} somebody else\n"));
-    refused(
-        &run(arena, "true"),
-        &[
-            "does not admit this home's key",
-            &format!("afield trust admit {key}"),
-        ],
-    );
+    run(arena, "true").expect_refusal(&[
+        "does not admit this home's key",
+        &format!("afield trust admit {key}"),
+    ]);
     arena
         .run(&arena.afield_at_node(&["trust", "admit", &key, "the", "home"]))
         .expect_exit(0);
@@ -89,18 +71,12 @@ fn other(arena: &mut Arena) {
     let address = arena.node_address();
     let key = node_key(arena);
     arena.trust(&address, KEY);
-    refused(
-        &run(arena, "true"),
-        &[&format!("its key is {key}, not {KEY}"), "afield trust remove"],
-    );
+    run(arena, "true").expect_refusal(&[&format!("its key is {key}, not {KEY}"), "afield trust remove"]);
     fs::remove_file(arena.config().join("afield/trusted_nodes")).unwrap();
-    refused(
-        &run(arena, "true"),
-        &[
-            "not trusted yet",
-            &format!("afield trust add NAME {address} --ask"),
-        ],
-    );
+    run(arena, "true").expect_refusal(&[
+        "not trusted yet",
+        &format!("afield trust add NAME {address} --ask"),
+    ]);
     arena.trust(&address, &key);
     run(arena, "exit 4").expect_exit(4);
 }
@@ -124,7 +100,7 @@ fn revoked(arena: &mut Arena) {
         .watch()
         .until_none(Duration::from_secs(10), |process| process.parent == node);
     assert!(left.is_empty(), "{left:?}");
-    refused(&run(arena, "true"), &["does not admit"]);
+    run(arena, "true").expect_refusal(&["does not admit"]);
     arena.admit(&format!("{key}\n"));
     run(arena, "exit 5").expect_exit(5);
 }
@@ -140,8 +116,10 @@ fn modes(arena: &mut Arena) {
         set_mode(&path, mode);
         let mode = format!("mode {mode:04o}");
         let remedy = format!("chmod 600 {shown}");
-        refused(&run(arena, "true"), &[shown, &mode, &remedy]);
-        refused(&arena.run(&arena.afield(&["key"])), &[shown, &mode, &remedy]);
+        run(arena, "true").expect_refusal(&[shown, &mode, &remedy]);
+        arena
+            .run(&arena.afield(&["key"]))
+            .expect_refusal(&[shown, &mode, &remedy]);
         let doctor = arena.run(&arena.afield(&["doctor"]));
         assert_eq!(doctor.ended, Ended::Exit(1));
         assert!(doctor.output().contains(&remedy), "{}", doctor.output());
@@ -150,25 +128,23 @@ fn modes(arena: &mut Arena) {
     run(arena, "exit 6").expect_exit(6);
     let path = arena.node_config().join("afield/key");
     set_mode(&path, 0o644);
-    refused(
-        &arena.run(&arena.afield_at_node(&["node", "--listen", "127.0.0.1:0"])),
-        &[path.to_str().unwrap(), "chmod 600"],
-    );
+    arena
+        .run(&arena.afield_at_node(&["node", "--listen", "127.0.0.1:0"]))
+        .expect_refusal(&[path.to_str().unwrap(), "chmod 600"]);
     set_mode(&path, 0o600);
 }
 
 fn writable(arena: &mut Arena) {
     let path = arena.node_config().join("afield/authorized_homes");
     set_mode(&path, 0o666);
-    refused(&run(arena, "true"), &["cannot read its list of admitted homes"]);
-    refused(
-        &arena.run(&arena.afield_at_node(&["node", "--listen", "127.0.0.1:0"])),
-        &[path.to_str().unwrap(), "chmod go-w"],
-    );
+    run(arena, "true").expect_refusal(&["cannot read its list of admitted homes"]);
+    arena
+        .run(&arena.afield_at_node(&["node", "--listen", "127.0.0.1:0"]))
+        .expect_refusal(&[path.to_str().unwrap(), "chmod go-w"]);
     set_mode(&path, 0o644);
     let path = arena.config().join("afield/trusted_nodes");
     set_mode(&path, 0o646);
-    refused(&run(arena, "true"), &[path.to_str().unwrap(), "chmod go-w"]);
+    run(arena, "true").expect_refusal(&[path.to_str().unwrap(), "chmod go-w"]);
     set_mode(&path, 0o644);
     run(arena, "exit 7").expect_exit(7);
 }
@@ -205,7 +181,7 @@ fn counted(arena: &mut Arena) {
             job
         })
         .collect();
-    refused(&run(arena, "true"), &["at most 3 guests"]);
+    run(arena, "true").expect_refusal(&["at most 3 guests"]);
     let ended = jobs.pop().unwrap();
     kill(ended.pid());
     ended.wait();
@@ -240,7 +216,7 @@ fn hours(arena: &mut Arena) {
     let open = format!("hours={}-{}", hour_from_now(22), hour_from_now(3));
     let agent_stop = arena.afield(&["agent", "stop"]);
     arena.admit(&format!("{closed} {key}\n"));
-    refused(&run(arena, "true"), &["only at certain hours", &closed[6..]]);
+    run(arena, "true").expect_refusal(&["only at certain hours", &closed[6..]]);
     arena.admit(&format!("{closed},{open} {key}\n"));
     run(arena, "exit 8").expect_exit(8);
     arena.run(&agent_stop).expect_exit(0);
@@ -282,7 +258,7 @@ fn memory(arena: &mut Arena) {
         assert!(Instant::now() < deadline, "{log}");
         pace.pause();
     }
-    fs::write(arena.work().join("end"), "").unwrap();
+    arena.write("end", "");
     job.wait().expect_exit(0);
 }
 
@@ -292,7 +268,7 @@ fn asked(arena: &mut Arena) {
     let trusted = arena.config().join("afield/trusted_nodes");
     fs::remove_file(&trusted).unwrap();
     let ask = arena.afield(&["trust", "add", "there", &address, "--ask"]);
-    refused(&arena.run(&ask), &["not a terminal", "afield key"]);
+    arena.run(&ask).expect_refusal(&["not a terminal", "afield key"]);
     for (answer, code) in [("no\r", 125), ("\r", 125), ("yes\r", 0)] {
         assert!(!trusted.exists());
         let terminal = arena.open_terminal(&ask, &arena.work(), (24, 100));
@@ -315,19 +291,10 @@ fn commands(arena: &mut Arena) {
     let at_node = |words: &[&str]| arena.run(&arena.afield_at_node(words));
     at_home(&["trust", "add", "there", &address, &node]).expect_exit(0);
     at_home(&["trust", "add", "there", &address, &node]).expect_exit(0);
-    refused(
-        &at_home(&["trust", "add", "there", &address, KEY]),
-        &["another key", "trust remove there"],
-    );
-    refused(
-        &at_home(&["trust", "add", "home", &address, KEY]),
-        &["the name is reserved"],
-    );
-    refused(&at_home(&["trust", "add", "x", "nowhere", KEY]), &["HOST:PORT"]);
-    refused(
-        &at_home(&["trust", "add", "x", &address, "SHA256:x"]),
-        &["not a fingerprint"],
-    );
+    at_home(&["trust", "add", "there", &address, KEY]).expect_refusal(&["another key", "trust remove there"]);
+    at_home(&["trust", "add", "home", &address, KEY]).expect_refusal(&["the name is reserved"]);
+    at_home(&["trust", "add", "x", "nowhere", KEY]).expect_refusal(&["HOST:PORT"]);
+    at_home(&["trust", "add", "x", &address, "SHA256:x"]).expect_refusal(&["not a fingerprint"]);
     at_home(&["run", "--on", "there", "sh", "-c", "exit 3"]).expect_exit(3);
     let listed = at_home(&["trust", "list"]).output();
     let listed = listed.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -336,18 +303,12 @@ fn commands(arena: &mut Arena) {
         "{listed}"
     );
     at_home(&["trust", "remove", "there"]).expect_exit(0);
-    refused(&at_home(&["trust", "remove", "there"]), &["`there`"]);
-    refused(
-        &at_home(&["run", "--on", "there", "true"]),
-        &["unknown node `there`"],
-    );
+    at_home(&["trust", "remove", "there"]).expect_refusal(&["`there`"]);
+    at_home(&["run", "--on", "there", "true"]).expect_refusal(&["unknown node `there`"]);
 
     at_node(&["trust", "revoke", "the home"]).expect_exit(0);
-    refused(&at_node(&["trust", "revoke", "the home"]), &["`the home`"]);
-    refused(
-        &at_node(&["trust", "admit", &home, "--options", "cpus=0"]),
-        &["`cpus`"],
-    );
+    at_node(&["trust", "revoke", "the home"]).expect_refusal(&["`the home`"]);
+    at_node(&["trust", "admit", &home, "--options", "cpus=0"]).expect_refusal(&["`cpus`"]);
     at_node(&[
         "trust",
         "admit",
@@ -358,7 +319,7 @@ fn commands(arena: &mut Arena) {
         "guests=9,hours=00:00-24:00",
     ])
     .expect_exit(0);
-    refused(&at_node(&["trust", "admit", &home]), &["already listed in"]);
+    at_node(&["trust", "admit", &home]).expect_refusal(&["already listed in"]);
     let listed = at_node(&["trust", "list"]).output();
     assert_eq!(
         listed.split_once("REMARK\n").unwrap().1,
@@ -489,6 +450,6 @@ fn key_of_a_silent_node() {
     let address = listener.local_addr().unwrap().to_string();
     arena.trust(&address, KEY);
     let job: Job = arena.afield(&["run", "--on", &address, "true"]);
-    refused(&arena.run(&job), &[&address, "timed out"]);
+    arena.run(&job).expect_refusal(&[&address, "timed out"]);
     arena.expect_clean();
 }

@@ -50,8 +50,7 @@ fn setting(name: &str) -> Option<u64> {
 fn with_comparison(mode: Mode, test: impl FnOnce(&mut Comparison)) {
     require(&["cc"]);
 
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let seconds = setting("AFIELD_GENERATED_SECONDS").unwrap_or(0) + 3600;
     let mut comparison = Comparison::new(Interpreter::start(&arena, Duration::from_secs(seconds)));
     test(&mut comparison);

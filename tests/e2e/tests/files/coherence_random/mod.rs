@@ -61,8 +61,7 @@ modes! {
 
 /// Runs `test` over a link that adds `delay_us` in each direction.
 fn check(mode: Mode, delay_us: u64, runs: Runs, test: fn(&Arena, Runs)) {
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     if delay_us > 0 {
         arena.start_delay(Duration::from_micros(delay_us));
     }

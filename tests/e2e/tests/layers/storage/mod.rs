@@ -38,8 +38,7 @@ fn differential(script: &str) -> Case {
 /// replaced with `.` before comparing. Used for behaviour that has no native counterpart to compare with.
 fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
     require(tools);
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     let mut job = afield_e2e::Job::new(std::time::Duration::from_secs(180));
     job.arguments = vec![
         "bash".into(),

@@ -9,11 +9,7 @@ use super::{arena_with, script};
 /// root in new user and mount namespaces, where the test's directory `root/opt` is bind-mounted on `/opt`.
 fn with_own_opt(outside: &str, inside: &str) -> Outcome {
     let mut arena = arena_with("[node.box]\noptions = 'priority=normal'\ncommand = [\"sh\"]\n");
-    std::fs::write(
-        arena.work().join("inside"),
-        format!("mount --bind root/opt /opt\n{inside}"),
-    )
-    .unwrap();
+    arena.write("inside", format!("mount --bind root/opt /opt\n{inside}"));
     let outcome = arena.run(&script(&arena, &format!("{outside}\nunshare -rm sh -e inside")));
     arena.expect_clean();
     outcome

@@ -7,9 +7,9 @@ mod slurm;
 mod versions;
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use afield_e2e::{Arena, Backoff, Job, Mode};
+use afield_e2e::{Arena, Job, Mode};
 
 const PAGES: &str = concat!(
     include_str!("../../../../../docs/reference/nodes.md"),
@@ -41,13 +41,4 @@ fn script(arena: &Arena, text: &str) -> Job {
     );
     job.arguments = ["sh", "-ec", &text].map(Into::into).to_vec();
     job
-}
-
-#[track_caller]
-fn wait_until(condition: impl Fn() -> bool) {
-    let (deadline, mut pace) = (Instant::now() + TIME_MAX, Backoff::new());
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out");
-        pace.pause();
-    }
 }

@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use afield_e2e::{Arena, Process, Running, require};
+use afield_e2e::{Arena, Process, Running, require, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{TIME_MAX, arena_with, recipe, script, wait_until};
+use super::{TIME_MAX, arena_with, recipe, script};
 
 const QUEUED: &str = "node cluster.1: srun: job 7 queued and waiting for resources\n";
 
@@ -15,7 +15,7 @@ const UNTIL_END: &str = "echo started; until [ -e end ]; do :; done; echo finish
 fn with_cluster(test: impl FnOnce(&Arena)) {
     require(&["/usr/bin/python3"]);
     let mut arena = arena_with(recipe("[node.cluster]"));
-    fs::write(arena.work().join("srun.py"), include_str!("srun.py")).unwrap();
+    arena.write("srun.py", include_str!("srun.py"));
     arena.prepare("install srun.py srun");
     test(&arena);
     arena.expect_clean();
@@ -45,7 +45,7 @@ fn interrupt(job: Running) {
 }
 
 fn touch(arena: &Arena, name: &str) {
-    fs::write(arena.work().join(name), "").unwrap();
+    arena.write(name, "");
 }
 
 fn events(arena: &Arena) -> String {
@@ -81,9 +81,11 @@ fn the_last_interrupted_job_withdraws_the_request() {
             .map(|()| enqueue(arena, "true"))
             .into_iter()
             .for_each(interrupt);
-        wait_until(|| events(arena).contains("withdrawn"));
+        until("the withdrawal", || events(arena).find("withdrawn"));
         interrupt(enqueue(arena, "true"));
-        wait_until(|| events(arena) == "queued\nwithdrawn\n".repeat(2));
+        until("the second withdrawal", || {
+            (events(arena) == "queued\nwithdrawn\n".repeat(2)).then_some(())
+        });
     });
 }
 
@@ -116,7 +118,9 @@ fn drains(notice: impl FnOnce(&Arena)) {
         assert!(left.is_empty(), "{left:?}");
 
         touch(arena, "grant");
-        wait_until(|| arena.run(&arena.afield(&["ps"])).output().contains(" cluster.1 "));
+        until("the job's return", || {
+            arena.run(&arena.afield(&["ps"])).output().find(" cluster.1 ")
+        });
         touch(arena, "end");
         let outcome = job.wait();
         outcome.expect_exit(4);

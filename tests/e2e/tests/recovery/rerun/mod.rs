@@ -3,9 +3,9 @@
 mod builds;
 mod invariant;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Outcome, Process, script};
+use afield_e2e::{Arena, Job, Mode, Outcome, Process, script, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 const BOUND: Duration = Duration::from_secs(120);
@@ -31,26 +31,13 @@ fn cluster(nodes: u16) -> Arena {
     arena
 }
 
-#[track_caller]
-fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let (deadline, mut pace) = (Instant::now() + BOUND, Backoff::new());
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        pace.pause();
-    }
-}
-
 fn read(arena: &Arena, name: &str) -> String {
     std::fs::read_to_string(arena.work().join(name)).unwrap_or_default()
 }
 
 /// Builds a job that runs a bash script at home, with `$A` set to afield.
 fn script(arena: &Arena, text: &str) -> Job {
-    let mut job = Job::new(2 * BOUND);
-    job.arguments = ["bash", "-c", text].map(Into::into).to_vec();
+    let mut job = Job::new(2 * BOUND).with_arguments(["bash", "-c", text]);
     job.environment
         .push(("A".into(), arena.bin().join("afield").into()));
     job
@@ -118,8 +105,8 @@ fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = script!("rerun/spread.sh");
     // Execute copies: another test's fork can inherit these descriptors, which would cause `ETXTBSY`.
-    std::fs::write(arena.work().join("program.in"), program).unwrap();
-    std::fs::write(arena.work().join("spread.in"), spread).unwrap();
+    arena.write("program.in", program);
+    arena.write("spread.in", spread);
     arena
         .prepare("cp program.in program; cp program.in cc; cp spread.in spread; chmod +x program cc spread; rm -f go paused done");
 }

@@ -12,8 +12,7 @@ pub fn check(place: Place, script: &str, expected: &str) {
     } else {
         Mode::EMBEDDED
     };
-    let mut arena = Arena::new(mode);
-    arena.start_node();
+    let mut arena = Arena::with_node(mode);
     if script.contains("node2") {
         arena.start_more_nodes(1);
     }
@@ -23,8 +22,7 @@ pub fn check(place: Place, script: &str, expected: &str) {
     };
     let bin = arena.bin().display();
     let script = format!("PATH={bin}:$PATH NODE={node}; run() {{ afield run --on $NODE \"$@\"; }}\n{script}");
-    let mut job = Job::new(Duration::from_secs(300));
-    job.arguments = ["bash", "-ec", &script].map(Into::into).to_vec();
+    let job = Job::new(Duration::from_secs(300)).with_arguments(["bash", "-ec", &script]);
     let outcome = arena.run(&job);
     assert_eq!(outcome.output(), expected, "{}", outcome.message());
     outcome.expect_exit(0);
@@ -44,13 +42,13 @@ macro_rules! transcripts {
             #[test]
             $(#[$attribute])*
             fn tcp() {
-                crate::layers::transcript::check(afield_e2e::Place::Tcp, $script, $expected);
+                crate::common::transcript::check(afield_e2e::Place::Tcp, $script, $expected);
             }
 
             #[test]
             #[ignore = "long run"]
             fn embedded() {
-                crate::layers::transcript::check(afield_e2e::Place::Embedded, $script, $expected);
+                crate::common::transcript::check(afield_e2e::Place::Embedded, $script, $expected);
             }
         }
     )* };

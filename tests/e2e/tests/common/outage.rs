@@ -1,0 +1,92 @@
+//! A node behind a relay that the test stops and starts.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Process, Running, require, script, until};
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Starts a node that waits long for home, behind a relay.
+pub fn patient_node() -> Arena {
+    require(&["python3"]);
+    let mut arena = Arena::new(Mode::TCP);
+    arena.set_grace("600");
+    arena.start_node();
+    arena.start_relay(&[]);
+    arena
+}
+
+/// Starts a [`patient_node`] that admits home with these `options`, and installs `work.py`.
+pub fn arena(options: &str) -> Arena {
+    let arena = patient_node();
+    let home = arena.fingerprint(arena.afield(&[]));
+    arena.admit(&format!("priority=normal{options} {home}\n"));
+    arena.write("work.py", script!("spooling/work.py"));
+    arena
+}
+
+/// Starts a script at home, whose arguments run a command on the node.
+pub fn start(arena: &Arena, script: &str) -> Running {
+    let mut job =
+        Job::new(Duration::from_secs(120)).with_arguments(["bash", "-o", "pipefail", "-c", script, "bash"]);
+    job.arguments.extend(arena.prefix());
+    arena.start(&job)
+}
+
+/// Waits for a guest whose `/proc/PID/stat` contains `text`.
+pub fn until_guest(arena: &Arena, text: &str) -> Pid {
+    let matches = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(text));
+    until(text, || {
+        let guest = arena
+            .watch()
+            .all()
+            .into_iter()
+            .find(|it| it.is_guest() && matches(it.pid))?;
+        Pid::from_raw(guest.pid)
+    })
+}
+
+/// Cuts the link once `tasks` are ready, and lets them begin.
+pub fn leave(arena: &mut Arena, tasks: &[&str]) {
+    let guests: Vec<_> = tasks
+        .iter()
+        .map(|task| until_guest(arena, &format!("({task} ready)")))
+        .collect();
+    arena.stop_relay();
+    for guest in guests {
+        kill_process(guest, Signal::USR1).unwrap();
+    }
+}
+
+/// Returns whether a file on the node's disk contains `text`.
+pub fn node_keeps(arena: &Arena, text: &str) -> bool {
+    Command::new("grep")
+        .args(["-rqsF", text])
+        .arg(arena.node_data())
+        .status()
+        .unwrap()
+        .success()
+}
+
+/// Kills the agent, whose `job` then fails. If home `restarts`, the next agent also has another identity.
+pub fn kill_agent(arena: &Arena, job: &Running, restarts: bool) {
+    kill_process(Pid::from_raw(arena.agent().unwrap().pid).unwrap(), Signal::KILL).unwrap();
+    until("the job's end", || (!job.is_alive()).then_some(()));
+    if restarts {
+        fs::remove_file(arena.runtime().join("incarnation")).unwrap();
+    }
+}
+
+/// Waits until the job's process has this name.
+pub fn until_named(arena: &Arena, name: &str) -> Pid {
+    let has_name = |it: &Process| {
+        !it.is_afield()
+            && fs::read_to_string(format!("/proc/{}/comm", it.pid)).is_ok_and(|it| it.trim() == name)
+    };
+    let process = arena
+        .watch()
+        .until_some(Duration::from_secs(60), has_name)
+        .expect(name);
+    Pid::from_raw(process.pid).unwrap()
+}
