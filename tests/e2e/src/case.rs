@@ -40,6 +40,8 @@ pub struct Case {
     pub(crate) stdin: Stdin,
     /// A script that runs natively in the working directory before each run.
     pub(crate) setup: String,
+    /// Shell commands that precede `setup`, and create the case's files.
+    files: String,
     pub(crate) tools: Vec<&'static str>,
     pub(crate) paths: Vec<String>,
     /// Programs from `programs/` that the script calls as `$BIN/name`.
@@ -63,6 +65,7 @@ impl Case {
             environment: Vec::new(),
             stdin: Stdin::Null,
             setup: String::new(),
+            files: String::new(),
             tools: Vec::new(),
             paths: Vec::new(),
             programs: Vec::new(),
@@ -141,6 +144,13 @@ impl Case {
 
     pub fn setup(mut self, script: &str) -> Self {
         self.setup = script.to_owned();
+        self
+    }
+
+    /// Creates a text file in the working directory, before the setup script runs.
+    pub fn file(mut self, name: &str, text: &str) -> Self {
+        let text = text.strip_suffix('\n').unwrap_or(text);
+        self.files += &format!("cat > {name} <<'END_OF_FILE'\n{text}\nEND_OF_FILE\n");
         self
     }
 
@@ -334,5 +344,5 @@ fn outcome(arena: &mut Arena, case: &Case, is_afield: bool) -> Outcome {
             job.arguments.extend(arguments.iter().map(Into::into));
         }
     }
-    arena.run_fresh(&case.setup, &job)
+    arena.run_fresh(&format!("{}{}", case.files, case.setup), &job)
 }

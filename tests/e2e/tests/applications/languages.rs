@@ -7,7 +7,7 @@ fn python(script: &str) -> Case {
     let case = Case::guest("exec python3 -u script.py")
         .tools(&["python3"])
         .seconds(120);
-    case.setup(&format!("cat > script.py <<'END'\n{script}\nEND\n"))
+    case.file("script.py", script)
 }
 
 const PYTHON_THREADS: &str = r#"
@@ -85,7 +85,7 @@ cases! {
     python_files: python(PYTHON_FILES);
     python_modules: Case::guest(script!("languages/python_modules.sh")).tools(&["python3"]);
     python_asyncio: python(script!("languages/python_asyncio.py"));
-    perl [long]: Case::guest("exec perl script.pl").setup(&format!("cat > script.pl <<'END'\n{PERL}\nEND\n")).tools(&["perl"]).exits(11);
+    perl [long]: Case::guest("exec perl script.pl").file("script.pl", PERL).tools(&["perl"]).exits(11);
     node: Case::guest("node main.js; echo $?").tools(&["node"]).seconds(120)
         .setup(&format!(r#"cat > main.js << 'END'
 {NODE}

@@ -161,7 +161,7 @@ cases! {
     node [long]: Case::guest("node main.js; echo $?; rm -f u")
         .tools(&["node"])
         .seconds(120)
-        .setup(&format!("cat > main.js <<'END'\n{NODE}\nEND\n"));
+        .file("main.js", NODE);
     dbus: Case::guest(script!("servers/dbus.sh")).tools(&["dbus-run-session", "dbus-send", "gdbus"]).seconds(120);
     dbus_of_home: Case::home(script!("servers/dbus_of_home.sh")).tools(&["dbus-run-session", "dbus-send", "gdbus"]);
 }

@@ -58,7 +58,7 @@ cases! {
     /// it between `fork` and `exec`. A child of perl misses a signal that arrives while perl has signals
     /// blocked for `fork`.
     kill_groups: Case::guest("python3 groups.py | uniq -c")
-        .setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n"))
+        .file("groups.py", GROUPS)
         .tools(&["python3"]);
     /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
     /// the deputy's threads have.

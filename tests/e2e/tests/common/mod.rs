@@ -15,7 +15,7 @@ use afield_e2e::{Case, require};
 /// Creates a case that runs a Python program on the node, and prints its status.
 pub fn python_case(program: &str) -> Case {
     Case::guest("python3 script.py; echo $?")
-        .setup(&format!("cat > script.py <<'END'\n{program}\nEND\n"))
+        .file("script.py", program)
         .tools(&["python3"])
         .seconds(120)
 }

@@ -30,7 +30,8 @@ modes! {
 const ON_NODE2: &str = "${AF:+$BIN/afield run --on node2 --}";
 
 fn with_script(case: Case, name: &str, text: &str) -> Case {
-    case.setup(&format!("mkfifo meet; cat > {name} <<'END'\n{text}\nEND\n"))
+    case.file(name, text)
+        .setup("mkfifo meet")
         .tools(&["python3"])
         .seconds(120)
 }

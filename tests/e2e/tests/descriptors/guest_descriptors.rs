@@ -10,6 +10,5 @@ cases! {
 
 fn with_script(case: Case) -> Case {
     let text = script!("guest_descriptors/exchange.py");
-    case.setup(&format!("cat > exchange.py <<'END'\n{text}\nEND\n"))
-        .tools(&["python3"])
+    case.file("exchange.py", text).tools(&["python3"])
 }

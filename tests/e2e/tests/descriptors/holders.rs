@@ -13,7 +13,7 @@ fn setup() -> String {
 
 fn case(name: &str) -> Case {
     Case::home(&format!("python3 holders.py {name} $AF"))
-        .setup(&setup())
+        .file("holders.py", script!("holders/holders.py"))
         .tools(&["python3"])
 }
 

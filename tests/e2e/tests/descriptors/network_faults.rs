@@ -89,7 +89,7 @@ cases! {
     /// The descriptor table fills at the same count as natively: afield's own descriptors are not charged to
     /// the guest.
     full_table: Case::home(script!("network_faults/full_table.sh"))
-        .setup(&format!("cat > script.py <<'END'\n{FULL}\nEND\n"))
+        .file("script.py", FULL)
         .tools(&["python3"]);
     many_sockets: python_case(script!("network_faults/many_sockets.py"));
 }

@@ -287,7 +287,7 @@ fn random_stream_case(peer: &str, guest: &str, seed: u32, steps: u32) -> Case {
     Case::home(&format!(
         "{peer} python3 flowing.py peer place & {guest} python3 flowing.py guest place {seed} {steps}; wait; rm place"
     ))
-    .setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n"))
+    .file("flowing.py", FLOWING)
     .tools(&["python3"])
     .seconds(240)
 }
@@ -347,14 +347,14 @@ cases! {
     signals_before_bytes_polled: ordering_case("polls");
     readiness_before_bytes: ordering_case("datagrams").seconds(600);
     all_of_much: Case::guest("python3 script.py; rm all")
-        .setup(&format!("cat > script.py <<'END'\n{ALL}\nEND\n"))
+        .file("script.py", ALL)
         .tools(&["python3"]);
     local_streams: Case::home(script!("sockets/local_streams.sh"))
-        .setup(&format!("cat > local.py <<'END'\n{LOCAL_STREAMS}\nEND\n")).tools(&["python3"]);
+        .file("local.py", LOCAL_STREAMS).tools(&["python3"]);
     taking_turns: Case::home(script!("sockets/taking_turns.sh"))
-        .setup(&format!("cat > turns.py <<'END'\n{TAKING_TURNS}\nEND\n")).tools(&["python3"]).seconds(120);
+        .file("turns.py", TAKING_TURNS).tools(&["python3"]).seconds(120);
     both_ways: Case::guest("python3 script.py")
-        .setup(&format!("cat > script.py <<'END'\n{BOTH_WAYS}\nEND\n"))
+        .file("script.py", BOTH_WAYS)
         .tools(&["python3"])
         .seconds(240);
     flowing_from_home: random_stream_case("", "$AF", 1, rounds(400, 1500));
@@ -377,7 +377,7 @@ cases! {
     shown_by_ss: Case::home(script!("sockets/shown_by_ss.sh")).tools(&["ss", "python3"]);
     left_to_a_child:
         Case::home("$AF python3 left.py serve > served 2>&1 & python3 left.py call; wait; cat served; rm port")
-        .setup(&format!("cat > left.py <<'END'\n{LEFT}\nEND\n"))
+        .file("left.py", LEFT)
         .tools(&["python3", "ss"])
         .seconds(60);
     /// The node reports new descriptors to home after about a second, which must not repeat an edge.
@@ -386,7 +386,7 @@ cases! {
     bash_tcp: Case::home_bash(script!("sockets/bash_tcp.sh")).with_program("meeting");
     perl_sockets: Case::guest(script!("sockets/perl_sockets.sh")).tools(&["perl"]);
     many_connections_of_python: Case::guest("python3 script.py")
-        .setup(&format!("cat > script.py <<'END'\n{MANY}\nEND\n"))
+        .file("script.py", MANY)
         .tools(&["python3"])
         .seconds(120);
     names_of_hosts: Case::guest(script!("sockets/names_of_hosts.sh")).tools(&["python3"]).mask(mask::numbers);
@@ -397,7 +397,7 @@ cases! {
     flowing_from_home_3 [long]: random_stream_case("", "$AF", 3, 1500);
     flowing_in_one_job [long]:
         Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place")
-        .setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n"))
+        .file("flowing.py", FLOWING)
         .tools(&["python3"])
         .seconds(240);
 }

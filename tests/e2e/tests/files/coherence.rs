@@ -136,11 +136,11 @@ cases! {
     /// A guest and a process at home see each other's file changes as soon as the writer notifies the reader.
     /// This holds for every kind of change, even if more changes to the same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls")
-        .setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n"))
+        .file("overtaken.py", OVERTAKEN)
         .tools(&["python3"])
         .seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large")
-        .setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n"))
+        .file("said.py", SAID_OVER_TCP)
         .tools(&["python3"])
         .seconds(100);
     database: database("delete");
@@ -168,7 +168,7 @@ const DATABASE: &str = include_str!("../../programs/database.py");
 /// Builds a case in which home and guests write to one database concurrently.
 fn database(journal: &str) -> Case {
     Case::home(&format!("python3 database.py {journal}; rm database"))
-        .setup(&format!("cat > database.py <<'END'\n{DATABASE}\nEND\n"))
+        .file("database.py", DATABASE)
         .tools(&["python3"])
         .seconds(100)
 }

@@ -70,7 +70,7 @@ cases! {
         .tools(&["python3", "unshare"]);
     /// The node answers reads of a new file that has only been extended, until anyone writes to it.
     extended_files [remote]: Case::home_bash("mkfifo ready; python3 extended.py home & $AF python3 extended.py; wait")
-        .setup(&format!("cat > extended.py <<'END'\n{}\nEND", script!("unpacking/extended.py")))
+        .file("extended.py", script!("unpacking/extended.py"))
         .tools(&["python3"]);
     /// A guest that creates many files gets the same errors as natively when the file system runs out of
     /// inodes but has ample free blocks.

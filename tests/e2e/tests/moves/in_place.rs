@@ -23,9 +23,7 @@ fn moved(command: &str, places: &str) -> Case {
     Case::home_bash(&format!(
         "{GO}{command} > out & p=$!; until [ -s out ]; do sleep 0.05; done; go $p {places}; wait $p; echo $?; cat out"
     ))
-    .setup(&format!(
-        "cat > shell.sh <<'END'\n{SHELL}\nEND\ncat > threads.py <<'END'\n{THREADS}\nEND\ncat > directories.py <<'END'\n{DIRECTORIES}\nEND\n"
-    ))
+    .file("shell.sh", SHELL).file("threads.py", THREADS).file("directories.py", DIRECTORIES)
 }
 
 cases! {

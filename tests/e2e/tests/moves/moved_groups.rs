@@ -52,9 +52,8 @@ fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static s
          exec 2>&-; wait $filter"
     );
     let case = Case::home_bash(&script)
-        .setup(&format!(
-            "cat > tour.py <<'END'\n{TOUR}\nEND\ncat > {file} <<'END'\n{text}\nEND\n"
-        ))
+        .file("tour.py", TOUR)
+        .file(file, text)
         .tools(&["python3"])
         .tools(tools)
         .seconds(rounds(120, 1800));

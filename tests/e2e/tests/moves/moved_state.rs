@@ -139,7 +139,7 @@ send "exit\r"; expect eof; puts [lindex [wait] 3]
 #[test]
 fn ctrl_z_move_fg() {
     let case = script("export AF far first=$far; export -f go; expect session; rm pid")
-        .setup(&format!("cat > session <<'END'\n{JOB_CONTROL}\nEND\n"))
+        .file("session", JOB_CONTROL)
         .tools(&["expect"]);
     check("ctrl_z", &case);
 }

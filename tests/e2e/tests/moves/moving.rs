@@ -27,7 +27,7 @@ fn moved(program: &str, count: u32) -> Case {
     );
     let program = format!("import os\ndef goes_on(): return not os.path.exists('enough')\n{program}");
     Case::home(&script)
-        .setup(&format!("cat > program.py <<'END'\n{program}\nEND\n"))
+        .file("program.py", &program)
         .tools(&["python3"])
 }
 
@@ -37,7 +37,7 @@ fn moved_child(forks: u32) -> Case {
         format!("{GO}mkfifo forked; $AF python3 program.py {forks} & p=$!; go $(cat forked) 0; wait $p");
     let program = script!("forks/moved_child.py");
     Case::home(&script)
-        .setup(&format!("cat > program.py <<'END'\n{program}\nEND\n"))
+        .file("program.py", program)
         .tools(&["python3"])
 }
 
@@ -70,14 +70,14 @@ cases! {
     pipeline [remote]: Case::home(&format!(
         "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
-    .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))
+    .file("count.py", COUNT).file("check.py", CHECK)
     .tools(&["python3"]);
     /// Migrates all three processes of a pipeline that was started at home.
     begun_at_home [remote]: Case::home(&format!(
         "{GO}sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; \
          {COUNT_MOVED}; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
-    .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))
+    .file("count.py", COUNT).file("check.py", CHECK)
     .tools(&["python3"]);
 }
 

@@ -4,9 +4,7 @@ use afield_e2e::{Case, cases};
 
 /// Returns a case that runs `command` at home, with `text` in the file `source`.
 fn with_source(command: &str, text: &str) -> Case {
-    Case::home_bash(command)
-        .setup(&format!("cat > source <<'SOURCE'\n{text}SOURCE\n"))
-        .seconds(120)
+    Case::home_bash(command).file("source", text).seconds(120)
 }
 
 cases! {

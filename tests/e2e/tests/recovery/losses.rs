@@ -7,7 +7,7 @@ use afield_e2e::{Arena, Case, Mode, cases, check_with, script};
 /// Builds a case whose `script` runs at home, next to a file `test.py` that holds `source`.
 fn with_python(source: &str, script: &str) -> Case {
     Case::home_bash(script)
-        .setup(&format!("cat > test.py <<'END'\n{source}END"))
+        .file("test.py", source)
         .tools(&["python3", "unshare"])
         .seconds(180)
 }
