@@ -101,3 +101,20 @@ macro_rules! script {
         include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/", $path)).trim_ascii_end()
     };
 }
+
+/// Expands to shell commands that copy files from a directory of `scripts` to the working directory. The files become
+/// part of the test program, because home's user may be unable to read the checkout.
+///
+/// ```text
+/// concat!(write_files!("transfers/", "parent.py"), "afield run python3 parent.py")
+/// ```
+#[macro_export]
+macro_rules! write_files {
+    ($directory:literal, $($name:literal),+) => {
+        concat!($(
+            "cat > ", $name, " <<'END_OF_FILE'\n",
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/", $directory, $name)),
+            "END_OF_FILE\n",
+        )+)
+    };
+}

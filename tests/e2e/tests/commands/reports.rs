@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Terminal};
+use afield_e2e::{Arena, Backoff, Job, Mode, Terminal, write_files};
 use serde_json::Value;
 
 const BOUND: Duration = Duration::from_secs(120);
@@ -121,29 +121,7 @@ END"#,
 #[test]
 fn the_status_line_yields_the_terminal() {
     let arena = Arena::with_node(Mode::EMBEDDED);
-    let terminal = shell(
-        &arena,
-        r#"cat >job.py <<'END'
-import curses, os, signal, time
-def show(screen):
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGWINCH])
-    # With ncurses' handler, the job would stop again after `bg`, in a race with `fg`.
-    signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-    screen.timeout(50)
-    while screen.getch() != ord('q'):
-        screen.erase()
-        screen.addstr(screen.getmaxyx()[0] - 1, 0, f'row {screen.getmaxyx()[0]}')
-print(os.getpgrp(), file=open('group', 'w'), flush=True)
-input()
-# ncurses leaves canonical mode before it installs its handler.
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
-curses.wrapper(show)
-while os.get_terminal_size().lines != 23:
-    time.sleep(0.05)
-print('last row reserved')
-time.sleep(1000)
-END"#,
-    );
+    let terminal = shell(&arena, write_files!("reports/", "job.py"));
     terminal.keys("afield run --spread --on home python3 job.py\r");
     terminal.until(STATUS);
     terminal.keys("\r");

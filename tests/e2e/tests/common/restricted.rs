@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, require};
+use afield_e2e::{Arena, Job, Mode, require, write_files};
 
 /// Shell functions for the tests of restricted nodes.
 ///
@@ -28,29 +28,7 @@ finish() { exec 3>&- 4<&-; wait $job; }
 
 /// Script that exercises UNIX sockets, descriptor passing, inotify, ACLs, FIFOs and terminals without leaving
 /// its working directory.
-pub const LOCAL_IPC: &str = r#"
-cat > ipc.py <<'END'
-import ctypes, os, socket, struct
-os.mkdir('d'); os.chdir('d')
-for name in 'relative', os.path.abspath('absolute'):
-    server, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
-    assert not os.path.exists(name)
-    server.bind(name); server.listen(); client.connect(server.getsockname())
-    assert server.getsockname() == name and os.path.exists(name)
-    with open('file', 'w') as file: file.write('data')
-    socket.send_fds(client, [b'x'], [os.open('.', os.O_RDONLY)])
-    assert 'file' in os.listdir(socket.recv_fds(server.accept()[0], 1, 1)[1][0])
-datagrams = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-datagrams.bind('datagrams'); datagrams.sendto(b'x', 'datagrams'); assert datagrams.recv(1) == b'x'
-libc = ctypes.CDLL(None); events = libc.inotify_init()
-assert libc.inotify_add_watch(events, b'.', 0x100) > 0
-os.mkfifo('fifo'); assert os.read(events, 4096)
-fifo = os.open('fifo', os.O_RDWR); os.write(fifo, b'x'); assert os.read(fifo, 1) == b'x'
-acl = struct.pack('<I' + 'HHi' * 3, 2, 1, 7, -1, 4, 0, -1, 32, 0, -1)
-os.setxattr('file', 'system.posix_acl_access', acl); assert os.stat('file').st_mode & 0o777 == 0o700
-assert all(map(os.isatty, os.openpty()))
-END
-"#;
+pub const LOCAL_IPC: &str = write_files!("layers/", "ipc.py");
 
 /// Runs a script at home as an unprivileged user, with two nodes. `node` is configured with `restrict =
 /// true`, and `node2` is unrestricted.

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, require};
+use afield_e2e::{Arena, Job, Mode, modes, require, write_files};
 use serde_json::Value;
 
 modes! {
@@ -296,22 +296,7 @@ const CHANGE: &str = "echo more > written; echo other > new; mv new replaced; rm
 
 /// Sets up a Python program that creates a directory and fills it with files. The program inspects the
 /// directory before and after a process at home changes the entries.
-const FILL: &str = r#"
-mkfifo to; cat > fill.py <<'END'
-import os
-def see(): print(*(name + '+' * os.path.exists('made/' + name) for name in ('home', 'a7', 'b7', 'b8', 'new')), flush=True)
-os.mkdir('made'); os.mkdir('made/in')
-for i in range(200):
-    with open(f'made/a{i}', 'x') as file: file.write('text')
-    os.stat(f'made/a{i}')
-    os.rename(f'made/a{i}', f'made/b{i}')
-    os.stat(f'made/b{i}')
-see(); print(len(os.listdir('made')), flush=True)
-open('to').read()
-see(); open('made/a7', 'x').close(); os.rename('made/b8', 'made/in/b8'); see()
-print(len(os.listdir('made')), os.listdir('made/in'), 'done', flush=True)
-END
-"#;
+const FILL: &str = concat!(write_files!("counts/prefetch/", "fill.py"), "mkfifo to");
 
 /// Filling a new directory needs no lookups at home. A guest has just created the directory, so the node
 /// knows which names exist. The guest must still see files that home adds there.

@@ -1,15 +1,8 @@
 //! An object whose holders are on several machines, or unknown, is shared or refused, but never copied.
 
-use afield_e2e::{Case, cases, script};
+use afield_e2e::{Case, cases, script, write_files};
 
 use crate::common::two_nodes;
-
-fn setup() -> String {
-    format!(
-        "cat > holders.py <<'END'\n{}\nEND\n",
-        script!("holders/holders.py")
-    )
-}
 
 fn case(name: &str) -> Case {
     Case::home(&format!("python3 holders.py {name} $AF"))
@@ -20,7 +13,10 @@ fn case(name: &str) -> Case {
 fn check(command: &str, expected: &str) {
     two_nodes::check(
         &["python3"],
-        &format!("{}python3 holders.py {command}", setup()),
+        &format!(
+            "{}python3 holders.py {command}",
+            write_files!("holders/", "holders.py")
+        ),
         expected,
     );
 }
@@ -129,10 +125,9 @@ fn restored_processes_share_what_they_shared() {
         done
         : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
         test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out"#;
-    let program = script!("holders/restored.py");
     two_nodes::check(
         &["python3"],
-        &format!("cat > restored.py <<'END'\n{program}\nEND\n{script}"),
+        &[write_files!("holders/", "restored.py"), script].concat(),
         "same\nsame\nsame\nsame\n1\n3\n",
     );
 }
@@ -160,30 +155,22 @@ fn a_contained_job_shares_an_inherited_directory() {
 
 #[test]
 fn a_checkpoint_keeps_a_directory_that_is_open_at_home() {
-    let script = r#"mkdir d; cat > job.py <<'END'
-import ctypes, os, select, sys, time
-libc = ctypes.CDLL(None)
-if 'signals' in sys.argv: (poll := select.epoll()).register(libc.signalfd(-1, bytes(128), 0))
-if 'poll' in sys.argv: poll = select.epoll()
-if child := os.fork():
-    os.symlink(str(child), 'child')
-    os.wait()
-    print(os.lseek(9, 0, os.SEEK_CUR) == 0, os.system('flock -n d true') == 0)
-else:
-    while not os.path.exists('go'): time.sleep(0.02)
-    libc.getdents64(9, ctypes.create_string_buffer(999), 999)
-END
+    let script = concat!(
+        write_files!("holders/", "family.py"),
+        r#"
+        mkdir d
         start() { rm -f go child; "$@" < /dev/null > out 2> errors & until [ -L child ]; do sleep 0.02; done; }
         save() { afield checkpoint --exit -o image $! > why 2>&1 || cat why; wait $! 2> /dev/null || touch go; }
         restore() { for option in '' --on=node2; do : > out; afield restore $option image 2> why || cat why; cat out; done; }
 
-        start python3 job.py 9< d; afield move $(readlink child) node > why; save; restore
-        { flock 9; start afield run --portable --on node python3 job.py; } 9< d; save; restore
-        start python3 job.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
+        start python3 family.py 9< d; afield move $(readlink child) node > why; save; restore
+        { flock 9; start afield run --portable --on node python3 family.py; } 9< d; save; restore
+        start python3 family.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
         touch go; wait $!
-        start python3 job.py poll 9< d; afield move $(readlink child) node > why
+        start python3 family.py poll 9< d; afield move $(readlink child) node > why
         afield checkpoint -o image $! 2> why || grep -c 'epoll instance.*move it home' why
-        touch go; wait $!"#;
+        touch go; wait $!"#
+    );
     two_nodes::check(
         &["python3"],
         script,
@@ -213,10 +200,7 @@ fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
         save python3 options.py filter; test ! -e image"#;
     two_nodes::check(
         &["python3"],
-        &format!(
-            "cat > options.py <<'END'\n{}\nEND{commands}",
-            script!("holders/options.py")
-        ),
+        &[write_files!("holders/", "options.py"), commands].concat(),
         &("multicast\n[] 30000\n[] 30000\n".repeat(2) + "packet filter\n125\n[] 30000\n"),
     );
 }
@@ -231,10 +215,7 @@ fn a_checkpoint_leaves_the_peek_offset_of_a_connection() {
         if [ -e has-offset ]; then grep -q 'connection.*cannot be restored' why; fi"#;
     two_nodes::check(
         &["python3"],
-        &format!(
-            "cat > peek.py <<'END'\n{}\nEND{commands}",
-            script!("holders/peek.py")
-        ),
+        &[write_files!("holders/", "peek.py"), commands].concat(),
         "b'hello'\n",
     );
 }

@@ -14,22 +14,11 @@ const BOUND: Duration = Duration::from_secs(20);
 /// always runs natively at home.
 fn against_peer(peer: &str, guest: &str) -> Case {
     Case::home(script!("network_faults/against_peer.sh"))
-        .setup(&format!(
-            r#"cat > peer.py << 'END'
-import fcntl, os, socket, struct, termios, time
-def await_acknowledgement():
-    while any(fcntl.ioctl(c, termios.TIOCOUTQ, bytes(4))): time.sleep(0.001)
-l = socket.create_server(("127.0.0.1", 0))
-open("p", "w").write(str(l.getsockname()[1])); os.rename("p", "port"); c, _ = l.accept()
-{peer}
-END
-cat > guest.py << 'END'
-import os, select, signal, socket, sys, time
-c = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
-{guest}
-END
-"#
-        ))
+        .file("peer.py", &[script!("network_faults/peer.py"), peer].join("\n"))
+        .file(
+            "guest.py",
+            &[script!("network_faults/guest.py"), guest].join("\n"),
+        )
         .tools(&["python3"])
 }
 

@@ -1,29 +1,12 @@
 //! Tests that a guest's output arrives at home before anything that the guest does afterwards.
 
-use afield_e2e::{Arena, Mode, require, script};
+use afield_e2e::{Arena, Mode, require, script, write_files};
 
 /// Each `chdir` makes home hold the next output until the deputy has changed its directory too.
-const SCRIPT: &str = r#"cat > reader.py <<'END'
-import os, select, signal, subprocess
-WRITER = """
-import os, signal, sys
-for round in range(300):
-    os.chdir(('/', '/usr')[round % 2])
-    os.write(1, b'x')
-    os.kill(int(sys.argv[1]), signal.SIGUSR1)
-    os.read(0, 1)
-"""
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
-command = ['afield', 'run', '--stay', '--on', 'node', '/usr/bin/python3', '-c', WRITER, str(os.getpid())]
-late = 0
-with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as writer:
-    for _ in range(300):
-        signal.sigwait([signal.SIGUSR1])
-        late += not select.select([writer.stdout], [], [], 0)[0]
-        writer.stdin.write(writer.stdout.read(1))
-print(late, 'late, status', writer.returncode)
-END
-/usr/bin/python3 reader.py"#;
+const SCRIPT: &str = concat!(
+    write_files!("output_order/", "reader.py"),
+    "/usr/bin/python3 reader.py"
+);
 
 #[test]
 fn output_precedes_a_later_signal() {

@@ -1,6 +1,6 @@
 //! Sockets of every family, within one program and between guests and processes at home.
 
-use afield_e2e::{Case, cases, mask, rounds, script};
+use afield_e2e::{Case, cases, mask, rounds, script, write_files};
 
 cases! {
     connecting: Case::program("connecting");
@@ -87,93 +87,11 @@ cat given"#
 
 /// Creates two Python programs, one of which passes pipe descriptors to the other over a UNIX socket, using
 /// the standard library.
-const PYTHON: &str = r#"cat > give.py <<'END'
-import os, socket, threading
-from multiprocessing import reduction
-listener = socket.socket(socket.AF_UNIX)
-listener.bind('place')
-listener.listen()
-peer, _ = listener.accept()
-r, w = os.pipe()
-reader = threading.Thread(target=lambda end=r: print('thread', os.read(end, 100)))
-reader.start()
-socket.send_fds(peer, [b'x'], [w])
-os.close(w)
-peer.recv(1)
-reader.join()
-r, w = os.pipe()
-os.write(w, b'already there')
-reduction.send_handle(peer, r, None)
-os.close(r)
-os.write(w, b' and more')
-os.close(w)
-print(peer.recv(1))
-END
-cat > take.py <<'END'
-import os, socket, time
-from multiprocessing import reduction
-peer = socket.socket(socket.AF_UNIX)
-while True:
-    try:
-        peer.connect('place')
-        break
-    except OSError:
-        time.sleep(0.01)
-message, fds, flags, address = socket.recv_fds(peer, 1, 4)
-print(message, len(fds))
-os.write(fds[0], b'from home')
-os.close(fds[0])
-peer.send(b'x')
-with open(reduction.recv_handle(peer), 'rb') as pipe:
-    print(pipe.read())
-peer.send(b'y')
-END
-"#;
+const PYTHON: &str = write_files!("sockets/pipe/", "give.py", "take.py");
 
 /// Creates two Python programs. The first passes one end of a socket pair to the second, while one of its own
 /// threads is blocked reading the other end.
-const PYTHON_PAIR: &str = r#"cat > give.py <<'END'
-import socket, threading
-listener = socket.socket(socket.AF_UNIX)
-listener.bind('place')
-listener.listen()
-peer, _ = listener.accept()
-for kind in socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM:
-    own, other = socket.socketpair(socket.AF_UNIX, kind)
-    own.settimeout(60)
-    own.send(b'already there')
-    def talk():
-        while (question := own.recv(100)) != b'enough': own.sendall(question.upper())
-    thread = threading.Thread(target=talk)
-    thread.start()
-    socket.send_fds(peer, [b'x'], [other.fileno()])
-    other.close()
-    thread.join()
-    print(kind, own.type, own.family, own.getsockname())
-    own.close()
-print(peer.recv(1))
-END
-cat > take.py <<'END'
-import socket, time
-peer = socket.socket(socket.AF_UNIX)
-while True:
-    try:
-        peer.connect('place')
-        break
-    except OSError:
-        time.sleep(0.01)
-for _ in range(3):
-    message, fds, flags, address = socket.recv_fds(peer, 1, 4)
-    end = socket.socket(fileno=fds[0])
-    print(end.type, end.recv(100))
-    for i in range(50):
-        end.sendall(b'question %d' % i)
-        assert end.recv(100) == b'QUESTION %d' % i
-    end.sendall(b'enough')
-    end.close()
-peer.send(b'y')
-END
-"#;
+const PYTHON_PAIR: &str = write_files!("sockets/pair/", "give.py", "take.py");
 
 /// Builds a case in which a guest passes a descriptor of an object in the node's kernel, such as a pipe, to a
 /// process at home.

@@ -1,6 +1,6 @@
 //! File cache coherence: a process that learns of a change, by any means, must see it.
 
-use afield_e2e::{Case, cases, script};
+use afield_e2e::{Case, cases, script, write_files};
 
 /// Setup script that creates test files and two shell scripts, `guest` and `home`.
 ///
@@ -12,38 +12,10 @@ const GUEST: &str = script!("coherence/guest.sh");
 ///
 /// `compare` compares mapped files with `repe cmpsb` on x86-64, which needs pages of two files at once.
 /// `opener.py` keeps opening those files and the `compare` executable.
-const COMPARE: &str = r#"
-cat > compare.c <<'END'
-#include <fcntl.h>
-#include <stdio.h>
-#include <string.h>
-#include <sys/mman.h>
-int main(int count, char **names)
-{
-    char *maps[8];
-    for (int i = 1; i < count; i++) maps[i] = mmap(0, 1 << 20, PROT_READ, MAP_SHARED, open(names[i], O_RDONLY), 0);
-    for (long at = 0; at < 1 << 20; at += 4096)
-        for (int i = 2; i < count; i++) {
-            char *from = maps[1] + at, *to = maps[i] + at;
-            long length = 4096;
-#ifdef __x86_64__
-            __asm__ volatile("repe cmpsb" : "+S"(from), "+D"(to), "+c"(length) : : "memory", "cc");
-#else
-            length = memcmp(from, to, length);
-#endif
-            if (length) printf("%ld of %s\n", at, names[i]);
-        }
-    puts("compared");
-}
-END
-cc -o compare compare.c; head -c 1M /dev/zero | tr '\0' x > a; cp a b; cp a c; cp a d
-cat > opener.py <<'END'
-import os
-open("up", "w")
-while True:
-    for name in "a", "b", "c", "d", "compare": os.close(os.open(name, os.O_RDONLY))
-END
-"#;
+const COMPARE: &str = concat!(
+    write_files!("coherence/", "compare.c", "opener.py"),
+    r"cc -o compare compare.c; head -c 1M /dev/zero | tr '\0' x > a; cp a b; cp a c; cp a d"
+);
 
 /// Creates two Python scripts that compare a guest's view of file attributes with home's. One runs as a
 /// guest, and modifies and stats files on command. The other runs at home, sends the commands and reports any

@@ -99,42 +99,23 @@ cases! {
     /// Six guests store at the same time, each between home's bytes of the same pages. Other guests, which map nothing, tell home.
     many_mappings: Case::home_bash(script!("writes/many_mappings.sh")).tools(&["python3"]);
     /// `cp` and `tar` skip what `SEEK_DATA` calls a hole.
-    stores_are_not_holes: Case::guest(
-        r#"python3 -Sc 'import mmap, os
-file = os.open("sparse", os.O_CREAT | os.O_RDWR); os.ftruncate(file, 1 << 20)
-memory = mmap.mmap(file, 0); memory[1 << 19] = 1
-print(os.lseek(file, 0, os.SEEK_DATA) <= 1 << 19)'"#,
-    )
-    .tools(&["python3"]);
+    stores_are_not_holes: Case::guest("python3 -S stores_are_not_holes.py")
+        .file("stores_are_not_holes.py", script!("writes/stores_are_not_holes.py"))
+        .tools(&["python3"]);
     /// A store that restores the bytes of a punched hole is a change.
-    stores_after_a_punch: Case::home(
-        r#"$AF python3 -Sc 'import mmap, os
-file = os.open("punched", os.O_CREAT | os.O_RDWR); os.ftruncate(file, 12288)
-memory = mmap.mmap(file, 0); memory[:] = b"x" * 12288
-assert os.system("fallocate -p -o 512 -l 8192 punched") == 0
-memory[:8400] = b"x" * 8400'
-tr -d x < punched | wc -c"#,
-    )
-    .tools(&["python3", "fallocate"]);
+    stores_after_a_punch: Case::home("$AF python3 -S stores_after_a_punch.py; tr -d x < punched | wc -c")
+        .file("stores_after_a_punch.py", script!("writes/stores_after_a_punch.py"))
+        .tools(&["python3", "fallocate"]);
     /// A file keeps its size when its descriptor is passed to a process at home.
-    mapped_after_passing: Case::home(
-        r#"echo contents > passed
-python3 -Sc 'import socket, subprocess, sys
-ours, its = socket.socketpair()
-subprocess.run(sys.argv[1:], stdin=its, check=True)' $AF python3 -Sc 'import ctypes, os, socket
-file = os.open("passed", os.O_RDWR); socket.send_fds(socket.socket(fileno=0), [b"x"], [file])
-mmap = ctypes.CDLL(None).mmap; mmap.restype = ctypes.c_char_p
-print(mmap(None, 4096, 1, 1, file, None))'"#,
-    )
-    .tools(&["python3"]);
+    mapped_after_passing: Case::home("echo contents > passed; python3 -S with_socket.py $AF python3 -S mapped_after_passing.py")
+        .file("with_socket.py", script!("writes/with_socket.py"))
+        .file("mapped_after_passing.py", script!("writes/mapped_after_passing.py"))
+        .tools(&["python3"]);
     /// A process that hides itself from debuggers keeps its sockets, and the offset of its output.
-    not_dumpable: Case::home(
-        r#"{ $AF python3 -Sc 'import ctypes, socket
-ctypes.CDLL(None).prctl(4, None)
-socket.socket().bind(("127.0.0.1", 0)); print("the first line")'; echo last; } > out; cat out"#,
-    )
-    .tools(&["python3"])
-    .comes_home();
+    not_dumpable: Case::home("{ $AF python3 -S not_dumpable.py; echo last; } > out; cat out")
+        .file("not_dumpable.py", script!("writes/not_dumpable.py"))
+        .tools(&["python3"])
+        .comes_home();
     /// SQLite in WAL mode, which uses a mapped index file and locks.
     mapped_database: Case::guest(script!("writes/mapped_database.sh")).tools(&["sqlite3"]);
     linked_by_mapping: Case::guest(script!("writes/linked_by_mapping.sh")).tools(&["cc"]);

@@ -1,54 +1,22 @@
 //! Tests `--read-only`, `--hide` and `--allow`, and real programs under combinations of file access options.
 
+use afield_e2e::write_files;
+
 use crate::common::transcript::transcripts;
 
 /// Shell prelude that defines a test workload and records its native results. The workload installs a C
 /// program and a Python package, and uses git and SQLite. `same OPTIONS` repeats the workload under afield
 /// and compares the results. Each run starts in an empty directory, `w`.
-const PROGRAMS: &str = r#"
-    mkdir -p src/demo src/demo-1.dist-info secret; echo key > secret/key
-    echo 'int puts(const char *); int main(void) { puts("built"); }' > src/tool.c
-    printf 'VPATH = ../src\ninstall: tool\n\tinstall -D tool prefix/bin/tool\n\tln -s tool prefix/bin/alias\n' > src/Makefile
-    echo 'print("imported")' > src/demo/__init__.py
-    printf 'Metadata-Version: 2.1\nName: demo\nVersion: 1\n' > src/demo-1.dist-info/METADATA
-    printf 'Wheel-Version: 1.0\nRoot-Is-Purelib: true\n' > src/demo-1.dist-info/WHEEL
-    : > src/demo-1.dist-info/RECORD
-    (cd src; python3 -m zipfile -c demo-1-py3-none-any.whl demo demo-1.dist-info)
-    cat > src/all <<'END'
-        set -e; cd w; export HOME=$PWD PYTHONDONTWRITEBYTECODE=1
-        make -s -f ../src/Makefile install; prefix/bin/alias
-        PYTHONPATH=$(echo /usr/share/python-wheels/pip-*.whl) /usr/bin/python3 -m pip -qq install --no-index \
-            --no-cache-dir --no-compile --disable-pip-version-check --target site ../src/*.whl
-        PYTHONPATH=site /usr/bin/python3 -c 'import demo'
-        git init -q; git add -A; git -c user.name=a -c user.email=a@b commit -qm one; git gc -q
-        t=$(mktemp -d); git clone -q . $t/clone; git -C $t/clone fsck; git -C $t/clone rev-parse 'HEAD^{tree}'
-        for db in db $t/db; do
-            sqlite3 $db 'pragma journal_mode=wal; create table t as select value from generate_series(1, 9999)'
-            sqlite3 $db 'delete from t where value % 3; vacuum; pragma integrity_check; select sum(value) from t'
-        done
-        rm -rf $t .git
-END
-    mkdir w; sh src/all > expected; mv w native
-    same() { mkdir w; run "$@" sh src/all > found; diff expected found && diff -r native w && echo same; rm -r w; }
-"#;
+const PROGRAMS: &str = concat!(
+    write_files!("layers/", "workload.sh", "real_programs.sh"),
+    ". ./real_programs.sh;"
+);
 
 transcripts! {
-    read_only_refuses_every_change: r#"
+    read_only_refuses_every_change: concat!(write_files!("layers/", "refused_changes.py"), "
         mkdir -p a/ro/dir; echo data > a/ro/file; ln -s a/ro/file link; cp -a a before
-        run --read-only a/ro python3 - <<'END'
-import errno, fcntl, os
-f = 'a/ro/file'; fd = os.open(f, os.O_RDONLY); open('new', 'w').close()
-def fails(*calls):
-    for call in calls:
-        try: eval(call); yield call
-        except OSError as error: yield errno.errorcode[error.errno]
-print(*set(fails("open(f, 'a')", "open('link', 'w')", "open(f'/proc/self/fd/{fd}', 'w')", "os.open(f, os.O_TRUNC)",
-    "os.truncate(f, 0)", "os.fchmod(fd, 0)", "os.utime(f)", "os.unlink(f)", "os.rename(f, 'x')", "os.rename('new', f)",
-    "os.mkdir('a/ro/x')", "os.rmdir('a/ro/dir')", "os.symlink('x', 'a/ro/x')", "os.mkfifo('a/ro/x')",
-    "os.link('new', 'a/ro/x')", "os.setxattr(f, 'user.x', b'')", "os.open('a/ro', os.O_TMPFILE | os.O_RDWR)")))
-print(*fails("os.link(f, 'x')", "os.rename('a', 'b')", "os.mkdir('a/ro/dir')"), os.access(f, os.W_OK), os.read(fd, 4))
-END
-        diff -r a before"#
+        run --read-only a/ro python3 refused_changes.py
+        diff -r a before")
         => "EROFS\nEXDEV EBUSY EEXIST False b'data'\n";
 
     each_hard_link_follows_its_own_rule: r#"

@@ -1,15 +1,16 @@
 //! Tests of the log of file accesses that `--audit` writes.
 
+use afield_e2e::write_files;
+
 use crate::common::transcript::transcripts;
 
 /// Shell prelude that creates the directory `d` and defines the function `show`. That function prints the
 /// audit log's entries for files in `d`.
-const SHOW: &str = r#"show() { python3 -c '
-import json, os
-for line in map(json.loads, open("log")):
-    path = os.path.relpath(os.fsdecode(bytes(line.get("path_bytes", line["path"].encode()))))
-    if path.startswith("d/"): print(ascii(path[2:])[1:-1], line["access"], line["program"])' | sort; }
-    mkdir d"#;
+const SHOW: &str = concat!(
+    write_files!("layers/", "show_audit.py"),
+    "show() { python3 show_audit.py | sort; }
+    mkdir d"
+);
 
 transcripts! {
     each_use_is_listed_once_even_with_warm_caches: &format!(r#"{SHOW}

@@ -1,6 +1,6 @@
 //! Tests `--private-tmp`, which gives a job its own `/tmp`. The files in that directory stay on the node.
 
-use afield_e2e::Place;
+use afield_e2e::{Place, write_files};
 
 use crate::common::transcript::{check, transcripts};
 
@@ -25,40 +25,14 @@ transcripts! {
         run --private-tmp stat -c %a /tmp"#
         => "1\n2\n3\n1\nsecond\nfirst\n1777\n";
 
-    sockets_and_passed_files_work: r#"
-        run --private-tmp python3 - <<'END'
-import os, socket, tempfile
-server, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
-server.bind('/tmp/socket'); server.listen(); client.connect(server.getsockname())
-file = tempfile.TemporaryFile(buffering=0); file.write(b'passed')
-socket.send_fds(client, [b'x'], [file.fileno()])
-print(server.getsockname(), os.pread(socket.recv_fds(server.accept()[0], 1, 1)[1][0], 9, 0))
-END"#
+    sockets_and_passed_files_work: concat!(write_files!("layers/", "passed_file.py"), "run --private-tmp python3 passed_file.py")
         => "/tmp/socket b'passed'\n";
 
     the_working_directory_has_its_visible_path: r#"
         AFIELD_FILES_CACHE=false run --private-tmp sh -c 'cd /tmp; mkdir a; cd a; /bin/pwd; readlink /proc/self/cwd'"#
         => "/tmp/a\n/tmp/a\n";
 
-    random_changes_match_an_ordinary_file: r#"
-        run --private-tmp python3 - <<'END'
-import mmap, os, random
-def apply(path):
-    random.seed(1); fd = os.open(path, os.O_RDWR | os.O_CREAT)
-    for _ in range(300):
-        at, data = random.randrange(3 << 19), random.randbytes(random.randrange(1, 9000))
-        kind = random.randrange(12)
-        if kind == 0: os.truncate(path, at)
-        elif kind == 1: os.posix_fallocate(fd, at, len(data))
-        elif kind < 5:
-            with open(path, 'wb' if kind == 2 else 'ab') as file: file.write(data)
-        elif kind < 8 and at + len(data) <= os.fstat(fd).st_size:
-            with mmap.mmap(fd, 0) as view: view[at:at + len(data)] = data
-        else: os.pwrite(fd, data, at)
-        if random.randrange(8) == 0:
-            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED); yield hash(os.pread(fd, 1 << 22, 0))
-print(list(apply('/tmp/file')) == list(apply('file')))
-END"#
+    random_changes_match_an_ordinary_file: concat!(write_files!("layers/", "random_writes.py"), "run --private-tmp python3 random_writes.py")
         => "True\n";
 }
 

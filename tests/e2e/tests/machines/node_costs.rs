@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode};
+use afield_e2e::{Arena, Job, Mode, write_files};
 
 /// Shell prelude for this file's test scripts. It expects the node daemon's pid in `$1`, followed by the
 /// `afield run` command that starts a job on that node.
@@ -74,47 +74,24 @@ fetches_little 'md5sum <a | cmp - sum'
 /// a later change made at home.
 #[test]
 fn open_output_files_are_not_fetched() {
-    check(
-        r#"
-cat >link.py <<END
-import mmap, os
-data = os.urandom(4000000)
-out = os.open('out', os.O_RDWR | os.O_CREAT)
-os.ftruncate(out, len(data))
-with mmap.mmap(out, 0) as mapped:
-    mapped[:] = data
-os.fsync(out)
-os.posix_fadvise(out, 0, 0, os.POSIX_FADV_DONTNEED)
-assert os.pread(out, 5000000, 0) == data
-open('gate').read()
-open('done').read()
-assert os.pread(out, 8, 0) == b'home' + data[4:8]
-END
+    check(concat!(
+        write_files!("node_costs/", "link.py"),
+        "
 there /usr/bin/python3 -Sc 'import mmap, os'
 mkfifo gate done
 (: >gate; printf home 1<>out; : >done) &
 fetches_little '/usr/bin/python3 -S link.py'
-"#,
-    );
+"
+    ));
 }
 
 /// The zeros in a linker's output look unchanged in a new file, which leaves many small ranges to send home. The first
 /// half of this output resembles a symbol table. The second has fewer ranges, which are sent exactly.
 #[test]
 fn a_linkers_mapped_output_takes_few_frames() {
-    check(
+    check(concat!(
+        write_files!("node_costs/", "out.c"),
         r#"
-cat >out.c <<END
-#include <fcntl.h>
-#include <sys/mman.h>
-#include <unistd.h>
-int main(int count, char **names) {
-    int file = open(names[1], O_RDWR | O_CREAT, 0644), size = 1 << 20;
-    if (ftruncate(file, size)) return 1;
-    char *out = mmap(0, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-    for (int at = 0; at < size; at += at < size / 2 ? 24 : 80) out[at] = at % 251 + 1;
-}
-END
 cc -o ld.test out.c
 frames() { $afield ps --links --json | grep -Po '"frames_in": \K\d+'; }
 before=$(frames)
@@ -122,54 +99,38 @@ there ./ld.test remote
 (($(frames) - before < 1000))
 ./ld.test native
 cmp native remote
-"#,
-    );
+"#
+    ));
 }
 
 /// cargo keeps a lock file open for reading and writing. Requests must wait for writeback only while a file is mapped.
 #[test]
 fn requests_are_not_held_after_a_mapping_has_ended() {
-    check(
-        r#"
-cat >m.py <<'END'
-import mmap, os, sys
-lock, out = open('lock', 'w+'), open('out', 'w+')
-out.truncate(1)
-memory = mmap.mmap(out.fileno(), 1)
-if sys.argv[1] == 'closed': memory.close(); out.close()
-for _ in range(100): os.mkdir('d'); os.rmdir('d')
-END
-there /usr/bin/python3 -S m.py closed
+    check(concat!(
+        write_files!("node_costs/", "mapping.py"),
+        "
+there /usr/bin/python3 -S mapping.py closed
 (($(wakeups mapped) + 0 == 0))
-there /usr/bin/python3 -S m.py open
+there /usr/bin/python3 -S mapping.py open
 (($(wakeups mapped) > 0))
-"#,
-    );
+"
+    ));
 }
 
 /// `go build` has a thread waiting for each compiler, and the compilers signal themselves. A signal must not make the tracer
 /// examine all those threads.
 #[test]
 fn signals_cost_the_tracer_nothing_per_waiting_thread() {
-    check(
-        r#"
-cat >s.py <<'END'
-import os, signal, threading
-signal.signal(signal.SIGURG, lambda *_: None)
-signal.alarm(1000)
-reader, writer = os.pipe()
-if (child := os.fork()) == 0: os.read(reader, 1); os._exit(0)
-for _ in range(60): threading.Thread(target=os.waitid, args=(os.P_PID, child, os.WEXITED | os.WNOWAIT)).start()
-for _ in range(2000): signal.raise_signal(signal.SIGURG)
-os.write(writer, b'x')
-END
+    check(concat!(
+        write_files!("node_costs/", "signals.py"),
+        "
 now_ms() { date +%s%3N; }
 start=$(now_ms) reads=$(count tracer syscr)
-there /usr/bin/python3 -S s.py
+there /usr/bin/python3 -S signals.py
 # Polling makes at most 20 reads per millisecond.
 (($(count tracer syscr) - reads < 2000 * 10 + 20 * ($(now_ms) - start)))
-"#,
-    );
+"
+    ));
 }
 
 /// Running `strace -f` on the agent must not make a guest's program run at home too.
@@ -209,22 +170,14 @@ extra=$(($(cost many.c) - $(cost none.c)))
 #[test]
 fn a_descriptors_link_takes_one_request() {
     check(
-        r#"
-cat >l.py <<'END'
-import os, sys
-name = lambda number: os.readlink(f'/proc/self/fd/{number}')
-file = os.open('a', os.O_CREAT)
-print({name(file) for _ in range(int(sys.argv[1]))}, name(0), name(os.open('fifo', os.O_RDWR)))
-os.rename('a', 'b'); print(name(file))
-os.unlink('b'); print(name(file))
-END
+        concat!(write_files!("node_costs/", "links.py"), "
 mkfifo fifo
-compare() { there /usr/bin/python3 -S l.py $1 <l.py >out; /usr/bin/python3 -S l.py 1 <l.py | diff - out; }
+compare() { there /usr/bin/python3 -S links.py $1 <links.py >out; /usr/bin/python3 -S links.py 1 <links.py | diff - out; }
 compare 1
 requests=$(replies) stops=$(wakeups tracer) tasks=$(wakeups memory)
 compare 1000
 (($(replies) - requests < 1300 && $(wakeups tracer) - stops < 100 && $(wakeups memory) - tasks < 100))
-"#,
+"),
     );
 }
 
@@ -242,56 +195,26 @@ fn redirections_are_served_by_the_readers() {
 /// Requests that block at home, here on leases, do not keep it from serving others.
 #[test]
 fn blocked_requests_do_not_stall_the_session() {
-    check(
+    check(concat!(
+        write_files!("node_costs/", "leases.py"),
         r#"
 touch leased{0..9}
-/usr/bin/python3 -Sc '
-import fcntl, os, signal, subprocess, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
-files, jobs = [os.open(f"leased{n}", os.O_RDONLY) for n in range(10)], []
-for n, file in enumerate(files):
-    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    jobs.append(subprocess.Popen([*sys.argv[1:], "sh", "-c", f": >>leased{n}"]))
-    assert signal.sigtimedwait([signal.SIGIO], 20)
-for file in files: os.close(file)
-sys.exit(any([job.wait() for job in jobs]))' "${prefix[@]}"
-"#,
-    );
+/usr/bin/python3 -S leases.py "${prefix[@]}"
+"#
+    ));
 }
 
 /// A compiler's record locks are released when it closes the file.
 #[test]
 fn a_compiler_releases_record_locks_on_close() {
-    check(
-        r"
-cat >lock.c <<END
-#include <assert.h>
-#include <fcntl.h>
-#include <sys/wait.h>
-#include <unistd.h>
-static int is_locked(char *name) {
-    struct flock lock = {.l_type = F_WRLCK};
-    int status;
-    if (!fork()) _exit(fcntl(open(name, O_RDWR), F_SETLK, &lock) != 0);
-    wait(&status);
-    return status;
-}
-int main(int count, char **names) {
-    for (int i = 1; i < count; i++) {
-        struct flock lock = {.l_type = F_RDLCK};
-        close(open(names[i], O_RDONLY));
-        int files[] = {open(names[i], O_RDONLY), open(names[i], O_RDONLY)};
-        assert(!fcntl(files[0], F_SETLK, &lock) && is_locked(names[i]));
-        close(files[i % 2]);
-        assert(!is_locked(names[i]));
-    }
-}
-END
+    check(concat!(
+        write_files!("node_costs/", "lock.c"),
+        "
 gcc lock.c -o cc1; echo | tee a b
 ./cc1 a b
 there ./cc1 a b
-",
-    );
+"
+    ));
 }
 
 /// The node process that serves a home does not leak memory for finished jobs. Each job inherits 100 open
@@ -311,66 +234,45 @@ before=$(size_after 10)
 /// A guest whose `stat` results must be translated gets nearly all of them from the node's caches, and they are right.
 #[test]
 fn translated_stat_calls_need_no_stop() {
-    check(
+    check(concat!(
+        write_files!("node_costs/", "stat_calls.py"),
         r#"
 mkdir -p d/e; echo x >d/f; ln d/f d/g; ln -s f d/l; ln -s e d/m; mkfifo d/p
 ln -s $PWD/d/m d/a; ln -s ../l d/e/u; ln -s o d/o; ln -s none d/n; ln -s f/ d/s; touch -h -a -d tomorrow d/* d/e/u
-cat >s.py <<'END'
-import os
-def show(call, *arguments, **options):
-    try: s = call(*arguments, **options); return *s[:7], s.st_mtime_ns, s.st_ctime_ns, s.st_blocks, s.st_blksize, s.st_rdev
-    except OSError as error: return error.errno
-names = 'd d/ d/. d/e/.. d/e/../f d/f d/f/ d/f/. d/f/x d/g d/l d/m d/m/ d/m/../f d/p d/none d/none/x /usr/bin/env d/.. / .'.split()
-names += [start + name for start in ('d/', os.getcwd() + '/d/') for name in 'a/u a/../f m/u l/ l/x o n s'.split()]
-d, f = os.open('d', 0), os.open('d/f', 0)
-for _ in range(50):
-    results = [(show(os.stat, name), show(os.lstat, name), show(os.stat, name[2:], dir_fd=d)) for name in names]
-    results += show(os.fstat, f), show(os.fstat, d)
-print(*results, sep='\n')
-END
 hits() { $afield explain --shortcuts | awk '$1 == "stat-calls" { print $2 }'; }
 portable() { $afield run --portable "${prefix[@]:2}" "$@"; }
-compare() { portable /usr/bin/python3 -S s.py | diff - <(/usr/bin/python3 -S s.py); }
+compare() { portable /usr/bin/python3 -S stat_calls.py | diff - <(/usr/bin/python3 -S stat_calls.py); }
 compare
 (($(hits) > 3000))
 echo more >>d/f; mv d/e d/none; chmod 700 d
 compare
-portable sh -c 'for n in 1 2 3 4 5 6; do /usr/bin/python3 -S s.py >out$n & done; wait'
-for n in {1..6}; do head -18 out$n | diff - <(/usr/bin/python3 -S s.py | sed -n 1,18p); done
+portable sh -c 'for n in 1 2 3 4 5 6; do /usr/bin/python3 -S stat_calls.py >out$n & done; wait'
+for n in {1..6}; do head -18 out$n | diff - <(/usr/bin/python3 -S stat_calls.py | sed -n 1,18p); done
 portable stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,} | diff - <(stat -c '%n %d %i %a %s %u %y %w' d/{f,g,l,none}{,})
-"#,
-    );
+"#
+    ));
 }
 
 /// A guest's start does not wait for another whose `execve` waits for home.
 #[test]
 fn guests_start_at_the_same_time() {
-    check(
+    check(concat!(
+        write_files!("node_costs/", "slow_start.py"),
         r#"
 cp /bin/true slow
-/usr/bin/python3 -Sc '
-import fcntl, os, signal, subprocess, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
-file = os.open("slow", os.O_RDONLY)
-fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-first = subprocess.Popen([*sys.argv[1:], "./slow"])
-signal.sigwait([signal.SIGIO])
-subprocess.run([*sys.argv[1:], "true"], check=True, timeout=40)
-os.close(file)
-sys.exit(first.wait())' "${prefix[@]}"
-"#,
-    );
+/usr/bin/python3 -S slow_start.py "${prefix[@]}"
+"#
+    ));
 }
 
 /// The node must keep seeing the descriptors of a guest that cannot move home.
 #[test]
 fn a_guest_that_stays_dumpable_is_reported() {
-    check(
+    check(concat!(
+        write_files!("node_costs/", "not_dumpable.py"),
         r#"
-$afield run --stay "${prefix[@]:2}" /usr/bin/python3 -Sc 'import ctypes, socket
-assert ctypes.CDLL(None).prctl(4, None) == 0
-socket.socket().bind(("127.0.0.1", 0))' 2>said
+$afield run --stay "${prefix[@]:2}" /usr/bin/python3 -S not_dumpable.py 2>said
 grep PR_SET_DUMPABLE said
-"#,
-    );
+"#
+    ));
 }

@@ -1,6 +1,6 @@
 //! Adding, removing and listing nodes, and the files that people edit by hand.
 
-use afield_e2e::{Mode, require};
+use afield_e2e::{Mode, require, write_files};
 
 use crate::common::accounts::{check, check_in};
 
@@ -218,7 +218,8 @@ fn fish_completes_nodes_and_jobs() {
 #[test]
 fn a_jupyter_kernel_runs_on_its_node_and_is_interrupted_at_home() {
     require(&["python3"]);
-    check(
+    check(concat!(
+        write_files!("saved_nodes/", "ipykernel_launcher.py", "jupyter.py"),
         r#"
 add; export PYTHONPATH=$PWD JUPYTER_DATA_DIR=$PWD/data
 mkdir ipykernel; echo 'raise ImportError' >ipykernel/__init__.py
@@ -227,26 +228,10 @@ refuses 'unknown node' afield setup --jupyter bog
 echo 'def get_kernel_dict(): return {"argv": [], "metadata": {"debugger": True}}' >ipykernel/kernelspec.py
 : >ipykernel/__init__.py; afield setup --jupyter big
 grep '"debugger": true' data/kernels/afield-big/kernel.json
-cat >ipykernel_launcher.py <<'END'
-import signal, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-print(*sys.argv[1:], flush=True)
-sys.exit(signal.sigwait([signal.SIGINT]) + 40)
-END
 # This is how Jupyter starts and interrupts a kernel.
-python3 - <<'END'
-import json, os, signal, subprocess
-words = json.load(open('data/kernels/afield-big/kernel.json'))['argv']
-words = [word.format(connection_file='ports.json') for word in words]
-kernel = subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True)
-assert kernel.stdout.readline() == b'-f ports.json\n'
-guest, = json.loads(subprocess.check_output(['afield', 'ps', '--json']))
-assert (guest['pid'], guest['node']) == (kernel.pid, 'big'), guest
-os.killpg(kernel.pid, signal.SIGINT)
-assert kernel.wait() == 42
-END
-"#,
-    );
+python3 jupyter.py
+"#
+    ));
 }
 
 #[test]

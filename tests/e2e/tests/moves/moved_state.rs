@@ -1,7 +1,7 @@
 //! Checks that process state survives several migrations in a row. Also tests migration under conditions that
 //! `state.rs` does not cover.
 
-use afield_e2e::{Arena, Case, Mode, check_with};
+use afield_e2e::{Arena, Case, Mode, check_with, write_files};
 
 /// Shell helpers for migration tests. `$far` names the node on which guests start. `go PID PLACE...` migrates
 /// a process to each named machine in turn, or does nothing if the script runs without afield.
@@ -190,17 +190,12 @@ fn cpu_time_survives_further_moves() {
 #[test]
 #[ignore = "long run"]
 fn the_cpu_limit_includes_time_on_earlier_machines() {
-    let text = r#"
-        mkfifo in; python3 -c '
-import resource, signal, time
-def burn(seconds):
-    while time.process_time() < seconds: pass
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGXCPU])
-burn(1.5); print(flush=True); input()
-resource.setrlimit(resource.RLIMIT_CPU, (1, 1000))
-burn(time.process_time() + 0.3)
-print(signal.sigwaitinfo([signal.SIGXCPU]).si_code)' < in > out & p=$!
+    let text = concat!(
+        write_files!("moved_state/", "cpu_limit.py"),
+        "
+        mkfifo in; python3 cpu_limit.py < in > out & p=$!
         exec 3> in; await test -s out; go $p node2; echo >&3
-        wait $p; cat out; rm in out"#;
+        wait $p; cat out; rm in out"
+    );
     check("cpu_limit", &script(text));
 }

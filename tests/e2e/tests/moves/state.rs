@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
-use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds, write_files};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::two_nodes;
@@ -207,61 +207,26 @@ fn await_request(running: &Running) -> Option<(String, Pid)> {
 
 #[test]
 fn queued_descriptors_leave_home_only_if_they_work_on_a_node() {
-    let script = r#"cat > queued.py <<'END'
-import os, select, socket, subprocess
-ours, theirs = socket.socketpair()
-def move(place):
-    error = subprocess.run(['afield', 'move', str(os.getpid()), place], capture_output=True, text=True).stderr
-    return 'refused' if 'queued in its socket' in error else error or 'moved'
-counter = os.eventfd(5)
-with select.epoll() as poll:
-    poll.register(counter, select.EPOLLIN)
-    socket.send_fds(ours, [b'.'], [counter, poll.fileno()])
-print(move('node'))
-with select.epoll.fromfd(socket.recv_fds(theirs, 1, 2)[1][1]) as poll: print(len(poll.poll()))
-ours.send(b'text')
-socket.send_fds(ours, [b'.'], [counter, ours.fileno()])
-print(move('node'))
-data, [copy, _], *_ = socket.recv_fds(theirs, 9, 2)
-print(data.decode(), os.eventfd_read(copy))
-END
-        /usr/bin/python3 queued.py"#;
+    let script = concat!(write_files!("state/", "queued.py"), "/usr/bin/python3 queued.py");
     two_nodes::check(&["python3"], script, "refused\n1\nmoved\ntext. 5\n");
 }
 
 /// A server such as tmux collects messages and connections with descriptors while it is stopped for a move.
 #[test]
 fn queued_descriptors_of_a_busy_server_do_not_prevent_a_move() {
-    let script = r#"cat > queued.py <<'END'
-import os, socket, subprocess, sys
-kind = getattr(socket, 'SOCK_' + sys.argv[1])
-ours, theirs = socket.socketpair(type=kind)
-listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
-listener.bind(''); listener.listen(); client.connect(listener.getsockname())
-ours.send(b'text')
-for value, sender in enumerate([ours, ours, ours, client], 1): socket.send_fds(sender, [b'.'], [os.eventfd(value)])
-subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=subprocess.DEVNULL, check=True)
-assert theirs.recv(4, socket.MSG_PEEK) == theirs.recv(4, socket.MSG_PEEK) == theirs.recv(4) == b'text'
-print(*(os.eventfd_read(socket.recv_fds(each, 1, 1)[1][0]) for each in [theirs, theirs, theirs, listener.accept()[0]]))
-END
-        for kind in STREAM DGRAM SEQPACKET; do /usr/bin/python3 queued.py $kind; done"#;
+    let script = concat!(
+        write_files!("state/", "busy_server.py"),
+        "for kind in STREAM DGRAM SEQPACKET; do /usr/bin/python3 busy_server.py $kind; done"
+    );
     two_nodes::check(&["python3"], script, &"1 2 3 4\n".repeat(3));
 }
 
 #[test]
 fn a_received_descriptor_that_works_only_at_home_is_reported_once() {
-    let script = r#"cat > pending.py <<'END'
-import os, select, socket, subprocess
-listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
-listener.bind(''); listener.listen(); client.connect(listener.getsockname())
-with select.epoll() as poll:
-    for _ in 'parent', 'child': socket.send_fds(client, [b'.'], [poll.fileno()])
-subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=subprocess.DEVNULL, check=True)
-connection, child = listener.accept()[0], os.fork()
-assert socket.recv_fds(connection, 1, 1)[1]
-if child: print(os.wait()[1])
-END
-        /usr/bin/python3 pending.py 2> errors; grep -c 'has received an epoll instance from home' errors"#;
+    let script = concat!(
+        write_files!("state/", "pending.py"),
+        "/usr/bin/python3 pending.py 2> errors; grep -c 'has received an epoll instance from home' errors"
+    );
     two_nodes::check(&["python3"], script, "0\n1\n");
 }
 

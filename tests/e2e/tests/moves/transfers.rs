@@ -1,17 +1,18 @@
 //! No stop by afield cuts a write or a large read short.
 
-use afield_e2e::script;
+use afield_e2e::write_files;
 
 use crate::common::two_nodes;
 
 fn check(commands: &str, expected: &str) {
-    let programs = [
-        ("transfers", script!("transfers/transfers.py")),
-        ("pipeline", script!("transfers/pipeline.py")),
-        ("later", script!("transfers/later.py")),
-    ];
-    let setup = programs.map(|(name, text)| format!("cat > {name}.py <<'END'\n{text}\nEND\n"));
-    two_nodes::check(&["python3"], &(setup.concat() + commands), expected);
+    let files = write_files!(
+        "transfers/",
+        "transfers.py",
+        "pipeline.py",
+        "later.py",
+        "hold_and_freeze.py"
+    );
+    two_nodes::check(&["python3"], &[files, commands].concat(), expected);
 }
 
 #[test]
@@ -32,17 +33,10 @@ fn a_transfer_continues_after_a_freeze() {
 
 #[test]
 fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
-    let commands = r#"afield run --on node python3 -c 'if 1:
-            import os, resource, signal
-            resource.setrlimit(resource.RLIMIT_FSIZE, (999, 999))
-            parent, (reader, writer) = os.getpid(), os.pipe()
-            if os.fork():
-                print(os.write(writer, bytes(2_000_000)))
-                os.close(writer)
-                os.wait()
-            else:
-                os.close(writer)
-                while os.read(reader, 99999): os.kill(parent, signal.SIGWINCH)' | cat"#;
+    let commands = concat!(
+        write_files!("transfers/", "size_limit.py"),
+        "afield run --on node python3 size_limit.py | cat"
+    );
     check(commands, "2000000\n");
 }
 
@@ -85,12 +79,7 @@ fn a_write_continues_after_a_brief_freeze() {
     let commands = r#"mkfifo output
         afield run --on node python3 -c 'import os; os.write(1, bytes(9_000_001))' > output &
         exec < output; head -c 1 > /dev/null
-        for _ in 1 2 3 4 5 6; do python3 -c "if 1:
-            import ctypes, os
-            for thread in os.listdir('/proc/$!/task'):
-                for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
-            assert os.system('afield freeze $! && afield thaw $!') == 0" > /dev/null
-        done
+        for _ in 1 2 3 4 5 6; do python3 hold_and_freeze.py $! 0 > /dev/null; done
         wc -c; wait $!"#;
     check(commands, "9000000\n");
 }
@@ -103,12 +92,7 @@ fn a_contained_write_continues_after_a_late_stop() {
             afield run --contain --on node sh -c "ulimit -f $limit; exec python3 -c 'import os; os.write(1, bytes(9_000_001))'" > output &
             exec < output; head -c 1 > /dev/null
             until grep -qs pipe_write /proc/$!/task/*/wchan || [ ! -e /proc/$! ]; do sleep 0.02; done
-            python3 -c "if 1:
-                import ctypes, os, time
-                for thread in os.listdir('/proc/$!/task'):
-                    for request in 0x4206, 0x4207: ctypes.CDLL(None).ptrace(request, int(thread), 0, 0)
-                assert os.system('afield freeze $! && afield thaw $!') == 0
-                time.sleep(3)" > /dev/null
+            python3 hold_and_freeze.py $! 3 > /dev/null
             wc -c; wait $!
         done"#;
     check(commands, "9000000\n9000000\n");
@@ -116,20 +100,14 @@ fn a_contained_write_continues_after_a_late_stop() {
 
 #[test]
 fn a_contained_parent_does_not_see_a_freeze() {
-    let commands = r#"cat > parent.py <<'END'
-import os, signal, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGCONT])
-os.kill(os.getpid(), signal.SIGCONT)
-if not os.fork():
-    open('ready', 'w').close()
-    while not os.path.exists('go'): time.sleep(0.02)
-    os._exit(0)
-print(os.waitpid(-1, os.WUNTRACED)[1], signal.sigwaitinfo([signal.SIGCHLD]).si_code == os.CLD_EXITED, signal.SIGCONT in signal.sigpending())
-END
+    let commands = concat!(
+        write_files!("transfers/", "parent.py"),
+        "
         afield run --contain --on node python3 parent.py &
         until [ -e ready ]; do sleep 0.02; done
         for _ in 1 2 3; do afield freeze $!; afield thaw $!; done > /dev/null
-        touch go; wait $!"#;
+        touch go; wait $!"
+    );
     check(commands, "0 True True\n");
 }
 
@@ -146,19 +124,7 @@ fn a_write_that_loses_its_reader_raises_sigpipe() {
 
 #[test]
 fn a_contained_send_outlasts_the_first_process() {
-    let commands = r#"python3 -c 'if 1:
-        import socket, subprocess
-        send = "import socket; socket.socket(fileno=1).send(bytes(range(250)) * $0)"
-        for count in 36_000, 200:
-            near, far = socket.socketpair()
-            far.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-            script = f"python3 -c \"{send}\" & read line"
-            command = ["afield", "run", "--contain", "--on", "node", "sh", "-c", script, str(count)]
-            job = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=far)
-            far.close()
-            data = near.recv(1)
-            job.communicate(b"\n")
-            print(job.returncode, data + near.makefile("rb").read() == bytes(range(250)) * count)'"#;
+    let commands = concat!(write_files!("transfers/", "late_send.py"), "python3 late_send.py");
     check(commands, "0 True\n0 True\n");
 }
 

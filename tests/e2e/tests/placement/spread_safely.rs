@@ -1,6 +1,6 @@
 //! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
-use afield_e2e::script;
+use afield_e2e::{script, write_files};
 
 use crate::common::two_nodes::check;
 
@@ -27,63 +27,34 @@ fn a_mapping_that_becomes_writable_later_is_shared() {
 /// The reader makes no system call that could update its mapping.
 #[test]
 fn a_reader_comes_home_only_while_its_file_has_a_writer() {
-    let script = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
-import mmap, os
-flag = mmap.mmap(os.open('flag', os.O_RDONLY), 1, prot=mmap.PROT_READ)
-print(flag[0], flush=True)
-while not flag[0]: pass
-END
-        cat > writer.py <<'END'
-import mmap, os, subprocess
-flag = mmap.mmap(os.open('flag', os.O_RDWR), 1)
-flag[0] = 0
-with subprocess.Popen(['./worker', 'reader.py'], stdout=subprocess.PIPE) as reader:
-    flag[0] = int(reader.stdout.readline()) + 1
-print(reader.returncode)
-END
+    let script = concat!(
+        write_files!("spread_safely/", "reader.py", "writer.py"),
+        "
+        ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker
         echo > flag
         returns() { afield log | grep -c 'shared memory is possible only there' || :; }
         spread worker 'sent worker ./parent writer.py'; returns
-        spread worker 'sent worker ./worker reader.py'; returns"#;
+        spread worker 'sent worker ./worker reader.py'; returns"
+    );
     check(&["python3"], script, "0\n1\n1\n1\n");
 }
 
 /// Defines `late HOW`, which starts a reader on a node and then lets `store.py` change its mapping.
-const LATE_WRITER: &str = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
-import ctypes, os, sys
-libc = ctypes.CDLL(None)
-libc.mmap.restype = ctypes.POINTER(ctypes.c_int)
-file = os.open('flag', os.O_RDONLY)
-flag = libc.mmap(None, 4, 1, 1, file, None)
-os.close(file)
-if sys.argv[1] == 'immovable':
-    os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
-    # The report must not depend on the program's first process.
-    if os.fork(): os._exit(0)
-print(flag[0], os.getpid(), flush=True)
-while not flag[0]:
-    # `FUTEX_WAIT`, which only a process on the same kernel can end.
-    if sys.argv[1] == 'futex': libc.syscall({'x86_64': 202, 'aarch64': 98}[os.uname().machine], flag, 0, 0, None)
-print(flag[0])
-END
-    cat > store.py <<'END'
-import ctypes, mmap, os, sys, time
-flag = ctypes.c_int.from_buffer(mmap.mmap(os.open('flag', os.O_RDWR), 4))
-while sys.argv[1] == 'immovable' and 'late' not in open('errors').read(): time.sleep(0.05)
-flag.value = 7
-ctypes.CDLL(None).syscall({'x86_64': 202, 'aarch64': 98}[os.uname().machine], ctypes.byref(flag), 1, 1)
-if sys.argv[1] == 'futex': print(input())
-END
+const LATE_WRITER: &str = concat!(
+    write_files!("spread_safely/", "early_reader.py", "store.py"),
+    "
+    ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker
     late() {
         rm -f flag; truncate -s 4 flag
-        ./worker reader.py $1 | {
+        ./worker early_reader.py $1 | {
             read value pid
             afield ps | grep -w $pid >&2 || echo late >> errors
             ./parent store.py $1; cat
         }
     }
     export -f late
-"#;
+"
+);
 
 #[test]
 fn a_reader_follows_a_writer_that_starts_later() {
@@ -94,14 +65,13 @@ fn a_reader_follows_a_writer_that_starts_later() {
 /// The reader runs long enough to be checked for writers twice.
 #[test]
 fn a_reader_without_a_writer_stays_on_its_node() {
-    let script = r#"ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
-import mmap, os, time
-text = mmap.mmap(os.open('reader.py', os.O_RDONLY), 6, prot=mmap.PROT_READ)
-time.sleep(3.5)
-print(text[:].decode())
-END
-        spread worker,true 'sent true /bin/true; sent worker ./worker reader.py'
-        afield log | grep -c 'share.* memory' || :"#;
+    let script = concat!(
+        write_files!("spread_safely/", "lone_reader.py"),
+        "
+        ln -s /usr/bin/python3 worker
+        spread worker,true 'sent true /bin/true; sent worker ./worker lone_reader.py'
+        afield log | grep -c 'share.* memory' || :"
+    );
     check(&["python3"], script, "import\n0\n");
 }
 
@@ -116,58 +86,31 @@ fn a_reader_that_cannot_follow_its_writer_is_reported() {
 /// Sends more sharers than the nodes have CPUs. Each comes home and keeps running there.
 #[test]
 fn a_program_that_comes_home_frees_its_node() {
-    let script = r#"cat > hold.py <<'END'
-import mmap, os
-page = mmap.mmap(os.open('hold.py', os.O_RDWR), 1)
-print(flush=True)
-os.close(1)
-os.read(0, 1)
-END
+    let script = concat!(
+        write_files!("spread_safely/", "hold.py"),
+        r#"
         hold() { { ./$1 hold.py < end & } | grep -c ^; }; export -f hold
         names=$(seq -s, -f worker%g $((2 * $(nproc) + 1)))
         for name in ${names//,/ }; do ln -s /usr/bin/python3 $name; done
         mkfifo end; exec 3<> end
         spread $names "for name in {$names}; do sent \$name hold \$name; done" 3>&- > counts
-        uniq counts"#;
+        uniq counts"#
+    );
     check(&["python3"], script, "1\n");
 }
 
 #[test]
 fn a_memfd_is_passed_at_home_unless_it_is_sealed() {
-    let script = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > sender.py <<'END'
-import fcntl, mmap, os, socket, sys
-kind, file = sys.argv[0], os.memfd_create('flag', os.MFD_ALLOW_SEALING)
-os.write(file, b'\1')
-if kind == 'sealed':
-    fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
-else:
-    flag = mmap.mmap(file, 1)
-if kind == 'immovable':
-    # A process cannot move while it has a removed directory open.
-    os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
-socket.send_fds(socket.socket(fileno=0), [b'.'], [file])
-if kind == 'plain':
-    while flag[0] != 2: pass
-    flag[0] = 3
-    while flag[0] != 4: pass
-END
-        cat > receiver.py <<'END'
-import mmap, os, socket, subprocess, sys
-kind, (ours, theirs) = sys.argv[1], socket.socketpair()
-with subprocess.Popen(['./worker', kind], stdin=theirs) as sender:
-    [file] = socket.recv_fds(ours, 1, 1)[1]
-    if kind == 'plain':
-        flag = mmap.mmap(file, 1)
-        flag[0] = 2
-        while flag[0] != 3: pass
-        flag[0] = 4
-print(kind, sender.returncode, os.pread(file, 1, 0)[0])
-END
+    let script = concat!(
+        write_files!("spread_safely/", "sender.py", "receiver.py"),
+        r#"
+        ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker
         for kind in sealed immovable plain; do
             cp sender.py $kind
             spread worker "sent worker ./parent receiver.py $kind" 2> errors
             echo $(afield log | grep -c 'shared memory is possible only there') $(grep -c 'not atomic' errors)
-        done"#;
+        done"#
+    );
     check(
         &["python3"],
         script,
@@ -177,75 +120,35 @@ END
 
 #[test]
 fn a_sharer_that_cannot_return_is_reported_and_tried_again() {
-    let script = r#"ln -s /usr/bin/python3 parent; cat > three.py <<'END'
-import mmap, os
-from _multiprocessing import SemLock, sem_unlink
-name, (reader, writer) = f'/three{os.getpid()}', os.pipe()
-def start():
-    if child := os.fork(): return child
-    releases = os.read(reader, 1) == b'+'
-    done = SemLock._rebuild(0, 1, 1, name)
-    if releases: done.release()
-    os._exit(0)
-children = start(), start()
-done = SemLock(1, 0, 1, name, False)
-# With another size, it is ordinary shared memory, which moves with its users.
-os.truncate('/dev/shm/sem.' + done.name[1:], 64)
-with open('started', 'w') as started: print(*children, os.getpid(), file=started)
-open('moved').read()
-os.mkdir('gone'); obstacle = os.open('gone', 0); os.rmdir('gone')
-os.write(writer, b'.')
-print(os.wait()[1])
-# Its own request to come home fails too.
-mmap.mmap(os.open('three.py', os.O_RDWR), 1).close()
-os.close(obstacle)
-os.write(writer, b'+')
-print(done.acquire(), os.wait()[1])
-sem_unlink(name)
-END
+    let script = concat!(
+        write_files!("spread_safely/", "three.py"),
+        r#"
+        ln -s /usr/bin/python3 parent
         mkfifo started moved
         spread nothing './parent three.py | grep .' 2> errors &
         read first second parent < started
         { afield move $first node; afield move $second node; afield move $parent node2; } > /dev/null
         : > moved; wait $!
-        grep -c "process $parent cannot come home, so its shared memory is not atomic.*removed" errors"#;
+        grep -c "process $parent cannot come home, so its shared memory is not atomic.*removed" errors"#
+    );
     check(&["python3"], script, "0\nTrue 0\n1\n");
 }
 
 #[test]
 fn verbose_says_why_a_moved_process_cannot_come_home() {
-    let script = r#"cat > moved.py <<'END'
-import mmap, os, subprocess
-subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=2, check=True)
-os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
-mmap.mmap(os.open('moved.py', os.O_RDWR), 1)
-END
-        afield run -v --spread /usr/bin/python3 moved.py 2>&1 | grep -c 'cannot come home for shared memory: .*removed'"#;
+    let script = concat!(
+        write_files!("spread_safely/", "moved.py"),
+        "afield run -v --spread /usr/bin/python3 moved.py 2>&1 | grep -c 'cannot come home for shared memory: .*removed'"
+    );
     check(&["python3"], script, "1\n");
 }
 
 #[test]
 fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
-    let script = r#"ln -s /usr/bin/python3 parent; cat > pair.py <<'END'
-import os, sys
-from _multiprocessing import SemLock, sem_unlink
-name, (reader, writer) = f'/pair{os.getpid()}', os.pipe()
-if (child := os.fork()) == 0:
-    os.read(reader, 1)
-    SemLock._rebuild(0, 1, 1, name).release()
-    os._exit(0)
-done = SemLock(1, 0, 1, name, False)
-# With another size, it is ordinary shared memory, which moves with its users.
-os.truncate('/dev/shm/sem.' + done.name[1:], 64)
-with open('started', 'w') as started: print(os.getpid(), child, file=started)
-if 'fork' in open('moved').read():
-    first = os.getpid()
-    if os.fork(): os._exit(0)
-    while os.getppid() == first: pass
-os.write(writer, b'.')
-print(done.acquire())
-sem_unlink(name)
-END
+    let script = concat!(
+        write_files!("spread_safely/", "pair.py"),
+        "
+        ln -s /usr/bin/python3 parent
         mkfifo started moved
         try() {
             spread nothing './parent pair.py | grep .' &
@@ -256,7 +159,8 @@ END
         try parent:node
         try 'parent:node child:node2'
         try 'child:node parent:node2'
-        try 'child:node parent:node2' fork"#;
+        try 'child:node parent:node2' fork"
+    );
     check(&["python3"], script, &"True\n".repeat(4));
 }
 
@@ -264,27 +168,9 @@ END
 #[test]
 #[ignore = "long run"]
 fn rebalancing_leaves_reachable_memory_at_home() {
-    let script = r#"cat > busy.py <<'END'
-import mmap, multiprocessing, os, sys
-if sys.argv[1] == 'descriptor':
-    shared = multiprocessing.RawValue('i')
-elif sys.argv[1] == 'reader':
-    writer, shared = open('busy.py', 'a'), mmap.mmap(os.open('busy.py', os.O_RDONLY), 1, prot=mmap.PROT_READ)
-else:
-    # Only another member of the group maps the semaphore.
-    page = mmap.mmap(-1, 1)
-    shared = multiprocessing.Lock()
-    if sys.argv[1] == 'name' and os.fork() == 0:
-        import _multiprocessing, time
-        named = _multiprocessing.SemLock(1, 1, 1, f'/busy{os.getpid()}', False)
-        # With another size, it is ordinary shared memory, which moves with its users.
-        os.truncate('/dev/shm/sem.' + named.name[1:], 64)
-        while not os.path.exists('stop'): time.sleep(0.1)
-        _multiprocessing.sem_unlink(named.name)
-        os._exit(0)
-while not os.path.exists('stop'): sum(range(1000000))
-if sys.argv[1] == 'name': os.wait()
-END
+    let script = concat!(
+        write_files!("spread_safely/", "busy.py"),
+        r#"
         outcomes() { afield log | grep -oE 'not moved: other processes may share|from home$' || :; }
         # The nodes are on this machine, so home must leave a CPU idle for them.
         count=$((2 * $(nproc) + 1))
@@ -296,7 +182,8 @@ END
             spread nothing "for i in \$(seq $count); do ./$kind busy.py $kind & done; wait" | cat &
             until outcomes | sed -n $((before + 1))p | grep .; do sleep 0.2; done
             touch stop; wait $!; rm stop
-        done"#;
+        done"#
+    );
     let stays = "not moved: other processes may share\n";
     check(
         &["python3", "taskset"],
@@ -316,18 +203,10 @@ fn a_preloaded_library_is_not_held_against_the_program() {
 /// Runs a Python worker pool under `--spread`, first with its parent process at home and then with the parent
 /// on a node too. `method` is a `multiprocessing` start method, or `joblib`.
 fn python(method: &str) {
-    const SETUP: &str = r#"ln -s /usr/bin/python3 parent; cat > pool.py <<'END'
-import multiprocessing, sys
-sys.executable = '/usr/bin/python3'
-def total(n): return sum(range(n))
-if __name__ == '__main__':
-    if sys.argv[1] == 'joblib':
-        import joblib
-        print(sum(joblib.Parallel(2)(joblib.delayed(total)(50000) for _ in range(40))))
-    else:
-        with multiprocessing.get_context(sys.argv[1]).Pool(2) as pool: print(sum(pool.map(total, [50000] * 40, 1)))
-END
-"#;
+    const SETUP: &str = concat!(
+        write_files!("spread_safely/", "pool.py"),
+        "ln -s /usr/bin/python3 parent; "
+    );
     // Workers start at home, so only the parent can be sent.
     let script = format!(
         "{SETUP}spread python3 './parent pool.py {method}; sent pool.py /usr/bin/python3 pool.py {method}'"
@@ -359,21 +238,13 @@ fn joblib() {
 #[test]
 #[ignore = "long run"]
 fn mpirun() {
-    let script = r#"cat > rank.c <<'END'
-#include <mpi.h>
-#include <stdio.h>
-int main(void) {
-    int rank, sum = 1;
-    MPI_Init(NULL, NULL);
-    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
-    for (int i = 0; i < 20; i++) MPI_Allreduce(MPI_IN_PLACE, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
-    if (rank == 0) printf("%d\n", sum);
-    return MPI_Finalize();
-}
-END
+    let script = concat!(
+        write_files!("spread_safely/", "rank.c"),
+        "
         mpicc rank.c -o rank
         spread rank 'sent rank env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank' mpirun
-        spread mpirun 'sent mpirun env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'"#;
+        spread mpirun 'sent mpirun env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'"
+    );
     check(&["mpirun", "mpicc"], script, &"1048576\n".repeat(2));
 }
 
@@ -416,17 +287,16 @@ fn a_build_server_serves_later_jobs() {
 /// time, so the expected values hold on any machine.
 #[test]
 fn time_includes_usage_on_nodes() {
-    let script = r#"cat > burn.py <<'END'
-import time
-memory = b'x' * (100 << 20)
-while time.process_time() < 0.5: pass
-END
+    let script = concat!(
+        write_files!("spread_safely/", "burn.py"),
+        r#"
         gnu() { /usr/bin/time -f '%U %S %M' "$@" 2>&1 | awk '{ print "wait4", ($1 + $2 > 0.45), ($3 > 100000) }'; }
         keyword() { TIMEFORMAT='%U %S'; { time "$@"; time /bin/true; } 2>&1 | awk '{ print "getrusage", NR, ($1 + $2 > 0.45) }'; }
         export -f gnu keyword
         spread python3 'for how in gnu keyword; do
             sent python3 $how /usr/bin/python3 burn.py; sent python3 $how bash -c "(/usr/bin/python3 burn.py; :); :"
-        done'"#;
+        done'"#
+    );
     check(
         &["time", "python3"],
         script,

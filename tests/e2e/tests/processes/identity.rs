@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 
-use afield_e2e::{Account, Arena, Case, Mode, Place, Process, cases, mask, modes, script};
+use afield_e2e::{Account, Arena, Case, Mode, Place, Process, cases, mask, modes, script, write_files};
 
 /// Shell prelude for testing how tools at home, such as `lsof`, see a guest's files. It starts a Python guest
 /// with pid `$S`, and defines these functions:
@@ -31,19 +31,10 @@ const CHILD: &str = "sleep 100 & S=$!; until grep -qs nanosleep /proc/$S/wchan; 
 /// Script that races a read of a child's `/proc/PID/stat` with the child's `execve`. The child holds a
 /// close-on-exec descriptor inherited from home, so the new program cannot start until the close has reached
 /// home.
-const CLOSED_BY_EXECUTING: &str = r#"printf text > file; $AF python3 -c '
-import mmap, os
-os.set_inheritable(3, False)
-memory = mmap.mmap(3, 4)
-ended = set()
-for round in range(40):
-    child = os.fork()
-    if not child:
-        os.execvp("true", ["true"])
-    with open(f"/proc/{child}/stat") as stat:
-        stat.read()
-    ended.add(os.waitpid(child, 0)[1])
-print(ended, memory[:])' 3<> file"#;
+const CLOSED_BY_EXECUTING: &str = concat!(
+    write_files!("identity/", "closed_by_executing.py"),
+    "printf text > file; $AF python3 closed_by_executing.py 3<> file"
+);
 
 /// Script that opens entries of `/proc/self` with `O_NOFOLLOW` and prints the file mode or error for each.
 const OPENED_WITHOUT_LINKS: &str = script!("identity/opened_without_links.sh");
@@ -84,20 +75,16 @@ os.waitpid(child(lambda: show("the last")), 0)
 
 /// Script that checks that a guest sees changes to process attributes cached on the node. At home, another
 /// process sets one of the guest's resource limits, and a guest's parent exits.
-const CHANGED_BY_HOME: &str = r#"run 'import resource'
+const CHANGED_BY_HOME: &str = concat!(
+    write_files!("identity/", "orphan.py"),
+    r#"run 'import resource'
 see() { run 'print(resource.getrlimit(resource.RLIMIT_NPROC), os.getppid() == int(open("parent").read()), flush=True)'; }
 echo $$ > parent; see; see; prlimit --pid $S --nproc=3500:4000; see; prlimit --pid $S --nproc=3400; see
 cat out; end parent
-cat > orphan.py <<'END'
-import os, time
-def see(): print(os.getppid() == int(open("parent").read()), flush=True)
-see(); see(); open("seen", "w").close()
-while not os.path.exists("gone"): time.sleep(0.01)
-see(); open("done", "w").close()
-END
 sh -c 'echo $$ > parent; $AF python3 orphan.py > said & until [ -e seen ]; do sleep 0.02; done'
 : > gone; until [ -e done ]; do sleep 0.02; done; cat said; rm -f orphan.py parent seen gone done said
-"#;
+"#
+);
 
 cases! {
     names [everywhere]: Case::guest(script!("identity/names.sh"));

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use afield_e2e::{Arena, Mode, require};
+use afield_e2e::{Arena, Mode, require, write_files};
 
 use crate::common::cgroup::Limit;
 
@@ -168,15 +168,13 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
         afield_runner::missing("the kernel lacks NUMA support");
     }
     let mut arena = Arena::with_node(Mode::TCP);
-    let script = r#"mkfifo ready moved
-        /usr/bin/python3 -c 'if True:
-            import ctypes, os
-            SET_MEMPOLICY, MPOL_DEFAULT, MPOL_LOCAL = {"x86_64": 238, "aarch64": 237}[os.uname().machine], 0, 4
-            for mode in MPOL_LOCAL, MPOL_DEFAULT:
-                ctypes.CDLL(None).syscall(SET_MEMPOLICY, mode, None, 0)
-                open("ready", "w").close(); open("moved").read()
-                print(open("/proc/self/numa_maps").read().split()[1])' &
-        for to in node home; do cat ready; afield move $! $to >&2 || echo refused; : > moved; done; wait $!"#;
+    let script = concat!(
+        write_files!("limits/", "numa_policy.py"),
+        "
+        mkfifo ready moved
+        /usr/bin/python3 numa_policy.py &
+        for to in node home; do cat ready; afield move $! $to >&2 || echo refused; : > moved; done; wait $!"
+    );
     assert_eq!(arena.output(script), "local\ndefault\n");
     arena.expect_clean();
 }
