@@ -156,3 +156,17 @@ macro_rules! modes {
     (@mode embedded_no_subids) => { $crate::Mode::EMBEDDED_NO_SUBIDS };
     (@mode embedded_root) => { $crate::Mode::EMBEDDED_ROOT };
 }
+
+/// Generates a module with one test per scenario from each entry `name { scenario: expression; … }`. A failure then
+/// names its scenario, and the others still run.
+#[macro_export]
+macro_rules! variants {
+    ($($(#[doc = $doc:literal])* $name:ident { $($(#[$attribute:meta])* $variant:ident: $body:expr;)+ })*) => { $(
+        $(#[doc = $doc])*
+        mod $name {
+            use super::*;
+
+            $(#[::afield_runner::test] $(#[$attribute])* fn $variant() { $body; })+
+        }
+    )* };
+}

@@ -7,6 +7,7 @@ use afield_e2e::{Arena, Job, Mode, modes, require, script};
 modes! {
     counter in locked_counter_has_no_duplicates [basic];
     mail in messages_stay_in_order_when_receivers_fail [basic];
+    call in a_call_gets_its_receivers_answer [basic];
     sockets in any_language_can_use_a_mailbox;
     services in services_are_found_while_they_run [basic];
 }
@@ -232,22 +233,26 @@ fn counter(mode: Mode) {
 
 fn mail(mode: Mode) {
     let mut arena = Arena::with_node(mode);
-    let printed = prints(
-        &arena,
-        r#"
-        for i in 1 2 3 4 5; do $AFIELD mail send box $i; done
-        $RUN $AFIELD mail receive box
-        $RUN $AFIELD mail receive box -- sh -c 'cat > /dev/null; exit 3'; echo "failed: $?"
-        $AFIELD mail receive --follow --no-wait box; echo "empty: $?"
-        $RUN $AFIELD mail receive sums -- sh -c 'read a b; echo $((a + b))' &
-        $AFIELD mail call sums '20 22'
-        wait
-        $AFIELD mail send --direct --no-wait sums x 2>&1; echo "nobody: $?""#,
-    );
-    assert_eq!(
-        printed,
-        "1failed: 3\n2\n3\n4\n5\nempty: 1\n42\nafield: mailbox sums: the mailbox has no receiver\nnobody: 1\n"
-    );
+    let step = |script| prints(&arena, script);
+
+    step("for i in 1 2 3 4 5; do $AFIELD mail send box $i; done");
+    assert_eq!(step("$RUN $AFIELD mail receive box"), "1");
+    let failure = "$RUN $AFIELD mail receive box -- sh -c 'cat > /dev/null; exit 3'; echo status $?";
+    assert_eq!(step(failure), "status 3\n");
+    let rest = "$AFIELD mail receive --follow --no-wait box; echo status $?";
+    assert_eq!(step(rest), "2\n3\n4\n5\nstatus 1\n");
+    arena.expect_clean();
+}
+
+fn call(mode: Mode) {
+    let mut arena = Arena::with_node(mode);
+    let call = "$RUN $AFIELD mail receive sums -- sh -c 'read a b; echo $((a + b))' &
+        $AFIELD mail call sums '20 22'; wait";
+    assert_eq!(prints(&arena, call), "42\n");
+
+    let send = "$AFIELD mail send --direct --no-wait sums x 2>&1; echo status $?";
+    let refusal = "afield: mailbox sums: the mailbox has no receiver\nstatus 1\n";
+    assert_eq!(prints(&arena, send), refusal);
     arena.expect_clean();
 }
 

@@ -1,6 +1,6 @@
 //! An object whose holders are on several machines, or unknown, is shared or refused, but never copied.
 
-use afield_e2e::{Case, cases, script, write_files};
+use afield_e2e::{Case, cases, script, variants, write_files};
 
 use crate::common::two_nodes;
 
@@ -72,13 +72,11 @@ fn a_checkpoint_that_would_omit_unread_data_is_refused() {
     check("unread afield", "True False\n");
 }
 
-#[test]
-fn an_indirect_path_does_not_reach_the_deputys_descriptor() {
-    let results = "True 2\n95 95\n95 95\n";
-    check(
-        "indirect afield run --on node 2> why; grep -q 'leads indirectly' why && python3 holders.py indirect afield run --on node --read-only /usr",
-        &results.repeat(2),
-    );
+variants! {
+    an_indirect_path_does_not_reach_the_deputys_descriptor {
+        plain: check("indirect afield run --on node 2> why; grep -q 'leads indirectly' why", "True 2\n95 95\n95 95\n");
+        confined: check("indirect afield run --on node --read-only /usr", "True 2\n95 95\n95 95\n");
+    }
 }
 
 #[test]
@@ -94,13 +92,20 @@ fn a_pool_moves_with_its_event_loop() {
     check("pool afield run --on node", &"1 []\n".repeat(3));
 }
 
-#[test]
-fn a_directory_that_cannot_be_shared_is_named() {
-    let script = r#"exec 9< .
-        for option in --stay --read-only=/usr --contain; do
-            afield run $option --on node python3 -c 'import os; os.listdir(9)' 2> why || grep -c 'come home to use a directory' why
-        done"#;
-    two_nodes::check(&["python3"], script, "1\n1\n1\n");
+fn list_inherited_directory(option: &str) {
+    let script = format!(
+        "exec 9< .; afield run {option} --on node python3 -c 'import os; os.listdir(9)' 2> why ||
+            grep -c 'come home to use a directory' why"
+    );
+    two_nodes::check(&["python3"], &script, "1\n");
+}
+
+variants! {
+    a_directory_that_cannot_be_shared_is_named {
+        staying: list_inherited_directory("--stay");
+        confined: list_inherited_directory("--read-only=/usr");
+        contained: list_inherited_directory("--contain");
+    }
 }
 
 #[test]
@@ -108,28 +113,32 @@ fn another_jobs_queued_descriptors_obstruct_nothing() {
     check("stranger afield run --on node", "b'one'\nb'two'\n");
 }
 
-#[test]
-fn restored_processes_share_what_they_shared() {
-    let script = r#"
-        save() {
-            touch go; python3 restored.py $1 9< /usr > native; rm go ready
-            { $launcher python3 restored.py $1 < /dev/null > out 2> errors & } 9< /usr
-            until [ -e ready ]; do sleep 0.02; done
-            afield checkpoint --exit -o image $! > why 2>&1 || cat why
-            wait $! 2> /dev/null || touch go
-        }
-        compare() { : > out; afield restore "$@" image 2> why || cat why; diff native out && echo same; }
-        for launcher in env 'afield run --portable --on node'; do
-            save empty; compare --force --on node2
-            save watch; compare
-        done
-        : > out; afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
-        test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out"#;
+/// Runs `commands`, which use the functions of `restored.sh`.
+fn restored(commands: &str, expected: &str) {
+    let (program, functions) = (
+        write_files!("holders/", "restored.py"),
+        script!("holders/restored.sh"),
+    );
     two_nodes::check(
         &["python3"],
-        &[write_files!("holders/", "restored.py"), script].concat(),
-        "same\nsame\nsame\nsame\n1\n3\n",
+        &format!("{program}{functions}\n{commands}"),
+        expected,
     );
+}
+
+variants! {
+    restored_processes_share_what_they_shared {
+        empty_epoll_from_home: restored("save empty env; compare --force --on node2", "");
+        empty_epoll_from_a_node: restored("save empty afield run --portable --on node; compare --force --on node2", "");
+        used_epoll_from_home: restored("save watch env; compare", "");
+        used_epoll_from_a_node: restored("save watch afield run --portable --on node; compare", "");
+        used_epoll_reaches_a_node_only_by_force: restored(
+            "save watch afield run --portable --on node; : > out
+            afield restore --on node2 image 2> why || grep -c 'share an epoll instance.*--force' why
+            test ! -s out && afield restore --force --on node2 image 2> why && wc -l < out",
+            "1\n3\n",
+        );
+    }
 }
 
 #[test]
@@ -147,35 +156,37 @@ fn a_directorys_lock_follows_its_holder() {
     check("carried afield run --portable --on node", "0\n0\n");
 }
 
-#[test]
-fn a_contained_job_shares_an_inherited_directory() {
-    check("inherited afield run --contain --on node
-        python3 holders.py flags 9< . > native; python3 holders.py flags afield run --contain --on node 9< . | diff native -", "0\n0\n0\n");
+variants! {
+    a_contained_job_shares_an_inherited_directory {
+        lock: check("inherited afield run --contain --on node", "0\n0\n0\n");
+        flags: check("flags 9< . > native; python3 holders.py flags afield run --contain --on node 9< . | diff native -", "");
+    }
 }
 
-#[test]
-fn a_checkpoint_keeps_a_directory_that_is_open_at_home() {
-    let script = concat!(
+/// Runs `commands`, which use the functions of `family.sh`. A restored job prints whether the directory's offset is
+/// still 0, and whether the directory is unlocked.
+fn family(commands: &str, expected: &str) {
+    let (program, functions) = (
         write_files!("holders/", "family.py"),
-        r#"
-        mkdir d
-        start() { rm -f go child; "$@" < /dev/null > out 2> errors & until [ -L child ]; do sleep 0.02; done; }
-        save() { afield checkpoint --exit -o image $! > why 2>&1 || cat why; wait $! 2> /dev/null || touch go; }
-        restore() { for option in '' --on=node2; do : > out; afield restore $option image 2> why || cat why; cat out; done; }
-
-        start python3 family.py 9< d; afield move $(readlink child) node > why; save; restore
-        { flock 9; start afield run --portable --on node python3 family.py; } 9< d; save; restore
-        start python3 family.py signals 9< d; afield checkpoint -o image $! 2> why || grep -c 'instance shared with another' why
-        touch go; wait $!
-        start python3 family.py poll 9< d; afield move $(readlink child) node > why
-        afield checkpoint -o image $! 2> why || grep -c 'epoll instance.*move it home' why
-        touch go; wait $!"#
+        script!("holders/family.sh"),
     );
     two_nodes::check(
         &["python3"],
-        script,
-        "False True\nFalse True\nFalse False\nFalse False\n1\n1\n",
+        &format!("{program}{functions}\n{commands}"),
+        expected,
     );
+}
+
+variants! {
+    a_checkpoint_keeps_a_directory_that_is_open_at_home {
+        with_its_offset: family("start python3 family.py 9< d; move_child; save; restore", &"False True\n".repeat(2));
+        with_its_lock: family(
+            "{ flock 9; start afield run --portable --on node python3 family.py; } 9< d; save; restore",
+            &"False False\n".repeat(2),
+        );
+        unless_a_signalfd_is_polled: family("start python3 family.py signals 9< d; is_refused 'instance shared with another'", "1\n");
+        unless_an_epoll_instance_is_split: family("start python3 family.py poll 9< d; move_child; is_refused 'epoll instance.*move it home'", "1\n");
+    }
 }
 
 #[test]
@@ -183,26 +194,25 @@ fn memory_that_a_hidden_process_shares_stays_at_home() {
     check("hidden afield", "True\nTrue\n3\n");
 }
 
-#[test]
-fn a_restored_socket_keeps_its_options_or_the_loss_is_named() {
-    let commands = r#"
-        save() {
-            rm -f ready go image; "$@" < /dev/null > out 2> errors &
-            until [ -e ready -o -s errors ]; do sleep 0.02; done
-            afield checkpoint -o image $! 2>&1 | grep -oE 'multicast|packet filter' || echo $?
-            touch go; wait $!; cat out errors; : > out
-        }
-        for launcher in env 'afield run --portable --on node'; do
-            save $launcher python3 options.py
-            afield restore --on node2 image 2> why || cat why
-            cat out
-        done
-        save python3 options.py filter; test ! -e image"#;
+/// Runs `commands`, which use the functions of `options.sh`.
+fn socket_options(commands: &str, expected: &str) {
+    let (program, functions) = (
+        write_files!("holders/", "options.py"),
+        script!("holders/options.sh"),
+    );
     two_nodes::check(
         &["python3"],
-        &[write_files!("holders/", "options.py"), commands].concat(),
-        &("multicast\n[] 30000\n[] 30000\n".repeat(2) + "packet filter\n125\n[] 30000\n"),
+        &format!("{program}{functions}\n{commands}"),
+        expected,
     );
+}
+
+variants! {
+    a_restored_socket_keeps_its_options_or_the_loss_is_named {
+        from_home: socket_options("save env python3 options.py; restore", "multicast\n[] 30000\n[] 30000\n");
+        from_a_node: socket_options("save afield run --portable --on node python3 options.py; restore", "multicast\n[] 30000\n[] 30000\n");
+        a_filter_is_refused: socket_options("save python3 options.py filter; test ! -e image", "packet filter\n125\n[] 30000\n");
+    }
 }
 
 #[test]

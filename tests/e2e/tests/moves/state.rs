@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
-use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds, write_files};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds, variants, write_files};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::two_nodes;
@@ -211,14 +211,19 @@ fn queued_descriptors_leave_home_only_if_they_work_on_a_node() {
     two_nodes::check(&["python3"], script, "refused\n1\nmoved\ntext. 5\n");
 }
 
-/// A server such as tmux collects messages and connections with descriptors while it is stopped for a move.
-#[test]
-fn queued_descriptors_of_a_busy_server_do_not_prevent_a_move() {
-    let script = concat!(
-        write_files!("state/", "busy_server.py"),
-        "for kind in STREAM DGRAM SEQPACKET; do /usr/bin/python3 busy_server.py $kind; done"
-    );
-    two_nodes::check(&["python3"], script, &"1 2 3 4\n".repeat(3));
+fn move_busy_server(socket_type: &str) {
+    let program = write_files!("state/", "busy_server.py");
+    let script = format!("{program}/usr/bin/python3 busy_server.py {socket_type}");
+    two_nodes::check(&["python3"], &script, "1 2 3 4\n");
+}
+
+variants! {
+    /// A server such as tmux collects messages and connections with descriptors while it is stopped for a move.
+    queued_descriptors_of_a_busy_server_do_not_prevent_a_move {
+        stream: move_busy_server("STREAM");
+        dgram: move_busy_server("DGRAM");
+        seqpacket: move_busy_server("SEQPACKET");
+    }
 }
 
 #[test]

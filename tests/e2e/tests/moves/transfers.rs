@@ -1,6 +1,6 @@
 //! No stop by afield cuts a write or a large read short.
 
-use afield_e2e::write_files;
+use afield_e2e::{variants, write_files};
 
 use crate::common::two_nodes;
 
@@ -23,12 +23,16 @@ fn a_transfer_continues_after_each_move() {
     );
 }
 
-#[test]
-fn a_transfer_continues_after_a_freeze() {
-    let commands = "for launcher in env 'afield run --on node'; do
-            python3 transfers.py \"$launcher\" 'afield freeze $p && afield thaw $p'{,}
-        done";
-    check(commands, "status 0\nstatus 0\n");
+fn freeze_twice(launcher: &str) {
+    let commands = format!("python3 transfers.py '{launcher}' 'afield freeze $p && afield thaw $p'{{,}}");
+    check(&commands, "status 0\n");
+}
+
+variants! {
+    a_transfer_continues_after_a_freeze {
+        at_home: freeze_twice("env");
+        on_a_node: freeze_twice("afield run --on node");
+    }
 }
 
 #[test]
@@ -40,18 +44,24 @@ fn an_ignored_signal_ends_no_transfer_under_a_file_size_limit() {
     check(commands, "2000000\n");
 }
 
-#[test]
-fn a_restored_pipeline_completes_its_write() {
-    let commands = r#"
-        for launcher in env 'afield run --portable --on node'; do
-            $launcher python3 pipeline.py < /dev/null > out 2> errors &
-            until [ -e ready ]; do sleep 0.02; done
-            afield checkpoint -o image $! > why 2>&1 || cat why
-            touch go; wait $!; cat out; : > out
-            afield restore --on node2 image 2> why || cat why
-            cat out; rm -r ready go
-        done"#;
-    check(commands, &"2000000 0\n".repeat(4));
+/// The original and the restored pipeline each print their count and status.
+fn restore_pipeline(launcher: &str) {
+    let commands = format!(
+        "{launcher} python3 pipeline.py < /dev/null > out 2> errors &
+        until [ -e ready ]; do sleep 0.02; done
+        afield checkpoint -o image $! > why 2>&1 || cat why
+        touch go; wait $!; cat out; : > out
+        afield restore --on node2 image 2> why || cat why
+        cat out"
+    );
+    check(&commands, &"2000000 0\n".repeat(2));
+}
+
+variants! {
+    a_restored_pipeline_completes_its_write {
+        from_home: restore_pipeline("env");
+        from_a_node: restore_pipeline("afield run --portable --on node");
+    }
 }
 
 #[test]
@@ -111,15 +121,23 @@ fn a_contained_parent_does_not_see_a_freeze() {
     check(commands, "0 True True\n");
 }
 
-#[test]
-fn a_write_that_loses_its_reader_raises_sigpipe() {
-    let commands = r#"for launcher in env 'afield run --on node'; do
-            for action in signal.SIG_DFL signal.SIG_IGN 'lambda *_: os.write(2, b"caught ")'; do
-                $launcher python3 -c "import os, signal; signal.signal(signal.SIGPIPE, $action); assert os.write(1, bytes(9_000_000)) < 9_000_000" |
-                    head -c 1 > /dev/null && echo 0 || echo $?
-            done 2>&1
-        done"#;
-    check(commands, &"141\n0\ncaught 0\n".repeat(2));
+/// Runs `lost_reader.py` natively and on a node.
+fn lose_reader(disposition: &str, expected: &str) {
+    let commands = format!(
+        "{}for launcher in env 'afield run --on node'; do
+            $launcher python3 lost_reader.py {disposition} | head -c 1 > /dev/null && echo 0 || echo $?
+        done 2>&1",
+        write_files!("transfers/", "lost_reader.py")
+    );
+    check(&commands, &expected.repeat(2));
+}
+
+variants! {
+    a_write_that_loses_its_reader_raises_sigpipe {
+        by_default: lose_reader("default", "141\n");
+        ignored: lose_reader("ignored", "0\n");
+        caught: lose_reader("caught", "caught 0\n");
+    }
 }
 
 #[test]

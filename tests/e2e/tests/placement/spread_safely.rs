@@ -1,6 +1,6 @@
 //! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
-use afield_e2e::{script, write_files};
+use afield_e2e::{script, variants, write_files};
 
 use crate::common::two_nodes::check;
 
@@ -56,10 +56,16 @@ const LATE_WRITER: &str = concat!(
 "
 );
 
-#[test]
-fn a_reader_follows_a_writer_that_starts_later() {
-    let script = r#"for how in futex brief; do spread worker "sent worker late $how" rm,truncate,cat; done"#;
-    check(&["python3"], &format!("{LATE_WRITER}{script}"), "7\n7\n");
+fn start_writer_late(how: &str) {
+    let script = format!("{LATE_WRITER}spread worker 'sent worker late {how}' rm,truncate,cat");
+    check(&["python3"], &script, "7\n");
+}
+
+variants! {
+    a_reader_follows_a_writer_that_starts_later {
+        futex: start_writer_late("futex");
+        brief: start_writer_late("brief");
+    }
 }
 
 /// The reader runs long enough to be checked for writers twice.
@@ -99,23 +105,25 @@ fn a_program_that_comes_home_frees_its_node() {
     check(&["python3"], script, "1\n");
 }
 
-#[test]
-fn a_memfd_is_passed_at_home_unless_it_is_sealed() {
-    let script = concat!(
-        write_files!("spread_safely/", "sender.py", "receiver.py"),
-        r#"
-        ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker
-        for kind in sealed immovable plain; do
-            cp sender.py $kind
-            spread worker "sent worker ./parent receiver.py $kind" 2> errors
-            echo $(afield log | grep -c 'shared memory is possible only there') $(grep -c 'not atomic' errors)
-        done"#
+/// Passes a memfd from a worker to its parent, which prints the worker's status and the file's byte.
+fn pass_memfd(kind: &str, byte: u8, returns: u32, warnings: u32) {
+    let script = format!(
+        "{}ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cp sender.py {kind}
+        spread worker 'sent worker ./parent receiver.py {kind}' 2> errors
+        echo returns $(afield log | grep -c 'shared memory is possible only there')
+        echo warnings $(grep -c 'not atomic' errors)",
+        write_files!("spread_safely/", "sender.py", "receiver.py")
     );
-    check(
-        &["python3"],
-        script,
-        "sealed 0 1\n0 0\nimmovable 0 1\n0 1\nplain 0 4\n1 0\n",
-    );
+    let expected = format!("{kind} 0 {byte}\nreturns {returns}\nwarnings {warnings}\n");
+    check(&["python3"], &script, &expected);
+}
+
+variants! {
+    a_memfd_is_passed_at_home_unless_it_is_sealed {
+        sealed: pass_memfd("sealed", 1, 0, 0);
+        immovable: pass_memfd("immovable", 1, 0, 1);
+        plain: pass_memfd("plain", 4, 1, 0);
+    }
 }
 
 #[test]
@@ -143,25 +151,26 @@ fn verbose_says_why_a_moved_process_cannot_come_home() {
     check(&["python3"], script, "1\n");
 }
 
-#[test]
-fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
-    let script = concat!(
-        write_files!("spread_safely/", "pair.py"),
-        "
-        ln -s /usr/bin/python3 parent
-        mkfifo started moved
-        try() {
-            spread nothing './parent pair.py | grep .' &
-            read parent child < started
-            for move in $1; do name=${move%:*}; afield move ${!name} ${move#*:} > /dev/null; done
-            echo $2 > moved; wait $!
-        }
-        try parent:node
-        try 'parent:node child:node2'
-        try 'child:node parent:node2'
-        try 'child:node parent:node2' fork"
+/// Makes `moves`, each `PROCESS:NODE`, and then sends `order` to the parent.
+fn open_semaphore_after(moves: &str, order: &str) {
+    let script = format!(
+        "{}ln -s /usr/bin/python3 parent; mkfifo started moved
+        spread nothing './parent pair.py | grep .' &
+        read parent child < started
+        for move in {moves}; do name=${{move%:*}}; afield move ${{!name}} ${{move#*:}} > /dev/null; done
+        echo {order} > moved; wait $!",
+        write_files!("spread_safely/", "pair.py")
     );
-    check(&["python3"], script, &"True\n".repeat(4));
+    check(&["python3"], &script, "True\n");
+}
+
+variants! {
+    a_moved_parent_returns_when_its_child_opens_its_semaphore {
+        child_at_home: open_semaphore_after("parent:node", "");
+        parent_moves_first: open_semaphore_after("parent:node child:node2", "");
+        child_moves_first: open_semaphore_after("child:node parent:node2", "");
+        parent_forks: open_semaphore_after("child:node parent:node2", "fork");
+    }
 }
 
 /// Overloads home with programs that map shared memory, until rebalancing has tried to move one of them.
@@ -283,25 +292,25 @@ fn a_build_server_serves_later_jobs() {
     check(&["sccache", "gcc", "ss"], script, "1\n");
 }
 
-/// `time` includes the CPU time and memory used on nodes. The program runs until it has used a fixed CPU
-/// time, so the expected values hold on any machine.
-#[test]
-fn time_includes_usage_on_nodes() {
-    let script = concat!(
+fn timed(how: &str, expected: &str) {
+    let (program, script) = (
         write_files!("spread_safely/", "burn.py"),
-        r#"
-        gnu() { /usr/bin/time -f '%U %S %M' "$@" 2>&1 | awk '{ print "wait4", ($1 + $2 > 0.45), ($3 > 100000) }'; }
-        keyword() { TIMEFORMAT='%U %S'; { time "$@"; time /bin/true; } 2>&1 | awk '{ print "getrusage", NR, ($1 + $2 > 0.45) }'; }
-        export -f gnu keyword
-        spread python3 'for how in gnu keyword; do
-            sent python3 $how /usr/bin/python3 burn.py; sent python3 $how bash -c "(/usr/bin/python3 burn.py; :); :"
-        done'"#
+        script!("spread_safely/timed.sh"),
     );
     check(
         &["time", "python3"],
-        script,
-        &("wait4 1 1\n".repeat(2) + &"getrusage 1 1\ngetrusage 2 0\n".repeat(2)),
+        &format!("{program}how={how}\n{script}"),
+        &expected.repeat(2),
     );
+}
+
+variants! {
+    /// `time` includes the CPU time and memory used on nodes. The program runs until it has used a fixed CPU
+    /// time, so the expected values hold on any machine.
+    time_includes_usage_on_nodes {
+        wait4: timed("gnu", "cpu 1 memory 1\n");
+        getrusage: timed("keyword", "cpu 1\nnext 0\n");
+    }
 }
 
 /// `time` counts the CPU time used before a migration exactly once. The upper bound is relative to the
