@@ -6,7 +6,7 @@
 //! ```text
 //! cargo test --test e2e            # the cases that need neither root nor packages
 //! tests/run applications::         # a subject
-//! tests/run shell::                # a file
+//! tests/run shell::                # one of its files
 //! tests/run shell::pipeline::      # one case
 //! tests/long shell::               # the long run: all modes, and many more rounds
 //! ```

@@ -1,11 +1,11 @@
-//! Jobs with `--contain`. Tests of other families run in this way too, under names that begin with `contained::`.
+//! Jobs with `--contain`. Tests of other subjects run in this way too, under names that begin with `contained::`.
 
 mod callers;
 mod services;
 
 use afield_e2e::{Arena, Case, Ended, Mode, Pair, Session, cases, modes, require, script};
 
-/// The tests of other families that also run contained, by the start of their names.
+/// The tests of other subjects that also run contained, by the start of their names.
 const SHARED: &[&str] = &[
     "files::coherence::",
     "security::lending::root_",
