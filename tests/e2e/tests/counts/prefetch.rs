@@ -10,11 +10,11 @@ use afield_e2e::{Arena, Job, Mode, modes, require, write_files};
 use serde_json::Value;
 
 modes! {
-    cold [remote]: |mode| run(mode, cold);
+    cold [remote]: |mode| run_in_arena(Arena::undisturbed(mode), cold);
     changed [remote]: |mode| run(mode, changed);
     filled [remote]: |mode| run(mode, filled);
     long_trace [remote]: |mode| run(mode, long_trace);
-    large_trace [remote]: |mode| run(mode, large_trace);
+    large_trace [remote]: |mode| run_in_arena(Arena::undisturbed(mode), large_trace);
     new_files [remote]: |mode| run(mode, new_files);
     huge [long_remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, |_| {}));
@@ -24,8 +24,11 @@ modes! {
 }
 
 fn run(mode: Mode, test_of: fn(&mut Arena)) {
+    run_in_arena(Arena::new(mode), test_of);
+}
+
+fn run_in_arena(mut arena: Arena, test_of: fn(&mut Arena)) {
     require(&["gcc", "python3"]);
-    let mut arena = Arena::new(mode);
     test_of(&mut arena);
     arena.expect_clean();
 }
