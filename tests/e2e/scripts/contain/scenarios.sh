@@ -47,7 +47,7 @@ fcntl.lockf(file, fcntl.LOCK_EX)
 for _ in range(20):
     os.system("bash -c :")
     os.makedirs("__pycache__", exist_ok=True)'
-    count_waits 'tty|database|pycache' > count
+    count_waits "tty|$PWD/(database|__pycache__)" > count
     (($(< count) > 0 && $(< count) < 10))
 }
 
