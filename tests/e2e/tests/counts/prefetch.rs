@@ -33,9 +33,6 @@ fn run_in_arena(mut arena: Arena, test_of: fn(&mut Arena)) {
     arena.expect_clean();
 }
 
-/// How long a file must be unmodified before its contents are prefetched.
-const QUIET: Duration = Duration::from_secs(11);
-
 /// Test commands, each with two limits on round trips when the node's cache is empty. The first limit is for
 /// the command's first run ever, and the second for later runs. Only cache misses and revalidations count.
 const PROGRAMS: &[(&[&str], u64, u64)] = &[
@@ -120,7 +117,7 @@ fn large_trace(arena: &mut Arena) {
     assert!(count <= 64, "{:#}", explained["all"]);
 }
 
-/// How long an entry must be unchanged before a prefetched listing includes its attributes.
+/// How long a file must be unchanged before home prefetches it.
 const SETTLED: Duration = Duration::from_secs(3);
 
 /// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
@@ -225,7 +222,7 @@ fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
 fn huge(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("truncate -s 5G big; printf end >> big");
-    std::thread::sleep(QUIET);
+    std::thread::sleep(SETTLED);
     for _ in 0..3 {
         count_misses(arena, &["sh", "-c", "[ \"$(tail -c 3 big)\" = end ]"]);
     }
