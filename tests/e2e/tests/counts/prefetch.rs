@@ -6,15 +6,15 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, modes, require};
+use afield_e2e::{Arena, Job, Mode, modes, require, write_files};
 use serde_json::Value;
 
 modes! {
-    cold [remote]: |mode| run(mode, cold);
+    cold [remote]: |mode| run_in_arena(Arena::undisturbed(mode), cold);
     changed [remote]: |mode| run(mode, changed);
     filled [remote]: |mode| run(mode, filled);
     long_trace [remote]: |mode| run(mode, long_trace);
-    large_trace [remote]: |mode| run(mode, large_trace);
+    large_trace [remote]: |mode| run_in_arena(Arena::undisturbed(mode), large_trace);
     new_files [remote]: |mode| run(mode, new_files);
     huge [long_remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, |_| {}));
@@ -24,14 +24,14 @@ modes! {
 }
 
 fn run(mode: Mode, test_of: fn(&mut Arena)) {
+    run_in_arena(Arena::new(mode), test_of);
+}
+
+fn run_in_arena(mut arena: Arena, test_of: fn(&mut Arena)) {
     require(&["gcc", "python3"]);
-    let mut arena = Arena::new(mode);
     test_of(&mut arena);
     arena.expect_clean();
 }
-
-/// How long a file must be unmodified before its contents are prefetched.
-const QUIET: Duration = Duration::from_secs(11);
 
 /// Test commands, each with two limits on round trips when the node's cache is empty. The first limit is for
 /// the command's first run ever, and the second for later runs. Only cache misses and revalidations count.
@@ -51,9 +51,7 @@ fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
 #[track_caller]
 fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments.extend(words.iter().map(Into::into));
+        let mut job = arena.guest(words, Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         job.environment.push((name.into(), value.into()));
         job
@@ -61,9 +59,7 @@ fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str
     let running = arena.start(&job(program));
     let pid = running.pid().to_string();
     running.wait().expect_exit(0);
-    let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-    explained.expect_exit(0);
-    let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+    let explained = arena.json(&["explain", "--json", &pid]);
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
     let of = |cause: &str| {
         explained["all"]["causes"][cause]["trips"]
@@ -121,7 +117,7 @@ fn large_trace(arena: &mut Arena) {
     assert!(count <= 64, "{:#}", explained["all"]);
 }
 
-/// How long an entry must be unchanged before a prefetched listing includes its attributes.
+/// How long a file must be unchanged before home prefetches it.
 const SETTLED: Duration = Duration::from_secs(3);
 
 /// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
@@ -226,7 +222,7 @@ fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
 fn huge(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("truncate -s 5G big; printf end >> big");
-    std::thread::sleep(QUIET);
+    std::thread::sleep(SETTLED);
     for _ in 0..3 {
         count_misses(arena, &["sh", "-c", "[ \"$(tail -c 3 big)\" = end ]"]);
     }
@@ -236,18 +232,14 @@ fn huge(arena: &mut Arena) {
 fn small_writes(arena: &mut Arena) {
     const WRITES: u64 = 20_000;
     arena.start_node();
-    let mut job = Job::new(Duration::from_secs(60));
-    job.arguments = arena.prefix();
     let script = format!(
         "import os\nfd = os.open('f', os.O_WRONLY | os.O_CREAT)\nfor i in range({WRITES}): os.write(fd, b'%07d' % i)"
     );
-    job.arguments.extend(["python3", "-c", &script].map(Into::into));
+    let job = arena.guest(&["python3", "-c", &script], Duration::from_secs(60));
     arena.run(&job).expect_exit(0);
     let all: String = (0..WRITES).map(|number| format!("{number:07}")).collect();
     assert!(fs::read_to_string(arena.work().join("f")).is_ok_and(|text| text == all));
-    let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
-    links.expect_exit(0);
-    let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
+    let links = arena.json(&["ps", "--links", "--json"]);
     let frames = links[0]["frames_in"].as_u64().expect("a count");
     assert!(frames < WRITES / 2, "{frames} frames for {WRITES} writes");
     arena.run(&arena.afield(&["agent", "stop"])).expect_exit(0);
@@ -278,10 +270,7 @@ fn changed(arena: &mut Arena) {
     // The first run trains the prefetcher and the second uses it. In the third, the prefetched files change
     // before use.
     for (change, seen) in [("", before), ("", before), (CHANGE, after)] {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments
-            .extend(["./shell", "-c", ". ./look 3< to"].map(Into::into));
+        let mut job = arena.guest(&["./shell", "-c", ". ./look 3< to"], Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let go = File::options()
             .read(true)
@@ -307,22 +296,7 @@ const CHANGE: &str = "echo more > written; echo other > new; mv new replaced; rm
 
 /// Sets up a Python program that creates a directory and fills it with files. The program inspects the
 /// directory before and after a process at home changes the entries.
-const FILL: &str = r#"
-mkfifo to; cat > fill.py <<'END'
-import os
-def see(): print(*(name + '+' * os.path.exists('made/' + name) for name in ('home', 'a7', 'b7', 'b8', 'new')), flush=True)
-os.mkdir('made'); os.mkdir('made/in')
-for i in range(200):
-    with open(f'made/a{i}', 'x') as file: file.write('text')
-    os.stat(f'made/a{i}')
-    os.rename(f'made/a{i}', f'made/b{i}')
-    os.stat(f'made/b{i}')
-see(); print(len(os.listdir('made')), flush=True)
-open('to').read()
-see(); open('made/a7', 'x').close(); os.rename('made/b8', 'made/in/b8'); see()
-print(len(os.listdir('made')), os.listdir('made/in'), 'done', flush=True)
-END
-"#;
+const FILL: &str = concat!(write_files!("counts/prefetch/", "fill.py"), "mkfifo to");
 
 /// Filling a new directory needs no lookups at home. A guest has just created the directory, so the node
 /// knows which names exist. The guest must still see files that home adds there.
@@ -331,9 +305,7 @@ fn filled(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(FILL);
     for _ in 0..2 {
-        let mut job = Job::new(Duration::from_secs(60));
-        job.arguments = arena.prefix();
-        job.arguments.extend(["python3", "fill.py"].map(Into::into));
+        let mut job = arena.guest(&["python3", "fill.py"], Duration::from_secs(60));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
         let mut running = arena.start(&job);
         running.until_output("201\n");
@@ -346,9 +318,7 @@ fn filled(arena: &mut Arena) {
             outcome.output(),
             "home a7 b7+ b8+ new\n201\nhome+ a7 b7 b8+ new+\nhome+ a7+ b7 b8 new+\n202 ['b8'] done\n"
         );
-        let explained = arena.run(&arena.afield(&["explain", "--json", &pid]));
-        explained.expect_exit(0);
-        let explained: Value = serde_json::from_slice(&explained.stdout).expect("JSON");
+        let explained = arena.json(&["explain", "--json", &pid]);
         let trips = |cause: &str| {
             explained["all"]["causes"][cause]["trips"]
                 .as_u64()

@@ -1,0 +1,159 @@
+//! Checks that `afield bench` reports its figures and baselines, and cleans up afterwards.
+
+use std::path::Path;
+use std::time::Duration;
+
+use afield_e2e::{Arena, Mode, require};
+use serde_json::Value;
+
+/// Runs `afield bench files` with `options` and checks that it also measures native and sshfs access.
+fn compares(options: &[&str]) {
+    // The benchmark mounts sshfs and switches users, which needs root.
+    let mode = Mode::EMBEDDED_ROOT;
+    let tools = &[
+        "git",
+        "fusermount3",
+        "setpriv",
+        "sshfs",
+        "ssh",
+        "ssh-keygen",
+        "sshd",
+    ];
+    require(tools);
+    if !Path::new("/dev/fuse").exists() {
+        afield_runner::missing("needs /dev/fuse");
+    }
+    let mut arena = Arena::new(mode);
+    let mut job = arena.afield(&["bench", "--json", "--runs", "1"]);
+    job.arguments
+        .extend(options.iter().chain(&["status"]).map(Into::into));
+    // Other tests compare mount tables and rely on caches, both of which the sshfs mount would change.
+    let keeps_mounts =
+        r#"before=$(grep -c sshfs /proc/mounts); "$@" && test "$(grep -c sshfs /proc/mounts)" = $before"#;
+    job.arguments.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-c", keeps_mounts, "sh"].map(Into::into),
+    );
+    job.timeout = Duration::from_secs(120);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+    assert_eq!(String::from_utf8_lossy(&outcome.stderr), "");
+    let figures: Value = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let floors = figures[0]["floors"].as_array().expect("an array");
+    let what: Vec<_> = floors.iter().map(|floor| floor["what"].as_str()).collect();
+    assert_eq!(what, [Some("native"), Some("sshfs")]);
+    assert!(
+        floors.iter().all(|floor| floor["value"].as_f64() > Some(0.0)),
+        "{figures}"
+    );
+    // No process or directory may remain.
+    arena.expect_clean();
+}
+
+#[test]
+#[ignore = "long run"]
+fn files_near() {
+    compares(&[]);
+}
+
+#[test]
+#[ignore = "long run"]
+fn files_far() {
+    compares(&["--delay", "2"]);
+}
+
+/// Each way to run a build gets a figure, and all of its programs are counted.
+#[test]
+#[ignore = "long run"]
+fn capacity() {
+    // The benchmark creates network namespaces and cgroups.
+    let mode = Mode::EMBEDDED_ROOT;
+    require(&["gcc", "make", "ip"]);
+    let arena = Arena::new(mode);
+    let mut job = arena.afield(&["bench", "capacity", "--json", "--trial"]);
+    job.arguments
+        .extend(["--tools=gcc", "--cpus=1", "--contenders=afield"].map(Into::into));
+    job.timeout = Duration::from_secs(120);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let figures: Vec<Value> = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let runs = Vec::from_iter(
+        figures
+            .iter()
+            .map(|figure| format!("{} {}", figure["run"], figure["ids"]).replace('"', "")),
+    );
+    assert_eq!(runs, ["spread with", "on with", "spread without", "on without"]);
+    for figure in &figures {
+        let number = |key: &str| figure[key].as_f64().expect("a number");
+        assert_eq!(number("programs") + number("programs_at_home"), 3.0, "{figure:#}");
+
+        let parts = figure["serial_parts"].as_array().expect("an array");
+        assert!(parts.iter().any(|part| part["name"] == "tracer"), "{figure:#}");
+        let busiest = parts[0]["ms"].as_f64().expect("a number");
+        assert!((number("projected_fills") * busiest - number("guests_ms")).abs() < 0.01);
+        assert!(number("projected_node_fills") >= number("projected_fills"));
+    }
+}
+
+#[test]
+#[ignore = "long run"]
+fn laptop() {
+    require(&["ip", "ssh", "ssh-keygen", "sshd", "bash"]);
+    let arena = Arena::new(Mode::EMBEDDED_ROOT);
+    let mut job = arena.afield(&["bench", "laptop", "--json", "--percent=5", "--rows=idle,write"]);
+    job.timeout = Duration::from_secs(120);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let figures: Vec<Value> = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let rows = Vec::from_iter(figures.iter().map(|figure| figure["row"].clone()));
+    assert_eq!(rows, ["idle", "write", "write", "write"]);
+    for tool in ["afield", "ssh"] {
+        assert!(
+            figures.iter().all(|figure| figure[tool].as_f64() > Some(0.0)),
+            "{figures:#?}"
+        );
+    }
+}
+
+/// The benchmark waits for a workload that is stopped, and gets its signal repeatedly.
+#[test]
+fn a_signal_leaves_no_processes_or_files() {
+    const SCRIPT: &str = r#"set -e; top=$(mktemp -d)
+        TMPDIR=$top "$0" bench move --delay 0 --runs 1000 & bench=$!
+        until kill -STOP $(pgrep -P $bench -f bench-hold) 2> /dev/null; do kill -0 $bench; sleep 0.05; done
+        while kill $bench; do sleep 0.05; done
+        rmdir "$top"
+        while grep -qsxz "TMPDIR=$top" /proc/[0-9]*/environ; do sleep 0.05; done"#;
+
+    require(&["bash", "pgrep"]);
+    let arena = Arena::new(Mode::EMBEDDED);
+    let mut job = afield_e2e::Job::new(Duration::from_secs(60));
+    job.arguments = ["bash", "-c", SCRIPT].map(Into::into).to_vec();
+    job.arguments.push(arena.bin().join("afield").into());
+    arena.run(&job).expect_exit(0);
+}
+
+/// An ordinary user can count round trips, and gets a list of the missing tools.
+#[test]
+fn trips() {
+    require(&["gcc"]);
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    arena.prepare("mkdir bin; for tool in as gcc mkdir sh true; do ln -s $(which $tool) bin; done");
+    let mut job = arena.afield(&["bench", "trips", "--json", "--delay=0", "--tools=gcc,jest"]);
+    job.environment
+        .push(("PATH".into(), arena.work().join("bin").into()));
+    job.timeout = Duration::from_secs(120);
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+
+    let messages = String::from_utf8_lossy(&outcome.stderr);
+    assert!(messages.contains("jest is not installed"), "{messages}");
+    let figures: Value = serde_json::from_slice(&outcome.stdout).expect("JSON");
+    let count = |state: &str, what: &str| figures[0][state][what].as_u64().expect("a count");
+    for what in ["waits", "bytes_to_node"] {
+        assert!(count("cold", what) > count("warm", what), "{figures:#}");
+    }
+    arena.expect_clean();
+}
