@@ -25,14 +25,14 @@ use afield_abi::fuse::{
 };
 use afield_fuse_device::tables::HashMap;
 use afield_link::deferred::ASSIGNED;
-use afield_linux::{Errno, Limit};
+use afield_linux::{Errno, Limit, Timer};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::request::{Request, data_reply};
 
 /// How long a write-behind lease from home lasts. During the lease, a guest's writes to the file may return
 /// before home has executed them.
-const LEASE_DURATION: Duration = Duration::from_secs(2);
+const LEASE_DURATION: Timer = Timer::new("write-leases", Duration::from_secs(2), Duration::from_millis(300));
 
 /// The node asks to renew a write-behind lease when less than this time remains. During the lease, a guest's
 /// writes to the file may return before home has executed them.
@@ -214,7 +214,7 @@ impl WriteBehind {
                 .get_mut(&handle)
                 .and_then(|file| file.lease_until.as_mut())
             {
-                *lease = now + LEASE_DURATION;
+                *lease = now + LEASE_DURATION.get();
             }
         } else {
             for lease in self
@@ -236,7 +236,7 @@ impl WriteBehind {
         let entry = self.inodes.entry(inode).or_default();
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
-        let lease = may.then(|| now + LEASE_DURATION);
+        let lease = may.then(|| now + LEASE_DURATION.get());
         let file = File {
             inode,
             lease_until: lease,
@@ -589,7 +589,7 @@ mod tests {
     fn lease_expires_and_is_renewed() {
         let mut fixture = Fixture::new();
         fixture.open(1, true);
-        fixture.now += LEASE_DURATION / 2;
+        fixture.now += LEASE_DURATION.get() / 2;
         let (first, _) = fixture.write(1, 10, 0);
         let Written::Accepted { unique, asks: true } = first else {
             panic!("{first:?}")
@@ -609,10 +609,10 @@ mod tests {
             .write_behind
             .replied(unique, 0, ample.as_bytes(), fixture.now);
         assert_eq!(word, Some(WriteResult::Done));
-        fixture.now += LEASE_DURATION / 2;
+        fixture.now += LEASE_DURATION.get() / 2;
         assert!(fixture.is_behind(1, 10).is_some());
         // Home has not renewed the lease in time.
-        fixture.now += LEASE_DURATION;
+        fixture.now += LEASE_DURATION.get();
         let (late, settling) = fixture.write(1, 10, 0);
         assert_eq!(late, Written::Waits { asks: false });
         assert!(settling.is_some());
@@ -681,14 +681,14 @@ mod tests {
         // The reply to a synchronous write confirms all earlier writes.
         let (_, settling) = fixture.write(1, 1 << 20, 0);
         assert_eq!(fixture.closing(1), CloseMode::Behind);
-        fixture.now += LEASE_DURATION;
+        fixture.now += LEASE_DURATION.get();
         assert_eq!(fixture.closing(1), CloseMode::Waits);
         let mut reply = WriteReply::default();
         fixture
             .write_behind
             .waited(settling.unwrap(), 0, reply.as_mut_bytes(), fixture.now);
         assert_eq!(fixture.closing(1), CloseMode::Settled);
-        fixture.now -= LEASE_DURATION;
+        fixture.now -= LEASE_DURATION.get();
         let mut count = 0;
         while fixture.is_behind(1, 1).is_some() {
             count += 1;

@@ -15,6 +15,7 @@ pub mod proc;
 pub mod routes;
 pub mod seccomp;
 mod sys;
+mod timer;
 
 pub use errno::Errno;
 pub use limit::Limit;
@@ -22,3 +23,4 @@ pub use pid::Pid;
 pub use sys::{
     clone, features, kcmp, lease, memory, owner, process, ptrace, quota, same_file, scatter, socket_options,
 };
+pub use timer::Timer;

@@ -23,7 +23,7 @@ terminal = os.open("/dev/tty", os.O_WRONLY) if task == "draws" else None
 is_native = len(sys.argv) > 2
 if not is_native:
     # The leases for write-behind expire.
-    time.sleep(2.1)
+    time.sleep(0.4 if "AFIELD_TEST_SHORT_TIMERS" in os.environ else 2.1)
 
 stage("ready")
 if task == "blocked":

@@ -296,6 +296,11 @@ impl Arena {
         self.environment.push(("AFIELD_TEST_SMALL_LIMITS", "1"));
     }
 
+    /// Shortens the product's timer of this name (`afield_linux::Timer`), in the processes that start from now on.
+    pub fn shorten_timer(&mut self, name: &'static str) {
+        self.environment.push(("AFIELD_TEST_SHORT_TIMERS", name));
+    }
+
     /// Sets how many seconds home and the node wait for a broken link to reconnect.
     pub fn set_grace(&mut self, seconds: &'static str) {
         self.grace = seconds;

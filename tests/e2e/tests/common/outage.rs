@@ -9,8 +9,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Starts a node that waits long for home, behind a relay.
 pub fn patient_node() -> Arena {
+    start_patient_node(Arena::new(Mode::TCP))
+}
+
+fn start_patient_node(mut arena: Arena) -> Arena {
     require(&["python3"]);
-    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");
     arena.start_node();
     arena.start_relay(&[]);
@@ -19,7 +22,10 @@ pub fn patient_node() -> Arena {
 
 /// Starts a [`patient_node`] that admits home with these `options`, and installs `work.py`.
 pub fn arena(options: &str) -> Arena {
-    let arena = patient_node();
+    let mut arena = Arena::new(Mode::TCP);
+    arena.shorten_timer("write-leases");
+    let arena = start_patient_node(arena);
+
     let home = arena.fingerprint(arena.afield(&[]));
     arena.admit(&format!("priority=normal{options} {home}\n"));
     arena.write("work.py", script!("spooling/work.py"));

@@ -18,7 +18,7 @@ modes! {
     capabilities [remote]: |mode| run(mode, capabilities);
     extended_file [remote]: |mode| run(mode, extended_file);
     empty_file [remote]: |mode| run(mode, empty_file);
-    other_mount [long_remote]: |mode| run(mode, other_mount);
+    other_mount [long_remote]: other_mount;
 }
 
 fn run(mode: Mode, test: fn(&Arena)) {
@@ -211,8 +211,12 @@ fn large_directory(arena: &Arena) {
     expect_trips(arena, script, 100);
 }
 
-/// Home closes idle files on a mount that may be unmounted, after five seconds.
-fn other_mount(arena: &Arena) {
+/// Home closes idle files on a mount that may be unmounted, after a few seconds.
+fn other_mount(mode: Mode) {
+    let arena = &mut Arena::undisturbed(mode);
+    arena.shorten_timer("idle-files");
+    arena.start_node();
+
     let place = std::path::Path::new("/dev/shm").join(format!("afield-e2e-{}", std::process::id()));
     arena.prepare(&format!(
         "mkdir {0}; cd {0}; mkdir {{1..1500}}; for i in *; do echo $i > $i/f; done",
@@ -224,7 +228,8 @@ fn other_mount(arena: &Arena) {
     );
 
     explain(arena, &["bash", "-ec", &script]);
-    std::thread::sleep(Duration::from_secs(8));
+    std::thread::sleep(Duration::from_secs(4));
     expect_trips(arena, &script, 30 + SHELL_TRIPS_MAX);
     std::fs::remove_dir_all(place).expect("root may");
+    arena.expect_clean();
 }

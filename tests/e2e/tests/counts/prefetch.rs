@@ -119,6 +119,8 @@ fn large_trace(arena: &mut Arena) {
 
 /// How long a file must be unchanged before home prefetches it.
 const SETTLED: Duration = Duration::from_secs(3);
+/// The same under the short timer, which still counts whole seconds.
+const SOON_SETTLED: Duration = Duration::from_millis(1100);
 
 /// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
 fn new_files(arena: &mut Arena) {
@@ -181,11 +183,12 @@ fn fill_descriptor_cache(arena: &Arena) {
 
 /// The first use of a package costs at most one round trip, and changes no access time.
 fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
+    arena.shorten_timer("recent-changes");
     arena.start_node();
     arena.prepare(PACKAGES);
     prepare(arena);
     let all = arena.work().join("all");
-    std::thread::sleep(SETTLED);
+    std::thread::sleep(SOON_SETTLED);
     let access_times = || {
         ["p9/lib/unused.x", "p9/lib/deep", "p9"].map(|path| {
             let status = fs::metadata(all.join(path)).expect("just made");
@@ -220,9 +223,10 @@ fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
 
 /// Prefetching does not break later runs of a program that once read a file at an offset beyond 4 GiB.
 fn huge(arena: &mut Arena) {
+    arena.shorten_timer("recent-changes");
     arena.start_node();
     arena.prepare("truncate -s 5G big; printf end >> big");
-    std::thread::sleep(SETTLED);
+    std::thread::sleep(SOON_SETTLED);
     for _ in 0..3 {
         count_misses(arena, &["sh", "-c", "[ \"$(tail -c 3 big)\" = end ]"]);
     }

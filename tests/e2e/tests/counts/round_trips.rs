@@ -69,8 +69,8 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
 /// evict pages, and does so constantly on VMs with `kdamond`. A run with an empty cache needs far more reads.
 const READS_MAX: u64 = FILES / 4;
 
-/// Idle period between runs, longer than home keeps an unused file open.
-const IDLE: Duration = Duration::from_secs(7);
+/// Idle period between runs, longer than home keeps an unused file open under the short timer.
+const IDLE: Duration = Duration::from_secs(3);
 
 fn settings(mode: Mode) {
     require(&["perl"]);
@@ -123,6 +123,7 @@ fn children(explained: &Value) -> u64 {
 fn warm(mode: Mode) {
     require(&["gcc", "git", "make", "python3", "tar"]);
     let mut arena = Arena::undisturbed(mode);
+    arena.shorten_timer("idle-files");
     arena.start_node();
     arena.prepare(TREE);
     let script =

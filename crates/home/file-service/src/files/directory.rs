@@ -10,9 +10,10 @@ use std::hash::{DefaultHasher, Hasher};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, ReadRequest, entry_bytes};
+use afield_linux::Timer;
 use afield_sync::Mutex;
 use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
@@ -32,7 +33,7 @@ const RECORD_HEAD_BYTES: usize = 19;
 
 /// Maximum ctime age at which a file is assumed to be in active use. Prefetched directory listings omit the
 /// attributes of such files.
-const RECENT_CHANGE_SECONDS: i64 = 2;
+const RECENT_CHANGE_TIME: Timer = Timer::new("recent-changes", Duration::from_secs(2), Duration::ZERO);
 
 /// An open directory.
 #[derive(Debug)]
@@ -354,7 +355,7 @@ fn is_recently_changed(stat: &Statx) -> bool {
     let age = i64::try_from(now.as_secs())
         .unwrap_or(i64::MAX)
         .saturating_sub(stat.stx_ctime.tv_sec);
-    age <= RECENT_CHANGE_SECONDS
+    age <= RECENT_CHANGE_TIME.get().as_secs() as i64
 }
 
 /// Returns the `readdir` offset at which a directory listing continues after `name`. Used when the entries

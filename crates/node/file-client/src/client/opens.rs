@@ -1,12 +1,14 @@
 //! The stages that open and close files, and that translate the node's file handles into home's.
 
+use std::time::Duration;
+
 use afield_abi::fuse::{
     Attributes, EntryReply, FLUSH_ASYNC, FlushRequest, IoctlRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
     OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, RequestHeader, open_reply_flag,
 };
 use afield_link::shortcuts::Shortcut;
 use afield_linux::arch::LARGE_FILE;
-use afield_linux::{Errno, Pid};
+use afield_linux::{Errno, Pid, Timer};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::stages::{Exchange, Step};
@@ -22,9 +24,9 @@ const PLAIN_FLAGS: u32 = (libc::O_NONBLOCK | libc::O_DIRECTORY | libc::O_NOFOLLO
     | LARGE_FILE
     | OPEN_FOR_EXECUTION;
 
-/// Number of seconds for which home keeps a file open for reuse after guests stop using it. An `inotify`
+/// How long home keeps a file open for reuse after guests stop using it. An `inotify`
 /// watcher at home sees the close event that much later.
-const IDLE_TICKS_MAX: u64 = 5;
+const IDLE_TIME_MAX: Timer = Timer::new("idle-files", Duration::from_secs(5), Duration::from_secs(1));
 
 /// Returns the open flags for a file or directory whose contents home has declared cacheable.
 fn cache_flags(is_directory: bool) -> u32 {
@@ -481,7 +483,7 @@ impl Client {
             return;
         }
 
-        let idle = self.caches.opens.trim(IDLE_TICKS_MAX);
+        let idle = self.caches.opens.trim(IDLE_TIME_MAX.get().as_secs());
         self.close(idle.closings);
         self.suspend(idle.to_suspend);
 
