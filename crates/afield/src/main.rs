@@ -20,7 +20,7 @@
 //! | file systems and mounts | `fuse_device::connections`, `daemon::sandbox::filesystems` |
 //! | a node's devices in home's tree | `devices::install`, `fuse_device::grafts`, `link::devices`, `jobs::queue::devices` |
 //! | write-behind | `file_client::write_behind`, `file_service::files::write_behind` |
-//! | deferred changes to files | `link::deferred`, `file_client::client::deferral`, `file_service::files::deferred`, `agent::session::lost_writes`, `rerun::salvage` |
+//! | deferred changes to files | `link::deferred`, `file_client::client::deferral`, `file_service::files::deferred`, `agent::session::writes::lost_writes`, `rerun::salvage` |
 //! | the files that a job holds, and their recall | `file_client::caches::holdings`, `file_client::spares`, `file_client::client::delegation`, `file_service::files::delegation`, `file_service::coherence::recalls` |
 //! | reading written data back | `file_client::caches::written` |
 //! | locks on new files | `file_service::files::locks` |
@@ -34,9 +34,9 @@
 //! | prefetching | `file_service::files::prefetch`, `file_client::caches::prefetch` |
 //! | process groups, limits and names cached on the node | `fuse_server::facts`, `agent::process::facts` |
 //! | users and capabilities | `daemon::sandbox`, `fuse_device::owners`, `intercept::credentials` |
-//! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::explain`, `agent::placement::advice` |
-//! | the status line, summary, timeline and event log | `supervisor::report`, `agent::session::event_log` |
-//! | guests with idle priority on a busy node | `daemon::{priority, starvation, dying}`, `agent::session::starvation` |
+//! | round trips by cause and path (`afield explain`) | `proto::trips`, `agent::stats`, `agent::session::reports::explain`, `agent::placement::advice` |
+//! | the status line, summary, timeline and event log | `supervisor::report`, `agent::session::reports::event_log` |
+//! | guests with idle priority on a busy node | `daemon::{priority, starvation, dying}`, `agent::session::reports::starvation` |
 //! | load reports | `daemon::load`, `linux::machine`, `agent::connect::load` |
 //! | cgroup limits, clocks and CPU affinity | `linux::cgroup`, `image::{clocks, affinity}`, `agent::migration::home::clocks` |
 //! | lock memory, and files that two machines map | `abi::mapped_files`, `file_service::files::lock_memory`, `agent::migration::mappings` |
@@ -54,9 +54,9 @@
 //! | tracing descendants under Yama | `image::yama` |
 //! | freezing, and freezing to disk | `jobs::freezer`, `trace::tracees`, `image::swap`, `agent::migration::swap`, `daemon::migration::swap` |
 //! | semaphores that stay at home | `abi::semaphore`, `supervisor::semaphores`, `trace::semaphores`, `deputy::semaphores` |
-//! | undelivered writes, orphaned jobs | `undelivered`, `fuse_server::fs::receipts`, `daemon::keeper`, `agent::session::{receipts, leftovers}` |
-//! | reruns | `rerun`, `agent::recovery`, `agent::session::fencing`, `deputy::rerun`, `supervisor::rerun` |
-//! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::admission` |
+//! | undelivered writes, orphaned jobs | `undelivered`, `fuse_server::fs::receipts`, `daemon::keeper`, `agent::session::{writes::receipts, outages::leftovers}` |
+//! | reruns | `rerun`, `agent::recovery`, `agent::session::deaths::fencing`, `deputy::rerun`, `supervisor::rerun` |
+//! | views, layers and restricted nodes | `view`, `layers`, `confine`, `agent::connect::views`, `agent::session::calls::admission` |
 //! | keys, logins and control requests | `link::{secure, control}`, `dial::{trust, login}`, `daemon::{admission, bridge}` |
 //! | locks, mailboxes and names | `coordination`, `hub`, `client` |
 //! | guests that home no longer tracks | `daemon::journal`, `dial::incarnation` |

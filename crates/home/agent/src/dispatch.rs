@@ -12,7 +12,7 @@ use crate::migration::{Migrator, cpu, home_calls, pressure, starved_readers, vac
 use crate::placement::{rendezvous, renewal, successor};
 use crate::recovery;
 use crate::session::event_loop::EventLoop;
-use crate::session::events::Event;
+use crate::session::guests::events::Event;
 use crate::session::{Session, SessionError};
 
 /// Starts a thread for each session that is opened.

@@ -16,7 +16,8 @@ use afield_rerun::Severity;
 
 use crate::migration::Migrator;
 use crate::process::job::Job;
-use crate::session::{Session, SessionError, fencing};
+use crate::session::deaths::fencing;
+use crate::session::{Session, SessionError};
 
 /// How long home waits for an unresponsive node before failing a program that cannot be restarted. Applies to
 /// programs that `afield run --spread` sent to the node, such as a build's compilers. No user watches them

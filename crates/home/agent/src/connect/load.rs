@@ -19,7 +19,7 @@ use afield_proto::text::strip_os_error_codes;
 
 use super::Connections;
 use crate::session::Session;
-use crate::session::leftovers;
+use crate::session::outages::leftovers;
 use crate::threads::small_thread;
 
 /// Maximum number of nodes queried concurrently.

@@ -15,7 +15,8 @@ use afield_view::View;
 
 use super::views::is_single_use;
 use super::{Connections, MainRequest};
-use crate::session::{Session, SessionError, fencing};
+use crate::session::deaths::fencing;
+use crate::session::{Session, SessionError};
 
 /// Maximum number of sessions that are kept after returning their loans.
 const IDLE_SESSIONS_MAX: usize = 16;

@@ -25,7 +25,7 @@ use rustix::process::{PidfdFlags, Signal, kill_process_group, pidfd_open};
 
 use super::rejections::{has_master, needs_login};
 use super::{Connections, MainRequest};
-use crate::session::reachability::LoginPrompt;
+use crate::session::outages::reachability::LoginPrompt;
 
 /// After this many logins in a row to the wrong machine, each is followed by a pause. They may continue for days.
 const PROMPT_MISSES_MAX: u32 = 16;

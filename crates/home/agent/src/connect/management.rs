@@ -54,7 +54,7 @@ impl Connections {
         *mistake = None;
         let old = std::mem::replace(&mut *self.configuration.current.lock(), Arc::clone(&new));
         for session in self.sessions.all() {
-            crate::session::mappings::set_table(&session, &new.mapped_files);
+            crate::session::calls::mappings::set_table(&session, &new.mapped_files);
         }
 
         let per_session = |of: &Options| {

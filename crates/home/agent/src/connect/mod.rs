@@ -33,16 +33,19 @@ use afield_view::View;
 
 use self::activity::Activity;
 use self::instances::Instances;
-pub(crate) use self::instances::Reservation;
 use self::loans::Loans;
 use self::management::Configuration;
 use self::rejections::Rejections;
 use self::views::Views;
 use crate::options::{Loader, Options};
-use crate::session::confinement::Confinement;
+use crate::session::deaths::{drains, fencing};
 use crate::session::event_loop::EventLoop;
+use crate::session::export::confinement::Confinement;
+use crate::session::outages::leftovers;
 use crate::session::table::Sessions;
-use crate::session::{Session, SessionError, drains, fencing, leftovers, readers};
+use crate::session::{Session, SessionError, readers};
+
+pub(crate) use self::instances::Reservation;
 
 /// A message to the main thread of the agent.
 pub(crate) enum MainRequest {
@@ -308,7 +311,7 @@ impl Connections {
         if view.has_layers() || view.resources.is_contained || !view.resources.directories.is_empty() {
             session.files.labels.hide();
         }
-        crate::session::mappings::set_table(&session, &self.configuration.current().mapped_files);
+        crate::session::calls::mappings::set_table(&session, &self.configuration.current().mapped_files);
         session
             .stale_reads
             .get_or_init(|| StaleReads::new(&self.options.store));

@@ -24,8 +24,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use super::Connections;
 use super::private_tmp::Phase;
 use crate::process::supervisor::Supervisor;
-use crate::session::confinement::ends_with_job;
-use crate::session::{SessionError, fencing};
+use crate::session::SessionError;
+use crate::session::deaths::fencing;
+use crate::session::export::confinement::ends_with_job;
 
 /// Idle timeout for a session that was opened for jobs with isolation options, such as `--hide`. Closing the
 /// connection revokes the node's access to those jobs' files.

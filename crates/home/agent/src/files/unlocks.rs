@@ -4,7 +4,7 @@
 //! process that the lock is free. Home therefore delays the node's later requests until the lock is released.
 //! Requests to the unlocking deputy are not delayed, because a deputy handles its requests in order.
 //!
-//! A change to a [setting](afield_link::control::Setting) delays requests in the same way. `session::debts`
+//! A change to a [setting](afield_link::control::Setting) delays requests in the same way. `session::deaths::debts`
 //! ensures that each delay ends.
 
 use std::collections::HashMap;

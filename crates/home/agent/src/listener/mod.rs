@@ -32,7 +32,9 @@ use crate::placement::advice;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
-use crate::session::{Session, explain, node_directories, start, volume_projects};
+use crate::session::export::{node_directories, volume_projects};
+use crate::session::reports::explain;
+use crate::session::{Session, start};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
 
@@ -566,7 +568,10 @@ impl Listener {
                     .as_ref()
                     .map_or_else(Instant::now, |supervisor| supervisor.began);
                 session.files.cache.revalidate_shared(began);
-                match (crate::session::wall_clock::warning(&session, began), &supervisor) {
+                match (
+                    crate::session::link::wall_clock::warning(&session, began),
+                    &supervisor,
+                ) {
                     (Some(text), Some(supervisor)) => {
                         supervisor.send(&afield_proto::messages::ToSupervisor::Notice(text))
                     }

@@ -22,8 +22,8 @@ use afield_sync::Mutex;
 
 use super::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
-use crate::session::home_calls::rerun_at_home;
-use crate::session::notices::Notices;
+use crate::session::calls::home_calls::rerun_at_home;
+use crate::session::guests::notices::Notices;
 use crate::session::{Session, SessionError};
 
 /// The environment variable for `--portable`. Programs that the job starts on nodes inherit it.

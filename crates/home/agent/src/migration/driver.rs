@@ -25,7 +25,8 @@ use super::waiting::{Check, check_reachable};
 use super::{MoveError, RetryPolicy, Watcher, kernel_text};
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::Claim;
-use crate::session::{Session, event_log};
+use crate::session::Session;
+use crate::session::reports::event_log;
 
 /// Minimum interval between two reports of the bytes copied. Each wakes the process that has asked for the move.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);

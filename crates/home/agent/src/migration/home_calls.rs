@@ -19,7 +19,7 @@ use afield_linux::arch::page_bytes;
 
 use super::{FailedCall, Migrator, debugging};
 use crate::process::refusals::Obstacle;
-use crate::session::home_calls::{HomeCall, PtracePeer, record_refusal, refuse};
+use crate::session::calls::home_calls::{HomeCall, PtracePeer, record_refusal, refuse};
 use crate::session::{Session, SessionError};
 use crate::threads::small_thread;
 

@@ -12,7 +12,7 @@ use afield_linux::Pid;
 use super::waiting::{Answer, Waiter};
 use super::{MoveError, flatten_reply};
 use crate::session::Session;
-use crate::session::sent_pages::PageSender;
+use crate::session::link::sent_pages::PageSender;
 
 /// Number of frames of a migrating process's memory that home sends to a node before asking for an
 /// acknowledgement.

@@ -79,6 +79,7 @@ use afield_streams::readers::is_afield;
 use afield_supervisor::parent;
 use afield_text::counted;
 use afield_view::View;
+use error::UnusableFile;
 
 use self::checkpoint::periodic::Schedules;
 use self::cpu::Faults;
@@ -93,11 +94,11 @@ use self::node::Node;
 use crate::connect::Connections;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
+use crate::session::link::wall_clock;
 use crate::session::table::Sessions;
-use crate::session::wall_clock;
 use crate::stats::returned::Returned;
+
 pub(super) use error::MoveError;
-use error::UnusableFile;
 pub(super) use home::{BeforeResume, FailedCall};
 pub(super) use retry::RetryPolicy;
 

@@ -16,7 +16,7 @@ use super::refuges::Refuges;
 use super::{Migrator, MoveError, swap};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
-use crate::session::deputy_table::DeputyTable;
+use crate::session::guests::deputy_table::DeputyTable;
 
 /// Interval between checks for termination signals sent to a swapped-out guest.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

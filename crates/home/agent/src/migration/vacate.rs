@@ -23,7 +23,7 @@ use tracing::debug;
 use super::refuges::Refuges;
 use super::{HOME, Migrator, MoveError, RetryPolicy};
 use crate::session::Session;
-use crate::session::deputy_table::DeputyTable;
+use crate::session::guests::deputy_table::DeputyTable;
 
 /// Maximum number of guests that leave a node at the same time.
 const PARALLEL_MAX: usize = 8;

@@ -28,8 +28,8 @@ use afield_text::{printable, shell_word};
 use tracing::debug;
 
 use crate::process::job::Job;
-use crate::session::deputy_table::DeputyTable;
-use crate::session::lost_writes::allows_owning;
+use crate::session::guests::deputy_table::DeputyTable;
+use crate::session::writes::lost_writes::allows_owning;
 use crate::session::{NodeCalls, Session};
 use crate::stats::waits::Waits;
 use crate::threads::small_thread;

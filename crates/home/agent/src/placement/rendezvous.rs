@@ -13,7 +13,7 @@ use afield_linux::{Errno, Pid};
 use crate::migration::native::sharing::with_forks;
 use crate::migration::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::supervisor::{SharingCall, Supervisor};
-use crate::session::home_calls::{SEE_VERBOSE, refuse_sharing, waiting_session};
+use crate::session::calls::home_calls::{SEE_VERBOSE, refuse_sharing, waiting_session};
 use crate::session::{Session, SessionError};
 
 /// Migrates guest `pid` home, after the processes that may have taken its shared memory to a

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use afield_proto::messages::{LossCause, ToDeputy};
 use afield_rpc::CallError;
 
-use super::ending::EndReason;
-use super::events::Event;
-use super::{
-    Ready, Session, SessionError, debts, exits, fencing, from_deputies, reachability, readers, requests,
-    transfers,
-};
+use super::deaths::{debts, exits, fencing};
+use super::guests::ending::EndReason;
+use super::guests::events::Event;
+use super::outages::reachability;
+use super::reports::transfers;
+use super::{Ready, Session, SessionError, from_deputies, readers, requests};
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::LifeEvent;
 

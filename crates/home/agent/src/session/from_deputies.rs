@@ -14,17 +14,20 @@ use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_proto::trips::Operation;
 use afield_streams::table::{JobTerminal, canonical};
 
-use super::calls::changes_rights;
-use super::events::Event;
-use super::transfers::Direction;
-use super::{Outstanding, Session, SessionError, exits, group_signals, lost_writes};
+use super::calls::group_signals;
+use super::calls::system_calls::changes_rights;
+use super::deaths::exits;
+use super::guests::events::Event;
+use super::reports::transfers::Direction;
+use super::writes::{lost_writes, receipts};
+use super::{Outstanding, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::check_child;
 use crate::process::lives::LifeEvent;
 use crate::process::undo;
 
 /// Reads and handles pending messages from a deputy.
-pub(super) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+pub(crate) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
     let mut incoming = deputy.incoming.lock();
     if deputy.listener() != session.number {
         // The guest is migrating or has migrated.
@@ -197,7 +200,7 @@ pub(crate) fn handle_message(
                 _ => None,
             });
             if let (Some(handle), Some(file)) = (handle, &descriptor) {
-                super::receipts::note_file(session, handle, file);
+                receipts::note_file(session, handle, file);
             }
             session.buffering.begin_stream(deputy, id, course, descriptor)?
         }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::lost_writes::LostWrites;
-use super::record_locks::FileLocks;
-use super::shared::SharedObjects;
+use super::calls::shared::SharedObjects;
+use super::files::record_locks::FileLocks;
+use super::writes::lost_writes::LostWrites;
 use crate::files::unlocks::Unlocks;
 use crate::files::write_protection::ProtectedPrograms;
 use crate::process::exiting::Exiting;

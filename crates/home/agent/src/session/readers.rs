@@ -53,7 +53,7 @@ pub(crate) fn start(session: &Arc<Session>, count: usize) -> io::Result<()> {
 }
 
 /// Doubles the number of threads if all have been blocked since the last call.
-pub(super) fn relieve(session: &Arc<Session>) {
+pub(crate) fn relieve(session: &Arc<Session>) {
     let readers = &session.serving;
     let threads = readers.threads.load(Ordering::Relaxed);
     if !readers.has_begun.swap(false, Ordering::Relaxed)

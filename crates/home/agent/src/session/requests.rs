@@ -14,16 +14,17 @@ use afield_linux::{Errno, Pid};
 use afield_streams::table::Cancelled;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::deputy_table::DeputyTable;
-use super::events::Event;
-use super::lost_writes::{self};
-use super::notices::Notices;
-use super::pending::PendingRequests;
-use super::record_locks::{self, PendingLock};
+use super::calls::{operations, system_calls};
+use super::deaths::{debts, exits, fencing};
+use super::files::queued_replies;
+use super::files::record_locks::{self, PendingLock};
+use super::guests::deputy_table::DeputyTable;
+use super::guests::events::Event;
+use super::guests::notices::Notices;
+use super::guests::pending::PendingRequests;
 use super::server::Server;
-use super::{
-    Outstanding, Session, SessionError, calls, debts, exits, fencing, operations, queued_replies, spool,
-};
+use super::writes::{lost_writes, spool};
+use super::{Outstanding, Session, SessionError};
 use crate::stats::file_trips::cause_of_file;
 
 /// Maximum number of frames, and of their bytes, that a thread handles before it sends what they have left queued.
@@ -46,7 +47,7 @@ pub(crate) fn read_link(session: &Arc<Session>) {
 }
 
 /// Makes the writes that were left for after a turn.
-pub(super) fn send_queued(session: &Session) {
+pub(crate) fn send_queued(session: &Session) {
     session.channels.send_queued();
     exits::finish_queued(session);
     session.end_on_error(session.queued_replies.send(&session.writer));
@@ -217,7 +218,7 @@ fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, S
             }
             session.prefetch.after_ordered_request(&frame.payload)?;
         }
-        Kind::Call => calls::pass_call(session, &frame)?,
+        Kind::Call => system_calls::pass_call(session, &frame)?,
         Kind::Handle => operations::pass_operation(session, &frame)?,
         Kind::Cancel => cancel(session, frame.id)?,
         Kind::Control => {
@@ -319,7 +320,7 @@ pub(crate) fn pass_on(
 ) -> Result<(), SessionError> {
     let frame = Frame { kind, id, payload };
     match kind {
-        Kind::Call => calls::pass_call(session, &frame),
+        Kind::Call => system_calls::pass_call(session, &frame),
         _ => operations::pass_operation(session, &frame),
     }
 }

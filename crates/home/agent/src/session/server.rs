@@ -17,11 +17,15 @@ use afield_proto::trips::Operation;
 use afield_rpc::Answer;
 use afield_streams::table::{Exit, Holder};
 
-use super::events::Event;
+use super::calls::{home_calls, mappings};
+use super::deaths::{debts, exits, fencing};
+use super::guests::descriptors;
+use super::guests::events::Event;
+use super::outages::{leftovers, stale_reads};
+use super::reports::starvation;
 use super::requests::join_arguments;
-use super::{
-    Outstanding, Session, SessionError, descriptors, exits, home_calls, lost_writes, spool, starvation,
-};
+use super::writes::{lost_writes, receipts, spool};
+use super::{Outstanding, Session, SessionError};
 
 /// Serves one node's calls to the `Home` RPC interface.
 pub(crate) struct Server<'a> {
@@ -71,7 +75,7 @@ impl Home for Server<'_> {
 
         // The guest may have reaped a child that its deputy still has.
         session.channels.send_queued();
-        super::debts::await_children(session);
+        debts::await_children(session);
 
         let mut children = afield_linux::proc::children(pid);
         children.retain(|&child| {
@@ -177,7 +181,7 @@ impl Home for Server<'_> {
     }
 
     fn maps(&self, pid: Pid, inode: u64) -> Result<(), SessionError> {
-        super::mappings::report(self.session, pid, inode)
+        mappings::report(self.session, pid, inode)
     }
 
     fn check_program(&self, pid: Pid, inode: u64, handle: u64) -> Result<(), SessionError> {
@@ -192,7 +196,7 @@ impl Home for Server<'_> {
         );
         for guest in self.session.all_deputies() {
             if guest.pid == pid || guest.job == pid {
-                super::fencing::end_job_of(self.session, guest.pid, &why);
+                fencing::end_job_of(self.session, guest.pid, &why);
             }
         }
         Ok(())
@@ -265,16 +269,16 @@ impl Home for Server<'_> {
     }
 
     fn receipts(&self, targets: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), SessionError> {
-        super::receipts::issue(self.session, &targets, answer)
+        receipts::issue(self.session, &targets, answer)
     }
 
     fn leftovers_changed(&self) -> Result<(), SessionError> {
-        super::leftovers::fetch_later(self.session);
+        leftovers::fetch_later(self.session);
         Ok(())
     }
 
     fn opened_from_cache(&self, opens: CachedOpens) -> Result<(), SessionError> {
-        super::stale_reads::check(self.session, &opens)
+        stale_reads::check(self.session, &opens)
     }
 
     fn waits(&self, call: WaitingCall) -> Result<(), SessionError> {

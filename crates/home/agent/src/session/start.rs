@@ -11,8 +11,12 @@ use afield_proto::channel::Incoming;
 use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
 use afield_rpc::CallError;
 
+use super::guests::descriptors;
+use super::outages::{leftovers, stale_reads};
+use super::reports::event_log;
 use super::requests::join_arguments;
-use super::{Session, SessionError, descriptors, event_log, lost_writes, new_handles};
+use super::writes::{lost_writes, receipts};
+use super::{Session, SessionError, new_handles};
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::jail_of;
 use crate::process::job::Job;
@@ -162,10 +166,10 @@ pub fn start_job(
         Err(error) => session.ending.end(&error),
     }
     entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
-    super::receipts::note_inherited(session, &request.spawn);
+    receipts::note_inherited(session, &request.spawn);
     // A program's standard error in a spread job may go to its parent.
     if request.supervisor.is_none() {
-        for text in super::leftovers::notices(session) {
+        for text in leftovers::notices(session) {
             entry.send_message(0, &ToDeputy::Notice(text), None)?;
         }
     }
@@ -175,7 +179,7 @@ pub fn start_job(
         return Ok(());
     }
     if request.supervisor.is_none() {
-        super::stale_reads::remind(session, pid)?;
+        stale_reads::remind(session, pid)?;
     }
 
     session.mounts.announce(&session.node)?;

@@ -8,7 +8,7 @@ use afield_proto::place::Place;
 use afield_sync::Mutex;
 
 use super::Session;
-use super::deputy_table::DeputyTable;
+use super::guests::deputy_table::DeputyTable;
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::Life;
 
@@ -84,21 +84,21 @@ impl Sessions {
 pub(crate) struct Peers(Weak<Sessions>);
 
 impl Peers {
-    pub(super) fn new(table: Weak<Sessions>) -> Self {
+    pub(crate) fn new(table: Weak<Sessions>) -> Self {
         Self(table)
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Session>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Session>> {
         self.0.upgrade().map(|table| table.all()).unwrap_or_default()
     }
 
     /// Returns the deputy `pid` from the session's `own` table, or else from another's.
-    pub(super) fn find_deputy(&self, own: &DeputyTable, pid: Pid) -> Option<Arc<DeputyEntry>> {
+    pub(crate) fn find_deputy(&self, own: &DeputyTable, pid: Pid) -> Option<Arc<DeputyEntry>> {
         own.get(pid).or_else(|| Some(self.find_guest(pid)?.0))
     }
 
     /// Returns where the node of session `number` is, unless the session has been removed from the table.
-    pub(super) fn place_of(&self, number: u64) -> Option<Place> {
+    pub(crate) fn place_of(&self, number: u64) -> Option<Place> {
         let mut sessions = self.0.upgrade()?.connected().into_iter();
         sessions.find_map(|(place, session)| (session.number == number).then_some(place))
     }

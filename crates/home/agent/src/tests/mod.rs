@@ -41,9 +41,9 @@ use afield_view::View;
 use zerocopy::IntoBytes;
 
 use crate::process::job::Job;
-use crate::session::confinement::Confinement;
 use crate::session::event_loop::EventLoop;
-use crate::session::events::Event;
+use crate::session::export::confinement::Confinement;
+use crate::session::guests::events::Event;
 use crate::session::{Session, SessionError, requests, start};
 
 /// A mock node, connected to the home-side code under test.

@@ -91,7 +91,7 @@ pub(super) fn restore(
     driver.run(&mut source, &mut Node::new(&target))?;
     drop(reserved);
     driver.await_starts()?;
-    crate::session::wall_clock::warn_arrival(&target, pid);
+    crate::session::link::wall_clock::warn_arrival(&target, pid);
     Ok(())
 }
 

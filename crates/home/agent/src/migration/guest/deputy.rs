@@ -13,7 +13,8 @@ use afield_proto::messages::ToDeputy;
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::LifeEvent;
-use crate::session::{Session, debts, from_deputies};
+use crate::session::deaths::debts;
+use crate::session::{Session, from_deputies};
 
 /// Maximum time to wait for a migrating guest's buffered output to be flushed. Without a limit, a pipe or
 /// socket that nobody reads would keep the guest paused forever.

@@ -39,10 +39,11 @@ use super::guest::deputy::Migration;
 use super::node::Start;
 use super::vacate::terminal_of;
 use super::waiting::Check;
-use super::{HOME, Migrator, ReturnReason, Watcher, stopped};
-use crate::migration::MoveError;
+use super::{HOME, Migrator, MoveError, ReturnReason, Watcher, stopped};
 use crate::process::deputies::DeputyEntry;
-use crate::session::{Session, explain, fencing};
+use crate::session::Session;
+use crate::session::deaths::fencing;
+use crate::session::reports::explain;
 use crate::stats::returned::Expected;
 
 /// A callback that receives the threads of the migrated processes after they are restored at home and before

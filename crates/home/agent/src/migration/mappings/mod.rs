@@ -27,8 +27,8 @@ use afield_sync::Mutex;
 use self::watchlist::{Entry, Watchlist};
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
-use crate::session::home_calls::obstacle;
-use crate::session::mappings::{Sharing, Subject, announce_split};
+use crate::session::calls::home_calls::obstacle;
+use crate::session::calls::mappings::{Sharing, Subject, announce_split};
 use crate::session::{Session, SessionError};
 
 /// The interval at which leases are checked.

@@ -19,7 +19,7 @@ use super::recall::flush_time;
 use crate::migration::removed::mapped_file;
 use crate::migration::{MoveError, flatten_refusal};
 use crate::session::Session;
-use crate::session::mappings::{Subject, emit};
+use crate::session::calls::mappings::{Subject, emit};
 
 /// Returns the path and inode number of each file that a moving process can store to.
 fn written(guest: &MovedGuest) -> impl Iterator<Item = (&[u8], u64)> {

@@ -25,8 +25,9 @@ use super::{PATIENCE, TICK, bring_home, second_users};
 use crate::migration::waiting::Waiter;
 use crate::migration::{Migrator, MoveError};
 use crate::process::deputies::DeputyEntry;
-use crate::session::home_calls::obstacle;
-use crate::session::{Session, fencing};
+use crate::session::Session;
+use crate::session::calls::home_calls::obstacle;
+use crate::session::deaths::fencing;
 
 /// The kernel's default for `fs.lease-break-time`.
 const BREAK_SECONDS: u64 = 45;

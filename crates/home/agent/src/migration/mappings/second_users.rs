@@ -21,7 +21,8 @@ use crate::migration::{Migrator, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::supervisor::ANCESTORS_MAX;
-use crate::session::{Session, fencing};
+use crate::session::Session;
+use crate::session::deaths::fencing;
 
 /// The pause between two searches is this multiple of their CPU time, but at least `PERIOD`.
 const PAUSE_FACTOR: u32 = 50;

@@ -19,8 +19,8 @@ use crate::migration::Migrator;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::session::Session;
-use crate::session::home_calls::obstacle;
-use crate::session::mappings::announce_split;
+use crate::session::calls::home_calls::obstacle;
+use crate::session::calls::mappings::announce_split;
 
 /// Counts a guest as being at home while it moves there, so that no new mapping of its job escapes.
 pub(in crate::migration) struct Homecoming<'a> {

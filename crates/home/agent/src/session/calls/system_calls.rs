@@ -1,0 +1,142 @@
+//! Passes a guest's forwarded system calls to its deputy.
+
+use std::sync::Arc;
+
+use afield_abi::syscalls::{self, Arg, nr};
+use afield_link::frame::{Frame, Kind};
+use afield_link::wire::{self, CallContext, CallHeader};
+use afield_linux::{Errno, Pid};
+use afield_proto::trips::Operation;
+use afield_streams::backlog::Disposition;
+
+use super::{home_calls, mappings};
+use crate::process::deputies::DeputyEntry;
+use crate::session::guests::deputy_table::DeputyTable;
+use crate::session::{Outstanding, Session, SessionError};
+
+/// Returns whether system call `number` can change a guest's credentials, and thus its file access. `prctl`
+/// counts because its capability options are forwarded to home.
+pub(crate) fn changes_rights(number: u32) -> bool {
+    matches!(
+        number,
+        nr::SETUID
+            | nr::SETGID
+            | nr::SETREUID
+            | nr::SETREGID
+            | nr::SETRESUID
+            | nr::SETRESGID
+            | nr::SETFSUID
+            | nr::SETFSGID
+            | nr::SETGROUPS
+            | nr::CAPSET
+            | nr::PRCTL
+    )
+}
+
+/// Returns true for a `prctl` call whose `option` does not affect the guest's capabilities. Returns false for
+/// all other system calls.
+fn is_harmless(number: u32, option: u64) -> bool {
+    let rights = [
+        libc::PR_CAPBSET_DROP,
+        libc::PR_SET_SECUREBITS,
+        libc::PR_CAP_AMBIENT,
+    ];
+    number == nr::PRCTL && !rights.contains(&(option as i32))
+}
+
+pub(crate) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), SessionError> {
+    let (header, data) = wire::split::<CallHeader>(&frame.payload, "call")?;
+    let (number, context) = (header.number.get(), header.context.get()?);
+    // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
+    let Some(deputy) = session.deputy(header.pid.get()) else {
+        session.node.kill(header.pid.get())?;
+        return session.replies.fail_call(frame.id, Errno::EINTR);
+    };
+    if let Some(result) = mappings::ask(session, &deputy, frame.id, (header, context, data)) {
+        return result;
+    }
+    if home_calls::is_sharing(header) {
+        return home_calls::share_at_home(session, &deputy, frame.id, header, context);
+    }
+
+    if let Some(errno) = home_calls::refusal(header) {
+        return home_calls::call_home(session, &deputy, frame.id, (header, context), errno);
+    }
+
+    let operation = Operation::call(number);
+    let passing = session.streams.pass_call(header, frame.id, &frame.payload);
+    match passing {
+        Disposition::Kept => return Ok(()),
+        Disposition::TooMuch => return Err(SessionError::flooded()),
+        Disposition::Ended(writers) => return session.replies.end_stream(frame.id, writers),
+        _ => {}
+    }
+
+    deputy.count_home_call(operation, frame.payload.len());
+    let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
+    if changes_rights(number) && !is_harmless(number, first) {
+        /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
+        /// `execve`.
+        const NO_ROOT: u64 = 1;
+        session.files.callers.set_mixed_credentials();
+        if matches!(number, nr::CAPSET | nr::PRCTL) {
+            session.node.rights_differ()?;
+        }
+        if number == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
+            deputy.status.lock().program.no_root = second & NO_ROOT != 0;
+        }
+    }
+
+    if let CallContext::AclOf(inode) = context {
+        session.prefetch.sibling_acls(inode)?;
+    }
+    if number == nr::RT_SIGACTION {
+        deputy.job_record.set_reports_stops(false);
+    }
+    if matches!(number, nr::KILL | nr::PIDFD_SEND_SIGNAL) && second as i32 == libc::SIGSTOP {
+        deputy.status.lock().has_sent_stop = true;
+    }
+    if number == nr::INOTIFY_ADD_WATCH {
+        session.files.cache.watch(header.arguments[2].get() as u32);
+    }
+    if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
+        && let Some(errno) = refuse_group(&session.deputies, &deputy, header)
+    {
+        return session.replies.fail_call(frame.id, errno);
+    }
+
+    let arguments = header.arguments.map(|argument| argument.get());
+    if !session.guests.shared.is_empty() {
+        let shape = syscalls::row(number).map(|row| row.shape(&arguments));
+        for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
+            if *argument == Arg::Fd {
+                session.guests.shared.lend(&deputy, handle)?;
+            }
+        }
+    }
+
+    session.guests.facts.watch_call(deputy.pid, number, arguments);
+    session
+        .pending
+        .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+    match session.admission.admit(&session.peers, &deputy, frame)? {
+        Some(payload) => session.channels.deliver(&deputy, Kind::Call, frame.id, &payload),
+        None => Ok(()),
+    }
+}
+
+/// Returns the errno of a `setpgid` whose target has called `execve`, if that target is the caller's child. Home's
+/// kernel would allow the call, because it never saw the `execve`.
+fn refuse_group(deputies: &DeputyTable, deputy: &DeputyEntry, header: &CallHeader) -> Option<Errno> {
+    let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
+    let child = deputies.get(Pid::new(u32::try_from(target).ok()?))?;
+    if child.parent != Some(deputy.pid) {
+        return None;
+    }
+    let session = afield_home_sys::process::session;
+    Some(match () {
+        () if group < 0 => Errno::EINVAL,
+        () if session(child.pid) != session(deputy.pid) => Errno::EPERM,
+        () => Errno::EACCES,
+    })
+}

@@ -1,0 +1,60 @@
+//! Watches the deputies that owe an unlock, a setting, a child's exit or a write-back of mapped pages.
+//!
+//! Other requests wait for those, at home and on the node. A deputy that does not answer loses its job, which also ends the
+//! waits. A stopped deputy is run until it has answered, unless it owes only an exit.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::Instant;
+
+use afield_life::home::DEBT_TIME_MAX;
+
+use super::fencing;
+use crate::process::lives::{Life, LifeEvent};
+use crate::session::{Session, SessionError};
+
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Call periodically.
+pub(crate) fn watch(session: &Session) -> Result<(), SessionError> {
+    let mut debts = session.guests.unlocks.owed();
+    debts.extend(session.guests.lost_writes.owed());
+    debts.sort_unstable();
+    let oldest: HashMap<_, _> = debts.into_iter().rev().collect();
+
+    // A request may have been registered just after its deputy left.
+    for &pid in oldest.keys().filter(|pid| session.deputy(**pid).is_none()) {
+        session.guests.unlocks.forget(pid);
+    }
+
+    for deputy in session.all_deputies() {
+        let (pid, oldest) = (deputy.pid, oldest.get(&deputy.pid).copied());
+        if oldest.is_none() && !deputy.life.get(Life::is_needed) {
+            continue;
+        }
+
+        let now = EPOCH.elapsed();
+        if session
+            .life_cycle()
+            .handle(&deputy, LifeEvent::Owes { oldest, now })?
+            .fails_job
+        {
+            let why = format!(
+                "process {pid} has not completed an unlock, a setting or a store to a mapped file at home for {} s, \
+                 and was ended because other processes wait for it; check for a debugger or a stalled file system",
+                DEBT_TIME_MAX.as_secs()
+            );
+            fencing::end_job_of(session, pid, &why);
+        }
+    }
+    Ok(())
+}
+
+/// Waits until home's process tree matches the node's.
+pub(crate) fn await_children(session: &Session) {
+    for overdue in session.guests.exiting.settle() {
+        let why = format!("{overdue}, so its job was ended; check for a debugger or a stalled file system");
+        tracing::warn!("{why}");
+        fencing::end_job_of(session, overdue.0, &why);
+    }
+}

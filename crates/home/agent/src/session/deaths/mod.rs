@@ -1,0 +1,6 @@
+//! The deaths of guests and deputies.
+
+pub(crate) mod debts;
+pub(crate) mod drains;
+pub(crate) mod exits;
+pub(crate) mod fencing;

@@ -1,0 +1,45 @@
+//! Keeps a node informed of home's mount points.
+
+use std::sync::Arc;
+
+use afield_file_service::files::FileService;
+use afield_file_service::mounts::MountSnapshot;
+use afield_sync::Mutex;
+
+use crate::session::{NodeCalls, SessionError};
+
+#[derive(Debug)]
+pub(crate) struct Mounts {
+    /// The mount table that the node has.
+    announced: Mutex<MountSnapshot>,
+    /// The number of file systems that the node can show as separate devices.
+    file_systems: u32,
+    files: Arc<FileService>,
+}
+
+impl Mounts {
+    /// `announced` is the table that the node got in the handshake.
+    pub(crate) fn new(announced: MountSnapshot, file_systems: u32, files: &Arc<FileService>) -> Self {
+        files
+            .tree
+            .update_mounts(announced.separate_devices(file_systems), announced.names());
+        Self {
+            announced: Mutex::new(announced),
+            file_systems,
+            files: Arc::clone(files),
+        }
+    }
+
+    /// Sends home's mount points to the node if they have changed.
+    pub(crate) fn announce(&self, node: &NodeCalls) -> Result<(), SessionError> {
+        // The lock keeps updates in order, and keeps the start of a job from overtaking one.
+        let mut mounts = self.announced.lock();
+        if mounts.poll_changes() {
+            self.files
+                .tree
+                .update_mounts(mounts.separate_devices(self.file_systems), mounts.names());
+            node.mounts(mounts.points())?;
+        }
+        Ok(())
+    }
+}

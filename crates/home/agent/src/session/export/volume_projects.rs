@@ -1,0 +1,77 @@
+//! Tells a starting job which of its volumes are new, or were made for another directory.
+//!
+//! A session is not reused once a directory above a volume has been replaced, so only its first job waits for the node.
+//!
+//! A volume records the inode number and birth time of the directory above it. Without birth times, as on
+//! NFS, a new directory with the old inode number goes unnoticed. `--adopt --from` needs the new volume to be
+//! empty or removed.
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use afield_link::resources::{Project, Volume, VolumeRequest};
+use afield_link::wire::presentable;
+use afield_text::{printable, shell_word};
+use afield_view::volumes::{is_orphaned, project_of, warning};
+
+use crate::session::Session;
+
+pub(crate) fn notices(session: &Session) -> Vec<String> {
+    claim(session).unwrap_or_else(|error| {
+        let why = presentable(&error.to_string());
+        vec![format!(
+            "cannot tell for which directory the volumes on {} were made: {why}",
+            session.name
+        )]
+    })
+}
+
+fn claim(session: &Session) -> io::Result<Vec<String>> {
+    let confinement = &session.confinement;
+    let directories = confinement.view().resources.directories.iter();
+    let claims = directories
+        .filter(|directory| directory.source.is_none())
+        .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
+        .collect::<io::Result<Vec<_>>>()?;
+    if claims.is_empty() || confinement.owns_volumes.load(Ordering::Acquire) {
+        return Ok(Vec::new());
+    }
+
+    let answer = session.node.volumes(VolumeRequest::Claim(claims.clone()));
+    let volumes = answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+
+    let (mut warnings, mut news) = (Vec::new(), Vec::new());
+    for (target, project) in &claims {
+        match volumes
+            .iter()
+            .find(|volume| volume.target == *target && volume.project.is_some())
+        {
+            Some(volume) => warnings.extend(warning(volume, &session.name)),
+            None => news.push(announcement(target.as_ref(), *project, &volumes, &session.name)),
+        }
+    }
+    confinement
+        .owns_volumes
+        .store(warnings.is_empty(), Ordering::Release);
+    Ok([warnings, news].concat())
+}
+
+/// Announces a new volume, and names the one among `others` that the project had before it was renamed.
+fn announcement(target: &Path, project: Project, others: &[Volume], node: &str) -> String {
+    let former = others.iter().find(|other| {
+        other.project == Some(project)
+            && Path::new(&other.target).file_name() == target.file_name()
+            && is_orphaned(other)
+    });
+
+    let (path, node) = (shell_word(target), shell_word(node.as_ref()));
+    let mut text = format!("volume {path} is new on {node}");
+    if let Some(former) = former {
+        text += &format!(
+            "; to use the one from before this directory was renamed, run `afield node volumes {node} --adopt {path} --from {}`",
+            presentable(&shell_word(former.target.as_ref()))
+        );
+    }
+    printable(&text)
+}

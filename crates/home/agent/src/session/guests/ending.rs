@@ -1,0 +1,121 @@
+//! Ends a session, and wakes the threads that wait for its node or its deputies.
+
+use std::sync::{Arc, OnceLock};
+
+use afield_link::stream::Writer;
+use afield_rpc::endpoint::Endpoint;
+
+use super::deputy_table::DeputyTable;
+use super::poller::Poller;
+use crate::files::unlocks::Unlocks;
+use crate::process::exiting::Exiting;
+use crate::session::SessionError;
+use crate::session::writes::syncing::Syncer;
+
+/// The reason why the session with a node ended.
+#[derive(Debug, Clone)]
+pub(crate) struct EndReason {
+    /// The reason why the connection to the node ended, worded for the user.
+    pub why: String,
+    /// Whether the session ended because the agent is shutting down. If so, the node's jobs must not be
+    /// restarted.
+    pub stopped: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ending {
+    /// Set under the lock of `deputies`, so that a deputy is either dismissed or fails to register.
+    reason: OnceLock<EndReason>,
+    deputies: Arc<DeputyTable>,
+    writer: Writer,
+    calls: Arc<Endpoint<Writer>>,
+    poller: Arc<Poller>,
+    exiting: Arc<Exiting>,
+    unlocks: Arc<Unlocks>,
+    syncer: OnceLock<Option<Syncer>>,
+}
+
+impl Ending {
+    pub(crate) fn new(
+        deputies: &Arc<DeputyTable>,
+        writer: &Writer,
+        calls: &Arc<Endpoint<Writer>>,
+        poller: &Arc<Poller>,
+        exiting: &Arc<Exiting>,
+        unlocks: &Arc<Unlocks>,
+    ) -> Self {
+        Self {
+            reason: OnceLock::default(),
+            deputies: Arc::clone(deputies),
+            writer: writer.clone(),
+            calls: Arc::clone(calls),
+            poller: Arc::clone(poller),
+            exiting: Arc::clone(exiting),
+            unlocks: Arc::clone(unlocks),
+            syncer: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn set_syncer(&self, syncer: Option<Syncer>) {
+        self.syncer.get_or_init(|| syncer);
+    }
+
+    /// Permanently closes the connection to the node. The event loop does the remaining cleanup.
+    ///
+    /// If `error` is only a failure to send, the connection stays open until the reading threads reach end
+    /// of file.
+    pub fn end(&self, error: &SessionError) {
+        // Without its last receipts, the node would keep writes that have arrived.
+        if let Some(Some(syncer)) = self.syncer.get()
+            && matches!(
+                error,
+                SessionError::Idle | SessionError::Stopped | SessionError::Abandoned
+            )
+        {
+            syncer.flush();
+        }
+
+        // A failed send also interrupts reading a deputy's messages, so its confirmations may never be seen.
+        self.exiting.close();
+        self.unlocks.close();
+        if error.is_send_failure() {
+            return;
+        }
+
+        let why = error.to_string();
+        let reason = EndReason {
+            why: why.clone(),
+            stopped: matches!(error, SessionError::Stopped),
+        };
+        let deputies = self.deputies.lock();
+        if self.reason.set(reason).is_err() {
+            return;
+        }
+        drop(deputies);
+
+        self.writer.shutdown();
+        self.calls.close(&why);
+        self.poller.wake();
+    }
+
+    /// Ends the session if an operation on it has failed. For callers that cannot return the error.
+    pub(crate) fn end_on_error(&self, result: Result<(), impl Into<SessionError>>) {
+        if let Err(error) = result {
+            self.end(&error.into());
+        }
+    }
+
+    /// Returns whether the connection to the node has ended permanently.
+    pub fn is_over(&self) -> bool {
+        self.reason.get().is_some()
+    }
+
+    /// Returns whether the deputies' answers may go unread, because the link has failed.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.exiting.is_closed()
+    }
+
+    pub(crate) fn reason(&self) -> Option<&EndReason> {
+        self.reason.get()
+    }
+}

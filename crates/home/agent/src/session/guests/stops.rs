@@ -1,0 +1,75 @@
+//! Finds the deputies that another process has stopped, continued or reniced.
+//!
+//! The kernel reports a stop only to the parent, and never a new priority. A parent that is a deputy forwards
+//! the `SIGCHLD`, so its children need no polling while it sends nothing.
+
+use std::collections::HashSet;
+use std::sync::atomic::Ordering;
+
+use afield_linux::Pid;
+
+use super::life_cycle::LifeCycle;
+use crate::process::deputies::DeputyEntry;
+use crate::process::lives::{Life, LifeEvent};
+use crate::session::SessionError;
+
+impl LifeCycle<'_> {
+    /// Makes guests follow their deputies. Unless `is_thorough`, examines only those that may have stopped, or that may
+    /// have changed their own priority.
+    pub(crate) fn watch(&self, mut is_thorough: bool) -> Result<(), SessionError> {
+        let deputies = self.deputies.all();
+        let quiet = deputies.iter().filter(|deputy| is_quiet(deputy));
+        let quiet: HashSet<Pid> = quiet.map(|deputy| deputy.pid).collect();
+        let (unchanged, suspects): (Vec<_>, Vec<_>) = deputies.iter().partition(|deputy| {
+            quiet.contains(&deputy.pid) && deputy.parent.is_some_and(|parent| quiet.contains(&parent))
+        });
+
+        for deputy in suspects {
+            // A parent that has just stopped could not report its children.
+            is_thorough |= self.examine(deputy)?;
+        }
+        for deputy in unchanged.into_iter().filter(|_| is_thorough) {
+            self.examine(deputy)?;
+        }
+        Ok(())
+    }
+
+    /// Holds the stopped children of `parent` ahead of a message that may tell it of their stop.
+    pub(crate) fn examine_children(&self, parent: Pid) -> Result<(), SessionError> {
+        let deputies = self.deputies.all();
+        let mut children = deputies.iter().filter(|deputy| deputy.parent == Some(parent));
+        children.try_for_each(|child| self.examine(child).map(drop))
+    }
+
+    /// Returns whether the deputy has stopped or continued.
+    pub fn examine(&self, deputy: &DeputyEntry) -> Result<bool, SessionError> {
+        // The state must not be read while the deputy is traced, and used afterwards.
+        let (node, mut runner) = (self.number, deputy.life.lock_effects());
+        let is_polled = deputy.life.get(|life| life.is_polled_by(node));
+        let Some((is_stopped, nice)) = is_polled.then(|| deputy.read_state()).flatten() else {
+            return Ok(false);
+        };
+
+        if !deputy.is_paused() && std::mem::replace(&mut deputy.status.lock().sent.nice, nice) != nice {
+            self.node.priority(deputy.pid, nice)?;
+        }
+        // The stop reaches the guest late, so it may have printed since the previous poll.
+        if is_stopped {
+            self.streams.stop_awaiting(deputy.pid);
+        }
+
+        let was_stopped = deputy.life.get(Life::is_stopped);
+        let effects = deputy.life.handle(LifeEvent::Observed { node, is_stopped });
+        self.perform(deputy, &mut runner, effects.unwrap_or_default())?;
+        Ok(was_stopped != is_stopped)
+    }
+}
+
+/// Returns whether a deputy has sent nothing since the last call, although it would report a child's stop.
+fn is_quiet(deputy: &DeputyEntry) -> bool {
+    !deputy.has_reported.swap(false, Ordering::AcqRel)
+        && deputy.job_record.reports_stops()
+        && deputy
+            .life
+            .get(|life| !life.is_stopped() && !life.is_paused() && !life.is_needed())
+}

@@ -1,0 +1,311 @@
+//! Fetches the writes that a node has kept, and finds the jobs that earlier agents have left there.
+//!
+//! The writes and jobs of another machine with the same key are left alone, unless the user asks for them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use afield_coordination::events::Kind;
+use afield_home_sys::thread::spawn;
+use afield_link::undelivered::{Action, Detached, LISTED_MAX, Leftovers};
+use afield_link::wire::presentable;
+use afield_linux::Pid;
+use afield_proto::messages::Recovery;
+use afield_rpc::CallError;
+use afield_sync::Mutex;
+use afield_undelivered::origin;
+use afield_undelivered::store::{Contents, Store};
+use tracing::warn;
+
+use crate::session::Session;
+
+/// How long a new session waits for a fetch, which then continues in the background.
+const FETCH_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Lets one session at a time fetch from each node.
+static TURNS: Mutex<BTreeMap<String, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
+
+/// The latest jobs of which a deputy was killed, each with whether its fenced writes have been announced. Any session may fetch those.
+static KILLED: Mutex<VecDeque<(Pid, bool)>> = Mutex::new(VecDeque::new());
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The node's own reason, made safe to print.
+    #[error("{0}")]
+    Refused(String),
+    #[error("saving in {}: {}", .0.display(), afield_proto::text::strip_os_error_codes(&.1.to_string()))]
+    Store(PathBuf, #[source] io::Error),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Fetcher {
+    store: OnceLock<Store>,
+    /// Whether the node itself is restricted. A view can also have the restrictions of other nodes.
+    is_restricted: AtomicBool,
+    /// The node's other sessions that have no contact, as last reported.
+    detached: Mutex<Vec<Detached>>,
+    /// Whether a thread waits for its turn to fetch.
+    is_queued: AtomicBool,
+    /// Why the node still has writes for this machine. The next job says so.
+    delay: Mutex<Option<String>>,
+}
+
+/// Call when a session begins. `root` is the store of saved bytes.
+pub(crate) fn begin(session: &Arc<Session>, root: &Path, is_restricted: bool) {
+    session
+        .fetcher
+        .is_restricted
+        .store(is_restricted, Ordering::SeqCst);
+    let store = session.fetcher.store.get_or_init(|| Store::new(root));
+    let grant = Vec::from_iter(session.confinement.view().rule_sets());
+    if is_restricted && let Err(error) = store.record_grant(&session.name, &grant) {
+        warn!("{}", failed_in(store)(error));
+    }
+
+    let surveyed = match session.welcome.outage.has_leftovers {
+        true => survey(session, true).map(|_| await_fetch(session)),
+        false => store.set_orphans(&session.name, &[]).map_err(failed_in(store)),
+    };
+    if let Err(error) = surveyed {
+        warn!("earlier jobs on node {} are unknown: {error}", session.name);
+    }
+}
+
+fn failed_in(store: &Store) -> impl Fn(io::Error) -> FetchError {
+    |error| FetchError::Store(store.path().to_owned(), error)
+}
+
+fn await_fetch(session: &Arc<Session>) {
+    if fetch_later(session).recv_timeout(FETCH_WAIT_MAX) == Err(RecvTimeoutError::Timeout) {
+        tracing::debug!("still fetching from {}", session.name);
+    }
+}
+
+/// Fetches in the background. The channel is closed afterwards.
+pub(crate) fn fetch_later(session: &Arc<Session>) -> Receiver<()> {
+    let ((running, done), shared) = (channel(), Arc::clone(session));
+    let work = move || {
+        if let Err(error) = fetch(&shared, false) {
+            warn!("fetching undelivered writes from {}: {error}", shared.name);
+        }
+        drop(running);
+    };
+    if !session.fetcher.is_queued.swap(true, Ordering::SeqCst)
+        && let Err(error) = spawn("fetch", work)
+    {
+        session.fetcher.is_queued.store(false, Ordering::SeqCst);
+        warn!("fetching undelivered writes: {error}");
+    }
+    done
+}
+
+fn act(session: &Session, actions: Vec<Action>) -> Result<Leftovers, FetchError> {
+    let mut all = session
+        .node
+        .leftovers(actions)?
+        .map_err(|why| FetchError::Refused(presentable(&why)))?;
+    all.files.truncate(LISTED_MAX);
+    all.sessions.truncate(LISTED_MAX);
+    all.sessions.retain(|it| it.origin != *origin::OURS);
+    all.sessions
+        .iter_mut()
+        .for_each(|it| it.jobs.truncate(LISTED_MAX));
+    Ok(all)
+}
+
+fn is_own_orphan(session: &Detached) -> bool {
+    session.is_orphan && session.origin.machine == origin::OURS.machine
+}
+
+/// Tells the sessions whose agent is gone, and records those that continue. If it `repeats` that, they offer their latest writes.
+fn survey(session: &Session, repeats: bool) -> Result<Leftovers, FetchError> {
+    let orphans = |all: &Leftovers| {
+        Vec::from_iter(
+            all.sessions
+                .iter()
+                .filter(|it| origin::is_gone(it, all.now_ms) || is_own_orphan(it))
+                .cloned(),
+        )
+    };
+    let mut all = act(session, Vec::new())?;
+
+    let mut new = orphans(&all);
+    new.retain(|it| repeats || !it.is_orphan);
+    if !new.is_empty() {
+        all = act(session, new.into_iter().map(|it| Action::Orphan(it.id)).collect())?;
+    }
+
+    session.fetcher.detached.lock().clone_from(&all.sessions);
+    if let Some(store) = session.fetcher.store.get()
+        && let Err(error) = store.set_orphans(&session.name, &orphans(&all))
+    {
+        warn!("{}", failed_in(store)(error));
+    }
+    Ok(all)
+}
+
+/// Moves the node's finished files for this machine into the store. If the user `has_asked`, moves those for others too.
+fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
+    let (fetcher, name) = (&session.fetcher, &session.name);
+    let turn = Arc::clone(TURNS.lock().entry(name.clone()).or_default());
+    let _turn = turn.lock();
+    fetcher.is_queued.store(false, Ordering::SeqCst);
+
+    let mut all = survey(session, has_asked)?;
+    let Some(store) = fetcher.store.get() else {
+        return Ok(all);
+    };
+    for kept in all
+        .files
+        .clone()
+        .iter()
+        .filter(|kept| has_asked || kept.machine == origin::OURS.machine)
+    {
+        let read = |offset| {
+            if offset > 0 {
+                *fetcher.delay.lock() = Some("they are being fetched".to_owned());
+            }
+            let chunk = session
+                .node
+                .read_kept(kept.name.clone(), offset)
+                .map_err(io::Error::other)?;
+            chunk
+                .map(|chunk| chunk.0)
+                .map_err(|why| io::Error::other(presentable(&why)))
+        };
+        let saved = store
+            .fetch(name, kept, fetcher.is_restricted.load(Ordering::SeqCst), read)
+            .and_then(|path| report(session, store, path))
+            .map_err(failed_in(store));
+        *fetcher.delay.lock() = saved.as_ref().err().map(ToString::to_string);
+        saved?;
+
+        all = act(session, vec![Action::Remove(kept.name.clone())])?;
+    }
+    *fetcher.delay.lock() = None;
+    Ok(all)
+}
+
+fn report(session: &Session, store: &Store, path: PathBuf) -> io::Result<()> {
+    let mut contents = Contents::default();
+    contents.add(&session.name, path);
+
+    let mut jobs: BTreeMap<Pid, u64> = BTreeMap::new();
+    for saved in contents.saved.values() {
+        *jobs.entry(saved.description.job.pid).or_default() += saved.bytes();
+    }
+    for (job, bytes) in jobs.into_iter().take(LISTED_MAX) {
+        let text = format!(
+            "saved {bytes} undelivered bytes from node {}: see `afield recover`",
+            session.name
+        );
+        session.journal.record(Kind::Link, job, text);
+    }
+
+    let mut is_news = false;
+    for saved in contents.saved.values() {
+        is_news |= match KILLED
+            .lock()
+            .iter_mut()
+            .find(|(job, _)| *job == saved.description.job.pid)
+        {
+            Some((_, is_announced)) => !std::mem::replace(is_announced, true),
+            None => saved.description.is_overdue,
+        };
+    }
+    match is_news {
+        true => store.announce(&session.name),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn note_kill(job: Pid) {
+    let mut killed = KILLED.lock();
+    killed.retain(|(other, _)| *other != job);
+    killed.push_front((job, false));
+    killed.truncate(LISTED_MAX);
+}
+
+/// Leaves a message for the user's next command.
+pub(crate) fn announce_failure(session: &Session, text: &str) {
+    if let Some(store) = session.fetcher.store.get()
+        && let Err(error) = store.announce_failure(&session.name, text)
+    {
+        warn!("{text}; {}", failed_in(store)(error));
+    }
+}
+
+/// Serves a command's request, and returns what remains on the node.
+pub(crate) fn recover(session: &Session, request: Recovery) -> Result<Leftovers, FetchError> {
+    if let Recovery::Fetch { ends: Some(pid) } = request {
+        let find = |all: Leftovers| {
+            Vec::from_iter(
+                all.sessions
+                    .into_iter()
+                    .filter(|it| it.jobs.iter().any(|job| job.pid == pid)),
+            )
+        };
+        let mut found = find(survey(session, false)?);
+        if found.len() > 1 {
+            found.retain(is_own_orphan);
+        }
+        let Some(Detached { id, .. }) = found.pop() else {
+            return Err(FetchError::Refused(format!(
+                "{pid} does not identify a job without contact there"
+            )));
+        };
+
+        if find(act(session, vec![Action::End(id.clone(), pid)])?)
+            .iter()
+            .any(|it| it.id == id)
+        {
+            return Err(FetchError::Refused(format!(
+                "job {pid} has not ended yet: see `afield ps`"
+            )));
+        }
+    }
+    fetch(session, request != Recovery::FetchOwn)
+}
+
+/// Returns what the user must know before a job starts in this session.
+pub(crate) fn notices(session: &Arc<Session>) -> Vec<String> {
+    let (fetcher, name) = (&session.fetcher, &session.name);
+    if fetcher.delay.lock().is_some() {
+        await_fetch(session);
+    }
+    let mut all = fetcher
+        .store
+        .get()
+        .map(Store::take_announcements)
+        .unwrap_or_default();
+    all.extend(fetcher.delay.lock().iter().map(|why| {
+        format!(
+            "node {name} has undelivered writes of earlier jobs ({why}): see `afield recover --on {name}`"
+        )
+    }));
+
+    let ours = session.confinement.view().resources.writable_directories();
+    for other in fetcher.detached.lock().iter() {
+        let overlaps = |ours: &&String| {
+            other
+                .directories
+                .iter()
+                .any(|theirs| Path::new(ours).starts_with(theirs) || Path::new(theirs).starts_with(ours))
+        };
+        let Some(directory) = ours.iter().find(overlaps) else {
+            continue;
+        };
+        all.extend(other.jobs.iter().map(|job| {
+            let (pid, command) = (job.pid, presentable(&job.command));
+            format!("job {pid} ({command}) has lost its home, but still runs on node {name} and can write to {directory}; `afield recover --on {name} --end {pid}` ends it")
+        }));
+    }
+    all
+}

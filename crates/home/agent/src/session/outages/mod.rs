@@ -1,0 +1,5 @@
+//! Outages of the link.
+
+pub(crate) mod leftovers;
+pub(crate) mod reachability;
+pub(crate) mod stale_reads;
