@@ -26,7 +26,7 @@ pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Re
                 .iter()
                 .for_each(|events| run(&shared.0, &shared.1, events))
         });
-        events.1.session.end_on_error(started);
+        events.1.session.guests.end_on_error(started);
 
         // Without a thread the session has ended, and only has to dismiss its deputies.
         if let Err(unsent) = sender.send(events) {
@@ -43,13 +43,14 @@ fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, (place, mut events): (P
         }
         events
             .session
+            .guests
             .end_on_error(handle(migrator, &events.session, event));
     }
 
-    tracing::info!(node = events.session.name, "session is over");
+    tracing::info!(node = events.session.link.name(), "session is over");
     migrator
         .connections
-        .tell_main_thread(MainRequest::SessionOver(events.session.embedded_pid));
+        .tell_main_thread(MainRequest::SessionOver(events.session.link.embedded_pid()));
 }
 
 fn handle(migrator: &Arc<Migrator>, session: &Arc<Session>, event: Event) -> Result<(), SessionError> {
@@ -68,7 +69,7 @@ fn handle(migrator: &Arc<Migrator>, session: &Arc<Session>, event: Event) -> Res
         Event::Silent(silence) => recovery::node_is_silent(migrator, session, silence)?,
         Event::Ended { is_stopped } => {
             recovery::session_ended(session, is_stopped);
-            migrator.lose_workers(&session.name, &session.all_deputies());
+            migrator.lose_workers(session.link.name(), &session.guests.all_deputies());
         }
     }
     Ok(())

@@ -83,13 +83,14 @@ impl Cluster for Migrator {
         for session in self.sessions.all() {
             guests.extend(
                 session
+                    .guests
                     .all_deputies()
                     .iter()
                     .filter(|deputy| deputy.phase() == Phase::Running)
                     .map(|deputy| Guest {
                         pid: deputy.pid,
                         job: deputy.job,
-                        node: session.name.clone(),
+                        node: session.link.name().to_owned(),
                         is_running: deputy.state() == State::Running,
                     }),
             );
@@ -102,18 +103,21 @@ impl Cluster for Migrator {
             let there: Vec<Pid> = pids
                 .iter()
                 .copied()
-                .filter(|&pid| session.deputy(pid).is_some())
+                .filter(|&pid| session.guests.deputy(pid).is_some())
                 .collect();
-            if !there.is_empty() && session.node.pause(id, there).is_ok() && session.contact.is_connected() {
+            if !there.is_empty()
+                && session.link.node().pause(id, there).is_ok()
+                && session.outages.contact().is_connected()
+            {
                 // The node's tracer answers this after it has interrupted the guests.
-                let _ = session.node.guests();
+                let _ = session.link.node().guests();
             }
         }
     }
 
     fn unpause(&self, id: u64) {
         for session in self.sessions.all() {
-            session.end_on_error(session.node.unpause(id));
+            session.guests.end_on_error(session.link.node().unpause(id));
         }
     }
 

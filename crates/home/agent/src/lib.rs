@@ -77,7 +77,9 @@ use thiserror::Error;
 use crate::connect::{Connections, MainRequest};
 use crate::listener::Listener;
 use crate::migration::Migrator;
-use crate::session::{SessionError, event_loop};
+use crate::session::SessionError;
+use crate::session::deaths::shutdown::SHUTDOWN_TIMEOUT;
+
 pub use afield_image::local_cpu;
 pub use migration::cpu::PORTABLE;
 pub use options::{ConfigError, Grants, KnownNodes, Loader, Options};
@@ -310,11 +312,11 @@ impl Agent {
         drop(requests);
         connections.logins.stop();
 
-        let deadline = Instant::now() + 2 * event_loop::SHUTDOWN_TIMEOUT;
+        let deadline = Instant::now() + 2 * SHUTDOWN_TIMEOUT;
         connections.pending_sessions.end(deadline);
         let sessions = connections.sessions.all();
         for session in &sessions {
-            session.ending.end(&SessionError::Stopped);
+            session.guests.ending().end(&SessionError::Stopped);
         }
 
         // The event loops send the deputies their final messages. These are short, but take time on a busy
@@ -323,7 +325,7 @@ impl Agent {
             std::thread::sleep(Duration::from_millis(5));
         }
         for session in &sessions {
-            session.writer.finish();
+            session.link.writer().finish();
         }
 
         self.save_access_history();

@@ -16,7 +16,6 @@ use afield_rerun::Severity;
 
 use crate::migration::Migrator;
 use crate::process::job::Job;
-use crate::session::deaths::fencing;
 use crate::session::{Session, SessionError};
 
 /// How long home waits for an unresponsive node before failing a program that cannot be restarted. Applies to
@@ -33,12 +32,16 @@ pub(crate) fn node_is_silent(
     session: &Session,
     silence: Duration,
 ) -> Result<(), SessionError> {
-    let why = LossCause::Node.with(session.gone(&format!("no contact for {}", format_duration(silence))));
-    let is_spread_overdue = silence >= SPREAD_SILENCE_MAX && session.contact.time_awake().is_none();
-    let expiry =
-        expiry(&session.welcome, &session.writer).map(|why| LossCause::Node.with(session.gone(&why)));
+    let why = LossCause::Node.with(
+        session
+            .outages
+            .gone(&format!("no contact for {}", format_duration(silence))),
+    );
+    let is_spread_overdue = silence >= SPREAD_SILENCE_MAX && session.outages.contact().time_awake().is_none();
+    let expiry = expiry(session.link.welcome(), session.link.writer())
+        .map(|why| LossCause::Node.with(session.outages.gone(&why)));
 
-    for job in fencing::jobs(&session.deputies) {
+    for job in session.guests.jobs() {
         let is_step = job
             .recovery
             .journal()
@@ -48,19 +51,19 @@ pub(crate) fn node_is_silent(
             _ => expiry.as_ref().filter(|_| !has_terminal(&job)),
         };
 
-        if session.recovery.is_recoverable(&job) {
-            if is_step || !session.contact.is_waking() {
-                fencing::evict_everywhere(session, &job, &why);
+        if session.guests.is_recoverable(&job) {
+            if is_step || !session.outages.contact().is_waking() {
+                session.deaths.evict_everywhere(&job, &why);
             }
         } else if let Some(why) = failure {
-            let deputies = fencing::detach(session, &job);
-            migrator.lose_workers(&session.name, &deputies);
-            fencing::dismiss(session, &deputies, why)?;
+            let deputies = session.deaths.detach(&job);
+            migrator.lose_workers(session.link.name(), &deputies);
+            session.deaths.dismiss_lost(&deputies, why)?;
         }
     }
 
-    if expiry.is_some() && session.deputies.count() == 0 {
-        session.ending.end(&SessionError::Abandoned);
+    if expiry.is_some() && session.guests.deputies().count() == 0 {
+        session.guests.ending().end(&SessionError::Abandoned);
     }
     Ok(())
 }
@@ -84,9 +87,11 @@ fn has_terminal(job: &Job) -> bool {
 
 /// Restarts the jobs of an ended session, unless the user has stopped the agent.
 pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
-    for job in fencing::jobs(&session.deputies) {
-        if !is_stopped && session.recovery.is_recoverable(&job) {
-            fencing::evict_everywhere(session, &job, &LossCause::Node.with(session.close_message()));
+    for job in session.guests.jobs() {
+        if !is_stopped && session.guests.is_recoverable(&job) {
+            session
+                .deaths
+                .evict_everywhere(&job, &LossCause::Node.with(session.outages.close_message()));
         } else if is_stopped && let Some(journal) = job.recovery.journal() {
             journal.rule_out(Severity::Final, "it was ended on request");
         }

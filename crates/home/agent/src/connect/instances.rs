@@ -121,13 +121,16 @@ impl Instances {
             .filter_map(|(_, slot)| {
                 let _connecting = slot.connecting.try_lock()?;
                 slot.session.lock().take_if(|session| {
-                    !session.confinement.is_borrowed(session) && session.guest_count() == 0
+                    !session.export.confinement().is_borrowed(session) && session.deaths.guest_count() == 0
                 })
             })
             .collect();
         for session in unused {
-            tracing::info!(node = session.name, "closing idle session for a job with devices");
-            session.ending.end(&SessionError::Idle);
+            tracing::info!(
+                node = session.link.name(),
+                "closing idle session for a job with devices"
+            );
+            session.guests.ending().end(&SessionError::Idle);
         }
     }
 
@@ -191,7 +194,7 @@ fn processes(sessions: &Sessions) -> HashMap<Shell, usize> {
     // A session still being set up is covered by its job's reservation.
     for (place, session) in sessions.connected() {
         if let Place::Shell(shell) = place {
-            *counts.entry(shell).or_default() += session.guest_count();
+            *counts.entry(shell).or_default() += session.deaths.guest_count();
         }
     }
     counts
@@ -200,7 +203,7 @@ fn processes(sessions: &Sessions) -> HashMap<Shell, usize> {
 fn end(sessions: &Sessions, shell: &Shell) {
     let is_its = |place: &Place| matches!(place, Place::Shell(other) if other == shell);
     for (_, session) in sessions.connected().iter().filter(|(place, _)| is_its(place)) {
-        tracing::info!(node = session.name, "closing idle session");
-        session.ending.end(&SessionError::Idle);
+        tracing::info!(node = session.link.name(), "closing idle session");
+        session.guests.ending().end(&SessionError::Idle);
     }
 }

@@ -153,7 +153,7 @@ impl Connections {
         (self.sessions.connected().into_iter())
             .filter(|(other, _)| other == place && matches!(place, Place::Shell(_)))
             .map(|(_, session)| session)
-            .max_by_key(|session| (session.confinement.view().devices.is_empty(), session.number))
+            .max_by_key(|session| (session.export.view().devices.is_empty(), session.link.number()))
     }
 
     /// Returns a session with a node that has just been queried.
@@ -182,10 +182,10 @@ impl Connections {
                 state.load = Err(strip_os_error_codes(&error.to_string()));
             }
             Some(Ok(session)) => {
-                state.load = session.load().map_err(|error| error.to_string());
-                state.platform = Some(Platform::of(&session.welcome, session.clock.skew()));
+                state.load = session.link.load().map_err(|error| error.to_string());
+                state.platform = Some(Platform::of(session.link.welcome(), session.link.clock().skew()));
                 state.round_trip = session
-                    .link()
+                    .link_report()
                     .transport
                     .and_then(|of| of.round_trip)
                     .map(|(now, _)| now);
@@ -194,12 +194,12 @@ impl Connections {
                     .sessions
                     .connected()
                     .into_iter()
-                    .filter(|(other, session)| other == place && session.deputies.count() > 0);
+                    .filter(|(other, session)| other == place && session.guests.deputies().count() > 0);
                 let sessions: Vec<_> = sessions.map(|(_, session)| session).collect();
                 state.commands = commands(&sessions);
                 state.uses = sessions
                     .iter()
-                    .flat_map(|session| session.node.uses().unwrap_or_default())
+                    .flat_map(|session| session.link.node().uses().unwrap_or_default())
                     .collect();
             }
         }
@@ -214,7 +214,7 @@ impl Connections {
         names: Vec<String>,
     ) -> Result<Inventory, QueryError> {
         let session = self.queried(place, name)?;
-        let mut inventory = session.node.devices(names)?;
+        let mut inventory = session.link.node().devices(names)?;
         inventory.devices.truncate(DEVICES_MAX);
         inventory.warnings.truncate(DEVICES_MAX);
         inventory
@@ -230,7 +230,11 @@ impl Connections {
         request: VolumeRequest,
     ) -> Result<Vec<Volume>, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
-        let volumes = self.session(place, name, &[], None)?.node.volumes(request)?;
+        let volumes = self
+            .session(place, name, &[], None)?
+            .link
+            .node()
+            .volumes(request)?;
         volumes.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 
@@ -240,10 +244,7 @@ impl Connections {
         request: Recovery,
     ) -> Result<Leftovers, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
-        Ok(leftovers::recover(
-            &*self.session(place, name, &[], None)?,
-            request,
-        )?)
+        Ok(self.session(place, name, &[], None)?.outages.recover(request)?)
     }
 
     /// Measures or clears what a node stores for this home.
@@ -253,14 +254,14 @@ impl Connections {
         request: StorageRequest,
     ) -> Result<Stored, QueryError> {
         let (_busy, _held) = (self.activity.begin(), self.instances.hold(place));
-        let stored = self.queried(place, name)?.node.storage(request)?;
+        let stored = self.queried(place, name)?.link.node().storage(request)?;
         stored.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 
     /// Measures this home's part of a node's cache.
     pub(crate) fn cache(&self, (place, name): &(Place, String)) -> Result<CacheUsage, QueryError> {
         let session = self.queried(place, name)?;
-        let usage = session.node.cache()?;
+        let usage = session.link.node().cache()?;
         usage.map_err(|why| QueryError::Refused(presentable(&why)))
     }
 }

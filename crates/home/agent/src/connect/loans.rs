@@ -15,7 +15,6 @@ use afield_view::View;
 
 use super::views::is_single_use;
 use super::{Connections, MainRequest};
-use crate::session::deaths::fencing;
 use crate::session::{Session, SessionError};
 
 /// Maximum number of sessions that are kept after returning their loans.
@@ -35,8 +34,12 @@ struct State {
 impl State {
     fn is_idle(&self, session: &Session) -> bool {
         // The user's next command can arrive before the last deputy is unregistered.
-        let mut phases = session.all_deputies().into_iter().map(|deputy| deputy.phase());
-        phases.all(|phase| phase.is_ending()) && !self.starting.contains(session.confinement.view())
+        let mut phases = session
+            .guests
+            .all_deputies()
+            .into_iter()
+            .map(|deputy| deputy.phase());
+        phases.all(|phase| phase.is_ending()) && !self.starting.contains(session.export.view())
     }
 }
 
@@ -64,7 +67,7 @@ impl Connections {
         let idle = sessions.iter().find(|(place, session)| {
             let view = View {
                 exclusive: request.view.exclusive,
-                ..session.confinement.view().clone()
+                ..session.export.view().clone()
             };
             *place == request.place
                 && view == request.view
@@ -72,7 +75,7 @@ impl Connections {
                 && state.is_idle(session)
         });
         if let Some((_, session)) = idle {
-            request.view.exclusive = session.confinement.view().exclusive;
+            request.view.exclusive = session.export.view().exclusive;
         }
 
         state.starting.push(request.view.clone());
@@ -105,12 +108,12 @@ impl Connections {
         let outdated = earlier.filter(|session| view.is_pinned() && !is_renewed(session));
         if let Some(session) = outdated
             .as_ref()
-            .filter(|it| !it.is_over() && it.deputies.count() == 0)
+            .filter(|it| !it.guests.is_over() && it.guests.deputies().count() == 0)
         {
-            fencing::retire(session, &SessionError::Idle);
+            session.deaths.retire(&SessionError::Idle);
         }
 
-        let outdated = outdated.map(|session| session.number);
+        let outdated = outdated.map(|session| session.link.number());
         self.open(key, view, &request.place_name, environment, client, outdated)
     }
 
@@ -119,12 +122,12 @@ impl Connections {
             .0
             .lock()
             .returned
-            .retain(|number| *number != session.number);
+            .retain(|number| *number != session.link.number());
         self.tell_main_thread(MainRequest::ViewInUse);
 
-        session.confinement.is_current()
-            && session.node.renew_loan().unwrap_or_else(|error| {
-                tracing::debug!(node = session.name, "cannot renew the loan: {error}");
+        session.export.confinement().is_current()
+            && session.link.node().renew_loan().unwrap_or_else(|error| {
+                tracing::debug!(node = session.link.name(), "cannot renew the loan: {error}");
                 false
             })
     }
@@ -132,26 +135,26 @@ impl Connections {
     /// Returns the loans of idle sessions. Returns whether any loan remains.
     pub(super) fn return_loans(&self) -> bool {
         let mut sessions = self.sessions.all();
-        sessions.retain(|session| session.confinement.view().is_pinned() && !session.is_over());
-        let numbers: HashSet<u64> = sessions.iter().map(|session| session.number).collect();
+        sessions.retain(|session| session.export.view().is_pinned() && !session.guests.is_over());
+        let numbers: HashSet<u64> = sessions.iter().map(|session| session.link.number()).collect();
 
         // The lock keeps a renewal from overtaking the return.
         let mut state = self.loans.0.lock();
         state.returned.retain(|number| numbers.contains(number));
         for session in &sessions {
             if state.is_idle(session)
-                && !state.returned.contains(&session.number)
-                && session.contact.is_connected()
+                && !state.returned.contains(&session.link.number())
+                && session.outages.contact().is_connected()
             {
-                state.returned.push(session.number);
-                session.end_on_error(session.node.return_loan());
+                state.returned.push(session.link.number());
+                session.guests.end_on_error(session.link.node().return_loan());
             }
         }
 
         let surplus = &state.returned[..state.returned.len().saturating_sub(IDLE_SESSIONS_MAX)];
         for session in &sessions {
-            if surplus.contains(&session.number) && state.is_idle(session) {
-                fencing::retire(session, &SessionError::Idle);
+            if surplus.contains(&session.link.number()) && state.is_idle(session) {
+                session.deaths.retire(&SessionError::Idle);
             }
         }
         state.returned.len() < sessions.len() || !state.starting.is_empty()

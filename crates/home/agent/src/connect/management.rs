@@ -54,7 +54,8 @@ impl Connections {
         *mistake = None;
         let old = std::mem::replace(&mut *self.configuration.current.lock(), Arc::clone(&new));
         for session in self.sessions.all() {
-            crate::session::calls::mappings::set_table(&session, &new.mapped_files);
+            let sent = session.export.set_mapped_files(&new.mapped_files);
+            session.guests.end_on_error(sent);
         }
 
         let per_session = |of: &Options| {
@@ -92,8 +93,8 @@ impl Connections {
             .connected()
             .into_iter()
             // A node that is named only by its URL stays listed between two programs of a job.
-            .filter(|(_, session)| session.deputies.count() > 0 || is_ssh(&session.name))
-            .map(|(place, session)| (place, session.name.clone()))
+            .filter(|(_, session)| session.guests.deputies().count() > 0 || is_ssh(session.link.name()))
+            .map(|(place, session)| (place, session.link.name().to_owned()))
             .collect();
         in_use.sort_by(|one, other| one.1.cmp(&other.1));
         Ok(in_use)
@@ -105,10 +106,16 @@ impl Connections {
         let deadline = Instant::now() + EXIT_TIME_MAX;
         for (_, session) in sessions
             .iter()
-            .filter(|(place, session)| is_selected(place, &session.name))
+            .filter(|(place, session)| is_selected(place, session.link.name()))
         {
-            for deputy in session.deputies.all().iter().filter(|deputy| deputy.is_leaving()) {
-                while session.deputies.contains(deputy) && Instant::now() < deadline {
+            for deputy in session
+                .guests
+                .deputies()
+                .all()
+                .iter()
+                .filter(|deputy| deputy.is_leaving())
+            {
+                while session.guests.deputies().contains(deputy) && Instant::now() < deadline {
                     std::thread::sleep(Duration::from_millis(5));
                 }
             }
@@ -124,8 +131,8 @@ impl Connections {
         }
 
         for (place, session) in self.sessions.connected() {
-            if is_selected(&place, &session.name) && session.guest_count() == 0 {
-                session.ending.end(&SessionError::Abandoned);
+            if is_selected(&place, session.link.name()) && session.deaths.guest_count() == 0 {
+                session.guests.ending().end(&SessionError::Abandoned);
             }
         }
     }

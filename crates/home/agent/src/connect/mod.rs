@@ -28,7 +28,6 @@ use afield_link::stream::{LinkError, Socket};
 use afield_linux::Pid;
 use afield_proto::place::Place;
 use afield_sync::Mutex;
-use afield_undelivered::stale_reads::StaleReads;
 use afield_view::View;
 
 use self::activity::Activity;
@@ -38,11 +37,11 @@ use self::management::Configuration;
 use self::rejections::Rejections;
 use self::views::Views;
 use crate::options::{Loader, Options};
-use crate::session::deaths::{drains, fencing};
 use crate::session::event_loop::EventLoop;
 use crate::session::export::confinement::Confinement;
-use crate::session::outages::leftovers;
+use crate::session::parts::PartRef;
 use crate::session::table::Sessions;
+use crate::session::wiring::Resources;
 use crate::session::{Session, SessionError, readers};
 
 pub(crate) use self::instances::Reservation;
@@ -168,7 +167,7 @@ impl Connections {
         outdated: Option<u64>,
     ) -> Result<Arc<Session>, NodeError> {
         let place = &key.0;
-        let is_current = |session: &Arc<Session>| Some(session.number) != outdated;
+        let is_current = |session: &Arc<Session>| Some(session.link.number()) != outdated;
         // A node stays in use while the login to its successor waits in a batch queue.
         if matches!(place, Place::Shell(_))
             && let Some(session) = self.usable(&key).filter(is_current)
@@ -190,14 +189,14 @@ impl Connections {
         if let Some(session) = &slot.session().filter(is_current).filter(is_live) {
             if is_worth_keeping(session) {
                 // A client on a terminal then logs in, which resumes the session.
-                if !session.contact.is_connected() {
+                if !session.outages.contact().is_connected() {
                     self.rejections.check(place, name)?;
                 }
                 return Ok(Arc::clone(session));
             }
             // The disconnected session has no guests to resume, and a fresh connection shows at once whether
             // the node is reachable.
-            fencing::retire(session, &SessionError::Abandoned);
+            session.deaths.retire(&SessionError::Abandoned);
         }
 
         let prompt = Arc::default();
@@ -226,7 +225,7 @@ impl Connections {
         let session = self
             .begin_session(connection, (place, name), embedded, view)
             .map_err(NodeError::Home)?;
-        session.contact.prompt.get_or_init(|| prompt);
+        session.outages.contact().prompt.get_or_init(|| prompt);
         if let Some(old) = slot.session().filter(|old| !is_current(old)) {
             self.set_aside(place, old);
         }
@@ -295,34 +294,35 @@ impl Connections {
         view: &View,
     ) -> io::Result<Arc<Session>> {
         tracing::info!(node = name, its_name = connection.welcome.name, "session begins");
-        let session = Arc::new(
-            Session::new(
-                name.to_owned(),
-                self.options.runtime.clone(),
-                connection,
-                embedded,
-                (self.coherence(), self.configuration.current().prefetch_policy),
-                (Arc::clone(&self.journal), Arc::downgrade(&self.sessions)),
-                Confinement::new(view.clone(), &self.views.temporary),
-            )
-            .map_err(io::Error::other)?,
-        );
+        let resources = Resources {
+            runtime: self.options.runtime.clone(),
+            coherence: self.coherence(),
+            budget: self.configuration.current().prefetch_policy,
+            journal: Arc::clone(&self.journal),
+            sessions: Arc::downgrade(&self.sessions),
+        };
+        let confinement = Confinement::new(view.clone(), &self.views.temporary);
+        let session = Session::new(name.to_owned(), connection, embedded, confinement, resources);
+        let session = Arc::new(session.map_err(io::Error::other)?);
 
         if view.has_layers() || view.resources.is_contained || !view.resources.directories.is_empty() {
-            session.files.labels.hide();
+            session.export.files().labels.hide();
         }
-        crate::session::calls::mappings::set_table(&session, &self.configuration.current().mapped_files);
-        session
-            .stale_reads
-            .get_or_init(|| StaleReads::new(&self.options.store));
-        drains::start(&session)?;
+        let sent = session
+            .export
+            .set_mapped_files(&self.configuration.current().mapped_files);
+        session.guests.end_on_error(sent);
+        session.outages.record_stale_reads_in(&self.options.store);
+        session.deaths.watch_drains()?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
         let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
-        session.confinement.attach(&session);
+        session.export.attach(&session);
         let is_restricted = view.is_restricted() && self.would_restrict(&View::default(), place);
-        leftovers::begin(&session, &self.options.store, is_restricted);
+        session
+            .outages
+            .find_leftovers(&PartRef::new(&session), &self.options.store, is_restricted);
         if !view.is_plain() {
             self.tell_main_thread(MainRequest::ViewInUse);
         }
@@ -331,11 +331,11 @@ impl Connections {
 }
 
 fn is_live(session: &Arc<Session>) -> bool {
-    !session.is_over() && !session.recovery.is_retired()
+    !session.guests.is_over() && !session.deaths.fencing().is_retired()
 }
 
 fn is_worth_keeping(session: &Arc<Session>) -> bool {
-    session.contact.is_connected() || !session.all_deputies().is_empty()
+    session.outages.contact().is_connected() || !session.guests.all_deputies().is_empty()
 }
 
 impl afield_hub::Agent for Connections {

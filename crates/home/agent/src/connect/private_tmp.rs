@@ -51,19 +51,19 @@ impl Drop for Claim<'_> {
 
 /// Removes the files of a session's last job. Returns whether another job may use the session.
 fn empty(session: &Session) -> bool {
-    let has_strays = session.recovery.drains.count() > 0;
-    let settings = session.confinement.view().private_tmp.as_ref();
-    let Some(settings) = settings.filter(|_| !has_strays && session.contact.is_connected()) else {
+    let has_strays = session.deaths.drains().count() > 0;
+    let settings = session.export.view().private_tmp.as_ref();
+    let Some(settings) = settings.filter(|_| !has_strays && session.outages.contact().is_connected()) else {
         return false;
     };
 
     let remove = || afield_layers::empty_private_tmp(settings);
-    let result = match session.files.cache.coherence() {
+    let result = match session.export.files().cache.coherence() {
         Some(coherence) => coherence.change_for_nobody(remove),
         None => remove(),
     };
     // The node frees the files' data when it learns of their removal.
-    session.streams.wake_event_loop();
+    session.guests.streams().wake_event_loop();
     result
         .inspect_err(|error| tracing::debug!("{} is not reused: {error}", settings.store.display()))
         .is_ok()
@@ -85,12 +85,12 @@ impl Connections {
             .connected()
             .into_iter()
             .find_map(|(place, session)| {
-                let view = session.confinement.view();
+                let view = session.export.view();
                 let is_free = place == request.place && all.get(view) == Some(&Phase::Empty);
                 (is_free && request.view.renumbered(view.exclusive?) == *view).then_some(session)
             });
         request.view = match &session {
-            Some(session) => session.confinement.view().clone(),
+            Some(session) => session.export.view().clone(),
             // A repeated start has the same number, and another may have its directory by then.
             None => request
                 .view
@@ -112,7 +112,7 @@ impl Connections {
         let mut empty_count = all.values().filter(|phase| **phase == Phase::Empty).count();
         let only_session = |view: &View| {
             let mut sessions = self.sessions.all();
-            sessions.retain(|session| session.confinement.view().private_tmp == view.private_tmp);
+            sessions.retain(|session| session.export.view().private_tmp == view.private_tmp);
             sessions.pop().filter(|_| sessions.is_empty())
         };
 
@@ -121,6 +121,7 @@ impl Connections {
             // The user's next command can arrive before the last deputy is unregistered.
             (Phase::Used, Some(session))
                 if session
+                    .guests
                     .all_deputies()
                     .iter()
                     .all(|deputy| deputy.phase().is_ending()) =>

@@ -25,24 +25,33 @@ impl Connections {
         old: &Session,
         client: Arc<dyn Requester>,
     ) -> Result<Arc<Session>, NodeError> {
-        let (view, environment) = (old.confinement.view(), self.instances.environment(place));
+        let (view, environment) = (old.export.view(), self.instances.environment(place));
         let key = (place.clone(), self.views.session_index(view, 0));
-        self.open(key, view, &old.name, &environment, Some(client), Some(old.number))
+        self.open(
+            key,
+            view,
+            old.link.name(),
+            &environment,
+            Some(client),
+            Some(old.link.number()),
+        )
     }
 
     /// Returns the session that has taken the place of `old`, if any.
     pub(crate) fn replacement(&self, place: &Place, old: &Session) -> Option<Arc<Session>> {
-        let key = (place.clone(), self.views.session_index(old.confinement.view(), 0));
-        self.usable(&key).filter(|session| session.number != old.number)
+        let key = (place.clone(), self.views.session_index(old.export.view(), 0));
+        self.usable(&key)
+            .filter(|session| session.link.number() != old.link.number())
     }
 
     /// Keeps a session in the table while it loses its slot, and forgets earlier ones that have ended.
     pub(super) fn set_aside(&self, place: &Place, old: Arc<Session>) {
         let mut slots = self.sessions.slots.lock();
-        let is_in_use = |session: Arc<Session>| !session.is_over() || session.deputies.count() > 0;
+        let is_in_use =
+            |session: Arc<Session>| !session.guests.is_over() || session.guests.deputies().count() > 0;
         slots.retain(|(_, index), slot| index & SET_ASIDE == 0 || slot.session().is_some_and(is_in_use));
 
-        let key = (place.clone(), SET_ASIDE | old.number as u32);
+        let key = (place.clone(), SET_ASIDE | old.link.number() as u32);
         let slot = Slot {
             session: Mutex::new(Some(old)),
             ..Slot::default()

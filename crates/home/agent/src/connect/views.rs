@@ -25,7 +25,6 @@ use super::Connections;
 use super::private_tmp::Phase;
 use crate::process::supervisor::Supervisor;
 use crate::session::SessionError;
-use crate::session::deaths::fencing;
 use crate::session::export::confinement::ends_with_job;
 
 /// Idle timeout for a session that was opened for jobs with isolation options, such as `--hide`. Closing the
@@ -217,15 +216,17 @@ impl Connections {
             let Some(session) = slot else {
                 return false;
             };
-            let view = session.confinement.view();
+            let view = session.export.view();
             let phase = reusable.get(view).copied();
             let is_single_use = phase.is_none() && is_single_use(place, view);
             holds_allocation |= is_single_use;
             // A launch command's node has its own idle timeout, and may be slow to allocate again.
-            let is_kept =
-                matches!(place, Place::Shell(_)) && phase.is_none() && !is_single_use && !session.is_over();
-            let is_used = session.guest_count() > 0
-                || session.confinement.is_borrowed(session)
+            let is_kept = matches!(place, Place::Shell(_))
+                && phase.is_none()
+                && !is_single_use
+                && !session.guests.is_over();
+            let is_used = session.deaths.guest_count() > 0
+                || session.export.confinement().is_borrowed(session)
                 || phase == Some(Phase::Starting);
             let has_expired = match in_use.views.get_mut(view) {
                 Some((_, used)) if is_used || is_kept => {
@@ -236,7 +237,9 @@ impl Connections {
                 Some((_, used)) if phase.is_some() && !view.confines() => {
                     used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place)
                 }
-                Some((_, used)) if view.has_layers() || session.is_over() => used.elapsed() >= IDLE_TIME_MAX,
+                Some((_, used)) if view.has_layers() || session.guests.is_over() => {
+                    used.elapsed() >= IDLE_TIME_MAX
+                }
                 Some((_, used)) => used.elapsed() >= PINNED_IDLE_TIME_MAX || restricted.contains(place),
                 None => !is_used && restricted.contains(place),
             };
@@ -255,7 +258,7 @@ impl Connections {
         drop((slots, in_use, reusable));
         ended
             .iter()
-            .for_each(|session| fencing::retire(session, &SessionError::Idle));
+            .for_each(|session| session.deaths.retire(&SessionError::Idle));
         (has_loans || is_urgent).then_some(JOB_CHECK_INTERVAL)
     }
 }

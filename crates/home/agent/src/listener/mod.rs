@@ -32,8 +32,7 @@ use crate::placement::advice;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
-use crate::session::export::{node_directories, volume_projects};
-use crate::session::reports::explain;
+use crate::session::export::node_directories;
 use crate::session::{Session, start};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
@@ -204,9 +203,7 @@ impl Listener {
                 // A process may have run on several nodes. Use its current or most recent one.
                 let of_session = || {
                     let sessions = self.sessions();
-                    let known = sessions
-                        .iter()
-                        .filter_map(|session| explain::in_session(session, pid));
+                    let known = sessions.iter().filter_map(|session| session.reports.explain(pid));
                     known.max_by_key(|explained| (!explained.ended, explained.moves.0))
                 };
                 let explained = self.migrator.returned.explain(pid).or_else(of_session);
@@ -215,10 +212,11 @@ impl Listener {
             Request::ShortcutHits => {
                 let sessions = self.sessions();
                 let hits = sessions.iter().filter_map(|session| {
-                    let hits = session.node.shortcut_hits();
-                    let hits = hits
-                        .inspect_err(|error| tracing::warn!("{}: counting shortcuts: {error}", session.name));
-                    Some((session.name.clone(), hits.ok()?))
+                    let hits = session.link.node().shortcut_hits();
+                    let hits = hits.inspect_err(|error| {
+                        tracing::warn!("{}: counting shortcuts: {error}", session.link.name())
+                    });
+                    Some((session.link.name().to_owned(), hits.ok()?))
                 });
                 reply(&socket, Answer::ShortcutHits(hits.collect()))
             }
@@ -234,7 +232,11 @@ impl Listener {
                 reply(&socket, Answer::HomeJobs(pids))
             }
             Request::Links => {
-                let links = self.sessions().iter().map(|session| session.link()).collect();
+                let links = self
+                    .sessions()
+                    .iter()
+                    .map(|session| session.link_report())
+                    .collect();
                 reply(&socket, Answer::Links(links))
             }
             Request::Status => reply(&socket, Answer::Status(self.status())),
@@ -243,8 +245,10 @@ impl Listener {
                 place_name,
                 calls,
             } => {
-                let measured = as_text(self.connections.session(&place, &place_name, &[], None))
-                    .and_then(|session| as_text(measure::null_calls(&session.node, calls.min(MEASURED_MAX))));
+                let measured =
+                    as_text(self.connections.session(&place, &place_name, &[], None)).and_then(|session| {
+                        as_text(measure::null_calls(session.link.node(), calls.min(MEASURED_MAX)))
+                    });
                 reply(&socket, Answer::Measured(measured))
             }
             Request::Spread {
@@ -440,10 +444,10 @@ impl Listener {
                 .sessions()
                 .iter()
                 .map(|session| NodeStatus {
-                    name: session.name.clone(),
-                    own_name: session.welcome.name.clone(),
-                    cpus: session.welcome.cpus,
-                    without_contact: session.contact.silence(),
+                    name: session.link.name().to_owned(),
+                    own_name: session.link.welcome().name.clone(),
+                    cpus: session.link.welcome().cpus,
+                    without_contact: session.outages.contact().silence(),
                 })
                 .collect(),
         }
@@ -463,10 +467,10 @@ impl Listener {
 
         // A nested `afield run`: the caller is already a guest.
         let of_guest = |session: &Arc<Session>| {
-            let deputy = session.deputy(pid);
+            let deputy = session.guests.deputy(pid);
             // A confined guest cannot connect, so this is a deputy that tries again. It must not execute the program.
-            !session.is_over()
-                && !session.confinement.view().confines()
+            !session.guests.is_over()
+                && !session.export.view().confines()
                 && deputy.is_some_and(|deputy| deputy.phase().has_started())
         };
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
@@ -475,7 +479,7 @@ impl Listener {
                 resources: Default::default(),
                 ..view.clone()
             };
-            let (outer, inner) = (session.confinement.view(), layers(&request.view));
+            let (outer, inner) = (session.export.view(), layers(&request.view));
             if !outer.resources.includes(&request.view.resources) {
                 return refuse(format!(
                     "this program already runs on a node and cannot add {}: give that to the outer `afield run`",
@@ -485,10 +489,11 @@ impl Listener {
             if !inner.is_plain() && inner != layers(outer) {
                 return refuse("this program already runs on a node and cannot add layers or devices: give these options to the outer `afield run`".to_owned());
             }
-            if request.is_named && request.place_name != session.name {
+            if request.is_named && request.place_name != session.link.name() {
                 return refuse(format!(
                     "this program already runs on {} and cannot start jobs on {} from there: run it from home, or without `--on`",
-                    session.name, request.place_name
+                    session.link.name(),
+                    request.place_name
                 ));
             }
             return tell(ToDeputy::ExecDirectly);
@@ -512,12 +517,14 @@ impl Listener {
 
         // Connecting again could take many seconds. The supervisor has other machines.
         let is_silent = |session: &Arc<Session>| {
-            session.name == request.place_name && !session.is_over() && !session.contact.is_connected()
+            session.link.name() == request.place_name
+                && !session.guests.is_over()
+                && !session.outages.contact().is_connected()
         };
         if request.supervisor.is_some()
             && let Some(session) = self.sessions().into_iter().find(is_silent)
         {
-            return refuse(session.gone("no contact"));
+            return refuse(session.outages.gone("no contact"));
         }
 
         let _busy = self.connections.activity.begin();
@@ -549,14 +556,14 @@ impl Listener {
             Err(error) => refuse(error.to_string()),
 
             Ok(session) => {
-                if let Some(why) = session.page_obstacle(None)
+                if let Some(why) = session.link.page_obstacle(None)
                     && self.migrator.schedules.covers(pid)
                 {
                     return refuse(format!("--checkpoint-every cannot save this job: {why}"));
                 }
 
                 node_directories::hidden_files(&request.view)
-                    .chain(volume_projects::notices(&session))
+                    .chain(session.export.volume_notices())
                     .try_for_each(|text| tell(ToDeputy::Notice(text)))?;
                 let supervisor = jailer
                     .clone()
@@ -567,11 +574,8 @@ impl Listener {
                 let began = supervisor
                     .as_ref()
                     .map_or_else(Instant::now, |supervisor| supervisor.began);
-                session.files.cache.revalidate_shared(began);
-                match (
-                    crate::session::link::wall_clock::warning(&session, began),
-                    &supervisor,
-                ) {
+                session.export.files().cache.revalidate_shared(began);
+                match (session.link.clock_warning(began), &supervisor) {
                     (Some(text), Some(supervisor)) => {
                         supervisor.send(&afield_proto::messages::ToSupervisor::Notice(text))
                     }
@@ -580,12 +584,12 @@ impl Listener {
                 }
 
                 if let Some(containment) = &mut request.spawn.containment {
-                    containment.confinement = session.confinement.view().digest_of_rights();
+                    containment.confinement = session.export.view().digest_of_rights();
                 }
 
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
-                crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
+                crate::migration::cpu::make_portable(&mut request.spawn, &session.link.welcome().cpu);
                 // A job with checkpoints may well resume at home, where nothing translates a node's device numbers.
                 if self.migrator.schedules.covers(pid) {
                     request.spawn.devices.get_or_insert_default();
@@ -601,7 +605,7 @@ impl Listener {
                     );
                 }
                 if let Err(error) = start::start_job(&session, job, request, directory, channel, incoming) {
-                    session.ending.end(&error);
+                    session.guests.ending().end(&error);
                 }
                 Ok(())
             }

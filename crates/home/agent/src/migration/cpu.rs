@@ -22,7 +22,6 @@ use afield_sync::Mutex;
 
 use super::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
-use crate::session::calls::home_calls::rerun_at_home;
 use crate::session::guests::notices::Notices;
 use crate::session::{Session, SessionError};
 
@@ -95,11 +94,18 @@ pub(crate) fn needs_cpu(
     pid: Pid,
     need: CpuNeed,
 ) -> Result<(), SessionError> {
-    let Some(guest) = session.deputy(pid) else {
-        return Ok(session.node.keep_cpu(pid)?);
+    let Some(guest) = session.guests.deputy(pid) else {
+        return Ok(session.link.node().keep_cpu(pid)?);
     };
     // One thread per guest, whatever the node sends.
-    if guest.status.lock().mobility.needs_cpu.replace(session.number) == Some(session.number) {
+    if guest
+        .status
+        .lock()
+        .mobility
+        .needs_cpu
+        .replace(session.link.number())
+        == Some(session.link.number())
+    {
         return Ok(());
     }
 
@@ -108,14 +114,14 @@ pub(crate) fn needs_cpu(
         move || {
             let handled = match need {
                 CpuNeed::Instruction { address, origin } => find_instruction(
-                    &session.welcome,
-                    &session.notices,
+                    session.link.welcome(),
+                    session.guests.notices(),
                     &migrator,
                     &guest,
                     address,
                     origin,
                 ),
-                CpuNeed::Semaphore => use_semaphore_at_home(&session.notices, &migrator, pid),
+                CpuNeed::Semaphore => use_semaphore_at_home(session.guests.notices(), &migrator, pid),
                 CpuNeed::NativeFlag(flag) => compile_natively(&session, &migrator, &guest, &flag),
             };
             guest
@@ -123,15 +129,17 @@ pub(crate) fn needs_cpu(
                 .lock()
                 .mobility
                 .needs_cpu
-                .take_if(|number| *number == session.number);
-            session.end_on_error(handled.and_then(|()| Ok(session.node.keep_cpu(pid)?)));
+                .take_if(|number| *number == session.link.number());
+            session
+                .guests
+                .end_on_error(handled.and_then(|()| Ok(session.link.node().keep_cpu(pid)?)));
         }
     };
 
     spawn("cpu mismatch", work).or_else(|error| {
         tracing::warn!(%pid, "it cannot change its CPU: {error}");
         guest.status.lock().mobility.needs_cpu = None;
-        Ok(session.node.keep_cpu(pid)?)
+        Ok(session.link.node().keep_cpu(pid)?)
     })
 }
 
@@ -192,18 +200,18 @@ fn compile_natively(
     guest: &DeputyEntry,
     flag: &str,
 ) -> Result<(), SessionError> {
-    let (pid, cpu) = (guest.pid, &session.welcome.cpu_model);
-    if compare(&session.welcome.cpu) == CpuMatch::Same {
+    let (pid, cpu) = (guest.pid, &session.link.welcome().cpu_model);
+    if compare(&session.link.welcome().cpu) == CpuMatch::Same {
         return Ok(());
     }
     if guest.job_record.supervisor.is_none() {
         let text = format!(
             "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
         );
-        return session.notices.notice(pid, &text);
+        return session.guests.notices().notice(pid, &text);
     }
 
-    if session.has_other_page_size() && rerun_at_home(session, guest) {
+    if session.link.has_other_page_size() && session.calls.rerun_at_home(guest) {
         return Ok(());
     }
 
@@ -212,9 +220,9 @@ fn compile_natively(
         return Ok(());
     };
 
-    if session.deputy(pid).is_some() {
-        session.notices.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
-        session.node.kill(pid)?;
+    if session.guests.deputy(pid).is_some() {
+        session.guests.notices().notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
+        session.link.node().kill(pid)?;
     }
     Ok(())
 }
@@ -253,15 +261,15 @@ impl Migrator {
         }
 
         let mut nodes = self.sessions.connected();
-        nodes.retain(|(_, session)| count(&session.welcome.cpu) > 0);
-        nodes.sort_by_key(|(_, session)| count(&session.welcome.cpu));
+        nodes.retain(|(_, session)| count(&session.link.welcome().cpu) > 0);
+        nodes.sort_by_key(|(_, session)| count(&session.link.welcome().cpu));
         while result.is_err()
             && let Some((place, session)) = nodes.pop()
         {
-            let to = Destination::Node(&place, &session.name, &[], Purpose::Required);
+            let to = Destination::Node(&place, session.link.name(), &[], Purpose::Required);
             // Only the user may hand a process to a restricted node.
             result = match self.connections.would_restrict(&self.view_of(pid), &place) {
-                true => Err(MoveError::RestrictedTarget(session.name.clone())),
+                true => Err(MoveError::RestrictedTarget(session.link.name().to_owned())),
                 false => self.migrate(pid, to, false, (RetryPolicy::for_one(), &mut |_| Ok(()))),
             };
         }

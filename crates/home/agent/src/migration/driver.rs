@@ -276,8 +276,8 @@ impl Watch<'_, '_> {
     fn check(&self, progress: Progress) -> Result<(), MoveError> {
         if let Some(session) = &self.session {
             check_reachable(session)?;
-            if session.deputies.is_draining() {
-                return Err(MoveError::Draining(session.name.clone()));
+            if session.guests.deputies().is_draining() {
+                return Err(MoveError::Draining(session.link.name().to_owned()));
             }
         }
         self.watcher.borrow_mut()(progress)

@@ -13,7 +13,8 @@ use afield_linux::{Errno, inject};
 use afield_proto::channel::ChannelError;
 use thiserror::Error;
 
-use crate::session::{JoinError, LoadError, SessionError};
+use crate::session::link::load_cache::LoadError;
+use crate::session::{JoinError, SessionError};
 
 /// A failure that is not retried. Steps that can meet a temporary obstacle return a [`Refusal`] instead.
 #[derive(Debug, Error)]

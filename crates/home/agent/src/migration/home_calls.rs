@@ -19,7 +19,9 @@ use afield_linux::arch::page_bytes;
 
 use super::{FailedCall, Migrator, debugging};
 use crate::process::refusals::Obstacle;
-use crate::session::calls::home_calls::{HomeCall, PtracePeer, record_refusal, refuse};
+use crate::session::guests::events::{HomeCall, PtracePeer};
+use crate::session::peers::Located;
+use crate::session::reports::refusals::record_refusal;
 use crate::session::{Session, SessionError};
 use crate::threads::small_thread;
 
@@ -54,8 +56,8 @@ pub(crate) fn call_home(
     let (migrator, source) = (Arc::clone(migrator), Arc::clone(session));
 
     let started = small_thread("home call").spawn(move || bring(&source, &migrator, &call));
-    if started.is_err() && session.pending.remove(id).is_some() {
-        return refuse(session, pid, id, refusal);
+    if started.is_err() && session.guests.pending().remove(id).is_some() {
+        return session.calls.refuse(pid, id, refusal);
     }
     Ok(())
 }
@@ -85,7 +87,9 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
                 brought.map(drop).map_err(|why| {
                     tracing::info!(%pid, "it cannot trace process {}: {why}", guest.pid);
                     record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
-                    session.end_on_error(session.notices.unsupported(pid, number, errno));
+                    session
+                        .guests
+                        .end_on_error(session.guests.notices().unsupported(pid, number, errno));
                     FailedCall { call: number, errno }
                 })
             };
@@ -97,22 +101,29 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
         return;
     };
 
-    if !session.deputies.contains(guest) {
+    if !session.guests.deputies().contains(guest) {
         // It has left with its group, and makes the call again.
         return;
     }
 
     if !guest.stays() {
-        session.end_on_error(session.notices.explain_stay(guest.pid, name, &why.to_string()));
+        session.guests.end_on_error(
+            session
+                .guests
+                .notices()
+                .explain_stay(guest.pid, name, &why.to_string()),
+        );
     }
     tracing::info!(
         pid = %guest.pid,
         "{name} is possible only at home, and it stays on {}: {why}",
-        session.name
+        session.link.name()
     );
-    if session.pending.remove(id).is_some() {
+    if session.guests.pending().remove(id).is_some() {
         record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
-        session.end_on_error(refuse(session, guest.pid, id, (number, errno)));
+        session
+            .guests
+            .end_on_error(session.calls.refuse(guest.pid, id, (number, errno)));
     }
 }
 
@@ -125,9 +136,9 @@ pub(crate) fn handle_crash(
     core: u64,
 ) -> Result<(), SessionError> {
     let migrator = Arc::clone(migrator);
-    let guest = session.deputy(pid).filter(|guest| !guest.stays());
-    let Some(guest) = guest.filter(|_| is_dumped(core) && session.confinement.view().is_plain()) else {
-        return Ok(session.node.dies(pid)?);
+    let guest = session.guests.deputy(pid).filter(|guest| !guest.stays());
+    let Some(guest) = guest.filter(|_| is_dumped(core) && session.export.view().is_plain()) else {
+        return Ok(session.link.node().dies(pid)?);
     };
     if std::mem::replace(&mut guest.status.lock().mobility.crashes, true) {
         return Ok(());
@@ -138,14 +149,14 @@ pub(crate) fn handle_crash(
             tracing::info!(%pid, "its memory is dumped on its node: {why}");
             guest.status.lock().mobility.crashes = false;
             // The guest may have migrated to another node meanwhile.
-            if let Some((_, session)) = migrator.sessions.find_guest(pid) {
-                session.end_on_error(session.node.dies(pid));
+            if let Some(Located { session, .. }) = migrator.sessions.find_guest(pid) {
+                session.guests.end_on_error(session.link.node().dies(pid));
             }
         }
     };
     let started = small_thread("core dump").spawn(work);
     match started {
         Ok(_) => Ok(()),
-        Err(_) => Ok(session.node.dies(pid)?),
+        Err(_) => Ok(session.link.node().dies(pid)?),
     }
 }

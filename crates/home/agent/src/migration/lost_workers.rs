@@ -20,6 +20,7 @@ use crate::connect::Connections;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::{Job, NativeFirst};
 use crate::process::supervisor::ANCESTORS_MAX;
+use crate::session::peers::Located;
 
 /// The first processes of the jobs that `afield run` has started on nodes. Unlike a job's record, an entry outlasts moves
 /// home.
@@ -68,7 +69,7 @@ impl Migrator {
                 continue;
             }
             match self.sessions.find_guest(first) {
-                Some((deputy, _)) => drop(deputy.job_record.lost_with.set(node.to_owned())),
+                Some(Located { deputy, .. }) => drop(deputy.job_record.lost_with.set(node.to_owned())),
                 None => self.fail_at_exit(first, node),
             }
         }

@@ -29,7 +29,7 @@ pub(super) struct MemoryReader<'a> {
 
 impl<'a> MemoryReader<'a> {
     pub(super) fn new(session: &'a Session, pid: Pid) -> Self {
-        session.memory.0.lock().insert(pid, VecDeque::new());
+        session.link.memory().0.lock().insert(pid, VecDeque::new());
         Self {
             session,
             pid,
@@ -41,39 +41,40 @@ impl<'a> MemoryReader<'a> {
     pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, MoveError> {
         let (session, pid) = (self.session, self.pid);
         while self.pending.len() < CHUNKS_IN_FLIGHT_MAX {
-            let asked = session.node.begin_pages(pid);
+            let asked = session.link.node().begin_pages(pid);
             self.pending
-                .push_back(asked.map_err(|error| MoveError::link(&session.name, error))?);
+                .push_back(asked.map_err(|error| MoveError::link(session.link.name(), error))?);
         }
         let Some(answer) = self.pending.pop_front() else {
             return Ok(None);
         };
 
-        let length = flatten_reply(&session.name, answer.wait())?;
+        let length = flatten_reply(session.link.name(), answer.wait())?;
         if length == 0 {
             // Drain the other outstanding requests, which return no data either.
             for answer in self.pending.drain(..) {
-                flatten_reply(&session.name, answer.wait())?;
+                flatten_reply(session.link.name(), answer.wait())?;
             }
             return Ok(None);
         }
 
         let piece = session
-            .memory
+            .link
+            .memory()
             .0
             .lock()
             .get_mut(&pid)
             .and_then(VecDeque::pop_front);
         match piece {
             Some(piece) if piece.len() == length as usize => Ok(Some(piece)),
-            _ => Err(MoveError::MissingMemory(session.name.clone())),
+            _ => Err(MoveError::MissingMemory(session.link.name().to_owned())),
         }
     }
 }
 
 impl Drop for MemoryReader<'_> {
     fn drop(&mut self) {
-        self.session.memory.0.lock().remove(&self.pid);
+        self.session.link.memory().0.lock().remove(&self.pid);
     }
 }
 
@@ -103,14 +104,14 @@ impl<'a> MemoryWriter<'a> {
 
     /// Sends a memory chunk, blocking if too many are in flight.
     pub(super) fn put(&mut self, piece: &[u8]) -> Result<(), MoveError> {
-        let (writer, id) = (&self.session.writer, self.pid.into());
+        let (writer, id) = (self.session.link.writer(), self.pid.into());
         let await_capacity = || self.waiter.capacity(FRAME_BYTES_MAX);
         let is_sent = match &mut self.store {
             Some(store) => store.send(writer, id, piece, await_capacity)?,
             None => {
                 await_capacity()?;
                 let sent = writer.write_frame(Kind::Memory, id, &[piece]);
-                sent.map_err(|error| MoveError::link(&self.session.name, error))?;
+                sent.map_err(|error| MoveError::link(self.session.link.name(), error))?;
                 true
             }
         };
@@ -129,9 +130,9 @@ impl<'a> MemoryWriter<'a> {
     }
 
     fn request_ack(&mut self) -> Result<(), MoveError> {
-        let asked = self.session.node.begin_filled(self.pid);
+        let asked = self.session.link.node().begin_filled(self.pid);
         self.pending
-            .push_back(asked.map_err(|error| MoveError::link(&self.session.name, error))?);
+            .push_back(asked.map_err(|error| MoveError::link(self.session.link.name(), error))?);
         self.unacknowledged = 0;
         Ok(())
     }
@@ -140,8 +141,8 @@ impl<'a> MemoryWriter<'a> {
     pub(super) fn finish(&mut self) -> Result<(), MoveError> {
         if let Some(store) = &mut self.store {
             self.waiter.capacity(FRAME_BYTES_MAX)?;
-            let sent = store.flush(&self.session.writer, self.pid.into());
-            sent.map_err(|error| MoveError::link(&self.session.name, error))?;
+            let sent = store.flush(self.session.link.writer(), self.pid.into());
+            sent.map_err(|error| MoveError::link(self.session.link.name(), error))?;
         }
 
         self.request_ack()?;

@@ -94,7 +94,7 @@ use self::node::Node;
 use crate::connect::Connections;
 use crate::process::lives::Claim;
 use crate::process::supervisor::{ANCESTORS_MAX, Supervisors};
-use crate::session::link::wall_clock;
+use crate::session::peers::Located;
 use crate::session::table::Sessions;
 use crate::stats::returned::Returned;
 
@@ -227,7 +227,7 @@ impl Migrator {
         if let Some(why) = self
             .sessions
             .find_guest(pid)
-            .and_then(|(_, session)| session.device_obstacle())
+            .and_then(|Located { session, .. }| session.export.device_obstacle())
         {
             return Err(Refusal::new(why).into());
         }
@@ -265,7 +265,7 @@ impl Migrator {
                         && self
                             .sessions
                             .find_guest(pid)
-                            .is_some_and(|(_, session)| session.embedded_pid.is_none()) =>
+                            .is_some_and(|Located { session, .. }| session.link.embedded_pid().is_none()) =>
                 {
                     self.drive_to_node(
                         &mut driver,
@@ -281,8 +281,8 @@ impl Migrator {
                 Ok(moved) => {
                     self.frozen.moved(pid);
                     driver.await_starts()?;
-                    if let Some((_, session)) = self.sessions.find_guest(pid) {
-                        wall_clock::warn_arrival(&session, pid);
+                    if let Some(Located { session, .. }) = self.sessions.find_guest(pid) {
+                        session.reports.warn_arrival(pid);
                     }
                     return Ok(moved);
                 }
@@ -317,31 +317,37 @@ impl Migrator {
                 None,
             )
             .map_err(MoveError::from)?;
-        if purpose == Purpose::Balancing && session.contact.is_unreachable() {
-            return Err(MoveError::Silent(session.name.clone()).into());
+        if purpose == Purpose::Balancing && session.outages.contact().is_unreachable() {
+            return Err(MoveError::Silent(session.link.name().to_owned()).into());
         }
 
-        if let Some(why) = session.page_obstacle(found.as_ref().map(|(_, source)| &**source)) {
+        if let Some(why) = session
+            .link
+            .page_obstacle(found.as_ref().map(|found| &*found.session.link))
+        {
             return Err(why.into());
         }
 
         let mut target = Node::new(&session);
         let supervisor = self.supervisors.above(pid);
-        if (purpose == Purpose::Balancing || supervisor.is_some()) && !session.has_other_page_size() {
+        if (purpose == Purpose::Balancing || supervisor.is_some()) && !session.link.has_other_page_size() {
             target.store_pages()?;
         }
         target.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
         match found {
-            Some((_, source)) if Arc::ptr_eq(&source, &session) => {
+            Some(Located { session: source, .. }) if Arc::ptr_eq(&source, &session) => {
                 Err(format!("process {pid} is already on {name}").into())
             }
-            Some((_, source)) if !session.confinement.view().includes(source.confinement.view()) => {
+            Some(Located { session: source, .. })
+                if !session.export.view().includes(source.export.view()) =>
+            {
                 Err("its node was being reconnected: try again".into())
             }
-            Some((deputy, source)) => {
-                driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
-            }
+            Some(Located {
+                deputy,
+                session: source,
+            }) => driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target),
             None => {
                 if purpose == Purpose::Balancing && is_small(pid) {
                     driver.retry_policy.may_precopy = false;
@@ -357,7 +363,7 @@ impl Migrator {
     fn view_of(&self, pid: Pid) -> View {
         self.sessions
             .find_guest(pid)
-            .map(|(_, session)| session.confinement.view().clone())
+            .map(|Located { session, .. }| session.export.view().clone())
             .unwrap_or_default()
     }
 
@@ -381,16 +387,19 @@ impl Migrator {
         why: ReturnReason<'_>,
         mut hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, Refusal> {
-        let (deputy, source) = self.sessions.find_guest(driver.pid).ok_or_else(|| {
+        let Located {
+            deputy,
+            session: source,
+        } = self.sessions.find_guest(driver.pid).ok_or_else(|| {
             match afield_home_sys::proc::start_time(driver.pid) {
                 Some(_) => "it is at home",
                 None => "there is no such process",
             }
         })?;
-        if !source.confinement.view().is_plain() {
+        if !source.export.view().is_plain() {
             return Err("it has layers or restrictions, and cannot run directly at home".into());
         }
-        if let Some(why) = source.page_obstacle(None) {
+        if let Some(why) = source.link.page_obstacle(None) {
             return Err(why.into());
         }
 
@@ -436,7 +445,10 @@ impl Migrator {
             return Ok(());
         };
 
-        let job = self.sessions.find_guest(pid).map(|(deputy, _)| deputy.job);
+        let job = self
+            .sessions
+            .find_guest(pid)
+            .map(|Located { deputy, .. }| deputy.job);
         let lineage = std::iter::successors(Some(pid), |&pid| afield_supervisor::parent(pid));
         if lineage
             .take(ANCESTORS_MAX)
@@ -447,8 +459,7 @@ impl Migrator {
                 "node {} is restricted, and a job with --checkpoint-every would not be confined after it resumes; \
                  choose another node",
                 restriction.node
-            )
-            .into());
+            ).into());
         }
         Ok(())
     }

@@ -54,7 +54,7 @@ impl<'a> Node<'a> {
 
     /// Has the node store the pages, so that similar processes can follow without sending them again.
     pub(super) fn store_pages(&mut self) -> Result<(), MoveError> {
-        self.store_bytes = Some(self.session.load()?.memory_free / 3);
+        self.store_bytes = Some(self.session.link.load()?.memory_free / 3);
         Ok(())
     }
 
@@ -63,10 +63,11 @@ impl<'a> Node<'a> {
     /// directory if its path no longer leads to it.
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, MoveError> {
         let pid = guest.spawn.pid;
-        self.session.mounts.announce(&self.session.node)?;
+        self.session.export.announce_mounts()?;
         // The process may have seen newer files than the node has.
         self.session
-            .files
+            .export
+            .files()
             .cache
             .revalidate_shared(std::time::Instant::now());
 
@@ -82,7 +83,7 @@ impl<'a> Node<'a> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, place.as_str(), flags, Mode::empty());
         let directory = directory.map_err(MoveError::system("its working directory"))?;
-        let (path, there) = path_for(&self.session.files, &directory);
+        let (path, there) = path_for(self.session.export.files(), &directory);
         guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         guest.spawn.cpus = afield_image::affinity::restriction(pid);
@@ -93,7 +94,7 @@ impl<'a> Node<'a> {
 
 impl Target for Node<'_> {
     fn name(&self) -> &str {
-        &self.session.name
+        self.session.link.name()
     }
 
     fn session(&self) -> Option<Arc<Session>> {
@@ -101,7 +102,7 @@ impl Target for Node<'_> {
     }
 
     fn cpu(&self) -> Cpu {
-        self.session.welcome.cpu
+        self.session.link.welcome().cpu
     }
 
     fn prepare(&mut self, Snapshot { mut guest, .. }: Snapshot, check: &Check<'_>) -> Result<(), MoveError> {
@@ -110,7 +111,8 @@ impl Target for Node<'_> {
         }
         self.mappings.expect(self.session, &guest)?;
         self.copies.push(guest.spawn.pid);
-        self.waiter(check).reply(self.session.node.begin_prepare(guest))
+        self.waiter(check)
+            .reply(self.session.link.node().begin_prepare(guest))
     }
 
     fn create(
@@ -125,7 +127,7 @@ impl Target for Node<'_> {
         let (session, directory) = (self.session, self.fill_in(&mut guest)?);
         if self.copies.contains(&deputy.pid) {
             return match directory {
-                None => match self.waiter(check).reply(session.node.begin_renew(guest)) {
+                None => match self.waiter(check).reply(session.link.node().begin_renew(guest)) {
                     Err(error @ MoveError::RefusedByNode(_)) => Err(Failure::Changed(error)),
                     renewed => Ok(renewed?),
                 },
@@ -135,11 +137,11 @@ impl Target for Node<'_> {
 
         self.copies.push(deputy.pid);
         if let Some(directory) = directory {
-            let begun = session
-                .files
-                .names
-                .starts
-                .begin_start(deputy.pid, directory, &guest.spawn.directory);
+            let begun = session.export.files().names.starts.begin_start(
+                deputy.pid,
+                directory,
+                &guest.spawn.directory,
+            );
             begun.map_err(|errno| {
                 Refusal::new(match errno {
                     Errno::ESRCH => EXITED_DIRECTORY.refusal(""),
@@ -156,14 +158,14 @@ impl Target for Node<'_> {
                 _ => None,
             })
             .collect();
-        let arrived = self.waiter(check).reply(session.node.begin_arrive(guest));
+        let arrived = self.waiter(check).reply(session.link.node().begin_arrive(guest));
 
         // The next attempt finds a replaced file under its new name, or gives it an alias.
         match arrived {
             Err(MoveError::RefusedByNode(why)) => Err(Failure::Refused(Refusal {
                 may_be_temporary: files
                     .iter()
-                    .any(|(path, inode)| is_replaced(&session.files, path, *inode)),
+                    .any(|(path, inode)| is_replaced(session.export.files(), path, *inode)),
                 ..Refusal::new(why)
             })),
             arrived => Ok(arrived?),
@@ -179,13 +181,15 @@ impl Target for Node<'_> {
         let mut places = MemoryWriter::new(self.waiter(check), pid);
         places.store = self
             .store_bytes
-            .map(|bytes| self.session.sent_pages.sender(bytes));
+            .map(|bytes| self.session.link.sent_pages().sender(bytes));
         read(&mut |piece| places.put(piece))?;
         places.finish()
     }
 
     fn complete(&mut self, pid: Pid, check: &Check<'_>) -> Result<(), Refusal> {
-        Ok(self.waiter(check).reply(self.session.node.begin_complete(pid))?)
+        Ok(self
+            .waiter(check)
+            .reply(self.session.link.node().begin_complete(pid))?)
     }
 
     fn run(&mut self, pids: &[Pid]) -> Vec<Start> {
@@ -196,7 +200,7 @@ impl Target for Node<'_> {
             Start {
                 session: Arc::clone(self.session),
                 pid,
-                answer: self.session.node.begin_run(pid),
+                answer: self.session.link.node().begin_run(pid),
             }
         };
         pids.iter().map(start).collect()
@@ -204,8 +208,10 @@ impl Target for Node<'_> {
 
     fn discard(&mut self) {
         for pid in self.copies.drain(..) {
-            self.session.files.names.starts.end_start(pid);
-            self.session.end_on_error(self.session.node.kill(pid));
+            self.session.export.files().names.starts.end_start(pid);
+            self.session
+                .guests
+                .end_on_error(self.session.link.node().kill(pid));
         }
     }
 }
@@ -242,9 +248,9 @@ impl Start {
 fn adopt_privileges(session: &Session, pid: Pid) {
     let of = |pid: Pid| Privileges::of(pid).ok();
     if rustix::process::geteuid().is_root() && of(pid).is_none_or(|its| Some(its) != of(Pid::current())) {
-        session.files.callers.set_mixed_credentials();
-        session.files.callers.rights_changed(pid);
-        session.end_on_error(session.node.rights_differ());
+        session.export.files().callers.set_mixed_credentials();
+        session.export.files().callers.rights_changed(pid);
+        session.guests.end_on_error(session.link.node().rights_differ());
     }
 }
 

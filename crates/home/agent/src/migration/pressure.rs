@@ -35,7 +35,7 @@ pub(crate) fn evict(
     answer: Answer<Result<(), String>>,
 ) {
     // Dropping `answer` reports a failure to the node.
-    let Some(deputy) = session.deputy(pid) else {
+    let Some(deputy) = session.guests.deputy(pid) else {
         return;
     };
     {
@@ -59,15 +59,15 @@ pub(crate) fn evict(
         let tell = |outcome: &str| {
             let text = format!(
                 "node {} is short of memory: process {pid} ({} MiB) {outcome}",
-                session.name,
+                session.link.name(),
                 bytes >> 20
             );
             // A job that makes no progress must say why even if it has no terminal.
-            match swap::file_of(&deputy).and(session.deputy(deputy.job)) {
-                Some(_) => drop(session.notices.notice_once(pid, text.clone())),
+            match swap::file_of(&deputy).and(session.guests.deputy(deputy.job)) {
+                Some(_) => drop(session.guests.notices().notice_once(pid, text.clone())),
                 None => migrator.notify_job(deputy.job, &text),
             }
-            session.journal.record(events::Kind::Place, pid, text);
+            session.reports.journal().record(events::Kind::Place, pid, text);
         };
 
         match Refuges::find(&migrator, &session).move_anywhere(pid, bytes, false, || reply(Ok(()))) {
@@ -77,14 +77,14 @@ pub(crate) fn evict(
             }
             // Its shared memory alone is too large.
             Err(why) if swap::file_of(&deputy).is_some() => reply(Err(why)),
-            Err(_) if session.deputy(pid).is_none() => reply(Ok(())),
+            Err(_) if session.guests.deputy(pid).is_none() => reply(Ok(())),
             Err(why) => {
                 reply(swap::swap_out(&migrator, pid).map(drop));
                 if swap::file_of(&deputy).is_some() {
                     tell(&format!(
                         "is frozen to disk until a machine can take it, or until `afield thaw {pid}`: {why}"
                     ));
-                    await_memory(&migrator, &session.deputies, &deputy);
+                    await_memory(&migrator, session.guests.deputies(), &deputy);
                 }
             }
         }

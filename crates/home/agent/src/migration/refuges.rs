@@ -47,11 +47,7 @@ impl<'a> Refuges<'a> {
     /// Considers the nodes in use, and configured nodes that need neither ssh nor a launch command.
     pub(super) fn find(migrator: &'a Migrator, source: &'a Arc<Session>) -> Self {
         let mut nodes = migrator.other_nodes(source);
-        nodes.retain(|(place, _)| {
-            !migrator
-                .connections
-                .would_restrict(source.confinement.view(), place)
-        });
+        nodes.retain(|(place, _)| !migrator.connections.would_restrict(source.export.view(), place));
 
         let states = migrator
             .connections
@@ -63,7 +59,7 @@ impl<'a> Refuges<'a> {
                 state
                     .platform
                     .as_ref()
-                    .filter(|platform| platform.page_bytes == source.page_bytes())?;
+                    .filter(|platform| platform.page_bytes == source.link.page_bytes())?;
                 let load = state
                     .load
                     .ok()
@@ -98,7 +94,7 @@ impl<'a> Refuges<'a> {
                 (index, best.place.clone(), best.name.clone())
             };
             let text = format!("its node is draining or short of memory; trying {name}, which has capacity");
-            self.source.journal.record(Kind::Place, pid, text);
+            self.source.reports.journal().record(Kind::Place, pid, text);
 
             let to = Destination::Node(&place, &name, &[], Purpose::Balancing);
             match self.migrate(pid, to, retry()) {
@@ -161,7 +157,7 @@ impl<'a> Refuges<'a> {
             }
             is_copied = matches!(progress, Progress::Copying(_));
             // It may have moved with a process that shares its memory, and must not be moved on from there.
-            self.source.deputy(pid).map(drop).ok_or(MoveError::Left)
+            self.source.guests.deputy(pid).map(drop).ok_or(MoveError::Left)
         };
 
         Ok(self

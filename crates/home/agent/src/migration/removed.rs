@@ -88,7 +88,8 @@ pub(super) fn guests_file(
     match node {
         0 => mapped_file(session, path, inode).ok_or_else(removed),
         node => session
-            .files
+            .export
+            .files()
             .tree
             .path_descriptor(node)
             .map_err(UnusableFile::Unopenable),
@@ -98,17 +99,24 @@ pub(super) fn guests_file(
 /// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
 /// `/proc/PID/maps`.
 pub(crate) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
-    let inode = session.files.tree.resolve_placeholder(inode);
-    if !session.confinement.view().is_plain() {
-        return session.files.tree.find_mapped(as_path(path), inode);
+    let inode = session.export.files().tree.resolve_placeholder(inode);
+    if !session.export.view().is_plain() {
+        return session.export.files().tree.find_mapped(as_path(path), inode);
     }
     let is_it = |file: &OwnedFd| {
-        rustix::fs::fstat(file)
-            .is_ok_and(|status| session.files.tree.inode_shown(status.st_dev, status.st_ino) == inode)
+        rustix::fs::fstat(file).is_ok_and(|status| {
+            session
+                .export
+                .files()
+                .tree
+                .inode_shown(status.st_dev, status.st_ino)
+                == inode
+        })
     };
     let by_number = || {
         session
-            .files
+            .export
+            .files()
             .tree
             .find_in_use(directory_above(as_path(path))?.1, inode)
     };
@@ -174,20 +182,25 @@ impl Aliases {
     /// On some file systems, afield translates home's inode numbers for guests. A directory is expected to
     /// have its untranslated number, because a program that walks a tree would notice a change.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
-        if let Some(shown) = self.target.files.tree.shown_as(file) {
+        if let Some(shown) = self.target.export.files().tree.shown_as(file) {
             return Ok(shown.inode);
         }
         let status = rustix::fs::fstat(file)?;
         Ok(match status.st_mode & libc::S_IFMT {
             libc::S_IFDIR => status.st_ino,
-            _ => self.target.files.tree.inode_shown(status.st_dev, status.st_ino),
+            _ => self
+                .target
+                .export
+                .files()
+                .tree
+                .inode_shown(status.st_dev, status.st_ino),
         })
     }
 
     /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
     /// temporary name.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, UnusableFile> {
-        let (mut path, is_linked) = path_for(&self.target.files, &file);
+        let (mut path, is_linked) = path_for(self.target.export.files(), &file);
         if !is_linked {
             let nameless = || UnusableFile::Unlinked(path.clone());
             let is_regular =
@@ -195,7 +208,8 @@ impl Aliases {
             // In its own file system, so that the node has one inode for the alias and for any other name of the file.
             let exists = |path: &&Path| {
                 self.target
-                    .files
+                    .export
+                    .files()
                     .tree
                     .resolve(Pid::NONE, &[path.as_os_str().as_bytes(), b"/"].concat(), false)
                     .is_ok()
@@ -208,7 +222,8 @@ impl Aliases {
                 .ok_or_else(nameless)?;
             let id = self
                 .target
-                .files
+                .export
+                .files()
                 .names
                 .aliases
                 .add_alias(file)
@@ -223,7 +238,7 @@ impl Aliases {
 impl Drop for Aliases {
     fn drop(&mut self) {
         for id in self.ids.lock().drain(..) {
-            self.target.files.names.aliases.remove_alias(id);
+            self.target.export.files().names.aliases.remove_alias(id);
         }
     }
 }

@@ -41,6 +41,7 @@ impl<'a> Awake<'a> {
         let deadline = Instant::now() + WAIT_TIME_MAX;
         loop {
             self.session
+                .guests
                 .life_cycle()
                 .examine(&self.deputy)
                 .map_err(MoveError::from)?;
@@ -72,7 +73,12 @@ impl Drop for Awake<'_> {
 
 /// Lets a deputy return to its stop, so that another thread can trace it.
 pub(super) fn detach(session: &Session, deputy: &DeputyEntry) {
-    session.end_on_error(session.life_cycle().apply(deputy, LifeEvent::Needed(false)));
+    session.guests.end_on_error(
+        session
+            .guests
+            .life_cycle()
+            .apply(deputy, LifeEvent::Needed(false)),
+    );
 }
 
 /// Holds the guest of a stopped process that has left home, and runs its new deputy until that shows the guest's `name`.

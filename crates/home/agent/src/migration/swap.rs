@@ -24,6 +24,7 @@ use super::waiting::Waiter;
 use super::{Migrator, MoveError, RetryPolicy, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::{Claim, LifeEvent};
+use crate::session::peers::Located;
 
 /// Returns the file at home that holds a swapped-out guest's memory. Returns `None` if the guest is not
 /// swapped out.
@@ -35,11 +36,15 @@ pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
 /// Returns the size of that memory in bytes.
 pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> {
     let _reserved = Claim::new(pid, Activity::Swap, Duration::MAX)?;
-    let (deputy, session) = migrator.sessions.find_guest(pid).ok_or(MoveError::Ended)?;
-    if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
+    let Located { deputy, session } = migrator.sessions.find_guest(pid).ok_or(MoveError::Ended)?;
+    if let Some(why) = session
+        .export
+        .device_obstacle()
+        .or_else(|| session.link.page_obstacle(None))
+    {
         return Err(Refusal::new(why).into());
     }
-    if !session.confinement.view().encrypt.is_empty() {
+    if !session.export.view().encrypt.is_empty() {
         return Err(MoveError::Encrypted);
     }
     if let Some(file) = file_of(&deputy) {
@@ -51,7 +56,7 @@ pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> 
         retry.wait(failure.into(), &mut |_| Ok(()))?;
     }
 
-    let step = |step| flatten_reply(&session.name, session.node.swap(pid, step));
+    let step = |step| flatten_reply(session.link.name(), session.link.node().swap(pid, step));
     let file = step(SwapStep::Save).and_then(|()| {
         SwapFile::write(&migrator.connections.options.state, pid, |sink| {
             source.read(pid, sink)
@@ -69,14 +74,14 @@ pub(crate) fn swap_out(migrator: &Migrator, pid: Pid) -> Result<u64, MoveError> 
 ///
 /// Returns the chosen machine's name, or `None` if the guest was not swapped out.
 pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Option<String>, MoveError> {
-    let Some((deputy, session)) = migrator.sessions.find_guest(pid) else {
+    let Some(Located { deputy, session }) = migrator.sessions.find_guest(pid) else {
         return Ok(None);
     };
     let Some(bytes) = file_of(&deputy).map(|file| file.bytes) else {
         return Ok(None);
     };
 
-    let fits = session.node.load().map_or(force, |load| match force {
+    let fits = session.link.node().load().map_or(force, |load| match force {
         true => load.memory_free >= bytes,
         false => spare_bytes(&load) >= needed_bytes(bytes),
     });
@@ -88,7 +93,7 @@ pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Optio
     }
 
     let _reserved = Claim::new(pid, Activity::Swap, Duration::MAX)?;
-    let Some(file) = file_of(&deputy).filter(|_| session.deputies.contains(&deputy)) else {
+    let Some(file) = file_of(&deputy).filter(|_| session.guests.deputies().contains(&deputy)) else {
         return Ok(None);
     };
 
@@ -106,8 +111,11 @@ pub(crate) fn resume(migrator: &Migrator, pid: Pid, force: bool) -> Result<Optio
         deputy,
     }
     .take_back(None);
-    flatten_reply(&session.name, session.node.swap(pid, SwapStep::Resume))?;
-    Ok(Some(session.name.clone()))
+    flatten_reply(
+        session.link.name(),
+        session.link.node().swap(pid, SwapStep::Resume),
+    )?;
+    Ok(Some(session.link.name().to_owned()))
 }
 
 /// Checks that a process running at home can be swapped out to a file. Fails if the process is sandboxed, or

@@ -24,6 +24,7 @@ use super::refuges::Refuges;
 use super::{HOME, Migrator, MoveError, RetryPolicy};
 use crate::session::Session;
 use crate::session::guests::deputy_table::DeputyTable;
+use crate::session::peers::Located;
 
 /// Maximum number of guests that leave a node at the same time.
 const PARALLEL_MAX: usize = 8;
@@ -81,22 +82,37 @@ pub(crate) fn begin(migrator: &Arc<Migrator>, session: &Arc<Session>, answer: An
         let session = Arc::clone(session);
         move || {
             let reply = || {
-                if let Err(error) = answer.send(&(session.deputies.count() as u32)) {
-                    debug!("node {}: {error}", session.name);
+                if let Err(error) = answer.send(&(session.guests.deputies().count() as u32)) {
+                    debug!("node {}: {error}", session.link.name());
                 }
             };
-            end_arrivals(&session.deputies);
-            if session.deputies.count() == 0 {
+            end_arrivals(session.guests.deputies());
+            if session.guests.deputies().count() == 0 {
                 return reply();
             }
 
-            let pids = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
-            session.end_on_error(session.node.pause(PAUSE_ID, pids));
-            let jobs: BTreeSet<Pid> = session.all_deputies().iter().map(|deputy| deputy.job).collect();
+            let pids = session
+                .guests
+                .all_deputies()
+                .iter()
+                .map(|deputy| deputy.pid)
+                .collect();
+            session
+                .guests
+                .end_on_error(session.link.node().pause(PAUSE_ID, pids));
+            let jobs: BTreeSet<Pid> = session
+                .guests
+                .all_deputies()
+                .iter()
+                .map(|deputy| deputy.job)
+                .collect();
             for job in jobs {
                 migrator.notify_stderr(
                     job,
-                    &format!("node {} is shutting down; moving this job off it", session.name),
+                    &format!(
+                        "node {} is shutting down; moving this job off it",
+                        session.link.name()
+                    ),
                 );
             }
 
@@ -111,7 +127,7 @@ pub(crate) fn begin(migrator: &Arc<Migrator>, session: &Arc<Session>, answer: An
 
     if let Err(error) = spawn("vacate", work) {
         // The node's wait for the reply times out.
-        debug!("node {}: {error}", session.name);
+        debug!("node {}: {error}", session.link.name());
     }
 }
 
@@ -137,24 +153,31 @@ fn move_all<'a>(
     refuges: &'a Refuges<'_>,
     retry: fn() -> RetryPolicy,
 ) -> Vec<Attempt> {
-    let uses = session.node.uses().unwrap_or_default();
+    let uses = session.link.node().uses().unwrap_or_default();
     let sizes: HashMap<Pid, u64> = uses.iter().map(|usage| (usage.pid, usage.resident)).collect();
     let size = |pid: &Pid| {
         let file = session
+            .guests
             .deputy(*pid)
             .and_then(|deputy| super::swap::file_of(&deputy));
         file.map(|file| file.bytes)
             .or(sizes.get(pid).copied())
             .unwrap_or(0)
     };
-    let mut pids: Vec<Pid> = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
+    let mut pids: Vec<Pid> = session
+        .guests
+        .all_deputies()
+        .iter()
+        .map(|deputy| deputy.pid)
+        .collect();
     pids.sort_by_key(|pid| std::cmp::Reverse(size(pid)));
     let ((sender, finished), mut attempts) = (channel::<Vec<Attempt>>(), Vec::new());
     // Dropping these resumes the processes that have come home.
     let mut gates: Vec<Sender<()>> = Vec::new();
     while let Some(pid) = pids.pop() {
         let mut group = session
-            .node
+            .link
+            .node()
             .sharers(vec![pid])
             .map(|sharers| sharers.pids)
             .unwrap_or_default();
@@ -203,7 +226,7 @@ impl Migrator {
     fn vacate<'a>(&self, scope: &'a Scope<'a, '_>, session: &Session, refuges: &'a Refuges<'_>) {
         let mut outcomes: BTreeMap<Pid, Outcome> = BTreeMap::new();
         for round in 0..ROUNDS_MAX {
-            let deputies = session.all_deputies();
+            let deputies = session.guests.all_deputies();
             let retry = if round == 0 {
                 RetryPolicy::none
             } else {
@@ -212,7 +235,7 @@ impl Migrator {
             let attempts = move_all(scope, session, refuges, retry);
 
             // The rest may have to run before they can move.
-            session.end_on_error(session.node.unpause(PAUSE_ID));
+            session.guests.end_on_error(session.link.node().unpause(PAUSE_ID));
             outcomes.values_mut().for_each(|outcome| outcome.stay.clear());
             for (pid, result) in &attempts {
                 let Some(deputy) = deputies.iter().find(|deputy| deputy.pid == *pid) else {
@@ -221,20 +244,20 @@ impl Migrator {
                 let outcome = outcomes.entry(deputy.job);
                 match result {
                     Ok(to) => *outcome.or_default().moved.entry(to.clone()).or_default() += 1,
-                    Err(_) if session.deputy(*pid).is_none() => {}
+                    Err(_) if session.guests.deputy(*pid).is_none() => {}
                     Err(why) => outcome.or_default().stay.push((*pid, why.to_string())),
                 }
             }
 
             if round > 0 && attempts.iter().all(|(_, result)| result.is_err())
-                || session.deputies.count() == 0
+                || session.guests.deputies().count() == 0
             {
                 break;
             }
         }
 
         for (job, outcome) in outcomes {
-            self.notify_job(job, &outcome.text(&session.name));
+            self.notify_job(job, &outcome.text(session.link.name()));
         }
     }
 
@@ -245,7 +268,7 @@ impl Migrator {
         for (place, other) in self.sessions.connected() {
             match Arc::ptr_eq(&other, session) {
                 true => _ = seen.insert(place),
-                false => nodes.push((place, other.name.clone())),
+                false => nodes.push((place, other.link.name().to_owned())),
             }
         }
 
@@ -261,10 +284,18 @@ impl Migrator {
     /// Nothing is printed if standard error is the job's terminal. `--spread` jobs are skipped too: they may
     /// run configure scripts, which treat output on standard error as a failure.
     pub(super) fn notify_stderr(&self, job: Pid, text: &str) {
-        if let Some((root, session)) = self.sessions.find_guest(job)
+        if let Some(Located {
+            deputy: root,
+            session,
+        }) = self.sessions.find_guest(job)
             && root.job_record.supervisor.is_none()
         {
-            session.end_on_error(session.channels.tell(&root, &ToDeputy::Outage(text.to_owned())));
+            session.guests.end_on_error(
+                session
+                    .guests
+                    .channels()
+                    .tell(&root, &ToDeputy::Outage(text.to_owned())),
+            );
         }
     }
 
@@ -273,10 +304,14 @@ impl Migrator {
     pub(crate) fn notify_job(&self, job: Pid, text: &str) {
         self.notify_stderr(job, text);
         match self.sessions.find_guest(job) {
-            Some((root, session)) => {
-                session.end_on_error(
+            Some(Located {
+                deputy: root,
+                session,
+            }) => {
+                session.guests.end_on_error(
                     session
-                        .channels
+                        .guests
+                        .channels()
                         .tell(&root, &ToDeputy::TerminalNotice(text.to_owned())),
                 );
             }

@@ -18,8 +18,8 @@ pub(super) type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 pub(super) type Check<'a> = dyn Fn() -> Result<(), MoveError> + 'a;
 
 pub(super) fn check_reachable(session: &Session) -> Result<(), MoveError> {
-    match session.contact.is_unreachable() {
-        true => Err(MoveError::Silent(session.name.clone())),
+    match session.outages.contact().is_unreachable() {
+        true => Err(MoveError::Silent(session.link.name().to_owned())),
         false => Ok(()),
     }
 }
@@ -33,7 +33,7 @@ pub(super) struct Waiter<'a> {
 impl Waiter<'_> {
     /// Waits until the link has capacity for a frame of `bytes`.
     pub(super) fn capacity(&self, bytes: usize) -> Result<(), MoveError> {
-        while !self.session.writer.await_capacity(bytes, CHECK_INTERVAL) {
+        while !self.session.link.writer().await_capacity(bytes, CHECK_INTERVAL) {
             (self.check)()?;
         }
         Ok(())
@@ -44,10 +44,10 @@ impl Waiter<'_> {
         &self,
         begun: Result<Answer<T>, CallError>,
     ) -> Result<T, MoveError> {
-        let mut answer = begun.map_err(|error| MoveError::link(&self.session.name, error))?;
+        let mut answer = begun.map_err(|error| MoveError::link(self.session.link.name(), error))?;
         loop {
             answer = match answer.wait_for(CHECK_INTERVAL) {
-                Ok(result) => return flatten_reply(&self.session.name, result),
+                Ok(result) => return flatten_reply(self.session.link.name(), result),
                 Err(answer) => answer,
             };
             (self.check)()?;

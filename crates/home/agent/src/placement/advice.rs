@@ -28,9 +28,10 @@ use afield_text::{printable, shell_word};
 use tracing::debug;
 
 use crate::process::job::Job;
+use crate::session::Session;
+use crate::session::export::delegation::allows_owning;
 use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::writes::lost_writes::allows_owning;
-use crate::session::{NodeCalls, Session};
+use crate::session::link::NodeCalls;
 use crate::stats::waits::Waits;
 use crate::threads::small_thread;
 
@@ -52,7 +53,7 @@ pub(crate) fn watch(session: &Arc<Session>, job: &Arc<Job>, request: &RunRequest
         remedies: request.remedies,
         may_delegate: !disabled.contains(Shortcut::Delegation)
             && job.supervisor.is_none()
-            && allows_owning(session.confinement.view()),
+            && allows_owning(session.export.view()),
     };
     *job.waits.lock() = Some(Waits::default());
 
@@ -85,19 +86,20 @@ impl Adviser {
             std::thread::sleep(INTERVAL);
             let (session, job) = self.session.upgrade().zip(self.job.upgrade())?;
             let root = session
+                .guests
                 .deputy(job.pid)
                 .filter(|root| Arc::ptr_eq(&root.job_record, &job))?;
 
             let waits = job.waits.lock().replace(Waits::default())?.self_paced();
             let time = std::mem::replace(&mut began, Instant::now()).elapsed();
             // Busy CPUs inflate every measurement but the lowest.
-            let (_, round_trip) = session.writer.status()?.round_trip.unwrap_or_default();
+            let (_, round_trip) = session.link.writer().status()?.round_trip.unwrap_or_default();
             let is_slow = |cpu| mostly_waits(waits.total(), round_trip, cpu, time);
 
             // The node is asked only about a job with enough round trips.
             let before = cpu;
             cpu = is_slow(Duration::ZERO)
-                .then(|| cpu_time(&session.deputies, &session.node, &job))
+                .then(|| cpu_time(session.guests.deputies(), session.link.node(), &job))
                 .flatten();
             if cpu
                 .zip(before)
@@ -108,7 +110,9 @@ impl Adviser {
                     round_trip.as_millis(),
                     self.cause_and_remedy(&job, &waits)?
                 );
-                session.end_on_error(session.notices.on_terminal(&root, text));
+                session
+                    .guests
+                    .end_on_error(session.guests.notices().on_terminal(&root, text));
                 return Some(());
             }
         }

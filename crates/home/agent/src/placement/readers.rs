@@ -40,24 +40,26 @@ pub(super) fn watch(migrator: &Arc<Migrator>, supervisor: &Supervisor, end: &Rec
             .sessions
             .all()
             .iter()
-            .filter(|session| session.contact.is_connected())
+            .filter(|session| session.outages.contact().is_connected())
         {
-            let guests = session.deputies.guests_of(supervisor);
+            let guests = session.guests.deputies().guests_of(supervisor);
             let pids = guests.iter().map(|guest| guest.pid);
             delays.extend(pids.clone().map(|pid| (pid, delay(pid))));
             for (pid, path) in with_writers(session, pids.filter(|&pid| delay(pid) == 0).collect()) {
                 delays.insert(pid, BACKOFF_PERIODS);
-                let result = match session.deputy(pid).map(|guest| guest.stays()) {
+                let result = match session.guests.deputy(pid).map(|guest| guest.stays()) {
                     None => continue,
-                    _ if session.confinement.view().is_restricted() => Err(MoveError::RestrictedSource),
+                    _ if session.export.view().is_restricted() => Err(MoveError::RestrictedSource),
                     Some(true) => Err(MoveError::FailedBefore),
-                    Some(false) => gather(migrator, supervisor, (session, pid), ReturnReason::Sharing),
+                    Some(false) => gather(migrator, supervisor, &session.guests, pid, ReturnReason::Sharing),
                 };
                 if let Err(why) = result {
                     let text = format!(
                         "process {pid} cannot come home, so it may see stores to {path} late ({why}); name the program in `stay`"
                     );
-                    session.end_on_error(session.notices.notice_once(pid, text));
+                    session
+                        .guests
+                        .end_on_error(session.guests.notices().notice_once(pid, text));
                 }
             }
         }
@@ -72,11 +74,15 @@ fn with_writers(session: &Session, mut pids: Vec<Pid>) -> Vec<(Pid, String)> {
     }
 
     // If the query fails, the next check repeats it.
-    let mappings = session.node.read_mappings(pids.clone()).unwrap_or_default();
+    let mappings = session
+        .link
+        .node()
+        .read_mappings(pids.clone())
+        .unwrap_or_default();
     for mapping in mappings.iter().take(ReadMapping::COUNT_MAX) {
         if let Some(file) = mapped_file(session, &mapping.path, mapping.inode) {
             let is_affected = |pid: &mut Pid| {
-                mapping.pids.contains(pid) && session.files.cache.may_have_writer(file.as_fd(), *pid)
+                mapping.pids.contains(pid) && session.export.files().cache.may_have_writer(file.as_fd(), *pid)
             };
             found.extend(pids.extract_if(.., is_affected).map(|pid| (pid, mapping.name())));
         }

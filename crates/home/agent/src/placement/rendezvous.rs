@@ -14,6 +14,8 @@ use crate::migration::native::sharing::with_forks;
 use crate::migration::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::supervisor::{SharingCall, Supervisor};
 use crate::session::calls::home_calls::{SEE_VERBOSE, refuse_sharing, waiting_session};
+use crate::session::guests::Guests;
+use crate::session::parts::PartRef;
 use crate::session::{Session, SessionError};
 
 /// Migrates guest `pid` home, after the processes that may have taken its shared memory to a
@@ -21,7 +23,8 @@ use crate::session::{Session, SessionError};
 pub(super) fn gather(
     migrator: &Arc<Migrator>,
     supervisor: &Supervisor,
-    (session, pid): (&Session, Pid),
+    guests: &Guests,
+    pid: Pid,
     reason: ReturnReason<'_>,
 ) -> Result<(), MoveError> {
     let departed = supervisor.sharers.lock().departed.clone();
@@ -40,7 +43,7 @@ pub(super) fn gather(
             let text = format!(
                 "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
             );
-            session.end_on_error(session.notices.notice_once(pid, text));
+            guests.end_on_error(guests.notices().notice_once(pid, text));
         }
     }
 
@@ -62,30 +65,29 @@ pub(crate) fn share_at_home(
     first: SharingCall,
 ) -> Result<(), SessionError> {
     let (pid, id) = (first.pid, first.id);
-    let (migrator, origin, owner) = (Arc::clone(migrator), Arc::clone(session), Arc::clone(supervisor));
+    let (migrator, origin, owner) = (
+        Arc::clone(migrator),
+        PartRef::<Guests>::new(session),
+        Arc::clone(supervisor),
+    );
     let work = move || {
-        let is_pending = |call: &SharingCall| waiting_session(&origin.peers, call).is_some();
+        let is_pending = |call: &SharingCall| waiting_session(&origin, call).is_some();
         let later = iter::from_fn(|| owner.sharers.lock().next_request(pid, is_pending));
-        let later = later.filter_map(|call| Some((waiting_session(&origin.peers, &call)?, call)));
+        let later = later.filter_map(|call| Some((waiting_session(&origin, &call)?, call)));
 
-        for (session, call) in iter::once((Arc::clone(&origin), first)).chain(later) {
-            if gather(&migrator, &owner, (&session, pid), ReturnReason::Call(call.name)).is_err()
-                && session.pending.remove(call.id).is_some()
+        for (guests, call) in iter::once((origin.clone(), first)).chain(later) {
+            if gather(&migrator, &owner, &guests, pid, ReturnReason::Call(call.name)).is_err()
+                && guests.pending().remove(call.id).is_some()
             {
-                session.end_on_error(refuse_sharing(
-                    &session.notices,
-                    &session.replies,
-                    &call,
-                    SEE_VERBOSE,
-                ));
+                guests.end_on_error(refuse_sharing(&guests, &call, SEE_VERBOSE));
             }
         }
     };
 
     if spawn("rendezvous", work).is_err() {
         supervisor.sharers.lock().arriving.remove(&pid);
-        if session.pending.remove(id).is_some() {
-            return session.replies.fail_call(id, Errno::ENOMEM);
+        if session.guests.pending().remove(id).is_some() {
+            return session.guests.replies().fail_call(id, Errno::ENOMEM);
         }
     }
     Ok(())

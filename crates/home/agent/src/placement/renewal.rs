@@ -34,7 +34,7 @@ struct Renewal {
 /// Plans the renewal of a session that has just begun, if its launcher names a time limit.
 pub(crate) fn schedule(migrator: &Arc<Migrator>, place: &Place, session: &Arc<Session>) {
     let Place::Shell(shell) = place else { return };
-    let can_move = !session.confinement.view().is_pinned();
+    let can_move = !session.export.view().is_pinned();
     let Some(limit) = shell.time_limit().filter(|_| can_move) else {
         return;
     };
@@ -47,7 +47,7 @@ pub(crate) fn schedule(migrator: &Arc<Migrator>, place: &Place, session: &Arc<Se
     });
     if let Err(error) = spawn("renewal", move || renewal.run(due)) {
         warn!(
-            node = session.name,
+            node = session.link.name(),
             "no successor is requested until it drains: {error}"
         );
     }
@@ -55,7 +55,7 @@ pub(crate) fn schedule(migrator: &Arc<Migrator>, place: &Place, session: &Arc<Se
 
 impl Renewal {
     fn old(&self) -> Option<Arc<Session>> {
-        self.old.upgrade().filter(|old| !old.is_over())
+        self.old.upgrade().filter(|old| !old.guests.is_over())
     }
 
     fn run(self: Arc<Self>, due: Instant) {
@@ -68,7 +68,10 @@ impl Renewal {
 
         let Some(old) = self.old() else { return };
         let connections = &self.migrator.connections;
-        info!(node = old.name, "requesting a successor before the time limit");
+        info!(
+            node = old.link.name(),
+            "requesting a successor before the time limit"
+        );
         if let Err(error) = connections.successor(&self.place, &old, Arc::clone(&self) as _) {
             return info!("no successor before the time limit: {error}");
         }
@@ -77,13 +80,14 @@ impl Renewal {
         for _ in 0..ROUNDS_MAX {
             // A compiler ends sooner than it would move.
             for deputy in old
+                .guests
                 .all_deputies()
                 .iter()
-                .filter(|deputy| !old.is_compiler(deputy.job))
+                .filter(|deputy| !old.guests.is_compiler(deputy.job))
             {
-                let to = Destination::Node(&self.place, &old.name, &environment, Purpose::Required);
+                let to = Destination::Node(&self.place, old.link.name(), &environment, Purpose::Required);
                 let watch = &mut |_| Ok(());
-                if old.deputy(deputy.pid).is_some()
+                if old.guests.deputy(deputy.pid).is_some()
                     && let Err(why) =
                         (self.migrator).migrate(deputy.pid, to, false, (RetryPolicy::for_each(), watch))
                 {
@@ -93,16 +97,16 @@ impl Renewal {
         }
 
         std::thread::sleep(ARRIVAL_TIME);
-        while !old.is_over() && old.guest_count() > 0 {
+        while !old.guests.is_over() && old.deaths.guest_count() > 0 {
             std::thread::sleep(POLL_INTERVAL);
         }
-        old.ending.end(&SessionError::Idle);
+        old.guests.ending().end(&SessionError::Idle);
     }
 }
 
 impl Requester for Renewal {
     fn is_waiting(&self) -> bool {
-        self.old().is_some_and(|old| old.deputies.count() > 0)
+        self.old().is_some_and(|old| old.guests.deputies().count() > 0)
             || self.migrator.connections.instances.is_held(&self.place)
     }
 

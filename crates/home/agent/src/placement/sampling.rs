@@ -100,13 +100,17 @@ pub(crate) fn run(
             Some(request),
         )?;
 
-        supervisor.indexes.lock().insert(session.name.clone(), index);
-        session.log.report_traffic(supervisor);
+        supervisor
+            .indexes
+            .lock()
+            .insert(session.link.name().to_owned(), index);
+        session.reports.log().report_traffic(supervisor);
         // The node can take programs at once, while its load takes a moment to measure.
-        let mut first = capacity(&session.welcome, &session.writer);
+        let mut first = capacity(session.link.welcome(), session.link.writer());
         // A new session's first round trips include the start of its sandbox.
         if session
-            .writer
+            .link
+            .writer()
             .status()
             .is_some_and(|status| status.round_trip_count < 3)
         {
@@ -149,7 +153,9 @@ pub(crate) fn run(
                         sampler.answered(index, now);
                         let mut pool = pool.lock();
                         let expected = pool.cpus(index);
-                        if pool.granted(index, session.welcome.cpus, now) && pool.cpus(index) != expected {
+                        if pool.granted(index, session.link.welcome().cpus, now)
+                            && pool.cpus(index) != expected
+                        {
                             report_all(&pool);
                         }
                         sessions[index] = Some(session);
@@ -164,8 +170,8 @@ pub(crate) fn run(
                 {
                     *old = successor;
                 }
-                if let Some(session) = session.take_if(|session| session.is_over()) {
-                    supervisor.report_node(index, Err(session.close_message()));
+                if let Some(session) = session.take_if(|session| session.guests.is_over()) {
+                    supervisor.report_node(index, Err(session.outages.close_message()));
                     failures.push(index);
                 }
             }
@@ -176,7 +182,7 @@ pub(crate) fn run(
                 state.failed(index);
             }
 
-            let has_guests = |index: usize| Some(sessions[index].as_ref()?.deputies.count() > 0);
+            let has_guests = |index: usize| Some(sessions[index].as_ref()?.guests.deputies().count() > 0);
             let changed = state.step(now, supervisor.waiting.load(Ordering::Relaxed), has_guests);
             for index in failures.into_iter().chain(changed) {
                 report_unallocated(supervisor, &state, index);
@@ -228,7 +234,7 @@ pub(crate) fn run(
 fn sample_embedded(migrator: &Migrator, supervisor: &Supervisor) {
     while supervisor.wait(2 * Sampler::INTERVAL) {
         for session in migrator.sessions.all() {
-            if session.embedded_pid.is_some() {
+            if session.link.embedded_pid().is_some() {
                 report_progress(supervisor, None, &session);
             }
         }
@@ -251,32 +257,32 @@ fn capacity(welcome: &Welcome, writer: &Writer) -> Capacity {
 /// the CPU time of the job's programs there.
 fn report(supervisor: &Supervisor, index: usize, session: &Session) {
     // Without an answer, the planner's last report simply ages.
-    if let Ok(mut load) = session.load() {
+    if let Ok(mut load) = session.link.load() {
         // A cached report may count the guests of a job that has ended.
-        load.guests = load.guests.min(session.deputies.count() as u32);
+        load.guests = load.guests.min(session.guests.deputies().count() as u32);
         supervisor.report_node(
             index,
             Ok(Capacity {
                 load: Some(load),
-                ..capacity(&session.welcome, &session.writer)
+                ..capacity(session.link.welcome(), session.link.writer())
             }),
         );
         report_progress(supervisor, Some(index), session);
-    } else if !session.is_over() && !session.contact.is_connected() {
-        supervisor.report_node(index, Err(format!("node {}: no contact", session.name)));
+    } else if !session.guests.is_over() && !session.outages.contact().is_connected() {
+        supervisor.report_node(index, Err(format!("node {}: no contact", session.link.name())));
     }
 }
 
 /// Sends the supervisor a sample of each of its job's guests in `session`.
 fn report_progress(supervisor: &Supervisor, node: Option<usize>, session: &Session) {
-    session.log.report_traffic(supervisor);
-    let its = session.deputies.guests_of(supervisor);
+    session.reports.log().report_traffic(supervisor);
+    let its = session.guests.deputies().guests_of(supervisor);
     if its.is_empty() {
         return;
     }
 
     // If the query fails, the next poll retries it.
-    let uses = session.node.uses().unwrap_or_default().into_iter();
+    let uses = session.link.node().uses().unwrap_or_default().into_iter();
     let uses: HashMap<_, _> = uses.map(|guest| (guest.pid, guest)).collect();
 
     let mut children = HashMap::<_, u32>::new();

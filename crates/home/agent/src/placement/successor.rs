@@ -23,6 +23,7 @@ use tracing::{debug, warn};
 
 use crate::migration::{Destination, Migrator, Purpose, RetryPolicy};
 use crate::session::Session;
+use crate::session::peers::Located;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,7 +58,7 @@ pub(crate) fn begin(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, place: &Pl
         return;
     }
 
-    let deputies = session.all_deputies();
+    let deputies = session.guests.all_deputies();
     let unsupervised = deputies
         .iter()
         .filter(|deputy| deputy.job_record.supervisor.is_none());
@@ -104,7 +105,7 @@ impl Succession {
             let meanwhile = if frozen.is_empty() { "runs" } else { "is frozen" };
             self.show(format!(
                 "requesting node {} again; this job {meanwhile} at home meanwhile",
-                self.old.name
+                self.old.link.name()
             ));
 
             match early.map(|thread| thread.map(ScopedJoinHandle::join)) {
@@ -143,7 +144,7 @@ impl Succession {
             return Ok(());
         }
 
-        while !self.old.is_over() && self.is_waiting() {
+        while !self.old.guests.is_over() && self.is_waiting() {
             std::thread::sleep(POLL_INTERVAL);
         }
         std::thread::sleep(SETTLE_TIME);
@@ -173,8 +174,8 @@ impl Succession {
 
     /// Returns whether any process is still on the node that drains.
     fn is_leaving(&self) -> bool {
-        let is_there = |process: &Process| self.old.deputy(process.pid).is_some();
-        !self.old.is_over() && self.processes.iter().any(is_there)
+        let is_there = |process: &Process| self.old.guests.deputy(process.pid).is_some();
+        !self.old.guests.is_over() && self.processes.iter().any(is_there)
     }
 
     /// Returns the processes that compute at home, natively or on the embedded node.
@@ -185,7 +186,7 @@ impl Succession {
 
     fn is_at_home(&self, pid: Pid) -> bool {
         let guest = self.migrator.sessions.find_guest(pid);
-        guest.is_none_or(|(_, session)| session.embedded_pid.is_some())
+        guest.is_none_or(|Located { session, .. }| session.link.embedded_pid().is_some())
     }
 
     /// Freezes the stranded processes with their descendants. Returns those to thaw, which excludes any that were
@@ -225,7 +226,7 @@ impl Succession {
             jobs.insert(pid, job);
             visits += 1;
 
-            let to = Destination::Node(&self.place, &self.old.name, environment, Purpose::Required);
+            let to = Destination::Node(&self.place, self.old.link.name(), environment, Purpose::Required);
             if self.is_at_home(pid)
                 && let Err(why) =
                     (self.migrator).migrate(pid, to, false, (RetryPolicy::for_each(), &mut |_| Ok(())))

@@ -355,6 +355,11 @@ impl DeputyEntry {
         self.outgoing.lock().flush(self.channel.as_fd())
     }
 
+    /// Like [`Self::flush`], for callers that leave an error to surface as EOF on the channel.
+    pub fn try_flush(&self) -> bool {
+        self.flush().unwrap_or(true)
+    }
+
     /// Returns whether output is queued for the deputy.
     pub fn has_pending(&self) -> bool {
         self.outgoing.lock().pending_bytes() > 0

@@ -240,3 +240,13 @@ impl Notices {
         self.texts.len() < NOTICES_MAX && self.texts.insert(text.to_owned())
     }
 }
+
+/// Joins NUL-separated arguments with spaces.
+pub(crate) fn join_arguments(arguments: &[u8]) -> String {
+    let arguments = arguments.strip_suffix(b"\0").unwrap_or(arguments);
+    let line: Vec<u8> = arguments
+        .iter()
+        .map(|&byte| if byte == 0 { b' ' } else { byte })
+        .collect();
+    String::from_utf8_lossy(&line).into_owned()
+}

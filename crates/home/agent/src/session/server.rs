@@ -17,15 +17,11 @@ use afield_proto::trips::Operation;
 use afield_rpc::Answer;
 use afield_streams::table::{Exit, Holder};
 
-use super::calls::{home_calls, mappings};
-use super::deaths::{debts, exits, fencing};
-use super::guests::descriptors;
 use super::guests::events::Event;
-use super::outages::{leftovers, stale_reads};
-use super::reports::starvation;
-use super::requests::join_arguments;
-use super::writes::{lost_writes, receipts, spool};
-use super::{Outstanding, Session, SessionError};
+use super::guests::pending::Outstanding;
+use super::parts::PartRef;
+use super::{Session, SessionError};
+use crate::process::status::join_arguments;
 
 /// Serves one node's calls to the `Home` RPC interface.
 pub(crate) struct Server<'a> {
@@ -43,15 +39,15 @@ impl Home for Server<'_> {
         sibling: bool,
         answer: Answer<Result<Pid, Errno>>,
     ) -> Result<(), SessionError> {
-        let Some(deputy) = self.session.deputy(pid) else {
+        let Some(deputy) = self.session.guests.deputy(pid) else {
             return Ok(answer.send(&Err(Errno::ESRCH))?);
         };
 
-        if descriptors::lacks_descriptors(
-            self.session,
-            pid,
-            afield_file_service::files::DescriptorUsage::NoProcesses,
-        ) {
+        if self
+            .session
+            .guests
+            .lacks_descriptors(pid, afield_file_service::files::DescriptorUsage::NoProcesses)
+        {
             return Ok(answer.send(&Err(Errno::EAGAIN))?);
         }
 
@@ -61,25 +57,29 @@ impl Home for Server<'_> {
             sibling,
             answer,
         };
-        let id = self.session.pending.insert_unnumbered(what)?;
-        self.session.streams.forking(pid, id);
+        let id = self.session.guests.pending().insert_unnumbered(what)?;
+        self.session.guests.streams().forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
-        self.session.channels.queue_message(&deputy, id, &message)
+        self.session
+            .guests
+            .channels()
+            .queue_message(&deputy, id, &message)
     }
 
     fn children(&self, pid: Pid) -> Result<Vec<Pid>, SessionError> {
         let session = self.session;
-        if session.deputy(pid).is_none() {
+        if session.guests.deputy(pid).is_none() {
             return Ok(Vec::new());
         }
 
         // The guest may have reaped a child that its deputy still has.
-        session.channels.send_queued();
-        debts::await_children(session);
+        session.guests.channels().send_queued();
+        session.deaths.await_children();
 
         let mut children = afield_linux::proc::children(pid);
         children.retain(|&child| {
             session
+                .guests
                 .deputy(child)
                 .is_none_or(|child| !child.phase().is_hidden())
         });
@@ -87,38 +87,49 @@ impl Home for Server<'_> {
     }
 
     fn unfork(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        exits::unfork(self.session, parent, pid)
+        self.session.deaths.unfork(parent, pid)
     }
 
     fn exec(&self, pid: Pid, program: u64, name: Vec<u8>, arguments: Vec<u8>) -> Result<(), SessionError> {
         bounded("name", &name, NAME_BYTES_MAX)?;
         bounded("arguments", &arguments, ARGUMENTS_BYTES_MAX)?;
-        let Some(deputy) = self.session.deputy(pid) else {
+        let Some(deputy) = self.session.guests.deputy(pid) else {
             return Ok(());
         };
 
         deputy.job_record.executed(pid);
-        let program = self.session.prefetch.prefetcher.program_of(program);
+        let program = self.session.files.prefetch().prefetcher.program_of(program);
         let no_root = {
             let mut status = deputy.status.lock();
             status.program.executed(join_arguments(&arguments), program);
             status.program.no_root
         };
-        self.session.files.tree.layers_for(pid).executed(&arguments);
-        self.session.files.labels.forget(pid);
-        self.session.log.executed(&deputy);
+        self.session
+            .export
+            .files()
+            .tree
+            .layers_for(pid)
+            .executed(&arguments);
+        self.session.export.files().labels.forget(pid);
+        self.session.reports.log().executed(&deputy);
 
         let executed = ToDeputy::Exec {
             name,
             arguments,
-            capabilities: self.session.files.callers.executes(pid, no_root),
+            capabilities: self.session.export.files().callers.executes(pid, no_root),
         };
-        self.session.channels.queue_message(&deputy, 0, &executed)
+        self.session
+            .guests
+            .channels()
+            .queue_message(&deputy, 0, &executed)
     }
 
     fn name(&self, pid: Pid, name: Vec<u8>) -> Result<(), SessionError> {
         bounded("name", &name, NAME_BYTES_MAX)?;
-        self.session.channels.tell_pid(pid, &ToDeputy::Name(name))
+        self.session
+            .guests
+            .channels()
+            .tell_pid(pid, &ToDeputy::Name(name))
     }
 
     fn ignores(&self, pid: Pid, signal: u32, ignored: bool) -> Result<(), SessionError> {
@@ -129,63 +140,62 @@ impl Home for Server<'_> {
             )));
         }
         self.session
-            .channels
+            .guests
+            .channels()
             .tell_pid(pid, &ToDeputy::Ignores { signal, ignored })
     }
 
     fn set(&self, pid: Pid, setting: Setting) -> Result<(), SessionError> {
-        let Some(deputy) = self.session.deputy(pid) else {
+        let Some(deputy) = self.session.guests.deputy(pid) else {
             return Ok(());
         };
         if setting == Setting::NoChildStops(true) {
             deputy.job_record.set_reports_stops(false);
         }
 
-        let id = self.session.guests.unlocks.expect_setting(pid);
+        let id = self.session.guests.unlocks().expect_setting(pid);
         self.session
-            .channels
+            .guests
+            .channels()
             .send_message(&deputy, id, &ToDeputy::Set(setting), None)
     }
 
     fn title(&self, pid: Pid, arguments: Vec<u8>) -> Result<(), SessionError> {
         bounded("arguments", &arguments, ARGUMENTS_BYTES_MAX)?;
-        let Some(deputy) = self.session.deputy(pid) else {
+        let Some(deputy) = self.session.guests.deputy(pid) else {
             return Ok(());
         };
         deputy.status.lock().program.command = join_arguments(&arguments);
-        self.session.channels.tell(&deputy, &ToDeputy::Title(arguments))
+        self.session
+            .guests
+            .channels()
+            .tell(&deputy, &ToDeputy::Title(arguments))
     }
 
     fn exit(&self, pid: Pid, status: i32, usage: Usage) -> Result<(), SessionError> {
         // A confined deputy has nowhere to put a core dump of its own, which would contain its view.
         const CORE_DUMPED: i32 = 0x80;
-        let status = if self.session.confinement.view().is_plain() {
+        let status = if self.session.export.view().is_plain() {
             status
         } else {
             status & !CORE_DUMPED
         };
-        self.session.files.tree.layers_for(pid).exited();
-        lost_writes::exiting(self.session, pid);
-        self.session.transfers.leave_terminal(pid);
-        exits::queue_exit(self.session, Exit { pid, status, usage })
+        self.session.export.files().tree.layers_for(pid).exited();
+        self.session.writes.check_exit(pid);
+        self.session.reports.transfers().leave_terminal(pid);
+        self.session.deaths.queue_exit(Exit { pid, status, usage })
     }
 
     fn reap(&self, parent: Pid, pid: Pid) -> Result<(), SessionError> {
-        exits::reap(
-            &self.session.deputies,
-            &self.session.channels,
-            &self.session.guests,
-            parent,
-            pid,
-        )
+        self.session.deaths.reap(parent, pid)
     }
 
     fn maps(&self, pid: Pid, inode: u64) -> Result<(), SessionError> {
-        mappings::report(self.session, pid, inode)
+        self.session.calls.report_mapping(pid, inode)
     }
 
     fn check_program(&self, pid: Pid, inode: u64, handle: u64) -> Result<(), SessionError> {
-        let files = &self.session.files;
+        let files = self.session.export.files();
         if !files.open_files.is_overwritten(inode, handle) {
             return Ok(());
         }
@@ -194,9 +204,9 @@ impl Home for Server<'_> {
             "the program {} was overwritten while the job ran it; run the job again, and replace a running program with `install` or `mv`",
             wire::presentable(&files.tree.shown_path(inode, None).to_string_lossy())
         );
-        for guest in self.session.all_deputies() {
+        for guest in self.session.guests.all_deputies() {
             if guest.pid == pid || guest.job == pid {
-                fencing::end_job_of(self.session, guest.pid, &why);
+                self.session.deaths.end_job_of(guest.pid, &why);
             }
         }
         Ok(())
@@ -209,7 +219,11 @@ impl Home for Server<'_> {
                 nodes.len()
             )));
         }
-        self.session.prefetch.prefetcher.record_prefetch_hits(&nodes);
+        self.session
+            .files
+            .prefetch()
+            .prefetcher
+            .record_prefetch_hits(&nodes);
         Ok(())
     }
 
@@ -220,81 +234,96 @@ impl Home for Server<'_> {
                 "signal {signal} is not a stop signal"
             )));
         }
-        self.session.transfers.leave_terminal(pid);
-        match self.session.deputy(pid) {
-            Some(deputy) => self.session.life_cycle().stop(&deputy, signal, is_relayed),
-            None => Ok(self.session.node.release(pid)?),
+        self.session.reports.transfers().leave_terminal(pid);
+        match self.session.guests.deputy(pid) {
+            Some(deputy) => self.session.guests.life_cycle().stop(&deputy, signal, is_relayed),
+            None => Ok(self.session.link.node().release(pid)?),
         }
     }
 
     fn needs_cpu(&self, pid: Pid, need: CpuNeed) -> Result<(), SessionError> {
-        self.session.events.emit(Event::NeedsCpu(pid, need))
+        self.session.guests.events().emit(Event::NeedsCpu(pid, need))
     }
 
     fn crashes(&self, pid: Pid, core: u64) -> Result<(), SessionError> {
-        self.session.events.emit(Event::Crashes { pid, core })
+        self.session.guests.events().emit(Event::Crashes { pid, core })
     }
 
     fn unsupported(&self, pid: Pid, call: u32, errno: Errno) -> Result<(), SessionError> {
-        home_calls::record_unsupported(self.session, pid, call, errno);
-        self.session.notices.unsupported(pid, call, errno)
+        self.session.calls.record_unsupported(pid, call, errno);
+        self.session.guests.notices().unsupported(pid, call, errno)
     }
 
     fn refused(&self, pid: Pid, call: u32, errno: Errno, why: String) -> Result<(), SessionError> {
-        home_calls::record_unsupported(self.session, pid, call, errno);
-        self.session.notices.refused(pid, call, errno, &why)
+        self.session.calls.record_unsupported(pid, call, errno);
+        self.session.guests.notices().refused(pid, call, errno, &why)
     }
 
     fn is_linked(&self, inode: u64, path: Vec<u8>) -> Result<bool, SessionError> {
         bounded("path", &path, libc::PATH_MAX as usize)?;
         // A file that home cannot find has no name.
-        Ok(self.session.files.tree.is_linked(inode, &path).unwrap_or(false))
+        Ok(self
+            .session
+            .export
+            .files()
+            .tree
+            .is_linked(inode, &path)
+            .unwrap_or(false))
     }
 
     fn starves(&self, pid: Pid) -> Result<(), SessionError> {
-        starvation::report(self.session, pid)
+        self.session.reports.report_starvation(pid)
     }
 
     fn keep_stderr(&self, pid: Pid) -> Result<(), SessionError> {
-        self.session.channels.tell_pid(pid, &ToDeputy::KeepStderr)
+        self.session
+            .guests
+            .channels()
+            .tell_pid(pid, &ToDeputy::KeepStderr)
     }
 
     fn deserted(&self, pid: Pid) -> Result<(), SessionError> {
-        self.session.channels.tell_pid(pid, &ToDeputy::ParentThreadExited)
+        self.session
+            .guests
+            .channels()
+            .tell_pid(pid, &ToDeputy::ParentThreadExited)
     }
 
     fn spooling(&self, begins: bool) -> Result<(), SessionError> {
-        self.session.spool.set_arriving(begins);
+        self.session.outages.set_catching_up(begins);
         Ok(())
     }
 
     fn receipts(&self, targets: Vec<Target>, answer: Answer<Vec<Receipt>>) -> Result<(), SessionError> {
-        receipts::issue(self.session, &targets, answer)
+        self.session.writes.issue_receipts(&targets, answer)
     }
 
     fn leftovers_changed(&self) -> Result<(), SessionError> {
-        leftovers::fetch_later(self.session);
+        self.session.outages.fetch_later(&PartRef::new(self.session));
         Ok(())
     }
 
     fn opened_from_cache(&self, opens: CachedOpens) -> Result<(), SessionError> {
-        stale_reads::check(self.session, &opens)
+        self.session.outages.check_stale_reads(&opens)
     }
 
     fn waits(&self, call: WaitingCall) -> Result<(), SessionError> {
-        spool::report_wait(self.session, &call)
+        self.session.outages.report_wait(&call)
     }
 
     fn notice(&self, pid: Pid, text: String) -> Result<(), SessionError> {
-        self.session.notices.notice(pid, &text)
+        self.session.guests.notices().notice(pid, &text)
     }
 
     fn evict(&self, pid: Pid, bytes: u64, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
-        self.session.events.emit(Event::Evicts { pid, bytes, answer })
+        self.session
+            .guests
+            .events()
+            .emit(Event::Evicts { pid, bytes, answer })
     }
 
     fn vacate(&self, answer: Answer<u32>) -> Result<(), SessionError> {
-        self.session.events.emit(Event::Drains(answer))
+        self.session.guests.events().emit(Event::Drains(answer))
     }
 
     fn farewell(&self, why: String) -> Result<(), SessionError> {
@@ -302,8 +331,8 @@ impl Home for Server<'_> {
     }
 
     fn released(&self, handle: u64) -> Result<(), SessionError> {
-        self.session.guests.shared.remove(handle);
-        self.session.streams.remove_holder(handle, Holder::Agent);
+        self.session.calls.shared().remove(handle);
+        self.session.guests.streams().remove_holder(handle, Holder::Agent);
         Ok(())
     }
 
@@ -312,19 +341,25 @@ impl Home for Server<'_> {
     }
 
     fn clocks(&self, pid: Pid) -> Result<Option<[i64; 2]>, SessionError> {
-        Ok(self.session.deputy(pid).map(|_| afield_image::Clocks::of(pid).0))
+        Ok(self
+            .session
+            .guests
+            .deputy(pid)
+            .map(|_| afield_image::Clocks::of(pid).0))
     }
 
     fn descriptors(&self, pid: Pid, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
         let program = changes.iter().position(|change| change.number == PROGRAM);
         let program = program.map(|place| changes.swap_remove(place).target);
         // The deputy may have exited meanwhile.
-        if let (Some(program), Some(deputy)) = (program, self.session.deputy(pid)) {
+        if let (Some(program), Some(deputy)) = (program, self.session.guests.deputy(pid)) {
             let program = match program {
-                Some(Inherited::File { node, .. }) => self.session.files.tree.cached_path_descriptor(node),
+                Some(Inherited::File { node, .. }) => {
+                    self.session.export.files().tree.cached_path_descriptor(node)
+                }
                 _ => None,
             };
-            let executed = program.and_then(|program| self.session.guests.programs.protect(&program));
+            let executed = program.and_then(|program| self.session.files.programs().protect(&program));
             deputy.status.lock().program.write_guard = executed;
         }
 
@@ -349,7 +384,8 @@ impl Home for Server<'_> {
             ));
         }
         self.session
-            .channels
+            .guests
+            .channels()
             .tell_pid(pid, &ToDeputy::Descriptors(changes))
     }
 }

@@ -12,15 +12,15 @@ use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
 use afield_rpc::CallError;
 
 use super::guests::descriptors;
-use super::outages::{leftovers, stale_reads};
+use super::guests::handles::new_handles;
+use super::parts::PartRef;
 use super::reports::event_log;
-use super::requests::join_arguments;
-use super::writes::{lost_writes, receipts};
-use super::{Session, SessionError, new_handles};
+use super::{Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::jail_of;
 use crate::process::job::Job;
 use crate::process::lives::LifeEvent;
+use crate::process::status::join_arguments;
 
 /// Handles the node's reply to a request to start a guest.
 pub(crate) fn started(
@@ -31,7 +31,7 @@ pub(crate) fn started(
     let result = match result {
         Ok(result) => result,
         // The session's shutdown reports the reason to the deputy.
-        Err(_) if session.is_over() => return Ok(()),
+        Err(_) if session.guests.is_over() => return Ok(()),
         Err(error) => Err(SpawnError {
             step: error.to_string().into(),
             errno: Errno::EIO,
@@ -40,13 +40,14 @@ pub(crate) fn started(
 
     let pid = deputy.pid;
     if !session
+        .guests
         .deputy(pid)
         .is_some_and(|other| Arc::ptr_eq(&other, deputy))
     {
         return Ok(());
     }
     {
-        let way = session.files.names.starts.end_start(pid);
+        let way = session.export.files().names.starts.end_start(pid);
         let mut status = deputy.status.lock();
         status.directory.pins.extend(way);
         match result {
@@ -60,10 +61,11 @@ pub(crate) fn started(
         event_log::notify(deputy, GuestEvent::Started);
     }
     session
-        .channels
+        .guests
+        .channels()
         .queue_message(deputy, 0, &ToDeputy::Spawned(result))?;
     if has_started {
-        session.admission.confine(deputy)?;
+        session.calls.admission().confine(deputy)?;
     }
     Ok(())
 }
@@ -81,21 +83,22 @@ pub fn start_job(
     job.set_reports_stops(request.spawn.ignored & afield_home_sys::signals::only(libc::SIGCHLD) == 0);
     let mut entry = DeputyEntry::new(pid, job, None, channel, incoming);
     entry.verbose = request.verbose;
-    session.transfers.begin(&entry, request.wants_advice);
+    session.reports.transfers().begin(&entry, request.wants_advice);
     entry.status.lock().mobility.stays = request.stay;
     entry.status.lock().program.command = join_arguments(&request.spawn.arguments.join(&b' '));
-    session.log.placed(&entry, &request);
+    session.reports.log().placed(&entry, &request);
 
     let entry = Arc::new(entry);
     // A program of a spread job can run at home instead.
-    let is_full = descriptors::reclaim(&session.streams, &session.peers)
+    let is_full = session.guests.reclaim_descriptors()
         >= match entry.job_record.supervisor {
             Some(_) => DescriptorUsage::High,
             None => DescriptorUsage::NoFiles,
         };
     if let Some(why) = session
-        .recovery
-        .refusal(&session.name, &session.ending, pid)
+        .deaths
+        .fencing()
+        .refusal(session.link.name(), session.guests.ending(), pid)
         .or_else(|| is_full.then(descriptors::limit_message))
     {
         entry.turn_away(&ToDeputy::Refused(why));
@@ -103,11 +106,11 @@ pub fn start_job(
     }
 
     // A jail leaves root its capabilities for files, so its guests can share cached lookups.
-    if jail_of(&entry).is_none() && session.files.callers.job_begins(pid) {
-        session.node.rights_differ()?;
+    if jail_of(&entry).is_none() && session.export.files().callers.job_begins(pid) {
+        session.link.node().rights_differ()?;
     }
     if request.view.resources.is_contained {
-        session.files.open_files.owner_locks.enable();
+        session.export.files().open_files.owner_locks.enable();
     }
     request.spawn.pid = pid;
 
@@ -125,11 +128,13 @@ pub fn start_job(
     }
 
     if let Some(directory) = directory
-        && let Err(errno) = session
-            .files
-            .names
-            .starts
-            .begin_start(pid, directory, &request.spawn.directory)
+        && let Err(errno) =
+            session
+                .export
+                .files()
+                .names
+                .starts
+                .begin_start(pid, directory, &request.spawn.directory)
     {
         let why = format!("working directory: {}", plain_error(errno));
         entry.turn_away(&ToDeputy::Refused(why));
@@ -153,55 +158,57 @@ pub fn start_job(
     if request.view.has_own_files() {
         let spawn = &mut request.spawn;
         spawn.program = afield_confine::program::find(
-            &session.files,
+            session.export.files(),
             &spawn.program,
             &spawn.environment,
             &spawn.directory,
         );
     }
 
-    match session.prefetch.for_spawn(&request.spawn) {
+    match session.files.prefetch().for_spawn(&request.spawn) {
         Ok(program) => entry.status.lock().program.tracker = program,
         // The job learns the reason like any other, during or after its registration.
-        Err(error) => session.ending.end(&error),
+        Err(error) => session.guests.ending().end(&error),
     }
     entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
-    receipts::note_inherited(session, &request.spawn);
+    session.writes.note_inherited(&request.spawn);
     // A program's standard error in a spread job may go to its parent.
     if request.supervisor.is_none() {
-        for text in leftovers::notices(session) {
+        for text in session.outages.leftover_notices(&PartRef::new(session)) {
             entry.send_message(0, &ToDeputy::Notice(text), None)?;
         }
     }
     if let Some(why) = session.register(&entry)? {
-        session.files.names.starts.end_start(pid);
-        entry.turn_away(&ToDeputy::SessionEnded(LossCause::Node.with(session.gone(&why))));
+        session.export.files().names.starts.end_start(pid);
+        entry.turn_away(&ToDeputy::SessionEnded(
+            LossCause::Node.with(session.outages.gone(&why)),
+        ));
         return Ok(());
     }
     if request.supervisor.is_none() {
-        stale_reads::remind(session, pid)?;
+        session.outages.remind_of_stale_reads(pid)?;
     }
 
-    session.mounts.announce(&session.node)?;
+    session.export.announce_mounts()?;
     let (weak, deputy) = (Arc::downgrade(session), Arc::clone(&entry));
     request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
     request.spawn.cpus = afield_image::affinity::restriction(pid);
     request.spawn.is_spread = entry.job_record.supervisor.is_some();
-    request.spawn.deferral =
-        lost_writes::deferral_scope(&session.files, &session.confinement, &entry.job_record, &request);
+    request.spawn.deferral = session.export.deferral_scope(&entry.job_record, &request);
     let supervisor = entry.job_record.supervisor.as_ref();
     request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
     let began = session
-        .node
+        .link
+        .node()
         .start_then(request.spawn, request.states, move |result| {
             if let Some(session) = weak.upgrade() {
-                session.end_on_error(started(&session, &deputy, result));
+                session.guests.end_on_error(started(&session, &deputy, result));
             }
         });
     match began {
         Err(error @ CallError::TooLarge(_)) => {
-            session.unregister(pid);
+            session.deaths.unregister(pid);
             entry.turn_away(&ToDeputy::Refused(format!("the job is too large: {error}")));
             Ok(())
         }
@@ -209,10 +216,10 @@ pub fn start_job(
             other?;
             // The deputy may have died since it was registered, and that kill may have reached the node
             // before the guest existed.
-            if !session.deputies.contains(&entry) {
-                session.node.kill(pid)?;
+            if !session.guests.deputies().contains(&entry) {
+                session.link.node().kill(pid)?;
             }
-            session.contact.notify_if_unreachable(&entry)
+            session.outages.contact().notify_if_unreachable(&entry)
         }
     }
 }

@@ -6,7 +6,8 @@ use afield_rpc::endpoint::Connection;
 use afield_rpc::envelope::Envelope;
 
 use super::*;
-use crate::session::{event_loop, start};
+use crate::session::parts::WeakPart;
+use crate::session::{SessionError, start};
 
 #[test]
 fn stalled_deputy_does_not_block_others() {
@@ -48,7 +49,7 @@ fn a_hostile_node_loses_its_session() {
             }
         }
         let start = Instant::now();
-        while !node.session.is_over() {
+        while !node.session.guests.is_over() {
             assert!(start.elapsed() < Duration::from_secs(20));
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -199,8 +200,8 @@ fn messages_before_disconnect_are_processed() {
         SessionError::Link(LinkError::Unsendable),
         SessionError::Call(CallError::Connection("the link is closed".to_owned())),
     ] {
-        node.session.ending.end(&error);
-        assert!(!node.session.is_over());
+        node.session.guests.ending().end(&error);
+        assert!(!node.session.guests.is_over());
     }
     node.home
         .exit(deputy.pid, libc::SIGKILL, Usage::default())
@@ -218,7 +219,7 @@ fn messages_before_disconnect_are_processed() {
     );
     // A deputy gets only one exit.
     assert!(matches!(deputy.frame(), Err(ChannelError::Closed)));
-    assert!(node.session.is_over());
+    assert!(node.session.guests.is_over());
 }
 
 #[test]
@@ -238,7 +239,7 @@ fn link_closure_is_reported() {
         panic!("{message:?}");
     };
     assert_eq!(lost.why, "node test is gone: the other side closed the link");
-    assert!(session.is_over());
+    assert!(session.guests.is_over());
     assert!(matches!(deputy.frame(), Err(ChannelError::Closed)));
 }
 
@@ -248,7 +249,10 @@ fn guests_without_deputies_are_ended() {
     let mut node = Node::new();
     let mut deputy = node.start_job(Pid::new(4_000_070));
     node.heard.1.lock().extend([4_000_070, 4_000_071].map(Pid::new));
-    event_loop::kill_orphans(&node.session).unwrap();
+    node.session
+        .deaths
+        .kill_orphans(&WeakPart::new(&node.session))
+        .unwrap();
     assert!(matches!(node.control(), RecordedCall::Kill(pid) if pid.get() == 4_000_071));
     node.ping();
     node.call(1, deputy.pid);
@@ -270,7 +274,7 @@ fn late_client_is_notified() {
     let pid = 4_000_080;
     // The first write to the link is the prefetch for this program.
     let request = request("/bin/sh");
-    session.end_on_error(start::start_job(
+    session.guests.end_on_error(start::start_job(
         &session,
         Job::new(Pid::new(pid), None),
         request,

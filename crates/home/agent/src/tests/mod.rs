@@ -44,7 +44,8 @@ use crate::process::job::Job;
 use crate::session::event_loop::EventLoop;
 use crate::session::export::confinement::Confinement;
 use crate::session::guests::events::Event;
-use crate::session::{Session, SessionError, requests, start};
+use crate::session::wiring::Resources;
+use crate::session::{Session, requests, start};
 
 /// A mock node, connected to the home-side code under test.
 struct Node {
@@ -271,7 +272,6 @@ impl Node {
         .unwrap();
         let session = Session::new(
             "test".to_owned(),
-            RuntimeDir::at("/nonexistent"),
             Connection {
                 reader: home_reader,
                 writer: home_writer,
@@ -280,9 +280,14 @@ impl Node {
                 announced_mounts: MountSnapshot::default(),
             },
             None,
-            files,
-            (Arc::new(Journal::new().unwrap()), Weak::new()),
             Confinement::default(),
+            Resources {
+                runtime: RuntimeDir::at("/nonexistent"),
+                coherence: files.0,
+                budget: files.1,
+                journal: Arc::new(Journal::new().unwrap()),
+                sessions: Weak::new(),
+            },
         )
         .unwrap();
         let session = Arc::new(session);
@@ -454,9 +459,9 @@ impl Node {
         };
         assert!(lost.why.contains(why), "{lost:?}");
         while self.reader.read_frame().is_ok() {}
-        assert!(self.session.is_over());
+        assert!(self.session.guests.is_over());
         let start = Instant::now();
-        while self.session.deputies.count() > 0 {
+        while self.session.guests.deputies().count() > 0 {
             assert!(start.elapsed() < Duration::from_secs(10));
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -594,7 +599,7 @@ fn forks_exits_and_usage() {
     // The child's usage is added to the parent's, and no `Kill` was sent for the child.
     node.ping();
     let total = |node: &Node| {
-        let entry = node.session.deputy(Pid::new(4_000_003)).unwrap();
+        let entry = node.session.guests.deputy(Pid::new(4_000_003)).unwrap();
         entry.status.lock().usage.children.user_us
     };
     let start = Instant::now();
@@ -632,7 +637,7 @@ fn parent_is_asked_to_wait() {
         ToDeputy::Reap { pid } if pid.get() == 4_000_011
     ));
     node.ping();
-    let entry = node.session.deputy(parent.pid).unwrap();
+    let entry = node.session.guests.deputy(parent.pid).unwrap();
     assert_eq!(entry.status.lock().usage.children, usage);
     parent.send_message(0, &FromDeputy::Reaped { pid: child.pid });
     node.call(1, parent.pid);

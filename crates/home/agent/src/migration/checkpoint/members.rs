@@ -21,6 +21,7 @@ use crate::migration::native::checkpoint::Native;
 use crate::migration::{Migrator, MoveError, native};
 use crate::process::lives::Claim;
 use crate::session::Session;
+use crate::session::peers::Located;
 
 /// Maximum number of processes in a checkpoint.
 const MEMBERS_MAX: usize = 4096;
@@ -92,7 +93,7 @@ impl<'a> Members<'a> {
         let location = match self
             .sessions
             .iter()
-            .find_map(|session| Some((session.deputy(pid)?, session)))
+            .find_map(|session| Some((session.guests.deputy(pid)?, session)))
         {
             Some((deputy, session)) => {
                 Location::Node(Box::new(Guests::new(session, None, &deputy)?), check(session)?)
@@ -111,7 +112,7 @@ impl<'a> Members<'a> {
     /// not know of this child.
     pub fn is_hidden(&self, pid: Pid) -> bool {
         match self.migrator.sessions.find_guest(pid) {
-            Some((deputy, _)) => deputy.phase().is_hidden(),
+            Some(Located { deputy, .. }) => deputy.phase().is_hidden(),
             None => {
                 is_afield(pid)
                     && parent(pid).is_some_and(|parent| self.migrator.sessions.find_guest(parent).is_some())
@@ -127,7 +128,10 @@ impl<'a> Members<'a> {
             self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_hidden(pid)
         };
         let mut pids = [known, &[self.request.pid]].concat();
-        let deputies = self.sessions.iter().flat_map(|session| session.all_deputies());
+        let deputies = self
+            .sessions
+            .iter()
+            .flat_map(|session| session.guests.all_deputies());
         pids.extend(
             deputies
                 .filter(|deputy| deputy.job == self.request.pid && is_wanted(deputy.pid))
@@ -138,18 +142,19 @@ impl<'a> Members<'a> {
         let mut natives = pids.clone();
         for session in self.sessions {
             let guests: Vec<Pid> = natives
-                .extract_if(.., |pid| session.deputy(*pid).is_some())
+                .extract_if(.., |pid| session.guests.deputy(*pid).is_some())
                 .collect();
             if !guests.is_empty() {
                 let sharers = check(session)?
-                    .node
+                    .link
+                    .node()
                     .sharers(guests)
-                    .map_err(|error| MoveError::link(&session.name, error))?;
+                    .map_err(|error| MoveError::link(session.link.name(), error))?;
                 pids.extend(
                     sharers
                         .pids
                         .into_iter()
-                        .filter(|pid| session.deputy(*pid).is_some()),
+                        .filter(|pid| session.guests.deputy(*pid).is_some()),
                 );
             }
         }
@@ -235,17 +240,21 @@ impl<'a> Members<'a> {
 /// if the guests have access to its devices. Also fails if they have isolation settings such as `--hide`,
 /// which a restore would lose.
 fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
-    if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
+    if let Some(why) = session
+        .export
+        .device_obstacle()
+        .or_else(|| session.link.page_obstacle(None))
+    {
         return Err(why.into());
     }
-    if !session.confinement.view().is_plain() {
+    if !session.export.view().is_plain() {
         return Err("it runs with layers or has been on a restricted node, and a restored process would not be confined".into());
     }
-    match session.contact.is_connected() {
+    match session.outages.contact().is_connected() {
         true => Ok(session),
         false => Err(Refusal::temporary(format!(
             "no contact with node {}",
-            session.name
+            session.link.name()
         ))),
     }
 }

@@ -28,6 +28,7 @@ use super::save::Series;
 use crate::migration::{Migrator, MoveError, RetryPolicy};
 use crate::process::lives::Claim;
 use crate::process::undo;
+use crate::session::peers::Located;
 
 /// Delay of a job's first checkpoint. It doubles with each failed attempt, up to the job's interval.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -184,7 +185,7 @@ impl Scheduled {
             let guest = migrator
                 .sessions
                 .find_guest(pid)
-                .filter(|(deputy, _)| deputy.phase().has_started());
+                .filter(|Located { deputy, .. }| deputy.phase().has_started());
             if guest.is_none() && is_afield(pid) {
                 // The job is queued or starting.
                 continue;
@@ -192,7 +193,7 @@ impl Scheduled {
 
             if guest
                 .as_ref()
-                .is_some_and(|(deputy, _)| crate::migration::swap::file_of(deputy).is_some())
+                .is_some_and(|Located { deputy, .. }| crate::migration::swap::file_of(deputy).is_some())
             {
                 // The job is frozen to disk, and does no work that could be lost.
                 continue;
@@ -200,8 +201,10 @@ impl Scheduled {
 
             let notify = |text: String| {
                 tracing::info!(%pid, "{text}");
-                if let Some((_, session)) = &guest {
-                    session.end_on_error(session.notices.notice_once(pid, text));
+                if let Some(Located { session, .. }) = &guest {
+                    session
+                        .guests
+                        .end_on_error(session.guests.notices().notice_once(pid, text));
                 }
             };
             let begun = Instant::now();
@@ -210,7 +213,7 @@ impl Scheduled {
                     tracing::debug!(%pid, saved.memory_bytes, ?saved.pause, "checkpoint taken");
                     if let Some(journal) = guest
                         .as_ref()
-                        .and_then(|(deputy, _)| deputy.job_record.recovery.journal())
+                        .and_then(|Located { deputy, .. }| deputy.job_record.recovery.journal())
                     {
                         // The job no longer needs the record from which it could start afresh.
                         journal.rule_out(

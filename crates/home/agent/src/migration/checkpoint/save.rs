@@ -311,7 +311,7 @@ impl<'a> Series<'a> {
     pub fn forget_exited(&mut self) {
         for (pid, (session, _)) in self.tracked.extract_if(|pid, _| tree::has_exited(*pid)) {
             // If the link is gone, so is the thread.
-            let _ = session.upgrade().map(|session| session.node.stay(pid));
+            let _ = session.upgrade().map(|session| session.link.node().stay(pid));
         }
     }
 }

@@ -30,9 +30,10 @@ use crate::migration::{Migrator, MoveError, RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::lives::{Claim, YIELD_TIME_MAX};
+use crate::process::status::join_arguments;
 use crate::process::undo;
-use crate::session::requests::join_arguments;
-use crate::session::{Session, new_handles};
+use crate::session::Session;
+use crate::session::guests::handles::new_handles;
 
 /// Restores a checkpoint on a node. `channels` are sockets to the processes that will become the deputies,
 /// and `client` is the connection to `afield restore`.
@@ -57,7 +58,7 @@ pub(super) fn restore(
             .connections
             .session(place, name, &request.environment, Client::of_move(client.as_fd()));
     let target = session.map_err(MoveError::from)?;
-    if let Some(why) = target.page_obstacle(None) {
+    if let Some(why) = target.link.page_obstacle(None) {
         return Err(why.into());
     }
 
@@ -91,7 +92,7 @@ pub(super) fn restore(
     driver.run(&mut source, &mut Node::new(&target))?;
     drop(reserved);
     driver.await_starts()?;
-    crate::session::link::wall_clock::warn_arrival(&target, pid);
+    target.reports.warn_arrival(pid);
     Ok(())
 }
 
@@ -130,14 +131,15 @@ impl Source for Stored<'_> {
         let handle_first = new_handles(DESCRIPTORS_MAX as u64);
         let descriptors = with_handles(&inventory, handle_first);
 
-        if target.files.callers.job_begins(pid) {
+        if target.export.files().callers.job_begins(pid) {
             target
-                .node
+                .link
+                .node()
                 .rights_differ()
                 .map_err(|error| MoveError::Session(error.into()))?;
         }
         // The inode numbers that the node sees depend on its mounts.
-        target.mounts.announce(&target.node).map_err(MoveError::from)?;
+        target.export.announce_mounts().map_err(MoveError::from)?;
 
         let (guest, image) =
             self.checkpoint
@@ -151,7 +153,7 @@ impl Source for Stored<'_> {
                     })?;
                     Ok::<_, MoveError>((
                         path.clone().into_vec(),
-                        target.files.tree.inode_shown(file.dev(), file.ino()),
+                        target.export.files().tree.inode_shown(file.dev(), file.ino()),
                     ))
                 })?;
 
@@ -183,7 +185,7 @@ impl Source for Stored<'_> {
             handle_first,
             name: process.name().to_vec(),
             arguments: process.arguments.clone(),
-            runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
+            runtime: target.guests.runtime().path().as_os_str().to_owned().into_vec(),
         };
         self.described.insert(pid, (Arc::clone(&deputy), handoff));
         image.restore_nice(deputy.pid);
@@ -192,7 +194,8 @@ impl Source for Stored<'_> {
 
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
         self.target
-            .deputies
+            .guests
+            .deputies()
             .add_arriving(&self.described.get(&pid).ok_or(MoveError::NOT_SAVED)?.0);
         Ok(())
     }
@@ -207,18 +210,18 @@ impl Source for Stored<'_> {
             (self.target, self.described.get(&pid).ok_or(MoveError::NOT_SAVED)?);
         target.register_running(deputy)?;
 
-        target.log.restored(deputy);
-        target.deputies.remove_arriving(pid);
+        target.reports.log().restored(deputy);
+        target.guests.deputies().remove_arriving(pid);
         deputy.send_first_message(handoff);
         if deputy.has_pending() {
-            target.channels.await_writable(deputy);
+            target.guests.channels().await_writable(deputy);
         }
         Ok(())
     }
 
     fn resume(&mut self) {
         for (pid, _) in self.described.drain() {
-            self.target.deputies.remove_arriving(pid);
+            self.target.guests.deputies().remove_arriving(pid);
         }
     }
 }

@@ -53,7 +53,7 @@ impl Guests<'_> {
         }
 
         // No file has handle 0. The reply shows that the deputy has handled all earlier messages.
-        let mut files = HashMap::from([(0, session.guests.shared.fetch(&deputy, 0))]);
+        let mut files = HashMap::from([(0, session.calls.shared().fetch(&deputy, 0))]);
         for object in guest
             .spawn
             .descriptors
@@ -64,7 +64,7 @@ impl Guests<'_> {
             if let Some(handle) = object.handle() {
                 let file = files
                     .entry(handle)
-                    .or_insert_with(|| session.guests.shared.fetch(&deputy, handle));
+                    .or_insert_with(|| session.calls.shared().fetch(&deputy, handle));
                 file.as_ref()
                     .ok_or_else(|| Refusal::temporary("its deputy does not provide its open files"))?;
             }
@@ -92,7 +92,7 @@ impl Guests<'_> {
             && let Some(member) = self.stopped.remove(&pid)
         {
             member.take_back(None);
-            if let Ok(Ok(())) = self.source.node.round(pid) {
+            if let Ok(Ok(())) = self.source.link.node().round(pid) {
                 self.tracked = None;
                 return true;
             }

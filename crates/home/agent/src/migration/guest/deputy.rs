@@ -13,8 +13,8 @@ use afield_proto::messages::ToDeputy;
 use crate::migration::MoveError;
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::LifeEvent;
-use crate::session::deaths::debts;
-use crate::session::{Session, from_deputies};
+use crate::session::Session;
+use crate::session::peers::Located;
 
 /// Maximum time to wait for a migrating guest's buffered output to be flushed. Without a limit, a pipe or
 /// socket that nobody reads would keep the guest paused forever.
@@ -51,19 +51,19 @@ impl Migration<'_> {
     /// the migration, which go through the deputy, could overtake the buffered data.
     pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
         // After the hand-over, the source would miss the deputy's confirmations.
-        debts::await_children(self.source);
+        self.source.deaths.await_children();
 
-        if !self.source.guests.lost_writes.await_writebacks(self.deputy.pid) {
+        if !self.source.writes.await_writebacks(self.deputy.pid) {
             return Err(Refusal::temporary(
                 "its job's stores to a mapped file are still being written",
             ));
         }
-        if let Some(text) = self.source.guests.lost_writes.undelivered(self.deputy.pid) {
+        if let Some(text) = self.source.guests.write_errors().undelivered(self.deputy.pid) {
             return Err(Refusal::temporary(format!("it has yet to get an error: {text}")));
         }
 
         let until = Instant::now() + DRAIN_TIMEOUT;
-        while !self.source.streams.are_drained(self.deputy.pid) {
+        while !self.source.guests.streams().are_drained(self.deputy.pid) {
             if Instant::now() >= until {
                 let why = "a connection's peer is not reading the data written to it";
                 return Err(Refusal::temporary(why));
@@ -78,26 +78,30 @@ impl Migration<'_> {
     /// itself.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> Result<(), MoveError> {
         let _heard = self.deputy.incoming.lock();
-        let event = LifeEvent::HandOver(target.map(|target| target.number));
+        let event = LifeEvent::HandOver(target.map(|target| target.link.number()));
         self.deputy
             .life
             .try_record(event)
             .map_err(|_| MoveError::NOT_STOPPED)?;
-        self.source.poller.remove(&self.deputy);
+        self.source.guests.poller().remove(&self.deputy);
 
         // The files that either copy closes from now on must not release these locks.
         self.deputy.status.lock().locks.suspend();
 
         let Some(target) = target else { return Ok(()) };
-        target.deputies.add_arriving(&self.deputy);
-        Ok(target.poller.add(&self.deputy).map_err(std::io::Error::from)?)
+        target.guests.deputies().add_arriving(&self.deputy);
+        Ok(target
+            .guests
+            .poller()
+            .add(&self.deputy)
+            .map_err(std::io::Error::from)?)
     }
 
     /// Gives the guest to the target node, or to home.
     pub(super) fn commit(&self, target: Option<&Arc<Session>>) -> Result<(), MoveError> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = deputy.incoming.lock();
-        if self.source.is_over() || !self.source.deputies.contains(deputy) {
+        if self.source.guests.is_over() || !self.source.guests.deputies().contains(deputy) {
             return Err(MoveError::EndedMeanwhile);
         }
         let Some(target) = target else {
@@ -110,20 +114,20 @@ impl Migration<'_> {
         let due = {
             let mut runner = deputy.life.lock_effects();
             let effects = target.adopt(deputy)?;
-            target.life_cycle().perform(deputy, &mut runner, effects)
+            target.guests.life_cycle().perform(deputy, &mut runner, effects)
         };
-        target.deputies.remove_arriving(pid);
+        target.guests.deputies().remove_arriving(pid);
 
-        for handle in self.source.streams.leaves(pid) {
-            match self.source.streams.terminal(handle) {
-                Some(terminal) => target.streams.add_terminal(pid, handle, terminal),
-                None => target.streams.inherited(pid, handle),
+        for handle in self.source.guests.streams().leaves(pid) {
+            match self.source.guests.streams().terminal(handle) {
+                Some(terminal) => target.guests.streams().add_terminal(pid, handle, terminal),
+                None => target.guests.streams().inherited(pid, handle),
             }
         }
         self.source.remove_migrated(deputy);
         self.renumber_locks(target);
 
-        let way = target.files.names.starts.end_start(pid);
+        let way = target.export.files().names.starts.end_start(pid);
         {
             let mut status = deputy.status.lock();
             status.directory.pins = way;
@@ -131,8 +135,12 @@ impl Migration<'_> {
             status.sent.nice = 0;
         }
 
-        target.end_on_error(due.and_then(|due| from_deputies::deliver(target, deputy, due.messages)));
-        self.source.end_on_error(self.source.node.departed(pid));
+        target
+            .guests
+            .end_on_error(due.and_then(|due| target.calls.deliver(deputy, due.messages)));
+        self.source
+            .guests
+            .end_on_error(self.source.link.node().departed(pid));
         Ok(())
     }
 
@@ -141,25 +149,29 @@ impl Migration<'_> {
     pub(super) fn retire(&self) {
         // Remove the guest before the process resumes, so that it never exists in two places.
         self.source
-            .end_on_error(self.source.node.departed(self.deputy.pid));
-        self.source.guests.exiting.parent_is_gone(self.deputy.pid);
-        self.source.streams.leaves(self.deputy.pid);
+            .guests
+            .end_on_error(self.source.link.node().departed(self.deputy.pid));
+        self.source.guests.exiting().parent_is_gone(self.deputy.pid);
+        self.source.guests.streams().leaves(self.deputy.pid);
         self.deputy.life.record(LifeEvent::Landed);
-        self.source.unregister_this(&self.deputy);
-        self.source.recovery.drains.reassign_files(&self.deputy);
+        self.source.deaths.unregister_this(&self.deputy);
+        self.source.deaths.drains().reassign_files(&self.deputy);
         self.notify_parent();
     }
 
     /// Notifies the parent process's deputy that this guest has migrated home. From now on, that deputy must
     /// wait for the process as an ordinary child.
     fn notify_parent(&self) {
-        if let Some((parent, session)) = self
+        if let Some(Located {
+            deputy: parent,
+            session: guests,
+        }) = self
             .deputy
             .parent
-            .and_then(|pid| self.source.peers.find_guest(pid))
+            .and_then(|pid| self.source.guests.peers().find_guest(pid))
         {
             let pid = self.deputy.pid;
-            session.end_on_error(session.channels.tell(&parent, &ToDeputy::ChildIsHome { pid }));
+            guests.end_on_error(guests.channels().tell(&parent, &ToDeputy::ChildIsHome { pid }));
         }
     }
 
@@ -168,21 +180,28 @@ impl Migration<'_> {
     pub(in crate::migration) fn take_back(&self, target: Option<&Arc<Session>>) {
         let deputy = &self.deputy;
         let _heard = deputy.incoming.lock();
-        if deputy.listener() != self.source.number {
+        if deputy.listener() != self.source.link.number() {
             if let Some(target) = target {
-                target.poller.remove(deputy);
-                target.deputies.remove_arriving(deputy.pid);
-                target.pending.remove_all_of(deputy);
+                target.guests.poller().remove(deputy);
+                target.guests.deputies().remove_arriving(deputy.pid);
+                target.guests.pending().remove_all_of(deputy);
             } else {
-                self.source
-                    .end_on_error(self.source.channels.tell(deputy, &ToDeputy::AbortRestore));
+                self.source.guests.end_on_error(
+                    self.source
+                        .guests
+                        .channels()
+                        .tell(deputy, &ToDeputy::AbortRestore),
+                );
             }
             deputy.status.lock().locks.resume();
-            self.source.end_on_error(self.source.poller.add(deputy));
+            self.source
+                .guests
+                .end_on_error(self.source.guests.poller().add(deputy));
         }
 
-        let due = self.source.life_cycle().handle(deputy, LifeEvent::Resume);
+        let due = self.source.guests.life_cycle().handle(deputy, LifeEvent::Resume);
         self.source
-            .end_on_error(due.and_then(|due| from_deputies::deliver(self.source, deputy, due.messages)));
+            .guests
+            .end_on_error(due.and_then(|due| self.source.calls.deliver(deputy, due.messages)));
     }
 }

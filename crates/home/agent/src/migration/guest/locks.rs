@@ -24,9 +24,10 @@ impl Migration<'_> {
             .descriptors
             .iter()
             .filter_map(|open| match open.object {
-                Inherited::File { inode, flags, .. } if flags & libc::O_DIRECTORY as u32 != 0 => {
-                    Some((self.source.files.tree.resolve_placeholder(inode), open.number))
-                }
+                Inherited::File { inode, flags, .. } if flags & libc::O_DIRECTORY as u32 != 0 => Some((
+                    self.source.export.files().tree.resolve_placeholder(inode),
+                    open.number,
+                )),
                 _ => None,
             });
         let directories: BTreeMap<u64, u32> = directories.collect();
@@ -55,9 +56,10 @@ impl Migration<'_> {
         for (old, access) in former {
             let find = || {
                 target
-                    .files
+                    .export
+                    .files()
                     .tree
-                    .inode_id_of(self.source.files.tree.cached_path_descriptor(old)?)
+                    .inode_id_of(self.source.export.files().tree.cached_path_descriptor(old)?)
             };
             let Some(new) = renumbered.get(&old).copied().or_else(find) else {
                 tracing::debug!(%self.deputy.pid, old, "the target does not know a locked file");
@@ -68,7 +70,9 @@ impl Migration<'_> {
         }
 
         let message = ToDeputy::LocksMoved(renumbered.into_iter().collect());
-        target.end_on_error(target.channels.tell(&self.deputy, &message));
+        target
+            .guests
+            .end_on_error(target.guests.channels().tell(&self.deputy, &message));
     }
 }
 

@@ -20,12 +20,11 @@ use afield_linux::Pid;
 
 use self::deputy::Migration;
 use super::driver::{Failure, Sink, Snapshot, Source};
+use super::mappings::split_jobs::Homecoming;
 use super::memory::MemoryReader;
 use super::removed::{self, Aliases, has_name};
 use super::stopped::Awake;
-use super::{flatten_refusal, flatten_reply, swap};
-use crate::migration::mappings::split_jobs::Homecoming;
-use crate::migration::{MoveError, UnusableFile};
+use super::{MoveError, UnusableFile, flatten_refusal, flatten_reply, swap};
 use crate::process::deputies::DeputyEntry;
 use crate::process::undo;
 use crate::session::Session;
@@ -90,10 +89,7 @@ impl<'a> Guests<'a> {
         }
 
         let image = Image::decode(&guest.image).map_err(MoveError::UndecodableImage)?;
-        if self
-            .target
-            .is_some_and(|target| !target.confinement.view().is_plain())
-        {
+        if self.target.is_some_and(|target| !target.export.view().is_plain()) {
             refuse_semaphores(&image)?;
         }
         Ok(Snapshot { guest, image })
@@ -105,7 +101,7 @@ impl<'a> Guests<'a> {
         let is_tracked = undo::files_of(deputy).is_some() || deputy.job_record.recovery.journal().is_some();
         let Some(target) = self
             .target
-            .filter(|it| !is_tracked && it.confinement.view().is_plain())
+            .filter(|it| !is_tracked && it.export.view().is_plain())
         else {
             return Ok(Vec::new());
         };
@@ -114,9 +110,14 @@ impl<'a> Guests<'a> {
         for descriptor in &guest.spawn.descriptors {
             if let Inherited::File { node, flags, .. } = descriptor.object
                 && !deputy.status.lock().locks.contains(node)
-                && let Some(file) = self.source.files.open_files.departing_writer(node, flags)?
+                && let Some(file) = self
+                    .source
+                    .export
+                    .files()
+                    .open_files
+                    .departing_writer(node, flags)?
             {
-                offers.push(target.files.open_files.offer(deputy.pid, file)?);
+                offers.push(target.export.files().open_files.offer(deputy.pid, file)?);
             }
         }
         Ok(offers)
@@ -149,7 +150,7 @@ impl<'a> Guests<'a> {
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), UnusableFile> {
         // The guest may have received it from another guest, and not used it yet.
         if let Some(handle) = object.handle() {
-            self.source.guests.shared.try_lend(deputy, handle)?;
+            self.source.calls.shared().try_lend(deputy, handle)?;
         }
 
         if let (
@@ -181,16 +182,17 @@ fn refuse_semaphores(image: &Image) -> Result<(), Refusal> {
 
 impl Source for Guests<'_> {
     fn name(&self) -> &str {
-        &self.source.name
+        self.source.link.name()
     }
 
     fn sharers(&mut self, seeds: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal> {
         let source = self.source;
         let companions = self.homecoming.iter().flat_map(Homecoming::companions);
         let sharers = source
-            .node
+            .link
+            .node()
             .sharers(seeds.iter().copied().chain(companions).collect());
-        let sharers = sharers.map_err(|error| MoveError::link(&source.name, error))?;
+        let sharers = sharers.map_err(|error| MoveError::link(source.link.name(), error))?;
         let mut files = sharers
             .posix_objects
             .iter()
@@ -199,8 +201,19 @@ impl Source for Guests<'_> {
     }
 
     fn track(&mut self, pid: Pid) -> Result<(Snapshot, Duration), Refusal> {
-        let (source, deputy) = (self.source, self.source.deputy(pid).ok_or(MoveError::Ended)?);
-        if self.target.is_some() && source.files.callers.capability_overrides().of(pid).is_some() {
+        let (source, deputy) = (
+            self.source,
+            self.source.guests.deputy(pid).ok_or(MoveError::Ended)?,
+        );
+        if self.target.is_some()
+            && source
+                .export
+                .files()
+                .callers
+                .capability_overrides()
+                .of(pid)
+                .is_some()
+        {
             // Another process would open its files at the target.
             return Err("it has capabilities that its user lacks".into());
         }
@@ -208,8 +221,8 @@ impl Source for Guests<'_> {
             return Err("it is frozen to disk".into());
         }
         self.tracked = Some(pid);
-        let (guest, pause_ns) = flatten_refusal(&source.name, source.node.precopy(pid))?;
-        flatten_reply(&source.name, source.node.round(pid))?;
+        let (guest, pause_ns) = flatten_refusal(source.link.name(), source.link.node().precopy(pid))?;
+        flatten_reply(source.link.name(), source.link.node().round(pid))?;
         Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
     }
 
@@ -220,7 +233,8 @@ impl Source for Guests<'_> {
     ) -> Result<Option<Duration>, MoveError> {
         let begun = self
             .source
-            .node
+            .link
+            .node()
             .next_round(pid, *dirty_bytes.start(), *dirty_bytes.end());
         Ok(flatten_reply(self.name(), begun)?.map(Duration::from_nanos))
     }
@@ -228,6 +242,7 @@ impl Source for Guests<'_> {
     fn stop(&mut self, pid: Pid) -> Result<bool, Failure> {
         let source = self.source;
         let deputy = source
+            .guests
             .deputy(pid)
             .ok_or_else(|| Refusal::temporary("it is starting or ending"))?;
         self.awake.push(Awake::new(source, &deputy)?);
@@ -238,8 +253,11 @@ impl Source for Guests<'_> {
         member.pause()?;
 
         let departed = flatten_refusal(
-            &source.name,
-            source.node.depart(pid, is_on_disk || self.tracked == Some(pid)),
+            source.link.name(),
+            source
+                .link
+                .node()
+                .depart(pid, is_on_disk || self.tracked == Some(pid)),
         );
         let guest = departed.map_err(|refusal| {
             member.take_back(self.target);
@@ -262,13 +280,14 @@ impl Source for Guests<'_> {
     fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
         let mut guest = self.departed.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let member @ Migration { source, deputy } = self.member(pid)?;
-        source.guests.placeholders.check(pid)?;
-        if source.files.labels.of(pid).is_some() {
+        source.calls.placeholders().check(pid)?;
+        if source.export.files().labels.of(pid).is_some() {
             return Err(Refusal::temporary(afield_image::Refusal::ChosenLabel.to_string()));
         }
 
         if !guest.sharers.is_empty() {
-            flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
+            flatten_refusal(source.link.name(), source.link.node().shared(pid, order.to_vec()))?
+                .add_to(&mut guest);
         }
         let offers = self.offer_writers(deputy, &guest)?;
         let snapshot = self.snapshot(deputy, guest)?;
@@ -281,7 +300,7 @@ impl Source for Guests<'_> {
     }
 
     fn path_of(&self, inode: u64) -> std::path::PathBuf {
-        self.source.files.tree.shown_path(inode, None)
+        self.source.export.files().tree.shown_path(inode, None)
     }
 
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
@@ -335,7 +354,7 @@ impl Source for Guests<'_> {
             .for_each(|member| member.take_back(self.target));
         let tracked = self.tracked.take().filter(|pid| !self.stopped.contains_key(pid));
         for pid in self.stopped.drain().map(|(pid, _)| pid).chain(tracked) {
-            self.source.end_on_error(self.source.node.stay(pid));
+            self.source.guests.end_on_error(self.source.link.node().stay(pid));
         }
     }
 }

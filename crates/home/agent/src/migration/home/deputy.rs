@@ -113,7 +113,7 @@ impl Migration<'_> {
         }
 
         let is_kept = |(file, number): (&MappedFile, &i32)| {
-            let inode = self.source.files.tree.resolve_placeholder(file.inode);
+            let inode = self.source.export.files().tree.resolve_placeholder(file.inode);
             (!file.memory && restore_spec.locked.contains(&inode)).then_some(*number)
         };
         let kept = image.files.iter().zip(&files).filter_map(is_kept).collect();
@@ -135,7 +135,7 @@ impl Migration<'_> {
             let opened = shared.open(self.source, (self.deputy.pid, number), object);
             let mut opened = opened.map_err(MoveError::system("its shared memory"))?;
             if opened.is_none() && number < first_mapped {
-                opened = written_file(&self.source.files, object, &restore_spec.locked)
+                opened = written_file(self.source.export.files(), object, &restore_spec.locked)
                     .map_err(MoveError::system("its open files"))?;
             }
 
@@ -165,9 +165,12 @@ impl Migration<'_> {
                 _ => continue,
             };
 
-            self.source
-                .channels
-                .send_message(&self.deputy, 0, &ToDeputy::RestoreFile, Some(file))?;
+            self.source.guests.channels().send_message(
+                &self.deputy,
+                0,
+                &ToDeputy::RestoreFile,
+                Some(file),
+            )?;
             count += 1;
         }
 
@@ -245,7 +248,7 @@ impl Migration<'_> {
     fn ask(&self, request: ToDeputy) -> Result<DryRun, MoveError> {
         // An earlier attempt may have given up before its answer came.
         self.deputy.status.lock().mobility.prepared = None;
-        self.source.channels.tell(&self.deputy, &request)?;
+        self.source.guests.channels().tell(&self.deputy, &request)?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             self.deputy.flush().map_err(MoveError::DeputyChannel)?;
@@ -282,7 +285,7 @@ impl Migration<'_> {
         let received = from_deputies::receive(&self.deputy, &mut incoming)?;
         while let Some(handled) = from_deputies::handle_next(self.source, &self.deputy, &mut incoming)? {
             // The process no longer depends on its node.
-            self.source.end_on_error(handled);
+            self.source.guests.end_on_error(handled);
         }
         Ok(received)
     }
@@ -292,7 +295,7 @@ impl Migration<'_> {
     pub(super) fn restore(&self, mut guest: Guest) -> Result<Vec<ThreadId>, MoveError> {
         let pid = self.deputy.pid;
         // The deputy has no description of another session, whose guests may yet resume.
-        let own = &self.source.files.open_files.lock_memory;
+        let own = &self.source.export.files().open_files.lock_memory;
         guest
             .lock_memory
             .iter()
@@ -300,7 +303,8 @@ impl Migration<'_> {
             .for_each(|transit| transit.0.escape());
         self.deputy.open_exit_gate();
         self.source
-            .channels
+            .guests
+            .channels()
             .tell(&self.deputy, &ToDeputy::CommitRestore)?;
         if !super::seized::run_until_exec(pid)? {
             return Err(MoveError::DeputyEnded);
@@ -313,6 +317,7 @@ impl Migration<'_> {
         while self.read_messages()? != Received::End {}
         for message in self
             .source
+            .guests
             .life_cycle()
             .handle(&self.deputy, LifeEvent::Drained)?
             .messages

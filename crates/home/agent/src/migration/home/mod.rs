@@ -42,8 +42,6 @@ use super::waiting::Check;
 use super::{HOME, Migrator, MoveError, ReturnReason, Watcher, stopped};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
-use crate::session::deaths::fencing;
-use crate::session::reports::explain;
 use crate::stats::returned::Expected;
 
 /// A callback that receives the threads of the migrated processes after they are restored at home and before
@@ -127,7 +125,7 @@ impl<'a, 'b> Home<'a, 'b> {
             let text = format!(
                 "{name} ({}) has moved home from {}{}",
                 guest.pid,
-                self.session.name,
+                self.session.link.name(),
                 self.why.text()
             );
             terminal::print_to(&path, &text);
@@ -174,7 +172,7 @@ impl Target for Home<'_, '_> {
             return Err("its device numbers would change".into());
         }
 
-        let (pid, explained) = (deputy.pid, explain::in_session(self.session, deputy.pid));
+        let (pid, explained) = (deputy.pid, self.session.reports.explain(deputy.pid));
         let expected = self.migrator.returned.expect(std::slice::from_ref(&explained));
         self.group.explained.insert(pid, (explained, expected));
         self.group.shared.announce(&snapshot.guest);
@@ -261,7 +259,7 @@ impl Target for Home<'_, '_> {
         }
 
         let mut members = self.group.completed.values();
-        match members.any(|(member, _)| !fencing::may_come_home(self.session, &member.deputy)) {
+        match members.any(|(member, _)| !self.session.guests.may_come_home(&member.deputy)) {
             true => Err(MoveError::EndedMeanwhile),
             false => Ok(()),
         }
@@ -308,7 +306,10 @@ impl Target for Home<'_, '_> {
             _ => {}
         }
         let text = format!("home from {}{}", moved.from, self.why.text());
-        self.session.journal.record(events::Kind::Move, pid, text);
+        self.session
+            .reports
+            .journal()
+            .record(events::Kind::Move, pid, text);
         if let Some((Some(mut explained), _expected)) = self.group.explained.remove(&pid) {
             HOME.clone_into(&mut explained.node);
             explained.moves.0 += 1;
@@ -328,11 +329,14 @@ impl Target for Home<'_, '_> {
     /// guest resumes, because the system call then fails and the guest may exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
         if let ReturnReason::Call(call) = self.why {
-            self.session.end_on_error(
-                self.session
-                    .notices
-                    .explain_stay(self.named.pid, call, &refusal.why),
-            );
+            self.session
+                .guests
+                .end_on_error(
+                    self.session
+                        .guests
+                        .notices()
+                        .explain_stay(self.named.pid, call, &refusal.why),
+                );
             let mobility = &mut self.named.status.lock().mobility;
             (mobility.stays, mobility.refusal) = (true, Some(refusal.why.clone()));
         }

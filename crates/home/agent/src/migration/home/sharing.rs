@@ -73,7 +73,8 @@ impl SharedFiles {
                 node, flags, offset, ..
             } if is_wanted => {
                 let path = source
-                    .files
+                    .export
+                    .files()
                     .tree
                     .path_descriptor(*node)
                     .map_err(io::Error::from)?;

@@ -27,8 +27,7 @@ use afield_sync::Mutex;
 use self::watchlist::{Entry, Watchlist};
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
-use crate::session::calls::home_calls::obstacle;
-use crate::session::calls::mappings::{Sharing, Subject, announce_split};
+use crate::session::guests::events::{Sharing, Subject};
 use crate::session::{Session, SessionError};
 
 /// The interval at which leases are checked.
@@ -57,7 +56,7 @@ pub(crate) fn share(
     let Sharing { guest, subject, call } = sharing;
     let Some(id) = call else {
         return Ok(match &subject {
-            Subject::Locks(file) => match file.description(&session.files) {
+            Subject::Locks(file) => match file.description(session.export.files()) {
                 Ok(description) => {
                     recall::watch(migrator, Entry::new(session, &guest, file, Some(&description)))
                 }
@@ -80,7 +79,7 @@ pub(crate) fn share(
         let errno = request
             .decide(&subject)
             .unwrap_or_else(|error| Errno::from(&error));
-        source.end_on_error(answer(&source, id, errno));
+        source.guests.end_on_error(answer(&source, id, errno));
     };
     spawn("sharing", work).or_else(|_| answer(session, id, Errno::ENOMEM))
 }
@@ -88,9 +87,10 @@ pub(crate) fn share(
 /// Answers a call, unless a move has interrupted it. With the result 0 the node makes the call.
 fn answer(session: &Session, id: u64, errno: Errno) -> Result<(), SessionError> {
     session
-        .pending
+        .guests
+        .pending()
         .remove(id)
-        .map_or(Ok(()), |_| session.replies.fail_call(id, errno))
+        .map_or(Ok(()), |_| session.guests.replies().fail_call(id, errno))
 }
 
 /// A call that waits for permission.
@@ -122,7 +122,7 @@ impl Request<'_> {
                 watchlist::name(session, file)
             ),
             Subject::Unknown(file) => {
-                announce_split(session);
+                session.calls.announce_split();
                 second_users::admit(migrator, session, guest, Entry::new(session, guest, file, None))?;
                 return Ok(Errno::SUCCESS);
             }
@@ -147,7 +147,7 @@ impl Request<'_> {
 
     /// Lock memory records pids and thread ids, so its users must also share a pid namespace.
     fn is_in_other_container(&self, file: &MappedFile) -> std::io::Result<bool> {
-        if !self.session.confinement.view().resources.is_contained {
+        if !self.session.export.view().resources.is_contained {
             return Ok(false);
         }
 
@@ -157,11 +157,11 @@ impl Request<'_> {
             return Ok(true);
         }
 
-        let own = Arc::downgrade(&file.description(&self.session.files)?);
+        let own = Arc::downgrade(&file.description(self.session.export.files())?);
         let mut admitted = self.migrator.mappings.contained.lock();
         let earlier = admitted.iter().find(|(other, _)| other.ptr_eq(&own));
         if earlier
-            .and_then(|(_, pid)| self.session.deputy(*pid))
+            .and_then(|(_, pid)| self.session.guests.deputy(*pid))
             .as_ref()
             .is_some_and(is_other)
         {
@@ -174,7 +174,7 @@ impl Request<'_> {
     }
 
     fn is_waiting(&self) -> bool {
-        self.session.pending.contains(self.id) && !self.session.is_over()
+        self.session.guests.pending().contains(self.id) && !self.session.guests.is_over()
     }
 
     /// Returns whether the lock memory in `file` now belongs to the guest's session.
@@ -184,7 +184,7 @@ impl Request<'_> {
         let mut busy_since = None;
 
         while self.is_waiting() {
-            let description = file.description(&self.session.files)?;
+            let description = file.description(self.session.export.files())?;
             match description.claim() {
                 Claim::Granted => return recall::watch(self.migrator, entry(&description)).map(|()| true),
                 Claim::Unleasable => {
@@ -206,21 +206,23 @@ impl Request<'_> {
 
 /// Makes guest `pid` a native process, unless it has left `session`. The embedded node would be another page cache.
 fn bring_home(migrator: &Migrator, session: &Session, pid: Pid, purpose: &str) -> Result<(), MoveError> {
-    let Some(guest) = session.deputy(pid) else {
+    let Some(guest) = session.guests.deputy(pid) else {
         return Ok(());
     };
-    if let Some(obstacle) = obstacle(session, &guest) {
+    if let Some(obstacle) = session.calls.obstacle_to_home(&guest) {
         return Err(MoveError::Refused(obstacle.cause().into()));
     }
 
     match migrator.bring_home(pid, ReturnReason::Call(purpose), RetryPolicy::for_each()) {
-        Err(why) if session.deputies.contains(&guest) => Err(why),
+        Err(why) if session.guests.deputies().contains(&guest) => Err(why),
         _ => Ok(()),
     }
 }
 
 /// Shows a message about guest `pid`, and logs it in case the job's first process has left the node.
 fn tell(session: &Session, pid: Pid, text: String) {
-    session.journal.record(Kind::Link, pid, text.clone());
-    session.end_on_error(session.notices.notice_once(pid, text));
+    session.reports.journal().record(Kind::Link, pid, text.clone());
+    session
+        .guests
+        .end_on_error(session.guests.notices().notice_once(pid, text));
 }

@@ -19,7 +19,7 @@ use super::recall::flush_time;
 use crate::migration::removed::mapped_file;
 use crate::migration::{MoveError, flatten_refusal};
 use crate::session::Session;
-use crate::session::calls::mappings::{Subject, emit};
+use crate::session::guests::events::Subject;
 
 /// Returns the path and inode number of each file that a moving process can store to.
 fn written(guest: &MovedGuest) -> impl Iterator<Item = (&[u8], u64)> {
@@ -46,9 +46,9 @@ impl Arrivals {
         for (path, number) in written(guest) {
             let name = || presentable(&String::from_utf8_lossy(path));
             // A job with layers has nowhere else to go when its node drains.
-            if target.files.open_files.lock_memory.classify(path) == Use::Locks
+            if target.export.files().open_files.lock_memory.classify(path) == Use::Locks
                 && !path.starts_with(semaphore::PATH_PREFIX)
-                && target.confinement.view().is_plain()
+                && target.export.view().is_plain()
             {
                 return Err(format!(
                     "it maps the lock memory {}, with which it can only move home",
@@ -57,9 +57,9 @@ impl Arrivals {
                 .into());
             }
 
-            for description in
-                descriptions(|(device, inode)| target.files.tree.inode_shown(device, inode) == number)
-            {
+            for description in descriptions(|(device, inode)| {
+                target.export.files().tree.inode_shown(device, inode) == number
+            }) {
                 let transit = description.begin_move_to_node();
                 self.transits.push(
                     transit.ok_or_else(|| {
@@ -75,11 +75,12 @@ impl Arrivals {
     /// Registers the mappings, before the processes run. A spread job gathers its processes by its own rules.
     pub fn register(self, target: &Session) {
         drop(self.transits);
-        let files = &target.files;
+        let files = target.export.files();
 
         for (pid, path, number) in self.files {
             let inode = mapped_file(target, &path, number).and_then(|file| files.tree.inode_id_of(file));
             let guest = target
+                .guests
                 .deputy(pid)
                 .filter(|guest| guest.job_record.supervisor.is_none());
             let (Some(guest), Some(Ok(file))) = (guest, inode.map(|inode| MappedFile::new(files, inode)))
@@ -106,7 +107,9 @@ impl Arrivals {
                     }
                 },
             };
-            target.end_on_error(emit(target, guest, subject, None));
+            target
+                .guests
+                .end_on_error(target.calls.emit_sharing(guest, subject, None));
         }
     }
 }
@@ -118,7 +121,7 @@ pub(in crate::migration) fn recall(
     image: &Image,
     locked: &[u64],
 ) -> Result<Vec<Transit>, MoveError> {
-    let tree = &source.files.tree;
+    let tree = &source.export.files().tree;
     let written = image.files.iter().filter(|file| file.writable && !file.memory);
     let mapped: Vec<_> = written.map(|file| tree.resolve_placeholder(file.inode)).collect();
     let used = descriptions(|(device, inode)| {
@@ -135,7 +138,7 @@ pub(in crate::migration) fn recall(
         .any(|description| description.tenure() == Tenure::Leased)
     {
         if Instant::now() >= deadline {
-            return Err(MoveError::Silent(source.name.clone()));
+            return Err(MoveError::Silent(source.link.name().to_owned()));
         }
         std::thread::sleep(TICK / 4);
     }
@@ -153,7 +156,7 @@ pub(in crate::migration) fn lock_owners(
             && mapping.protection & libc::PROT_WRITE as u32 != 0
     };
     match image.threads.len() > 1 && image.mappings.iter().any(is_shared) {
-        true => flatten_refusal(&source.name, source.node.lock_owners(pid)),
+        true => flatten_refusal(source.link.name(), source.link.node().lock_owners(pid)),
         false => Ok(Vec::new()),
     }
 }

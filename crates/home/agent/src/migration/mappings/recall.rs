@@ -26,8 +26,6 @@ use crate::migration::waiting::Waiter;
 use crate::migration::{Migrator, MoveError};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
-use crate::session::calls::home_calls::obstacle;
-use crate::session::deaths::fencing;
 
 /// The kernel's default for `fs.lease-break-time`.
 const BREAK_SECONDS: u64 = 45;
@@ -90,17 +88,19 @@ struct Freeze<'a>(&'a Session);
 
 impl<'a> Freeze<'a> {
     fn new(session: &'a Session) -> Self {
-        *session.mappings.freezes.lock() += 1;
+        *session.calls.mappings().freezes.lock() += 1;
         Self(session)
     }
 }
 
 impl Drop for Freeze<'_> {
     fn drop(&mut self) {
-        let mut count = self.0.mappings.freezes.lock();
+        let mut count = self.0.calls.mappings().freezes.lock();
         *count -= 1;
         if *count == 0 {
-            self.0.end_on_error(self.0.node.unpause(LOCK_MEMORY_PAUSE));
+            self.0
+                .guests
+                .end_on_error(self.0.link.node().unpause(LOCK_MEMORY_PAUSE));
         }
     }
 }
@@ -131,14 +131,14 @@ impl Recall {
 
         match frozen {
             Ok(users) => {
-                let guests = self.session.all_deputies();
+                let guests = self.session.guests.all_deputies();
                 self.description.yield_to_others();
                 if let Err(why) = self.settle(&users, &guests) {
                     self.end_all(&why);
                     self.abandon_mutexes(&users, &guests);
                 }
             }
-            Err(_) if !self.session.is_over() && self.description.renew() => {}
+            Err(_) if !self.session.guests.is_over() && self.description.renew() => {}
             Err(why) => {
                 self.end_all(&why);
                 if let Err(error) = self.await_unlocks(begun + time * 7 / 4) {
@@ -155,7 +155,7 @@ impl Recall {
         let session = &self.session;
         let check = || match Instant::now() < deadline {
             true => Ok(()),
-            false => Err(MoveError::Silent(session.name.clone())),
+            false => Err(MoveError::Silent(session.link.name().to_owned())),
         };
 
         let waiter = Waiter {
@@ -163,15 +163,16 @@ impl Recall {
             check: &check,
         };
         waiter.capacity(FRAME_BYTES_MAX)?;
-        waiter.reply(session.node.begin_freeze_users(self.entry.inode()))
+        waiter.reply(session.link.node().begin_freeze_users(self.entry.inode()))
     }
 
     /// Returns whether a later moment would be better: the guest could not move now, or would keep the newcomer from finishing.
     fn is_ill_timed(&self, user: &FileUser) -> bool {
         let stays = || {
             self.session
+                .guests
                 .deputy(user.pid)
-                .is_some_and(|guest| obstacle(&self.session, &guest).is_some())
+                .is_some_and(|guest| self.session.calls.obstacle_to_home(&guest).is_some())
         };
         user.needs_thread_ids || !user.mutexes.is_empty() && stays()
     }
@@ -184,11 +185,11 @@ impl Recall {
 
         while !users.is_empty() {
             std::thread::sleep(TICK);
-            if session.is_over() {
-                return Err(MoveError::Silent(session.name.clone()));
+            if session.guests.is_over() {
+                return Err(MoveError::Silent(session.link.name().to_owned()));
             }
 
-            if users.iter().any(|user| session.deputy(user.pid).is_none()) {
+            if users.iter().any(|user| session.guests.deputy(user.pid).is_none()) {
                 // The last stores of a killed guest must arrive while they are discarded.
                 users = self.freeze(Instant::now() + flush_time())?;
                 self.abandon_mutexes(frozen, guests);
@@ -208,7 +209,7 @@ impl Recall {
             }
         }
 
-        self.entry.file.invalidate(&session.files);
+        self.entry.file.invalidate(session.export.files());
         if users.is_empty() {
             description.free();
         }
@@ -218,7 +219,8 @@ impl Recall {
     /// Passes on the robust mutexes of the `frozen` users that have died. `guests` are the session's at the time of the freeze.
     fn abandon_mutexes(&self, frozen: &[FileUser], guests: &[Arc<DeputyEntry>]) {
         let has_died = |guest: &Arc<DeputyEntry>| {
-            (self.session.is_over() || !self.session.deputies.contains(guest)) && guest.phase() != Phase::Home
+            (self.session.guests.is_over() || !self.session.guests.deputies().contains(guest))
+                && guest.phase() != Phase::Home
         };
         let dead = frozen.iter().filter(|user| {
             guests
@@ -260,7 +262,7 @@ impl Recall {
     /// Ends every job that has mapped the file, since the node cannot say which still do.
     fn end_all(&self, why: &MoveError) {
         let jobs: Vec<_> = self.migrator.mappings.locks.current(&self.entry).jobs().collect();
-        let mut guests = self.session.all_deputies();
+        let mut guests = self.session.guests.all_deputies();
         guests.retain(|guest| jobs.iter().any(|job| Arc::ptr_eq(job, &guest.job_record)));
         self.end(
             &Vec::from_iter(guests.iter().map(|guest| guest.pid)),
@@ -274,6 +276,6 @@ impl Recall {
             self.path
         );
         pids.iter()
-            .for_each(|&pid| fencing::end_job_of(&self.session, pid, &text));
+            .for_each(|&pid| self.session.deaths.end_job_of(pid, &text));
     }
 }

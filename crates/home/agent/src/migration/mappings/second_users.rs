@@ -22,7 +22,6 @@ use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::supervisor::ANCESTORS_MAX;
 use crate::session::Session;
-use crate::session::deaths::fencing;
 
 /// The pause between two searches is this multiple of their CPU time, but at least `PERIOD`.
 const PAUSE_FACTOR: u32 = 50;
@@ -39,7 +38,10 @@ impl User {
     fn belongs_to(&self, job: &Job) -> bool {
         let departed = job.departed.lock().clone();
         let lineage = std::iter::successors(Some(self.pid), |&pid| proc::parent(pid));
-        let guest = self.session.as_ref().and_then(|session| session.deputy(self.pid));
+        let guest = self
+            .session
+            .as_ref()
+            .and_then(|session| session.guests.deputy(self.pid));
         guest.is_some_and(|guest| guest.job == job.pid)
             || lineage
                 .take(ANCESTORS_MAX)
@@ -50,8 +52,10 @@ impl User {
     fn place(&self, ours: &Session) -> String {
         match &self.session {
             None => "at home".to_owned(),
-            Some(session) if session.name == ours.name => format!("in another session with {}", session.name),
-            Some(session) => format!("on {}", session.name),
+            Some(session) if session.link.name() == ours.link.name() => {
+                format!("in another session with {}", session.link.name())
+            }
+            Some(session) => format!("on {}", session.link.name()),
         }
     }
 }
@@ -122,7 +126,7 @@ fn warn(session: &Session, guest: &DeputyEntry, entry: &Entry, other: &User) {
             "{} is mapped for writing on {} and {}, and atomic operations do not work between them; \
              name it in `files.lock_memory` if it holds locks or counters, or else in `files.mapped_data`",
             name(session, &entry.file),
-            session.name,
+            session.link.name(),
             other.place(session)
         );
         tell(session, guest.pid, text);
@@ -143,7 +147,7 @@ fn check_all(migrator: &Migrator, entries: &[Entry]) -> io::Result<()> {
             continue;
         };
         if entries.iter().any(|other| entry.is_rival(other))
-            || entry.file.may_have_native_writer(&session.files)
+            || entry.file.may_have_native_writer(session.export.files())
                 && !at_home(&session, entry, &mut natives)?.is_empty()
         {
             check(migrator, &session, entry)?;
@@ -170,7 +174,7 @@ fn check(migrator: &Migrator, session: &Session, entry: &Entry) -> io::Result<()
                 other.place(session),
                 name(session, &entry.file)
             );
-            fencing::end_job_of(session, guest.pid, &text);
+            session.deaths.end_job_of(guest.pid, &text);
         } else {
             warn(session, &guest, entry, other);
             gather(migrator, session, &guest, entry, &others);
@@ -180,16 +184,19 @@ fn check(migrator: &Migrator, session: &Session, entry: &Entry) -> io::Result<()
 }
 
 fn is_settled(session: &Session, guest: &Arc<DeputyEntry>) -> bool {
-    guest.phase() == Phase::Running && guest.listener() == session.number && session.deputies.contains(guest)
+    guest.phase() == Phase::Running
+        && guest.listener() == session.link.number()
+        && session.guests.deputies().contains(guest)
 }
 
 /// Returns the guests that map the file for writing. If the node does not answer, they are all guests of the jobs that have mapped it.
 pub(super) fn mappers(session: &Session, entry: &Entry) -> Vec<Arc<DeputyEntry>> {
     let answer = session
-        .contact
+        .outages
+        .contact()
         .is_connected()
-        .then(|| flatten_reply(&session.name, session.node.mappers(entry.inode())));
-    let mut guests = session.all_deputies();
+        .then(|| flatten_reply(session.link.name(), session.link.node().mappers(entry.inode())));
+    let mut guests = session.guests.all_deputies();
     guests.retain(|guest| match &answer {
         Some(Ok(pids)) => pids.contains(&guest.pid),
         _ => entry.jobs().any(|job| Arc::ptr_eq(&job, &guest.job_record)),
@@ -265,7 +272,8 @@ fn at_home(session: &Session, entry: &Entry, natives: &mut Option<Natives>) -> i
             && (mapping.device == (rustix::fs::major(device), rustix::fs::minor(device))
                 || mapping.name
                     == session
-                        .files
+                        .export
+                        .files()
                         .tree
                         .shown_path(entry.file.inode, None)
                         .as_os_str()

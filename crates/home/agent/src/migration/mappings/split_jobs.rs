@@ -19,8 +19,6 @@ use crate::migration::Migrator;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::session::Session;
-use crate::session::calls::home_calls::obstacle;
-use crate::session::calls::mappings::announce_split;
 
 /// Counts a guest as being at home while it moves there, so that no new mapping of its job escapes.
 pub(in crate::migration) struct Homecoming<'a> {
@@ -37,7 +35,7 @@ impl<'a> Homecoming<'a> {
         }
 
         guest.job_record.homecomings.fetch_add(1, Ordering::SeqCst);
-        announce_split(source);
+        source.calls.announce_split();
         Some(Self {
             migrator,
             source,
@@ -48,9 +46,11 @@ impl<'a> Homecoming<'a> {
     /// Returns the guests that must come along.
     pub fn companions(&self) -> Vec<Pid> {
         let is_ours = |job: &Arc<Job>| Arc::ptr_eq(job, &self.guest.job_record);
-        let mut candidates = self.source.all_deputies();
+        let mut candidates = self.source.guests.all_deputies();
         candidates.retain(|it| {
-            it.pid != self.guest.pid && is_ours(&it.job_record) && obstacle(self.source, it).is_none()
+            it.pid != self.guest.pid
+                && is_ours(&it.job_record)
+                && self.source.calls.obstacle_to_home(it).is_none()
         });
 
         let mut found = Vec::new();
@@ -80,7 +80,7 @@ impl<'a> Homecoming<'a> {
 impl Drop for Homecoming<'_> {
     fn drop(&mut self) {
         self.guest.job_record.homecomings.fetch_sub(1, Ordering::SeqCst);
-        announce_split(self.source);
+        self.source.calls.announce_split();
     }
 }
 
@@ -106,7 +106,11 @@ pub(in crate::migration) fn note_departure(
         return;
     }
 
-    let leaves_others = source.all_deputies().iter().any(|guest| guest.job == moved.job);
+    let leaves_others = source
+        .guests
+        .all_deputies()
+        .iter()
+        .any(|guest| guest.job == moved.job);
     let mut departed = job.departed.lock();
     if leaves_others || !departed.is_empty() {
         departed.retain(|&pid| pid != moved.pid && proc::start_time(pid).is_some());
@@ -118,5 +122,5 @@ pub(in crate::migration) fn note_departure(
         .map(|target| &**target)
         .into_iter()
         .chain([source])
-        .for_each(announce_split);
+        .for_each(|session| session.calls.announce_split());
 }

@@ -35,7 +35,7 @@ impl Entry {
         description: Option<&Arc<Description>>,
     ) -> Self {
         Self {
-            key: (session.number, file.inode),
+            key: (session.link.number(), file.inode),
             session: Arc::downgrade(session),
             file: file.clone(),
             description: description.map(Arc::downgrade),
@@ -59,7 +59,7 @@ impl Entry {
     }
 
     pub fn is_in(&self, session: &Session) -> bool {
-        self.key.0 == session.number
+        self.key.0 == session.link.number()
     }
 
     /// Returns whether `other` is the same file in another page cache.
@@ -77,7 +77,14 @@ impl Entry {
 
 /// Returns a file's path for use in a message.
 pub(super) fn name(session: &Session, file: &MappedFile) -> String {
-    presentable(&session.files.tree.shown_path(file.inode, None).to_string_lossy())
+    presentable(
+        &session
+            .export
+            .files()
+            .tree
+            .shown_path(file.inode, None)
+            .to_string_lossy(),
+    )
 }
 
 /// The thread runs exactly while the list is not empty.

@@ -36,13 +36,13 @@ use self::sharing::{SharedObjects, changing_path, depart, find_by_name, reachabl
 use super::driver::{Failure, Sink, Snapshot, Source};
 use super::group::check_address_space;
 use super::removed::Aliases;
-use super::{HOME, Migrator, Purpose, stopped};
-use crate::migration::MoveError;
+use super::{HOME, Migrator, MoveError, Purpose, stopped};
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::lives::LifeEvent;
-use crate::session::requests::join_arguments;
-use crate::session::{Session, from_deputies, new_handles};
+use crate::process::status::join_arguments;
+use crate::session::guests::handles::new_handles;
+use crate::session::{Session, from_deputies};
 
 pub(super) struct Natives<'a> {
     migrator: &'a Migrator,
@@ -107,11 +107,12 @@ impl<'a> Natives<'a> {
         captured.open.check_queues(pid)?;
         captured
             .open
-            .refuse_renumbering(|device, inode| target.files.tree.inode_shown(device, inode))?;
+            .refuse_renumbering(|device, inode| target.export.files().tree.inode_shown(device, inode))?;
 
-        if target.files.callers.job_begins(pid) {
+        if target.export.files().callers.job_begins(pid) {
             target
-                .node
+                .link
+                .node()
                 .rights_differ()
                 .map_err(|error| MoveError::Session(error.into()))?;
         }
@@ -129,7 +130,7 @@ impl<'a> Natives<'a> {
             return Ok(());
         };
 
-        let changing = || changing_path(&self.target.files, &members);
+        let changing = || changing_path(self.target.export.files(), &members);
         let path = reachable_path(self.migrator, &self.survey).or_else(changing);
         match (path, self.purpose) {
             (None, _) => Ok(()),
@@ -175,7 +176,7 @@ impl<'a> Natives<'a> {
         let job = |parent| match self.described.get(&parent) {
             Some(member) => Some(Arc::clone(&member.deputy.job_record)),
             None => Some(Arc::clone(
-                &self.migrator.sessions.find_guest(parent)?.0.job_record,
+                &self.migrator.sessions.find_guest(parent)?.deputy.job_record,
             )),
         };
         let parents = parent(pid)
@@ -195,7 +196,7 @@ impl Source for Natives<'_> {
         let is_spread = |&pid: &Pid| {
             self.migrator.supervisors.above(pid).is_some() && afield_home_sys::proc::has_added_filter(pid)
         };
-        let leaves_semaphores = self.target.confinement.view().is_plain() && seeds.iter().all(is_spread);
+        let leaves_semaphores = self.target.export.view().is_plain() && seeds.iter().all(is_spread);
         self.survey = survey(self.migrator, seeds, leaves_semaphores)?;
 
         // This also runs once the group has stopped, so it covers mappings that are newer than the request.
@@ -308,7 +309,7 @@ impl Source for Natives<'_> {
                 .first()
                 .map_or_else(Vec::new, |thread| thread.name.clone()),
             arguments,
-            runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
+            runtime: target.guests.runtime().path().as_os_str().to_owned().into_vec(),
             has_semaphores: !semaphores.is_empty(),
         };
 
@@ -329,7 +330,7 @@ impl Source for Natives<'_> {
 
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {
         let member = self.described.get(&pid).ok_or(MoveError::NOT_STOPPED)?;
-        self.target.deputies.add_arriving(&member.deputy);
+        self.target.guests.deputies().add_arriving(&member.deputy);
         Ok(())
     }
 
@@ -362,14 +363,14 @@ impl Source for Natives<'_> {
             .execute_deputy(&member.image, &member.closed_on_execve, member.order, deputy)
             .inspect_err(|_| {
                 deputy.life.record(LifeEvent::Landed);
-                target.unregister(deputy.pid);
+                target.deaths.unregister(deputy.pid);
             })?;
-        target.log.left_home(deputy);
-        target.deputies.remove_arriving(deputy.pid);
+        target.reports.log().left_home(deputy);
+        target.guests.deputies().remove_arriving(deputy.pid);
 
         member.offers.into_iter().for_each(Offer::commit);
         for (handle, file) in member.semaphores {
-            target.end_on_error(target.channels.send_message(
+            target.guests.end_on_error(target.guests.channels().send_message(
                 deputy,
                 0,
                 &ToDeputy::Take { handle },
@@ -377,7 +378,7 @@ impl Source for Natives<'_> {
             ));
         }
         for signal in news {
-            target.end_on_error(from_deputies::handle_message(
+            target.guests.end_on_error(from_deputies::handle_message(
                 target,
                 deputy,
                 0,
@@ -397,7 +398,8 @@ impl Source for Natives<'_> {
 
     fn resume(&mut self) {
         self.target
-            .deputies
+            .guests
+            .deputies()
             .retain_arriving(|pid| !self.stopped.contains_key(&pid));
         *self = Self::new(self.migrator, self.target, self.purpose);
     }
@@ -408,7 +410,9 @@ pub(super) fn survey(migrator: &Migrator, seeds: &[Pid], leaves_semaphores: bool
     let program = |pid: Pid| fs::read_link(format!("/proc/{pid}/exe")).ok();
     let (own, sessions) = (program(Pid::current()), migrator.sessions.all());
     let process = |pid: Pid| {
-        let is_deputy = sessions.iter().any(|session| session.deputy(pid).is_some());
+        let is_deputy = sessions
+            .iter()
+            .any(|session| session.guests.deputy(pid).is_some());
         Some(afield_sharing::Process {
             pid,
             tid: pid,
@@ -432,8 +436,7 @@ pub(super) fn survey(migrator: &Migrator, seeds: &[Pid], leaves_semaphores: bool
     if let Some(pid) = survey.outsider() {
         return Err(format!(
             "it shares a memfd or semaphore with process {pid}, which runs on a node; move that process home first"
-        )
-        .into());
+        ).into());
     }
     Ok(survey)
 }

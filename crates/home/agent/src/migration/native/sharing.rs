@@ -37,7 +37,7 @@ pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
 /// Opens the file behind a shared mapping, if a node is using that file. `device` is its device number.
 fn find_on_nodes(migrator: &Migrator, object: &Object, device: u64) -> Option<OwnedFd> {
     migrator.sessions.all().iter().find_map(|session| {
-        let files = &session.files;
+        let files = session.export.files();
         files
             .tree
             .find_in_use(device, files.tree.inode_shown(device, object.id.1))
@@ -205,6 +205,7 @@ pub(crate) fn with_forks(migrator: &Migrator, (pid, start): (Pid, u64)) -> Vec<P
     };
     for session in migrator.sessions.all() {
         let forks = session
+            .guests
             .all_deputies()
             .into_iter()
             .filter(|guest| guest.job == pid && guest.pid != pid);

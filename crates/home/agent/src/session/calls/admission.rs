@@ -23,13 +23,10 @@ use zerocopy::FromBytes;
 use super::shared::SharedObjects;
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::jail_of;
-use crate::session::SessionError;
-use crate::session::export::confinement::DENIED;
-use crate::session::export::node_directories;
-use crate::session::guests::channels::Channels;
-use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::guests::replies::Replies;
-use crate::session::table::Peers;
+use crate::session::error::SessionError;
+use crate::session::export::{Export, node_directories};
+use crate::session::guests::Guests;
+use crate::session::reports::Reports;
 
 /// Maximum number of paths in one request forwarded to a deputy. Each path costs one descriptor in the agent
 /// and one in the deputy.
@@ -41,29 +38,25 @@ pub(crate) struct Admission {
     number: u64,
     guard: Arc<Guard>,
     files: Arc<FileService>,
-    deputies: Arc<DeputyTable>,
-    channels: Channels,
-    replies: Replies,
+    guests: Arc<Guests>,
+    reports: Arc<Reports>,
     shared: Arc<SharedObjects>,
 }
 
 impl Admission {
     pub(crate) fn new(
         number: u64,
-        guard: &Arc<Guard>,
-        files: &Arc<FileService>,
-        deputies: &Arc<DeputyTable>,
-        channels: &Channels,
-        replies: &Replies,
+        export: &Export,
+        guests: &Arc<Guests>,
+        reports: &Arc<Reports>,
         shared: &Arc<SharedObjects>,
     ) -> Self {
         Self {
             number,
-            guard: Arc::clone(guard),
-            files: Arc::clone(files),
-            deputies: Arc::clone(deputies),
-            channels: channels.clone(),
-            replies: replies.clone(),
+            guard: Arc::clone(export.guard()),
+            files: Arc::clone(export.files()),
+            guests: Arc::clone(guests),
+            reports: Arc::clone(reports),
             shared: Arc::clone(shared),
         }
     }
@@ -82,7 +75,8 @@ impl Admission {
             // The lock keeps another thread's request from overtaking the message.
             let mut status = deputy.status.lock();
             if status.sent.confined_by.replace(self.number) != Some(self.number) {
-                self.channels
+                self.guests
+                    .channels()
                     .tell(deputy, &ToDeputy::Confine(Box::new(self.guard.view().clone())))?;
             }
         }
@@ -94,12 +88,12 @@ impl Admission {
     /// example with a denial.
     pub(crate) fn admit<'a>(
         &self,
-        peers: &Peers,
+
         deputy: &Arc<DeputyEntry>,
         frame: &'a Frame,
     ) -> Result<Option<Cow<'a, [u8]>>, SessionError> {
         if let Err(errno) = node_directories::check_paths(self.guard.view(), &self.files, deputy, frame) {
-            return self.replies.fail_pending(frame, errno).map(|()| None);
+            return self.guests.replies().fail_pending(frame, errno).map(|()| None);
         }
         if !self.is_filtered() {
             let is_pending = frame.kind != Kind::Call || self.send_anchor(deputy, frame)?;
@@ -111,7 +105,7 @@ impl Admission {
             return Ok(None);
         }
 
-        let has_deputy = |pid| self.is_in_job(peers, deputy, pid);
+        let has_deputy = |pid| self.is_in_job(deputy, pid);
         let filter = Filter {
             guard: &self.guard,
             job: Job {
@@ -120,7 +114,7 @@ impl Admission {
             },
         };
         let (mut payload, mut resolved) = (frame.payload.clone(), Vec::new());
-        let verdict = self.reporting(deputy.pid, || {
+        let verdict = self.reports.reporting_denials(deputy.pid, || {
             let verdict = match frame.kind {
                 Kind::Call => filter.call(&mut payload)?,
                 _ => filter.operation(&mut payload)?,
@@ -137,13 +131,18 @@ impl Admission {
         })?;
         if verdict == Ok(Verdict::Forward) {
             for (file, name) in resolved {
-                self.channels
-                    .send_message(deputy, frame.id, &ToDeputy::Resolved { name }, Some(file))?;
+                self.guests.channels().send_message(
+                    deputy,
+                    frame.id,
+                    &ToDeputy::Resolved { name },
+                    Some(file),
+                )?;
             }
             return Ok(Some(Cow::Owned(payload)));
         }
 
-        self.replies
+        self.guests
+            .replies()
             .fail_pending(frame, verdict.err().unwrap_or(Errno::SUCCESS))
             .map(|()| None)
     }
@@ -164,12 +163,16 @@ impl Admission {
             self.shared.lend(deputy, handle)?;
         }
         if file.is_some() {
-            self.channels
-                .send_message(deputy, frame.id, &ToDeputy::Resolved { name: None }, file)?;
+            self.guests.channels().send_message(
+                deputy,
+                frame.id,
+                &ToDeputy::Resolved { name: None },
+                file,
+            )?;
         }
 
         if let Err(errno) = found {
-            self.replies.fail_pending(frame, errno)?;
+            self.guests.replies().fail_pending(frame, errno)?;
         }
         Ok(found.is_ok())
     }
@@ -214,9 +217,9 @@ impl Admission {
 
         let path = [path.as_os_str().as_encoded_bytes(), &[0]].concat();
         match is_linked {
-            false => self.replies.fail_pending(frame, Errno::ENOENT)?,
-            true if path.len() as u64 > size => self.replies.fail_pending(frame, Errno::ERANGE)?,
-            true => self.replies.complete_pending_call(frame.id, &path)?,
+            false => self.guests.replies().fail_pending(frame, Errno::ENOENT)?,
+            true if path.len() as u64 > size => self.guests.replies().fail_pending(frame, Errno::ERANGE)?,
+            true => self.guests.replies().complete_pending_call(frame.id, &path)?,
         }
         Ok(true)
     }
@@ -233,7 +236,7 @@ impl Admission {
             return Ok(self.files.tree.path_descriptor(inode));
         }
         self.confine(deputy)?;
-        self.reporting(deputy.pid, || {
+        self.reports.reporting_denials(deputy.pid, || {
             self.files(deputy).open(inode, flags).map_err(Errno::from)
         })
     }
@@ -253,37 +256,6 @@ impl Admission {
         }
     }
 
-    /// Runs `serve` for a request from guest `pid`, and reports denied access to the user. This applies only to
-    /// nodes with `restrict = true`. Each distinct denial is reported once per job.
-    pub(crate) fn reporting<T>(&self, pid: Pid, serve: impl FnOnce() -> T) -> Result<T, SessionError> {
-        if !self.guard.view().is_restricted() {
-            return Ok(serve());
-        }
-
-        DENIED.set(None);
-        let result = serve();
-        let Some((node, denial)) = DENIED.take() else {
-            return Ok(result);
-        };
-
-        if let Some(root) = self
-            .deputies
-            .get(pid)
-            .and_then(|deputy| self.deputies.get(deputy.job))
-        {
-            let job = &root.job_record;
-            let shown = job
-                .supervisor
-                .as_ref()
-                .map_or(&job.denials, |supervisor| &supervisor.denials);
-            if let Some(text) = shown.message(&self.guard, &node, denial) {
-                tracing::info!(%pid, "{text}");
-                self.channels.tell(&root, &ToDeputy::Notice(text))?;
-            }
-        }
-        Ok(result)
-    }
-
     fn files(&self, deputy: &DeputyEntry) -> Files<'_> {
         Files {
             service: &self.files,
@@ -294,11 +266,11 @@ impl Admission {
 
     /// Returns whether process `pid` belongs to the same job as `caller`. If `caller` is sandboxed at home, the
     /// job consists of the processes in that sandbox. Otherwise it consists of the job's guests on all nodes.
-    fn is_in_job(&self, peers: &Peers, caller: &DeputyEntry, pid: Pid) -> bool {
+    fn is_in_job(&self, caller: &DeputyEntry, pid: Pid) -> bool {
         if let Some(jail) = jail_of(caller) {
             return jail.contains(pid);
         }
-        peers.find_deputy(&self.deputies, pid).is_some_and(|other| {
+        self.guests.find_deputy(pid).is_some_and(|other| {
             let supervisors = caller
                 .job_record
                 .supervisor

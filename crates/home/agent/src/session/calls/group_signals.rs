@@ -9,10 +9,10 @@ use std::sync::Arc;
 use afield_home_sys::process;
 use afield_linux::Pid;
 
+use super::Calls;
 use crate::process::deputies::{DeputyEntry, pending_signals};
+use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::outages::reachability;
-use crate::session::{Session, SessionError};
 
 /// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
 const BY_THE_KERNEL: i32 = 0x80;
@@ -21,50 +21,52 @@ const BY_THE_KERNEL: i32 = 0x80;
 /// cancelled by a later signal.
 const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
 
-/// Forwards a signal received by a deputy to its guest.
-pub(crate) fn forward(
-    session: &Session,
-    deputy: &Arc<DeputyEntry>,
-    info: Vec<u8>,
-) -> Result<(), SessionError> {
-    let word = |at: usize| {
-        let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
-        bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
-    };
-    let (signal, code) = (word(0), word(8));
-    // An heir is not in the group itself, and only the node knows which of its processes are.
-    if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
-        return Ok(session.node.signal(deputy.pid, info)?);
-    }
-    if reachability::handle_signal_if_unreachable(session, deputy, signal)? {
-        return Ok(());
-    }
-    if (signal, code) == (libc::SIGCHLD, libc::CLD_STOPPED) {
-        session.life_cycle().examine_children(deputy.pid)?;
-    }
-    if !FATAL.contains(&signal) {
-        session.streams.note_signal(signal);
-        return Ok(session.node.signal(deputy.pid, info)?);
-    }
+impl Calls {
+    /// Forwards a signal received by a deputy to its guest.
+    pub(crate) fn forward_signal(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        info: Vec<u8>,
+    ) -> Result<(), SessionError> {
+        let word = |at: usize| {
+            let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
+            bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+        };
+        let (signal, code) = (word(0), word(8));
+        // An heir is not in the group itself, and only the node knows which of its processes are.
+        if code == afield_link::contain::SI_GROUP && deputy.pid != deputy.job {
+            return Ok(self.link.node().signal(deputy.pid, info)?);
+        }
+        if self.outages.handle_signal_if_unreachable(deputy, signal)? {
+            return Ok(());
+        }
+        if (signal, code) == (libc::SIGCHLD, libc::CLD_STOPPED) {
+            self.guests.life_cycle().examine_children(deputy.pid)?;
+        }
+        if !FATAL.contains(&signal) {
+            self.guests.streams().note_signal(signal);
+            return Ok(self.link.node().signal(deputy.pid, info)?);
+        }
 
-    // Already forwarded. The kernel also merges multiple pending instances of a signal.
-    if deputy.status.lock().sent.early_signals.remove(&signal) {
-        return Ok(());
-    }
+        // Already forwarded. The kernel also merges multiple pending instances of a signal.
+        if deputy.status.lock().sent.early_signals.remove(&signal) {
+            return Ok(());
+        }
 
-    if code == BY_THE_KERNEL {
-        for other in deputies_with_pending(&session.deputies, deputy, signal) {
-            let is_reported = {
-                let mut status = other.status.lock();
-                // For a migrating guest, the signal is buffered when its deputy reports it.
-                !other.is_paused() && status.sent.early_signals.insert(signal)
-            };
-            if is_reported {
-                session.node.signal(other.pid, info.clone())?;
+        if code == BY_THE_KERNEL {
+            for other in deputies_with_pending(self.guests.deputies(), deputy, signal) {
+                let is_reported = {
+                    let mut status = other.status.lock();
+                    // For a migrating guest, the signal is buffered when its deputy reports it.
+                    !other.is_paused() && status.sent.early_signals.insert(signal)
+                };
+                if is_reported {
+                    self.link.node().signal(other.pid, info.clone())?;
+                }
             }
         }
+        Ok(self.link.node().signal(deputy.pid, info)?)
     }
-    Ok(session.node.signal(deputy.pid, info)?)
 }
 
 fn deputies_with_pending(

@@ -11,19 +11,20 @@ use afield_abi::syscalls::{self, Class, nr};
 use afield_file_service::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
-use afield_link::wire::{CallContext, CallHeader, presentable};
+use afield_link::wire::{CallContext, CallHeader};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
 
+use super::Calls;
 use crate::process::deputies::DeputyEntry;
-use crate::process::refusals::{Obstacle, Refusal, is_failure};
+use crate::process::refusals::Obstacle;
 use crate::process::supervisor::SharingCall;
-use crate::session::deaths::fencing;
-use crate::session::guests::events::Event;
-use crate::session::guests::notices::Notices;
-use crate::session::guests::replies::Replies;
-use crate::session::table::Peers;
-use crate::session::{Outstanding, Session, SessionError};
+use crate::session::error::SessionError;
+use crate::session::guests::Guests;
+use crate::session::guests::events::{Event, HomeCall, PtracePeer};
+use crate::session::guests::pending::Outstanding;
+use crate::session::parts::PartRef;
+use crate::session::reports::refusals::record_refusal;
 
 /// Capability mask for `CAP_SYS_NICE`.
 const CAP_SYS_NICE: u64 = 1 << 23;
@@ -42,46 +43,213 @@ const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 pub(crate) const SEE_VERBOSE: &str = "`-v` says why";
 
-/// A system call that waits for its guest to come home.
-#[derive(Debug)]
-pub(crate) struct HomeCall {
-    pub guest: Arc<DeputyEntry>,
-    pub peer: Option<PtracePeer>,
-    pub id: u64,
-    pub number: u32,
-    /// The result if the guest stays on its node.
-    pub errno: Errno,
-}
+impl Calls {
+    /// Handles a system call that only works at home: asks for a move, or fails the call with `errno`.
+    pub(crate) fn call_home(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        (header, context): (&CallHeader, CallContext),
+        errno: Errno,
+    ) -> Result<(), SessionError> {
+        let number = header.number.get();
+        // At home, performance counters for another guest would only measure its deputy.
+        let counts_guest = number == nr::PERF_EVENT_OPEN
+            && self
+                .guests
+                .deputy(Pid::new(header.arguments[1].get() as u32))
+                .is_some();
+        let is_worth_it = may_succeed_at_home(deputy.pid, header);
+        if is_worth_it && self.link.has_other_page_size() && self.rerun_at_home(deputy) {
+            return Ok(());
+        }
 
-/// The process at the other end of a guest's `ptrace` call: the guest's tracer or its tracee.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum PtracePeer {
-    /// The future tracer of a guest that called `PTRACE_TRACEME`. Holds the tracer's pid and thread id
-    /// (`None` for the main thread).
-    Tracer(Pid, Option<Pid>),
-    /// The pid of the process that the guest wants to trace with `ptrace`.
-    Traced(Pid),
-}
-
-impl PtracePeer {
-    fn of(deputy: &DeputyEntry, header: &CallHeader, context: CallContext) -> Option<Self> {
-        let [request, target] = [0, 1].map(|index: usize| header.arguments[index].get() as u32);
-        match (header.number.get(), request) {
-            (nr::PTRACE, libc::PTRACE_TRACEME) => {
-                let thread = match context {
-                    CallContext::ForkedBy(thread) => Some(thread),
-                    _ => None,
-                };
-                deputy.parent.map(|parent| Self::Tracer(parent, thread))
+        let obstacle = self.obstacle_to_home(deputy);
+        if counts_guest || !is_worth_it || obstacle.is_some() {
+            // A call that would fail at home too needs no explanation.
+            if number == nr::PERF_EVENT_OPEN {
+                record_refusal(deputy, number, errno, Obstacle::Counters);
+            } else if let Some(obstacle) = obstacle.filter(|_| is_worth_it) {
+                record_refusal(deputy, number, errno, obstacle);
             }
-            (nr::PTRACE, _) => Some(Self::Traced(Pid::new(target))),
-            _ => None,
+
+            // If the guest may not lock the memory at home either, use the errno of the node's kernel.
+            let errno = match is_worth_it || !LOCKING.contains(&number) {
+                true => errno,
+                false => Errno::ENOMEM,
+            };
+            return self.refuse(deputy.pid, id, (number, errno));
+        }
+
+        self.guests
+            .pending()
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        self.guests.events().emit(Event::NeedsHome(HomeCall {
+            guest: Arc::clone(deputy),
+            peer: PtracePeer::of(deputy, header, context),
+            id,
+            number,
+            errno,
+        }))
+    }
+
+    /// Returns what keeps a guest from coming home for any call.
+    pub(crate) fn obstacle_to_home(&self, guest: &DeputyEntry) -> Option<Obstacle> {
+        let view = self.export.view();
+        if view.is_restricted() {
+            Some(Obstacle::RestrictedNode)
+        } else if let Some(why) = self
+            .export
+            .device_obstacle()
+            .or_else(|| self.link.page_obstacle(None))
+        {
+            Some(Obstacle::Move(why))
+        } else if !view.is_plain() {
+            Some(Obstacle::Layers)
+        } else {
+            let mobility = &guest.status.lock().mobility;
+            let refusal = mobility.refusal.clone();
+            mobility
+                .stays
+                .then(|| refusal.map_or(Obstacle::Stay, Obstacle::Move))
         }
     }
 
-    pub(crate) fn pid(self) -> Pid {
-        let (Self::Tracer(pid, _) | Self::Traced(pid)) = self;
-        pid
+    /// Remembers a call that the node has refused by itself, if the guest cannot come home.
+    pub(crate) fn record_unsupported(&self, pid: Pid, call: u32, errno: Errno) {
+        if let Some(guest) = self.guests.deputy(pid)
+            && self.obstacle_to_home(&guest).is_some()
+        {
+            let obstacle = if call == nr::PERF_EVENT_OPEN {
+                Obstacle::Counters
+            } else {
+                Obstacle::Unsupported
+            };
+            record_refusal(&guest, call, errno, obstacle);
+        }
+    }
+
+    /// Tells a spread job that sending the program of `guest` to the node was a wrong prediction. Returns whether the
+    /// program starts again at home, which only a build step does.
+    pub(crate) fn rerun_at_home(&self, guest: &DeputyEntry) -> bool {
+        let job = &guest.job_record;
+        let Some(supervisor) = job.supervisor.as_ref().filter(|_| self.export.view().is_plain()) else {
+            return false;
+        };
+
+        supervisor.send(&ToSupervisor::ExecutesAtHome(guest.job));
+        let is_repeatable = job.is_repeatable_step() && self.guests.is_recoverable(job);
+        if is_repeatable {
+            let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
+            self.deaths.evict_everywhere(job, &reason);
+        }
+        is_repeatable
+    }
+
+    /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
+    /// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
+    pub(crate) fn refuse(
+        &self,
+        pid: Pid,
+        id: u64,
+        (number, errno): (u32, Errno),
+    ) -> Result<(), SessionError> {
+        if matches!(number, nr::EXECVE | nr::EXECVEAT) {
+            if self
+                .guests
+                .deputy(pid)
+                .is_some_and(|deputy| self.rerun_at_home(&deputy))
+            {
+                return Ok(());
+            }
+
+            // The errno alone would suggest a wrong file mode.
+            let text = format!(
+                "process {pid} cannot come home to execute a descriptor that is open only there, a snap, or a 32-bit, foreign or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
+            );
+            self.guests.notices().notice_once(pid, text)?;
+        } else if number == nr::PRCTL {
+            let text = "a process stays open to debuggers and core dumps, because it cannot come home to clear PR_SET_DUMPABLE; if it holds secrets, run it with `--on home`";
+            self.guests.notices().notice_once(pid, text.to_owned())?;
+        } else if number == nr::LSEEK || syscalls::SHARED_STATE_CALLS.contains(&number) {
+            // Many programs take an error of `readdir` for the end of the directory.
+            let text = "a process cannot come home to use a directory or epoll instance that it shares with a process there; open it in the job, or use `--on home`";
+            self.guests.notices().notice_once(pid, text.to_owned())?;
+        } else if matches!(number, nr::SENDMSG | nr::SENDMMSG) {
+            let text = "a process cannot come home to pass a directory to a process there; open it with O_PATH, or use `--on home`";
+            self.guests.notices().notice_once(pid, text.to_owned())?;
+        } else if !LOCKING.contains(&number) {
+            self.guests.notices().unsupported(pid, number, errno)?;
+        }
+        self.guests.replies().fail_call(id, errno)
+    }
+
+    /// Handles a call that would start sharing: asks for the guest to come home, or refuses at once.
+    pub(crate) fn share_at_home(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        header: &CallHeader,
+        context: CallContext,
+    ) -> Result<(), SessionError> {
+        let (pid, number) = (deputy.pid, header.number.get());
+        let name = match number {
+            nr::MMAP => "shared memory",
+            _ => syscalls::row(number).map_or("", |row| row.name),
+        };
+        let maps = |kind: Mapped| context == CallContext::Maps(kind);
+        let request = SharingCall {
+            session: self.link.number(),
+            id,
+            pid,
+            name,
+            is_file: maps(Mapped::File) || maps(Mapped::ChangingFile),
+        };
+
+        let Some(supervisor) = &deputy.job_record.supervisor else {
+            return self.guests.replies().fail_call(id, Errno::SUCCESS);
+        };
+
+        // Neither a preloaded library nor another process's open file says anything about the program's next run.
+        let remember = || {
+            if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
+                supervisor.send(&ToSupervisor::Shares {
+                    process: deputy.job,
+                    is_semaphore: maps(Mapped::IpcObject)
+                        && header.arguments[1].get() == afield_abi::semaphore::BYTES,
+                });
+            }
+        };
+        if self.export.view().is_restricted() {
+            // The process cannot come home, but the program's next run can start there.
+            remember();
+            return refuse_sharing(&self.guests, &request, "its node is restricted");
+        }
+
+        if let Some(why) = self.link.page_obstacle(None) {
+            remember();
+            return match self.rerun_at_home(deputy) {
+                true => Ok(()),
+                false => refuse_sharing(&self.guests, &request, &why),
+            };
+        }
+        if deputy.stays() {
+            return refuse_sharing(&self.guests, &request, SEE_VERBOSE);
+        }
+
+        remember();
+        self.guests
+            .pending()
+            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        let first = supervisor
+            .sharers
+            .lock()
+            .arrive(request, |call| waiting_session(&self.guests, call).is_some());
+        first.map_or(Ok(()), |call| {
+            self.guests
+                .events()
+                .emit(Event::StartsSharing(Arc::clone(supervisor), call))
+        })
     }
 }
 
@@ -130,179 +298,6 @@ fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
     }
 }
 
-/// Handles a system call that only works at home: asks for a move, or fails the call with `errno`.
-pub(crate) fn call_home(
-    session: &Arc<Session>,
-    deputy: &Arc<DeputyEntry>,
-    id: u64,
-    (header, context): (&CallHeader, CallContext),
-    errno: Errno,
-) -> Result<(), SessionError> {
-    let number = header.number.get();
-    // At home, performance counters for another guest would only measure its deputy.
-    let counts_guest = number == nr::PERF_EVENT_OPEN
-        && session
-            .deputy(Pid::new(header.arguments[1].get() as u32))
-            .is_some();
-    let is_worth_it = may_succeed_at_home(deputy.pid, header);
-    if is_worth_it && session.has_other_page_size() && rerun_at_home(session, deputy) {
-        return Ok(());
-    }
-
-    let obstacle = obstacle(session, deputy);
-    if counts_guest || !is_worth_it || obstacle.is_some() {
-        // A call that would fail at home too needs no explanation.
-        if number == nr::PERF_EVENT_OPEN {
-            record_refusal(deputy, number, errno, Obstacle::Counters);
-        } else if let Some(obstacle) = obstacle.filter(|_| is_worth_it) {
-            record_refusal(deputy, number, errno, obstacle);
-        }
-
-        // If the guest may not lock the memory at home either, use the errno of the node's kernel.
-        let errno = match is_worth_it || !LOCKING.contains(&number) {
-            true => errno,
-            false => Errno::ENOMEM,
-        };
-        return refuse(session, deputy.pid, id, (number, errno));
-    }
-
-    session
-        .pending
-        .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    session.events.emit(Event::NeedsHome(HomeCall {
-        guest: Arc::clone(deputy),
-        peer: PtracePeer::of(deputy, header, context),
-        id,
-        number,
-        errno,
-    }))
-}
-
-/// Returns what keeps a guest from coming home for any call.
-pub(crate) fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
-    let view = session.confinement.view();
-    if view.is_restricted() {
-        Some(Obstacle::RestrictedNode)
-    } else if let Some(why) = session.device_obstacle().or_else(|| session.page_obstacle(None)) {
-        Some(Obstacle::Move(why))
-    } else if !view.is_plain() {
-        Some(Obstacle::Layers)
-    } else {
-        let mobility = &guest.status.lock().mobility;
-        let refusal = mobility.refusal.clone();
-        mobility
-            .stays
-            .then(|| refusal.map_or(Obstacle::Stay, Obstacle::Move))
-    }
-}
-
-/// Remembers a refused call, in case the job fails.
-pub(crate) fn record_refusal(guest: &DeputyEntry, call: u32, errno: Errno, obstacle: Obstacle) {
-    // [`refuse`] reports these at once.
-    if matches!(call, nr::EXECVE | nr::EXECVEAT | nr::PRCTL) {
-        return;
-    }
-
-    let command = guest.command();
-    let refusal = Refusal {
-        pid: guest.pid,
-        program: presentable(command.split(' ').next().unwrap_or_default()),
-        call,
-        errno,
-        obstacle,
-    };
-    guest.job_record.refusals.lock().record(refusal);
-}
-
-/// Remembers a call that the node has refused by itself, if the guest cannot come home.
-pub(crate) fn record_unsupported(session: &Session, pid: Pid, call: u32, errno: Errno) {
-    if let Some(guest) = session.deputy(pid)
-        && obstacle(session, &guest).is_some()
-    {
-        let obstacle = if call == nr::PERF_EVENT_OPEN {
-            Obstacle::Counters
-        } else {
-            Obstacle::Unsupported
-        };
-        record_refusal(&guest, call, errno, obstacle);
-    }
-}
-
-/// Names the job's refused calls if the exit of `guest`, with the wait status `status`, is the job's failure.
-pub(crate) fn name_refusals(notices: &Notices, guest: &DeputyEntry, status: i32) -> Result<(), SessionError> {
-    let refusals = &guest.job_record.refusals;
-    if !is_failure(status) {
-        refusals.lock().forget_probes_of(guest.pid);
-        return Ok(());
-    }
-    if guest.pid != guest.job {
-        return Ok(());
-    }
-
-    let refusals = refusals.lock().take();
-    refusals
-        .iter()
-        .try_for_each(|refusal| notices.notice_once(guest.pid, refusal.to_string()))
-}
-
-/// Tells a spread job that sending the program of `guest` to the node was a wrong prediction. Returns whether the
-/// program starts again at home, which only a build step does.
-pub(crate) fn rerun_at_home(session: &Session, guest: &DeputyEntry) -> bool {
-    let job = &guest.job_record;
-    let Some(supervisor) = job
-        .supervisor
-        .as_ref()
-        .filter(|_| session.confinement.view().is_plain())
-    else {
-        return false;
-    };
-
-    supervisor.send(&ToSupervisor::ExecutesAtHome(guest.job));
-    let is_repeatable = job.is_repeatable_step() && session.recovery.is_recoverable(job);
-    if is_repeatable {
-        let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
-        fencing::evict_everywhere(session, job, &reason);
-    }
-    is_repeatable
-}
-
-/// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
-/// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
-pub(crate) fn refuse(
-    session: &Session,
-    pid: Pid,
-    id: u64,
-    (number, errno): (u32, Errno),
-) -> Result<(), SessionError> {
-    if matches!(number, nr::EXECVE | nr::EXECVEAT) {
-        if session
-            .deputy(pid)
-            .is_some_and(|deputy| rerun_at_home(session, &deputy))
-        {
-            return Ok(());
-        }
-
-        // The errno alone would suggest a wrong file mode.
-        let text = format!(
-            "process {pid} cannot come home to execute a descriptor that is open only there, a snap, or a 32-bit, foreign or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
-        );
-        session.notices.notice_once(pid, text)?;
-    } else if number == nr::PRCTL {
-        let text = "a process stays open to debuggers and core dumps, because it cannot come home to clear PR_SET_DUMPABLE; if it holds secrets, run it with `--on home`";
-        session.notices.notice_once(pid, text.to_owned())?;
-    } else if number == nr::LSEEK || syscalls::SHARED_STATE_CALLS.contains(&number) {
-        // Many programs take an error of `readdir` for the end of the directory.
-        let text = "a process cannot come home to use a directory or epoll instance that it shares with a process there; open it in the job, or use `--on home`";
-        session.notices.notice_once(pid, text.to_owned())?;
-    } else if matches!(number, nr::SENDMSG | nr::SENDMMSG) {
-        let text = "a process cannot come home to pass a directory to a process there; open it with O_PATH, or use `--on home`";
-        session.notices.notice_once(pid, text.to_owned())?;
-    } else if !LOCKING.contains(&number) {
-        session.notices.unsupported(pid, number, errno)?;
-    }
-    session.replies.fail_call(id, errno)
-}
-
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
 /// mapping or an IPC call.
 pub(crate) fn is_sharing(header: &CallHeader) -> bool {
@@ -314,86 +309,8 @@ pub(crate) fn is_sharing(header: &CallHeader) -> bool {
     }
 }
 
-/// Handles a call that would start sharing: asks for the guest to come home, or refuses at once.
-pub(crate) fn share_at_home(
-    session: &Arc<Session>,
-    deputy: &Arc<DeputyEntry>,
-    id: u64,
-    header: &CallHeader,
-    context: CallContext,
-) -> Result<(), SessionError> {
-    let (pid, number) = (deputy.pid, header.number.get());
-    let name = match number {
-        nr::MMAP => "shared memory",
-        _ => syscalls::row(number).map_or("", |row| row.name),
-    };
-    let maps = |kind: Mapped| context == CallContext::Maps(kind);
-    let request = SharingCall {
-        session: session.number,
-        id,
-        pid,
-        name,
-        is_file: maps(Mapped::File) || maps(Mapped::ChangingFile),
-    };
-
-    let Some(supervisor) = &deputy.job_record.supervisor else {
-        return session.replies.fail_call(id, Errno::SUCCESS);
-    };
-
-    // Neither a preloaded library nor another process's open file says anything about the program's next run.
-    let remember = || {
-        if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
-            supervisor.send(&ToSupervisor::Shares {
-                process: deputy.job,
-                is_semaphore: maps(Mapped::IpcObject)
-                    && header.arguments[1].get() == afield_abi::semaphore::BYTES,
-            });
-        }
-    };
-    if session.confinement.view().is_restricted() {
-        // The process cannot come home, but the program's next run can start there.
-        remember();
-        return refuse_sharing(
-            &session.notices,
-            &session.replies,
-            &request,
-            "its node is restricted",
-        );
-    }
-
-    if let Some(why) = session.page_obstacle(None) {
-        remember();
-        return match rerun_at_home(session, deputy) {
-            true => Ok(()),
-            false => refuse_sharing(&session.notices, &session.replies, &request, &why),
-        };
-    }
-    if deputy.stays() {
-        return refuse_sharing(&session.notices, &session.replies, &request, SEE_VERBOSE);
-    }
-
-    remember();
-    session
-        .pending
-        .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    let first = supervisor
-        .sharers
-        .lock()
-        .arrive(request, |call| waiting_session(&session.peers, call).is_some());
-    first.map_or(Ok(()), |call| {
-        session
-            .events
-            .emit(Event::StartsSharing(Arc::clone(supervisor), call))
-    })
-}
-
 /// Answers the call of a guest that stays on its node, and tells the user.
-pub(crate) fn refuse_sharing(
-    notices: &Notices,
-    replies: &Replies,
-    call: &SharingCall,
-    why: &str,
-) -> Result<(), SessionError> {
+pub(crate) fn refuse_sharing(guests: &Guests, call: &SharingCall, why: &str) -> Result<(), SessionError> {
     let SharingCall { pid, name, .. } = *call;
     // With the result 0 the node makes the call.
     let (errno, outcome) = match call.is_file {
@@ -406,12 +323,12 @@ pub(crate) fn refuse_sharing(
     let text = format!(
         "process {pid} cannot come home for {name} ({why}), so {outcome}; name the program in `stay`"
     );
-    notices.notice_once(pid, text)?;
-    replies.fail_call(call.id, errno)
+    guests.notices().notice_once(pid, text)?;
+    guests.replies().fail_call(call.id, errno)
 }
 
-/// Returns the session in which `call` still waits. The guest may have changed nodes between its calls.
-pub(crate) fn waiting_session(peers: &Peers, call: &SharingCall) -> Option<Arc<Session>> {
-    let mut sessions = peers.all().into_iter();
-    sessions.find(|session| session.number == call.session && session.pending.contains(call.id))
+/// Returns the guests of the session in which `call` still waits. The guest may have changed nodes between its calls.
+pub(crate) fn waiting_session(guests: &Guests, call: &SharingCall) -> Option<PartRef<Guests>> {
+    let mut all = guests.peers().all().into_iter();
+    all.find(|peer| peer.session_number() == call.session && peer.pending().contains(call.id))
 }

@@ -16,11 +16,12 @@ use afield_streams::table::{Holder, Streams};
 use afield_sync::Mutex;
 
 use crate::process::deputies::DeputyEntry;
+use crate::session::error::SessionError;
 use crate::session::guests::channels::Channels;
+use crate::session::guests::handles::new_handles;
 use crate::session::guests::notices::Notices;
-use crate::session::guests::pending::PendingRequests;
+use crate::session::guests::pending::{Outstanding, PendingRequests};
 use crate::session::guests::replies::Replies;
-use crate::session::{Outstanding, SessionError, new_handles};
 
 /// Maximum number of passed descriptors that the agent holds per session. The agent keeps a duplicate when
 /// one guest passes a descriptor to another.

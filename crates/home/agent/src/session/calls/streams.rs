@@ -7,74 +7,30 @@ use std::time::Duration;
 
 use afield_home_sys::stream::ConnectionSnapshot;
 use afield_life::home::DEBT_TIME_MAX;
-use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use afield_link::stream::Writer;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
 use afield_streams::input;
 use afield_streams::readers::{self, OtherReaders};
-use afield_streams::table::Streams;
 use tracing::{debug, warn};
 
 use crate::process::deputies::DeputyEntry;
-use crate::process::facts::Facts;
-use crate::session::files::queued_replies::QueuedReplies;
-use crate::session::guests::channels::Channels;
-use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::guests::descriptors;
-use crate::session::guests::ending::Ending;
-use crate::session::guests::pending::PendingRequests;
-use crate::session::table::Peers;
-use crate::session::{Outstanding, SessionError};
-
-/// The hook that sends pending updates ahead of each frame to a node. Cache invalidations travel this way, as
-/// do read-ahead data and state changes for sockets and pipes.
-#[derive(Debug)]
-pub(crate) struct LinkPiggyback {
-    pub replies: Arc<QueuedReplies>,
-    pub facts: Arc<Facts>,
-    pub files: Option<Arc<dyn Piggyback>>,
-    pub streams: Arc<Streams>,
-}
-
-impl Piggyback for LinkPiggyback {
-    fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
-        self.streams.piggyback(news, |news| {
-            self.replies.piggyback(news, |news, has_replies| {
-                self.streams.write_terminals(&mut news.terminals);
-                self.facts.piggyback(&mut news.changes);
-                if let Some(files) = &self.files {
-                    files.piggyback(about.filter(|_| !has_replies), news);
-                }
-            });
-        });
-    }
-}
+use crate::session::error::SessionError;
+use crate::session::guests::Guests;
+use crate::session::guests::pending::Outstanding;
 
 /// Starts the streams of one session's guests, and sends their updates to the node.
 #[derive(Debug)]
 pub(crate) struct Buffering {
-    streams: Arc<Streams>,
     writer: Writer,
-    channels: Channels,
-    pending: Arc<PendingRequests>,
-    peers: Peers,
+    guests: Arc<Guests>,
 }
 
 impl Buffering {
-    pub(crate) fn new(
-        streams: &Arc<Streams>,
-        writer: &Writer,
-        channels: &Channels,
-        pending: &Arc<PendingRequests>,
-        peers: &Peers,
-    ) -> Self {
+    pub(crate) fn new(writer: &Writer, guests: &Arc<Guests>) -> Self {
         Self {
-            streams: Arc::clone(streams),
             writer: writer.clone(),
-            channels: channels.clone(),
-            pending: Arc::clone(pending),
-            peers: peers.clone(),
+            guests: Arc::clone(guests),
         }
     }
 
@@ -91,15 +47,15 @@ impl Buffering {
         handle: u64,
         message: &ToDeputy,
     ) -> Result<(), SessionError> {
-        if descriptors::reclaim(&self.streams, &self.peers) > afield_file_service::files::DescriptorUsage::Low
-        {
+        if self.guests.reclaim_descriptors() > afield_file_service::files::DescriptorUsage::Low {
             return Ok(());
         }
 
         let id = self
-            .pending
+            .guests
+            .pending()
             .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
-        self.channels.send_message(deputy, id, message, None)
+        self.guests.channels().send_message(deputy, id, message, None)
     }
 
     /// Starts reading ahead and buffering writes on `file` for a guest. The agent asked the deputy for this
@@ -111,7 +67,7 @@ impl Buffering {
         course: ConnectionSnapshot,
         file: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
-        let handle = self.pending.with(id, |what| match what {
+        let handle = self.guests.pending().with(id, |what| match what {
             Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
             _ => None,
         });
@@ -123,13 +79,16 @@ impl Buffering {
             return Ok(());
         };
 
-        self.pending.remove(id);
+        self.guests.pending().remove(id);
         let Some(file) = file else {
-            return self.channels.tell(deputy, &ToDeputy::CancelReadAhead { handle });
+            return self
+                .guests
+                .channels()
+                .tell(deputy, &ToDeputy::CancelReadAhead { handle });
         };
 
         let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
-        self.streams.begin(handle, file, course);
+        self.guests.streams().begin(handle, file, course);
         let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));
         if let Some(Err(error)) = looked {
             debug!(handle, "a pipe is not read ahead: {error}");
@@ -141,22 +100,25 @@ impl Buffering {
     /// true if there are any.
     pub(crate) fn delay_writes(&self, handle: u64, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
         let order = self
-            .streams
+            .guests
+            .streams()
             .awaits(handle, deputy.pid, || deputy.last_unconfirmed());
         let asks = order.is_some_and(|order| deputy.request_confirmation(order));
         if asks {
-            self.channels
+            self.guests
+                .channels()
                 .send_message(deputy, handle, &ToDeputy::Barrier, None)?;
         }
         Ok(order.is_some())
     }
 
     /// Waits for the end of such a delay. Returns false if it lasts for [`DEBT_TIME_MAX`].
-    pub(crate) fn await_confirmation(&self, ending: &Ending, handle: u64, deputy: &DeputyEntry) -> bool {
+    pub(crate) fn await_confirmation(&self, handle: u64, deputy: &DeputyEntry) -> bool {
         (0..DEBT_TIME_MAX.as_secs()).any(|_| {
-            self.streams
+            self.guests
+                .streams()
                 .wait_for_confirmation(handle, deputy.pid, Duration::from_secs(1))
-                || ending.is_closed()
+                || self.guests.ending().is_closed()
                 || deputy.is_dead()
         })
     }
@@ -164,8 +126,12 @@ impl Buffering {
     /// Sends pending updates about guests' sockets and pipes to the node. An update carries read-ahead data
     /// or a state change. Home's event loop later sends any updates that cannot be sent now.
     pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
-        if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
-            self.streams.wake_event_loop();
+        if self
+            .guests
+            .streams()
+            .send_updates(|| self.writer.try_flush_piggyback())?
+        {
+            self.guests.streams().wake_event_loop();
         }
         Ok(())
     }
@@ -179,12 +145,12 @@ impl Buffering {
             return Ok(());
         };
 
-        let streams = Arc::clone(&self.streams);
-        let peers = self.peers.clone();
+        let streams = Arc::clone(self.guests.streams());
+        let peers = self.guests.peers().clone();
         let inspect = move || {
             let guests = streams.guests_of(handle);
-            let sessions = peers.all();
-            let is_deputy = |pid: Pid| sessions.iter().any(|session| session.deputy(pid).is_some());
+            let peers = peers.all();
+            let is_deputy = |pid: Pid| peers.iter().any(|peer| peer.deputy(pid).is_some());
             let is_own = |pid: Pid| readers::is_afield(pid) && !is_deputy(pid);
             match OtherReaders::of(pipe, |pid| guests.contains(&pid), is_own) {
                 Some(others) => streams.set_other_readers(handle, others),
@@ -196,13 +162,14 @@ impl Buffering {
     }
 
     /// Starts write-behind on the outputs that guests have not used yet. Call periodically.
-    pub(crate) fn prepare_outputs(&self, number: u64, deputies: &DeputyTable) -> Result<(), SessionError> {
-        for handle in self.streams.take_unused() {
+    pub(crate) fn prepare_outputs(&self, number: u64) -> Result<(), SessionError> {
+        for handle in self.guests.streams().take_unused() {
             let mut holders = self
-                .streams
+                .guests
+                .streams()
                 .guests_of(handle)
                 .into_iter()
-                .filter_map(|pid| deputies.get(pid));
+                .filter_map(|pid| self.guests.deputy(pid));
             // A build step runs again instead.
             let holder = holders.find(|deputy| {
                 let is_step = deputy

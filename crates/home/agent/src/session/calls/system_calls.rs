@@ -9,10 +9,97 @@ use afield_linux::{Errno, Pid};
 use afield_proto::trips::Operation;
 use afield_streams::backlog::Disposition;
 
-use super::{home_calls, mappings};
+use super::{Calls, home_calls};
 use crate::process::deputies::DeputyEntry;
+use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::{Outstanding, Session, SessionError};
+use crate::session::guests::pending::Outstanding;
+
+impl Calls {
+    pub(crate) fn pass_call(&self, frame: &Frame) -> Result<(), SessionError> {
+        let (header, data) = wire::split::<CallHeader>(&frame.payload, "call")?;
+        let (number, context) = (header.number.get(), header.context.get()?);
+        // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
+        let Some(deputy) = self.guests.deputy(header.pid.get()) else {
+            self.link.node().kill(header.pid.get())?;
+            return self.guests.replies().fail_call(frame.id, Errno::EINTR);
+        };
+        if let Some(result) = self.ask_to_share(&deputy, frame.id, (header, context, data)) {
+            return result;
+        }
+        if home_calls::is_sharing(header) {
+            return self.share_at_home(&deputy, frame.id, header, context);
+        }
+
+        if let Some(errno) = home_calls::refusal(header) {
+            return self.call_home(&deputy, frame.id, (header, context), errno);
+        }
+
+        let operation = Operation::call(number);
+        let passing = self.guests.streams().pass_call(header, frame.id, &frame.payload);
+        match passing {
+            Disposition::Kept => return Ok(()),
+            Disposition::TooMuch => return Err(SessionError::flooded()),
+            Disposition::Ended(writers) => return self.guests.replies().end_stream(frame.id, writers),
+            _ => {}
+        }
+
+        deputy.count_home_call(operation, frame.payload.len());
+        let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
+        if changes_rights(number) && !is_harmless(number, first) {
+            /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
+            /// `execve`.
+            const NO_ROOT: u64 = 1;
+            self.export.files().callers.set_mixed_credentials();
+            if matches!(number, nr::CAPSET | nr::PRCTL) {
+                self.link.node().rights_differ()?;
+            }
+            if number == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
+                deputy.status.lock().program.no_root = second & NO_ROOT != 0;
+            }
+        }
+
+        if let CallContext::AclOf(inode) = context {
+            self.files.prefetch().sibling_acls(inode)?;
+        }
+        if number == nr::RT_SIGACTION {
+            deputy.job_record.set_reports_stops(false);
+        }
+        if matches!(number, nr::KILL | nr::PIDFD_SEND_SIGNAL) && second as i32 == libc::SIGSTOP {
+            deputy.status.lock().has_sent_stop = true;
+        }
+        if number == nr::INOTIFY_ADD_WATCH {
+            self.export.files().cache.watch(header.arguments[2].get() as u32);
+        }
+        if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
+            && let Some(errno) = refuse_group(self.guests.deputies(), &deputy, header)
+        {
+            return self.guests.replies().fail_call(frame.id, errno);
+        }
+
+        let arguments = header.arguments.map(|argument| argument.get());
+        if !self.shared.is_empty() {
+            let shape = syscalls::row(number).map(|row| row.shape(&arguments));
+            for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
+                if *argument == Arg::Fd {
+                    self.shared.lend(&deputy, handle)?;
+                }
+            }
+        }
+
+        self.facts.watch_call(deputy.pid, number, arguments);
+        self.guests
+            .pending()
+            .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+        match self.admission.admit(&deputy, frame)? {
+            Some(payload) => self
+                .guests
+                .channels()
+                .deliver(&deputy, Kind::Call, frame.id, &payload),
+            None => Ok(()),
+        }
+    }
+}
 
 /// Returns whether system call `number` can change a guest's credentials, and thus its file access. `prctl`
 /// counts because its capability options are forwarded to home.
@@ -42,87 +129,6 @@ fn is_harmless(number: u32, option: u64) -> bool {
         libc::PR_CAP_AMBIENT,
     ];
     number == nr::PRCTL && !rights.contains(&(option as i32))
-}
-
-pub(crate) fn pass_call(session: &Arc<Session>, frame: &Frame) -> Result<(), SessionError> {
-    let (header, data) = wire::split::<CallHeader>(&frame.payload, "call")?;
-    let (number, context) = (header.number.get(), header.context.get()?);
-    // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
-    let Some(deputy) = session.deputy(header.pid.get()) else {
-        session.node.kill(header.pid.get())?;
-        return session.replies.fail_call(frame.id, Errno::EINTR);
-    };
-    if let Some(result) = mappings::ask(session, &deputy, frame.id, (header, context, data)) {
-        return result;
-    }
-    if home_calls::is_sharing(header) {
-        return home_calls::share_at_home(session, &deputy, frame.id, header, context);
-    }
-
-    if let Some(errno) = home_calls::refusal(header) {
-        return home_calls::call_home(session, &deputy, frame.id, (header, context), errno);
-    }
-
-    let operation = Operation::call(number);
-    let passing = session.streams.pass_call(header, frame.id, &frame.payload);
-    match passing {
-        Disposition::Kept => return Ok(()),
-        Disposition::TooMuch => return Err(SessionError::flooded()),
-        Disposition::Ended(writers) => return session.replies.end_stream(frame.id, writers),
-        _ => {}
-    }
-
-    deputy.count_home_call(operation, frame.payload.len());
-    let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
-    if changes_rights(number) && !is_harmless(number, first) {
-        /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
-        /// `execve`.
-        const NO_ROOT: u64 = 1;
-        session.files.callers.set_mixed_credentials();
-        if matches!(number, nr::CAPSET | nr::PRCTL) {
-            session.node.rights_differ()?;
-        }
-        if number == nr::PRCTL && first as i32 == libc::PR_SET_SECUREBITS {
-            deputy.status.lock().program.no_root = second & NO_ROOT != 0;
-        }
-    }
-
-    if let CallContext::AclOf(inode) = context {
-        session.prefetch.sibling_acls(inode)?;
-    }
-    if number == nr::RT_SIGACTION {
-        deputy.job_record.set_reports_stops(false);
-    }
-    if matches!(number, nr::KILL | nr::PIDFD_SEND_SIGNAL) && second as i32 == libc::SIGSTOP {
-        deputy.status.lock().has_sent_stop = true;
-    }
-    if number == nr::INOTIFY_ADD_WATCH {
-        session.files.cache.watch(header.arguments[2].get() as u32);
-    }
-    if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
-        && let Some(errno) = refuse_group(&session.deputies, &deputy, header)
-    {
-        return session.replies.fail_call(frame.id, errno);
-    }
-
-    let arguments = header.arguments.map(|argument| argument.get());
-    if !session.guests.shared.is_empty() {
-        let shape = syscalls::row(number).map(|row| row.shape(&arguments));
-        for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
-            if *argument == Arg::Fd {
-                session.guests.shared.lend(&deputy, handle)?;
-            }
-        }
-    }
-
-    session.guests.facts.watch_call(deputy.pid, number, arguments);
-    session
-        .pending
-        .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
-    match session.admission.admit(&session.peers, &deputy, frame)? {
-        Some(payload) => session.channels.deliver(&deputy, Kind::Call, frame.id, &payload),
-        None => Ok(()),
-    }
 }
 
 /// Returns the errno of a `setpgid` whose target has called `execve`, if that target is the caller's child. Home's

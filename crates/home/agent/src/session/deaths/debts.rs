@@ -8,53 +8,56 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use afield_life::home::DEBT_TIME_MAX;
+use afield_linux::Pid;
 
-use super::fencing;
+use super::Deaths;
 use crate::process::lives::{Life, LifeEvent};
-use crate::session::{Session, SessionError};
+use crate::session::error::SessionError;
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Call periodically.
-pub(crate) fn watch(session: &Session) -> Result<(), SessionError> {
-    let mut debts = session.guests.unlocks.owed();
-    debts.extend(session.guests.lost_writes.owed());
-    debts.sort_unstable();
-    let oldest: HashMap<_, _> = debts.into_iter().rev().collect();
+impl Deaths {
+    /// Call periodically, with everything that deputies owe.
+    pub(crate) fn watch_debts(&self, mut debts: Vec<(Pid, u64)>) -> Result<(), SessionError> {
+        debts.sort_unstable();
+        let oldest: HashMap<_, _> = debts.into_iter().rev().collect();
 
-    // A request may have been registered just after its deputy left.
-    for &pid in oldest.keys().filter(|pid| session.deputy(**pid).is_none()) {
-        session.guests.unlocks.forget(pid);
-    }
-
-    for deputy in session.all_deputies() {
-        let (pid, oldest) = (deputy.pid, oldest.get(&deputy.pid).copied());
-        if oldest.is_none() && !deputy.life.get(Life::is_needed) {
-            continue;
+        // A request may have been registered just after its deputy left.
+        for &pid in oldest.keys().filter(|pid| self.guests.deputy(**pid).is_none()) {
+            self.guests.unlocks().forget(pid);
         }
 
-        let now = EPOCH.elapsed();
-        if session
-            .life_cycle()
-            .handle(&deputy, LifeEvent::Owes { oldest, now })?
-            .fails_job
-        {
-            let why = format!(
-                "process {pid} has not completed an unlock, a setting or a store to a mapped file at home for {} s, \
+        for deputy in self.guests.all_deputies() {
+            let (pid, oldest) = (deputy.pid, oldest.get(&deputy.pid).copied());
+            if oldest.is_none() && !deputy.life.get(Life::is_needed) {
+                continue;
+            }
+
+            let now = EPOCH.elapsed();
+            if self
+                .guests
+                .life_cycle()
+                .handle(&deputy, LifeEvent::Owes { oldest, now })?
+                .fails_job
+            {
+                let why = format!(
+                    "process {pid} has not completed an unlock, a setting or a store to a mapped file at home for {} s, \
                  and was ended because other processes wait for it; check for a debugger or a stalled file system",
-                DEBT_TIME_MAX.as_secs()
-            );
-            fencing::end_job_of(session, pid, &why);
+                    DEBT_TIME_MAX.as_secs()
+                );
+                self.end_job_of(pid, &why);
+            }
         }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Waits until home's process tree matches the node's.
-pub(crate) fn await_children(session: &Session) {
-    for overdue in session.guests.exiting.settle() {
-        let why = format!("{overdue}, so its job was ended; check for a debugger or a stalled file system");
-        tracing::warn!("{why}");
-        fencing::end_job_of(session, overdue.0, &why);
+    /// Waits until home's process tree matches the node's.
+    pub(crate) fn await_children(&self) {
+        for overdue in self.guests.exiting().settle() {
+            let why =
+                format!("{overdue}, so its job was ended; check for a debugger or a stalled file system");
+            tracing::warn!("{why}");
+            self.end_job_of(overdue.0, &why);
+        }
     }
 }

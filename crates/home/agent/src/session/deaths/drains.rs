@@ -31,14 +31,15 @@ use afield_rerun::fence::Fence;
 use afield_streams::table::Streams;
 use afield_sync::{Condvar, Mutex};
 
-use super::fencing;
+use super::Deaths;
 use crate::process::deputies::DeputyEntry;
 use crate::process::exit_gate::is_killed;
 use crate::process::lives::{Life, LifeEvent};
 use crate::process::status::EntryStatus;
-use crate::session::Session;
 use crate::session::guests::deputy_table::DeputyTable;
+use crate::session::link::NodeLink;
 use crate::session::outages::{leftovers, reachability};
+use crate::session::parts::WeakPart;
 use crate::threads::small_thread;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
@@ -53,7 +54,7 @@ pub(crate) struct Drains {
     changed: Condvar,
     /// Held from an observation to the end of its step. Lock this first.
     checking: Mutex<()>,
-    /// Whether the node has yet to answer [`confirm`].
+    /// Whether the node has yet to answer [`Deaths::confirm_drains`].
     is_asking: AtomicBool,
     began: Instant,
     deputies: Arc<DeputyTable>,
@@ -68,52 +69,6 @@ struct State {
     is_restricted: bool,
     is_closed: bool,
     streams: Weak<Streams>,
-}
-
-/// Starts the thread that checks the session's drains.
-pub(crate) fn start(session: &Session) -> io::Result<()> {
-    let (recovery, files) = (Arc::clone(&session.recovery), Arc::downgrade(&session.files));
-    let (number, writer) = (session.number, session.writer.clone());
-    recovery.drains.state.lock().is_restricted = session.confinement.view().is_restricted();
-    recovery.drains.state.lock().streams = Arc::downgrade(&session.streams);
-
-    let watch = move || {
-        let (drains, mut swept) = (&recovery.drains, Instant::now());
-        while drains.await_check()
-            && let Some(files) = files.upgrade()
-        {
-            if swept.elapsed() >= SWEEP_PERIOD {
-                swept = Instant::now();
-                drains.sweep(number);
-            }
-            drains.check(&files, &writer);
-        }
-    };
-    small_thread("drains").spawn(watch).map(drop)
-}
-
-/// Asks the node whether it still has the guests that home has killed. It reports no exit for one that has never
-/// started. Call periodically.
-pub(crate) fn confirm(session: &Arc<Session>) {
-    let drains = &session.recovery.drains;
-    let mut asked = drains.all();
-    asked.retain(|deputy| !session.deputies.contains(deputy));
-    if asked.is_empty() || drains.is_asking.swap(true, Ordering::AcqRel) {
-        return;
-    }
-
-    let answered = move |session: &Session, guests: Option<Vec<Pid>>| {
-        session.recovery.drains.is_asking.store(false, Ordering::Release);
-        let Some(guests) = guests else { return };
-        for deputy in asked {
-            deputy
-                .life
-                .record(LifeEvent::Listed(guests.contains(&deputy.pid)));
-        }
-    };
-    if !fencing::ask_guests(session, answered) {
-        drains.is_asking.store(false, Ordering::Release);
-    }
 }
 
 /// Queries.
@@ -231,24 +186,24 @@ impl Drains {
     }
 
     /// Handles the node's report that guest `pid` has exited.
-    pub(crate) fn exited(&self, session: &Session, pid: Pid, status: i32) {
+    pub(crate) fn exited(&self, link: &NodeLink, files: &FileService, pid: Pid, status: i32) {
         if let Some(deputy) = self.get(pid)
             && deputy
                 .life
-                .try_record(LifeEvent::Exited(session.number, status))
+                .try_record(LifeEvent::Exited(link.number(), status))
                 .is_ok()
         {
             self.reassign_files(&deputy);
         }
-        self.check(&session.files, &session.writer);
+        self.check(files, link.writer());
     }
 
     /// Fences the draining guests of a job that home is cutting off.
-    pub(crate) fn abandon(&self, session: &Session, job: Pid) {
+    pub(crate) fn abandon(&self, link: &NodeLink, files: &FileService, job: Pid) {
         for deputy in self.all().iter().filter(|deputy| deputy.job == job) {
             deputy.life.record(LifeEvent::Abandoned);
         }
-        self.check(&session.files, &session.writer);
+        self.check(files, link.writer());
     }
 
     /// Ends all drains, once the session has closed its files.
@@ -374,5 +329,53 @@ impl Drains {
 
         deputy.status.lock().program.write_guard = None;
         deputy.open_exit_gate();
+    }
+}
+
+impl Deaths {
+    /// Starts the thread that checks the session's drains.
+    pub(crate) fn watch_drains(&self) -> io::Result<()> {
+        let (fencing, files) = (Arc::clone(&self.fencing), Arc::downgrade(self.export.files()));
+        let (number, writer) = (self.link.number(), self.link.writer().clone());
+        fencing.drains.state.lock().is_restricted = self.export.view().is_restricted();
+        fencing.drains.state.lock().streams = Arc::downgrade(self.guests.streams());
+
+        let watch = move || {
+            let (drains, mut swept) = (&fencing.drains, Instant::now());
+            while drains.await_check()
+                && let Some(files) = files.upgrade()
+            {
+                if swept.elapsed() >= SWEEP_PERIOD {
+                    swept = Instant::now();
+                    drains.sweep(number);
+                }
+                drains.check(&files, &writer);
+            }
+        };
+        small_thread("drains").spawn(watch).map(drop)
+    }
+
+    /// Asks the node whether it still has the guests that home has killed. It reports no exit for one that has never
+    /// started. Call periodically.
+    pub(crate) fn confirm_drains(&self, this: &WeakPart<Self>) {
+        let drains = self.drains();
+        let mut asked = drains.all();
+        asked.retain(|deputy| !self.guests.deputies().contains(deputy));
+        if asked.is_empty() || drains.is_asking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+
+        let answered = move |deaths: &Self, guests: Option<Vec<Pid>>| {
+            deaths.fencing.drains.is_asking.store(false, Ordering::Release);
+            let Some(guests) = guests else { return };
+            for deputy in asked {
+                deputy
+                    .life
+                    .record(LifeEvent::Listed(guests.contains(&deputy.pid)));
+            }
+        };
+        if !self.ask_guests(this, answered) {
+            drains.is_asking.store(false, Ordering::Release);
+        }
     }
 }

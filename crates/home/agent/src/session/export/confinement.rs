@@ -1,17 +1,16 @@
 //! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one session, and reports denied
 //! requests to the user.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
+use afield_file_service::chain::Chain;
 use afield_file_service::files::Occupancy;
 use afield_linux::Pid;
-use afield_programs::Role;
 use afield_view::{Denial, Guard, TemporaryNames, View};
 
+use super::Export;
 use super::node_directories::Stamp;
-use crate::session::Session;
 
 thread_local! {
     /// The first access denied while this thread serves its current request from a node. It is saved for
@@ -19,14 +18,20 @@ thread_local! {
     pub(crate) static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
 }
 
+/// The session to which the access rules apply.
+pub(crate) trait Owner: Occupancy {
+    /// Returns whether process `pid` is the deputy of one of its guests.
+    fn is_member(&self, pid: Pid) -> bool;
+}
+
 /// Enforces the isolation settings of one session: its jobs' options, such as `--hide`, and the node's
 /// configured access limits.
 #[derive(Debug, Default)]
 pub struct Confinement {
-    pub(crate) guard: Arc<Guard>,
+    pub(super) guard: Arc<Guard>,
     /// The session to which these access rules apply. The number is the connection's `Arc` strong count when
     /// idle; a higher count means that the connection is in use.
-    owner: Arc<OnceLock<(Weak<Session>, usize)>>,
+    owner: Arc<OnceLock<(Weak<dyn Owner>, usize)>>,
     stamp: Stamp,
     /// Set once the volumes are known to belong to the directories in `stamp`.
     pub(crate) owns_volumes: AtomicBool,
@@ -34,11 +39,11 @@ pub struct Confinement {
 
 impl Confinement {
     pub(crate) fn new(view: View, temporary: &Arc<TemporaryNames>) -> Self {
-        let owner: Arc<OnceLock<(Weak<Session>, usize)>> = Arc::default();
+        let owner: Arc<OnceLock<(Weak<dyn Owner>, usize)>> = Arc::default();
         let shared = Arc::clone(&owner);
         let is_member = move |pid| {
             let session = shared.get().and_then(|(session, _)| session.upgrade());
-            session.is_some_and(|session| session.deputy(pid).is_some())
+            session.is_some_and(|session| session.is_member(pid))
         };
         let record = |node: &str, denial| {
             DENIED.with_borrow_mut(|first| _ = first.get_or_insert((node.to_owned(), denial)))
@@ -53,20 +58,14 @@ impl Confinement {
         }
     }
 
-    /// Associates these access rules with the session `session`.
-    ///
-    /// Also saves the current `Arc` strong count of `session`; a higher count later means that the connection
-    /// is in use. Call after the connection's own threads have started, so that their references are counted.
-    pub(crate) fn attach(&self, session: &Arc<Session>) {
-        session.files.tree.set_owner(Arc::<Session>::downgrade(session));
-        let _ = self
-            .owner
-            .set((Arc::downgrade(session), Arc::strong_count(session)));
-    }
-
     /// Returns whether the files of home on which the sandbox's mounts depend are still the same.
     pub(crate) fn is_current(&self) -> bool {
         self.stamp == Stamp::of(self.view())
+    }
+
+    /// Returns the file-system layers that enforce the rules.
+    pub(crate) fn layers(&self) -> std::io::Result<Chain> {
+        afield_layers::chain(&self.guard)
     }
 
     pub(crate) fn view(&self) -> &View {
@@ -75,38 +74,24 @@ impl Confinement {
 
     /// Returns whether `session`, a connection to a node, is in use, judging by its `Arc` strong count. For
     /// example, a migration in progress holds an extra reference.
-    pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
+    pub(crate) fn is_borrowed(&self, session: &Arc<impl Owner>) -> bool {
         self.owner
             .get()
             .is_none_or(|(_, idle)| afield_sync::reference_count(session) > *idle)
     }
 }
 
-impl Occupancy for Session {
-    fn has_guests(&self) -> bool {
-        self.deputies.count() > 0
-    }
-
-    fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
-        let deputy = self.deputy(pid);
-        let holdings = deputy
-            .as_ref()
-            .filter(|deputy| !deputy.job_record.has_returned_trees.load(Ordering::SeqCst))
-            .and_then(|deputy| deputy.job_record.holdings.get());
-        let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
-        !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))
-    }
-}
-
-impl Session {
-    /// Returns whether guest `pid` is a compiler driver in a spread job.
-    pub(crate) fn is_compiler(&self, pid: Pid) -> bool {
-        self.deputy(pid).is_some_and(|deputy| {
-            deputy.job_record.supervisor.is_some()
-                && Role::CompilerDriver.includes(afield_proto::activity::program_name(
-                    &deputy.status.lock().program.command,
-                ))
-        })
+impl Export {
+    /// Associates the files and the access rules with the session that owns them.
+    ///
+    /// Also saves the current `Arc` strong count of `session`; a higher count later means that the connection
+    /// is in use. Call after the connection's own threads have started, so that their references are counted.
+    pub(crate) fn attach<S: Owner + 'static>(&self, session: &Arc<S>) {
+        self.files.tree.set_owner(Arc::<S>::downgrade(session));
+        let _ = self
+            .confinement
+            .owner
+            .set((Arc::<S>::downgrade(session), Arc::strong_count(session)));
     }
 
     /// Returns why guests cannot leave the node, if they use its devices or other resources.
@@ -116,15 +101,18 @@ impl Session {
     pub(crate) fn device_obstacle(&self) -> Option<String> {
         let View {
             devices, resources, ..
-        } = self.confinement.view();
+        } = self.view();
         if !resources.is_empty() {
-            return Some(format!("its job is tied to node {} by {resources}", self.name));
+            return Some(format!(
+                "its job is tied to node {} by {resources}",
+                self.link.name()
+            ));
         }
 
         (!devices.is_empty()).then(|| {
             format!(
                 "its job holds a device of node {} ({devices}), whose state cannot be moved or saved",
-                self.name
+                self.link.name()
             )
         })
     }

@@ -1,6 +1,88 @@
-//! Home's files as the node sees them.
+//! What the node may see and change at home.
+//!
+//! Owns the file service, the access rules of the session's view, and the mount table that the node has been sent. It holds no
+//! request: `files` executes those.
 
 pub(crate) mod confinement;
+pub(crate) mod delegation;
 pub(crate) mod mounts;
 pub(crate) mod node_directories;
 pub(crate) mod volume_projects;
+
+use std::sync::Arc;
+
+use afield_abi::mapped_files::MappedFiles;
+use afield_file_service::files::FileService;
+use afield_file_service::mounts::MountSnapshot;
+use afield_rpc::CallError;
+use afield_view::{Guard, View};
+
+use self::confinement::Confinement;
+use self::mounts::Mounts;
+use crate::session::error::SessionError;
+use crate::session::link::NodeLink;
+
+/// Home's files and the access rules, as they apply to one node.
+#[derive(Debug)]
+pub(crate) struct Export {
+    /// Executes the node's FUSE requests.
+    files: Arc<FileService>,
+    confinement: Confinement,
+    mounts: Mounts,
+    link: Arc<NodeLink>,
+}
+
+impl Export {
+    /// `announced` is the mount table that the node got in the handshake.
+    pub(super) fn new(
+        link: &Arc<NodeLink>,
+        files: FileService,
+        confinement: Confinement,
+        announced: MountSnapshot,
+    ) -> Self {
+        let files = Arc::new(files);
+        Self {
+            mounts: Mounts::new(announced, link.welcome().file_systems, &files),
+            files,
+            confinement,
+            link: Arc::clone(link),
+        }
+    }
+
+    pub fn view(&self) -> &View {
+        self.confinement.view()
+    }
+
+    /// Returns whether jobs can write to directories of the node.
+    pub fn changes_node(&self) -> bool {
+        !self.view().resources.writable_directories().is_empty()
+    }
+
+    pub fn guard(&self) -> &Arc<Guard> {
+        &self.confinement.guard
+    }
+
+    /// Sends home's mount points to the node if they have changed.
+    pub fn announce_mounts(&self) -> Result<(), SessionError> {
+        self.mounts.announce(self.link.node())
+    }
+
+    /// Sets the rules for shared mappings, and sends them to the node if they have changed.
+    pub(crate) fn set_mapped_files(&self, table: &MappedFiles) -> Result<(), CallError> {
+        if self.files.open_files.lock_memory.set_table(table) {
+            return self.link.node().mapped_files(table.clone());
+        }
+        Ok(())
+    }
+}
+
+/// The components that the parts above use directly.
+impl Export {
+    pub fn files(&self) -> &Arc<FileService> {
+        &self.files
+    }
+
+    pub fn confinement(&self) -> &Confinement {
+        &self.confinement
+    }
+}

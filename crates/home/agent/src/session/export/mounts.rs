@@ -6,7 +6,8 @@ use afield_file_service::files::FileService;
 use afield_file_service::mounts::MountSnapshot;
 use afield_sync::Mutex;
 
-use crate::session::{NodeCalls, SessionError};
+use crate::session::error::SessionError;
+use crate::session::link::NodeCalls;
 
 #[derive(Debug)]
 pub(crate) struct Mounts {

@@ -15,46 +15,53 @@ use afield_link::wire::presentable;
 use afield_text::{printable, shell_word};
 use afield_view::volumes::{is_orphaned, project_of, warning};
 
-use crate::session::Session;
+use super::Export;
 
-pub(crate) fn notices(session: &Session) -> Vec<String> {
-    claim(session).unwrap_or_else(|error| {
-        let why = presentable(&error.to_string());
-        vec![format!(
-            "cannot tell for which directory the volumes on {} were made: {why}",
-            session.name
-        )]
-    })
-}
-
-fn claim(session: &Session) -> io::Result<Vec<String>> {
-    let confinement = &session.confinement;
-    let directories = confinement.view().resources.directories.iter();
-    let claims = directories
-        .filter(|directory| directory.source.is_none())
-        .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
-        .collect::<io::Result<Vec<_>>>()?;
-    if claims.is_empty() || confinement.owns_volumes.load(Ordering::Acquire) {
-        return Ok(Vec::new());
+impl Export {
+    pub(crate) fn volume_notices(&self) -> Vec<String> {
+        self.claim_volumes().unwrap_or_else(|error| {
+            let why = presentable(&error.to_string());
+            vec![format!(
+                "cannot tell for which directory the volumes on {} were made: {why}",
+                self.link.name()
+            )]
+        })
     }
 
-    let answer = session.node.volumes(VolumeRequest::Claim(claims.clone()));
-    let volumes = answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
-
-    let (mut warnings, mut news) = (Vec::new(), Vec::new());
-    for (target, project) in &claims {
-        match volumes
-            .iter()
-            .find(|volume| volume.target == *target && volume.project.is_some())
-        {
-            Some(volume) => warnings.extend(warning(volume, &session.name)),
-            None => news.push(announcement(target.as_ref(), *project, &volumes, &session.name)),
+    fn claim_volumes(&self) -> io::Result<Vec<String>> {
+        let confinement = &self.confinement;
+        let directories = confinement.view().resources.directories.iter();
+        let claims = directories
+            .filter(|directory| directory.source.is_none())
+            .map(|volume| Ok((volume.target.clone(), project_of(volume.target())?)))
+            .collect::<io::Result<Vec<_>>>()?;
+        if claims.is_empty() || confinement.owns_volumes.load(Ordering::Acquire) {
+            return Ok(Vec::new());
         }
+
+        let answer = self.link.node().volumes(VolumeRequest::Claim(claims.clone()));
+        let volumes = answer.map_err(io::Error::other)?.map_err(io::Error::other)?;
+
+        let (mut warnings, mut news) = (Vec::new(), Vec::new());
+        for (target, project) in &claims {
+            match volumes
+                .iter()
+                .find(|volume| volume.target == *target && volume.project.is_some())
+            {
+                Some(volume) => warnings.extend(warning(volume, self.link.name())),
+                None => news.push(announcement(
+                    target.as_ref(),
+                    *project,
+                    &volumes,
+                    self.link.name(),
+                )),
+            }
+        }
+        confinement
+            .owns_volumes
+            .store(warnings.is_empty(), Ordering::Release);
+        Ok([warnings, news].concat())
     }
-    confinement
-        .owns_volumes
-        .store(warnings.is_empty(), Ordering::Release);
-    Ok([warnings, news].concat())
 }
 
 /// Announces a new volume, and names the one among `others` that the project had before it was renamed.

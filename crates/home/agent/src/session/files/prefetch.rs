@@ -11,11 +11,11 @@ use afield_link::piggyback::ReplyContext;
 use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::Spawn;
 
+use super::headers::requester_pid;
 use crate::files::program::ProgramTracker;
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
 use crate::session::reports::transfers::Transfers;
-use crate::session::requests::requester_pid;
 
 /// Sends one node the answers that `prefetcher` predicts.
 #[derive(Debug)]

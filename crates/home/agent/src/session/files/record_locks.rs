@@ -5,204 +5,24 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
 
-use afield_abi::fuse::ReplyHeader;
-use afield_file_service::files::{
-    FileService, LockKind, LockWait, Outcome, Validity, get_lock_reply, status_reply,
-};
-use afield_home_sys::interrupt::Flag;
+use afield_file_service::files::{FileService, LockKind, LockWait, get_lock_reply, status_reply};
 use afield_home_sys::process;
-use afield_linux::{Errno, Pid};
+use afield_linux::Errno;
 use afield_proto::messages::{LockRecord, LockRequest, ToDeputy};
-use afield_sync::Mutex;
-use zerocopy::FromBytes;
 
 use crate::files::unlocks::Unlocks;
 use crate::process::deputies::DeputyEntry;
-use crate::process::status::WorkingDirectory;
+use crate::session::error::SessionError;
 use crate::session::guests::channels::Channels;
 use crate::session::guests::ending::Ending;
-use crate::session::guests::pending::PendingRequests;
+use crate::session::guests::pending::{Outstanding, PendingRequests};
+use crate::session::guests::pending_locks::{PendingLock, WaitingThread};
 use crate::session::guests::replies::Replies;
-use crate::session::{Outstanding, Session, SessionError};
 use crate::threads::small_thread;
-
-/// The state of a node's pending request to acquire, test or release a file lock.
-#[derive(Debug)]
-pub enum PendingLock {
-    /// Home's file server has received a file lock request and is still examining it. The `bool` is `true` if
-    /// the node has meanwhile cancelled the request.
-    Beginning(bool),
-    /// A deputy is acquiring or testing a record lock.
-    Record {
-        deputy: Arc<DeputyEntry>,
-        unique: u64,
-        test: bool,
-    },
-    /// A deputy is releasing a POSIX record lock for its guest. The node expects no reply to this unlock
-    /// request.
-    Unlock(Arc<DeputyEntry>),
-    /// A deputy is releasing all its record locks on a file that the guest closed. The stored reply to the
-    /// FUSE flush request is sent afterwards.
-    Flush {
-        deputy: Arc<DeputyEntry>,
-        reply: Vec<u8>,
-    },
-    /// A thread of the agent is waiting to acquire the file lock.
-    Thread(Arc<WaitingThread>),
-}
-
-impl PendingLock {
-    /// Returns the deputy that is executing this file lock or unlock request, or `None` if the agent is
-    /// handling the request itself.
-    pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
-        match self {
-            Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
-            Self::Beginning(_) | Self::Thread(_) => None,
-        }
-    }
-
-    /// Interrupts the thread of the agent that is blocked on this file lock request, if there is one.
-    pub fn interrupt(&self) {
-        if let Self::Thread(thread) = self {
-            thread.flag.interrupt(Pid::NONE);
-            thread.interrupt();
-        }
-    }
-}
-
-/// A thread that waits for a lock on an open file description.
-#[derive(Debug, Default)]
-pub struct WaitingThread {
-    flag: Flag,
-    /// The id of the thread that waits for a file lock on a guest's behalf. The id is used to interrupt the
-    /// wait, and is `None` outside the wait.
-    tid: Mutex<Option<Pid>>,
-}
-
-impl WaitingThread {
-    /// Interrupts the thread's wait for a file lock by sending it a signal. The signal is repeated until the
-    /// wait ends, because one that arrives just before the thread blocks is lost.
-    fn interrupt(self: &Arc<Self>) {
-        let thread = Arc::clone(self);
-        let insist = move || {
-            loop {
-                match &*thread.tid.lock() {
-                    // Holding the mutex ensures that the thread still exists.
-                    Some(tid) => thread.flag.interrupt(*tid),
-                    None => break,
-                }
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        };
-        if let Err(error) = small_thread("lock interrupt").spawn(insist) {
-            tracing::warn!("a wait for a file lock is not interrupted: {error}");
-        }
-    }
-}
 
 /// Stack size of a thread that waits for a file lock.
 const STACK_BYTES: usize = 64 << 10;
-
-/// Completes a node's FUSE request according to the file server's `outcome`. Either replies at once, or
-/// starts acquiring or releasing a file lock and leaves the reply for later.
-pub(crate) fn finish_file(
-    session: &Arc<Session>,
-    id: u64,
-    job: Pid,
-    outcome: Outcome,
-    validity: Option<Validity>,
-    reply: &mut Vec<u8>,
-) -> Result<(), SessionError> {
-    match outcome {
-        Outcome::NoReply => {
-            session.pending.remove(id);
-            Ok(())
-        }
-        Outcome::Reply => session
-            .replies
-            .reply_then(&session.files, id, job, reply, validity),
-        Outcome::RecordLock {
-            unique,
-            pid,
-            inode,
-            descriptor,
-            kind,
-            lock: record,
-            owner: _,
-        } => {
-            let Some(deputy) = session.deputy(pid) else {
-                session.pending.remove(id);
-                return match kind {
-                    LockKind::Unlock => Ok(()),
-                    _ => session.replies.answer_file(id, unique, Errno::ENOLCK),
-                };
-            };
-            let record = LockRecord::from_kernel(&record);
-            session
-                .guests
-                .locks
-                .begin_record_lock(id, &deputy, unique, inode, descriptor, kind, record)
-        }
-        Outcome::Flush { pid, inode, owner: _ } => {
-            let Some(deputy) = session
-                .deputy(pid)
-                .filter(|it| it.status.lock().locks.remove(inode))
-            else {
-                return session
-                    .replies
-                    .reply_then(&session.files, id, job, reply, validity);
-            };
-            session.pending.remove(id);
-            let waiting = PendingLock::Flush {
-                deputy: Arc::clone(&deputy),
-                // The file state appended to the reply may be stale by the time the deputy answers.
-                reply: without_trailer(std::mem::take(reply)),
-            };
-            session.pending.insert(id, Outstanding::File(waiting))?;
-            session
-                .channels
-                .send_message(&deputy, id, &ToDeputy::Unlock { node: inode }, None)
-        }
-        Outcome::Directory {
-            pid,
-            descriptor,
-            occupied,
-        } => {
-            if let Some(deputy) = session.deputy(pid) {
-                // Without its own descriptor, the agent would resolve paths against the former directory.
-                let entered = (!session.confinement.view().is_plain()).then(|| descriptor.try_clone());
-                let Ok(entered) = entered.transpose() else {
-                    let unique = ReplyHeader::read_from_prefix(reply).map_or(0, |(header, _)| header.unique);
-                    return session
-                        .replies
-                        .reply_file(id, &status_reply(unique, Errno::EMFILE));
-                };
-                deputy.status.lock().directory = WorkingDirectory {
-                    pins: vec![occupied],
-                    entered: entered.map(Arc::new),
-                };
-
-                // A deputy that is still starting is already in this directory.
-                if deputy.phase().has_started() {
-                    session
-                        .channels
-                        .send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
-                }
-            }
-            session.replies.reply_file(id, reply)
-        }
-        Outcome::JobStart { pid, occupied } => {
-            if let Some(deputy) = session.deputy(pid) {
-                deputy.status.lock().directory.pins = vec![occupied];
-            }
-            session.pending.remove(id);
-            Ok(())
-        }
-        Outcome::Wait(wait) => session.guests.locks.begin_wait(id, wait),
-    }
-}
 
 /// Passes lock requests to deputies or threads, and their results to the node.
 #[derive(Debug, Clone)]
@@ -235,7 +55,7 @@ impl FileLocks {
     }
 
     #[expect(clippy::too_many_arguments, reason = "the fields of the outcome")]
-    fn begin_record_lock(
+    pub(super) fn begin_record_lock(
         &self,
         id: u64,
         deputy: &Arc<DeputyEntry>,
@@ -307,7 +127,7 @@ impl FileLocks {
         Ok(is_cancelled == Some(true))
     }
 
-    fn begin_wait(&self, id: u64, wait: LockWait) -> Result<(), SessionError> {
+    pub(super) fn begin_wait(&self, id: u64, wait: LockWait) -> Result<(), SessionError> {
         let thread = Arc::new(WaitingThread::default());
         let unique = wait.unique();
         if self.replace_beginning(id, PendingLock::Thread(Arc::clone(&thread)))? {
@@ -383,29 +203,4 @@ impl FileLocks {
             _ => Ok(()),
         }
     }
-
-    /// Completes a pending file lock or unlock request whose deputy has exited. A lock request fails with
-    /// `errno`.
-    pub(crate) fn finish_waiting(
-        &self,
-        id: u64,
-        waiting: PendingLock,
-        errno: Errno,
-    ) -> Result<(), SessionError> {
-        match waiting {
-            PendingLock::Record { unique, .. } => self.replies.answer_file(id, unique, errno),
-            PendingLock::Flush { reply, .. } => self.replies.reply_file(id, &reply),
-            PendingLock::Unlock(_) => {
-                self.unlocks.done(id);
-                Ok(())
-            }
-            PendingLock::Beginning(_) | PendingLock::Thread(_) => Ok(()),
-        }
-    }
-}
-
-fn without_trailer(mut reply: Vec<u8>) -> Vec<u8> {
-    let length = ReplyHeader::read_from_prefix(&reply).map_or(0, |(header, _)| header.length);
-    reply.truncate(length as usize);
-    reply
 }

@@ -11,7 +11,7 @@ use afield_sync::Mutex;
 use super::deputy_table::DeputyTable;
 use super::poller::Poller;
 use crate::process::deputies::DeputyEntry;
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 /// The sending side of the channels to one session's deputies. Nothing blocks: the event loop sends what a socket
 /// cannot take at once.

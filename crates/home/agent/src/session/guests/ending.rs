@@ -9,8 +9,7 @@ use super::deputy_table::DeputyTable;
 use super::poller::Poller;
 use crate::files::unlocks::Unlocks;
 use crate::process::exiting::Exiting;
-use crate::session::SessionError;
-use crate::session::writes::syncing::Syncer;
+use crate::session::error::SessionError;
 
 /// The reason why the session with a node ended.
 #[derive(Debug, Clone)]
@@ -20,6 +19,11 @@ pub(crate) struct EndReason {
     /// Whether the session ended because the agent is shutting down. If so, the node's jobs must not be
     /// restarted.
     pub stopped: bool,
+}
+
+/// Replies that are held back, and must reach the node before an orderly end.
+pub(crate) trait Flush: std::fmt::Debug + Send + Sync {
+    fn flush(&self);
 }
 
 #[derive(Debug)]
@@ -32,7 +36,7 @@ pub(crate) struct Ending {
     poller: Arc<Poller>,
     exiting: Arc<Exiting>,
     unlocks: Arc<Unlocks>,
-    syncer: OnceLock<Option<Syncer>>,
+    receipts: OnceLock<Box<dyn Flush>>,
 }
 
 impl Ending {
@@ -52,12 +56,12 @@ impl Ending {
             poller: Arc::clone(poller),
             exiting: Arc::clone(exiting),
             unlocks: Arc::clone(unlocks),
-            syncer: OnceLock::new(),
+            receipts: OnceLock::new(),
         }
     }
 
-    pub(crate) fn set_syncer(&self, syncer: Option<Syncer>) {
-        self.syncer.get_or_init(|| syncer);
+    pub(crate) fn set_receipts(&self, receipts: impl Flush + 'static) {
+        self.receipts.get_or_init(|| Box::new(receipts));
     }
 
     /// Permanently closes the connection to the node. The event loop does the remaining cleanup.
@@ -66,13 +70,13 @@ impl Ending {
     /// of file.
     pub fn end(&self, error: &SessionError) {
         // Without its last receipts, the node would keep writes that have arrived.
-        if let Some(Some(syncer)) = self.syncer.get()
+        if let Some(receipts) = self.receipts.get()
             && matches!(
                 error,
                 SessionError::Idle | SessionError::Stopped | SessionError::Abandoned
             )
         {
-            syncer.flush();
+            receipts.flush();
         }
 
         // A failed send also interrupts reading a deputy's messages, so its confirmations may never be seen.

@@ -5,12 +5,14 @@ use afield_linux::Pid;
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_streams::table::Streams;
 
+use super::Guests;
 use super::channels::Channels;
 use super::deputy_table::DeputyTable;
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::{Effect, LifeEvent};
 use crate::process::runner::Runner;
-use crate::session::{NodeCalls, Session, SessionError};
+use crate::session::error::SessionError;
+use crate::session::link::NodeCalls;
 
 /// The parts of a session on which a life cycle acts.
 pub(crate) struct LifeCycle<'a> {
@@ -26,18 +28,6 @@ pub(crate) struct LifeCycle<'a> {
 pub(crate) struct Deferred {
     pub messages: Vec<FromDeputy>,
     pub fails_job: bool,
-}
-
-impl Session {
-    pub(crate) fn life_cycle(&self) -> LifeCycle<'_> {
-        LifeCycle {
-            number: self.number,
-            node: &self.node,
-            deputies: &self.deputies,
-            streams: &self.streams,
-            channels: &self.channels,
-        }
-    }
 }
 
 impl LifeCycle<'_> {
@@ -97,5 +87,17 @@ impl LifeCycle<'_> {
             }
         }
         Ok(deferred)
+    }
+}
+
+impl Guests {
+    pub(crate) fn life_cycle(&self) -> LifeCycle<'_> {
+        LifeCycle {
+            number: self.link.number(),
+            node: self.link.node(),
+            deputies: &self.deputies,
+            streams: &self.streams,
+            channels: &self.channels,
+        }
     }
 }

@@ -11,7 +11,7 @@ use super::channels::Channels;
 use super::deputy_table::DeputyTable;
 use crate::process::deputies::DeputyEntry;
 use crate::process::refusals::call_name;
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 #[derive(Debug)]
 pub(crate) struct Notices {

@@ -10,9 +10,9 @@ use afield_proto::trips::Operation;
 use afield_rpc::Answer;
 use afield_sync::Mutex;
 
+use super::pending_locks::PendingLock;
 use crate::process::deputies::DeputyEntry;
-use crate::session::SessionError;
-use crate::session::files::record_locks::PendingLock;
+use crate::session::error::SessionError;
 
 /// Maximum number of requests from one node that may await home's reply at once.
 const OUTSTANDING_MAX: usize = 1 << 16;

@@ -13,7 +13,7 @@ use afield_streams::table::Streams;
 use zerocopy::IntoBytes;
 
 use super::pending::PendingRequests;
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Replies {

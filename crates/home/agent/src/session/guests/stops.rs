@@ -11,7 +11,7 @@ use afield_linux::Pid;
 use super::life_cycle::LifeCycle;
 use crate::process::deputies::DeputyEntry;
 use crate::process::lives::{Life, LifeEvent};
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 impl LifeCycle<'_> {
     /// Makes guests follow their deputies. Unless `is_thorough`, examines only those that may have stopped, or that may

@@ -6,6 +6,8 @@ use afield_link::control::Load;
 use afield_rpc::CallError;
 use afield_sync::Mutex;
 
+use super::NodeLink;
+
 /// How long a node's load report is reused before a new one is requested.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
@@ -39,5 +41,13 @@ impl LoadCache {
         }
         *latest = Some((load, Instant::now()));
         Ok(load)
+    }
+}
+
+impl NodeLink {
+    /// The node's load, from the cache if the last report is recent.
+    pub(crate) fn load(&self) -> Result<Load, LoadError> {
+        self.load_cache
+            .get_or_fetch(|| self.clock.measure(|| self.node.load()))
     }
 }

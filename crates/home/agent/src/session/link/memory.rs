@@ -6,7 +6,7 @@ use afield_link::migration::CHUNKS_IN_FLIGHT_MAX;
 use afield_linux::Pid;
 use afield_sync::Mutex;
 
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 /// Memory chunks received from a node and not yet consumed, by pid.
 #[derive(Debug, Default)]

@@ -4,9 +4,9 @@
 
 use afield_linux::arch::page_bytes;
 
-use crate::session::Session;
+use super::NodeLink;
 
-impl Session {
+impl NodeLink {
     pub(crate) fn page_bytes(&self) -> u64 {
         self.welcome.platform.page_bytes
     }

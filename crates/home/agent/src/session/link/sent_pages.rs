@@ -8,7 +8,7 @@ use afield_link::page_cache::{Batch, HashedChunk, PageIndex};
 use afield_link::stream::Writer;
 use afield_sync::Mutex;
 
-use crate::session::SessionError;
+use crate::session::error::SessionError;
 
 /// Time after the last move at which the node frees the pages.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);

@@ -6,11 +6,10 @@ use std::time::Instant;
 
 use afield_link::control::Load;
 use afield_link::wall_clock::{Skew, now_ms};
-use afield_linux::Pid;
 use afield_rpc::CallError;
 use afield_sync::Mutex;
 
-use crate::session::Session;
+use super::NodeLink;
 
 #[derive(Debug)]
 pub(crate) struct WallClock {
@@ -37,36 +36,28 @@ impl WallClock {
     }
 }
 
-/// Returns the warning for a program whose job `began` at that time, unless one has been given since.
-pub(crate) fn warning(session: &Session, began: Instant) -> Option<String> {
-    let clock = &session.clock;
-    clock.skew()?;
-    {
-        let mut warned = clock.warned.lock();
-        if warned.is_some_and(|time| time > began) {
-            return None;
+impl NodeLink {
+    /// Returns the warning for a program whose job `began` at that time, unless one has been given since.
+    pub(crate) fn clock_warning(&self, began: Instant) -> Option<String> {
+        let clock = &self.clock;
+        clock.skew()?;
+        {
+            let mut warned = clock.warned.lock();
+            if warned.is_some_and(|time| time > began) {
+                return None;
+            }
+            *warned = Some(Instant::now());
         }
-        *warned = Some(Instant::now());
-    }
 
-    // The user may have set the clock.
-    if let Err(error) = session.load() {
-        tracing::debug!("reading the node's clock: {error}");
-    }
-    Some(format!(
-        "the clock of node {} is {}, which misleads programs that compare it with the times of files, such as make; {}",
-        session.name,
-        clock.skew()?,
-        Skew::REMEDY
-    ))
-}
-
-/// Gives the [`warning`] to the job of a guest that has just been moved or restored to the node.
-pub(crate) fn warn_arrival(session: &Session, pid: Pid) {
-    let Some(guest) = session.deputy(pid) else { return };
-    let supervisor = guest.job_record.supervisor.as_ref();
-    let began = supervisor.map_or_else(Instant::now, |supervisor| supervisor.began);
-    if let Some(text) = warning(session, began) {
-        session.end_on_error(session.notices.notice_once(pid, text));
+        // The user may have set the clock.
+        if let Err(error) = self.load() {
+            tracing::debug!("reading the node's clock: {error}");
+        }
+        Some(format!(
+            "the clock of node {} is {}, which misleads programs that compare it with the times of files, such as make; {}",
+            self.name,
+            clock.skew()?,
+            Skew::REMEDY
+        ))
     }
 }

@@ -22,7 +22,8 @@ use afield_undelivered::origin;
 use afield_undelivered::store::{Contents, Store};
 use tracing::warn;
 
-use crate::session::Session;
+use super::Outages;
+use crate::session::parts::PartRef;
 
 /// How long a new session waits for a fetch, which then continues in the background.
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -57,24 +58,242 @@ pub(crate) struct Fetcher {
     delay: Mutex<Option<String>>,
 }
 
-/// Call when a session begins. `root` is the store of saved bytes.
-pub(crate) fn begin(session: &Arc<Session>, root: &Path, is_restricted: bool) {
-    session
-        .fetcher
-        .is_restricted
-        .store(is_restricted, Ordering::SeqCst);
-    let store = session.fetcher.store.get_or_init(|| Store::new(root));
-    let grant = Vec::from_iter(session.confinement.view().rule_sets());
-    if is_restricted && let Err(error) = store.record_grant(&session.name, &grant) {
-        warn!("{}", failed_in(store)(error));
+impl Outages {
+    /// Call when a session begins. `root` is the store of saved bytes.
+    pub(crate) fn find_leftovers(&self, this: &PartRef<Self>, root: &Path, is_restricted: bool) {
+        self.fetcher.is_restricted.store(is_restricted, Ordering::SeqCst);
+        let store = self.fetcher.store.get_or_init(|| Store::new(root));
+        let grant = Vec::from_iter(self.export.view().rule_sets());
+        if is_restricted && let Err(error) = store.record_grant(self.link.name(), &grant) {
+            warn!("{}", failed_in(store)(error));
+        }
+
+        let surveyed = match self.link.welcome().outage.has_leftovers {
+            true => self.survey(true).map(|_| self.await_fetch(this)),
+            false => store.set_orphans(self.link.name(), &[]).map_err(failed_in(store)),
+        };
+        if let Err(error) = surveyed {
+            warn!("earlier jobs on node {} are unknown: {error}", self.link.name());
+        }
     }
 
-    let surveyed = match session.welcome.outage.has_leftovers {
-        true => survey(session, true).map(|_| await_fetch(session)),
-        false => store.set_orphans(&session.name, &[]).map_err(failed_in(store)),
-    };
-    if let Err(error) = surveyed {
-        warn!("earlier jobs on node {} are unknown: {error}", session.name);
+    /// Serves a command's request, and returns what remains on the node.
+    pub(crate) fn recover(&self, request: Recovery) -> Result<Leftovers, FetchError> {
+        if let Recovery::Fetch { ends: Some(pid) } = request {
+            let find = |all: Leftovers| {
+                Vec::from_iter(
+                    all.sessions
+                        .into_iter()
+                        .filter(|it| it.jobs.iter().any(|job| job.pid == pid)),
+                )
+            };
+            let mut found = find(self.survey(false)?);
+            if found.len() > 1 {
+                found.retain(is_own_orphan);
+            }
+            let Some(Detached { id, .. }) = found.pop() else {
+                return Err(FetchError::Refused(format!(
+                    "{pid} does not identify a job without contact there"
+                )));
+            };
+
+            if find(self.act(vec![Action::End(id.clone(), pid)])?)
+                .iter()
+                .any(|it| it.id == id)
+            {
+                return Err(FetchError::Refused(format!(
+                    "job {pid} has not ended yet: see `afield ps`"
+                )));
+            }
+        }
+        self.fetch(request != Recovery::FetchOwn)
+    }
+
+    /// Returns what the user must know before a job starts in this session.
+    pub(crate) fn leftover_notices(&self, this: &PartRef<Self>) -> Vec<String> {
+        let (fetcher, name) = (&self.fetcher, self.link.name());
+        if fetcher.delay.lock().is_some() {
+            self.await_fetch(this);
+        }
+        let mut all = fetcher
+            .store
+            .get()
+            .map(Store::take_announcements)
+            .unwrap_or_default();
+        all.extend(fetcher.delay.lock().iter().map(|why| {
+            format!(
+                "node {name} has undelivered writes of earlier jobs ({why}): see `afield recover --on {name}`"
+            )
+        }));
+
+        let ours = self.export.view().resources.writable_directories();
+        for other in fetcher.detached.lock().iter() {
+            let overlaps = |ours: &&String| {
+                other
+                    .directories
+                    .iter()
+                    .any(|theirs| Path::new(ours).starts_with(theirs) || Path::new(theirs).starts_with(ours))
+            };
+            let Some(directory) = ours.iter().find(overlaps) else {
+                continue;
+            };
+            all.extend(other.jobs.iter().map(|job| {
+            let (pid, command) = (job.pid, presentable(&job.command));
+            format!("job {pid} ({command}) has lost its home, but still runs on node {name} and can write to {directory}; `afield recover --on {name} --end {pid}` ends it")
+        }));
+        }
+        all
+    }
+
+    /// Leaves a message for the user's next command.
+    pub(crate) fn announce_failure(&self, text: &str) {
+        if let Some(store) = self.fetcher.store.get()
+            && let Err(error) = store.announce_failure(self.link.name(), text)
+        {
+            warn!("{text}; {}", failed_in(store)(error));
+        }
+    }
+
+    /// Fetches in the background. The channel is closed afterwards.
+    pub(crate) fn fetch_later(&self, this: &PartRef<Self>) -> Receiver<()> {
+        let ((running, done), shared) = (channel(), this.clone());
+        let work = move || {
+            if let Err(error) = shared.fetch(false) {
+                warn!("fetching undelivered writes from {}: {error}", shared.link.name());
+            }
+            drop(running);
+        };
+        if !self.fetcher.is_queued.swap(true, Ordering::SeqCst)
+            && let Err(error) = spawn("fetch", work)
+        {
+            self.fetcher.is_queued.store(false, Ordering::SeqCst);
+            warn!("fetching undelivered writes: {error}");
+        }
+        done
+    }
+
+    fn await_fetch(&self, this: &PartRef<Self>) {
+        if self.fetch_later(this).recv_timeout(FETCH_WAIT_MAX) == Err(RecvTimeoutError::Timeout) {
+            tracing::debug!("still fetching from {}", self.link.name());
+        }
+    }
+
+    fn act(&self, actions: Vec<Action>) -> Result<Leftovers, FetchError> {
+        let mut all = self
+            .link
+            .node()
+            .leftovers(actions)?
+            .map_err(|why| FetchError::Refused(presentable(&why)))?;
+        all.files.truncate(LISTED_MAX);
+        all.sessions.truncate(LISTED_MAX);
+        all.sessions.retain(|it| it.origin != *origin::OURS);
+        all.sessions
+            .iter_mut()
+            .for_each(|it| it.jobs.truncate(LISTED_MAX));
+        Ok(all)
+    }
+
+    /// Tells the sessions whose agent is gone, and records those that continue. If it `repeats` that, they offer their latest writes.
+    fn survey(&self, repeats: bool) -> Result<Leftovers, FetchError> {
+        let orphans = |all: &Leftovers| {
+            Vec::from_iter(
+                all.sessions
+                    .iter()
+                    .filter(|it| origin::is_gone(it, all.now_ms) || is_own_orphan(it))
+                    .cloned(),
+            )
+        };
+        let mut all = self.act(Vec::new())?;
+
+        let mut new = orphans(&all);
+        new.retain(|it| repeats || !it.is_orphan);
+        if !new.is_empty() {
+            all = self.act(new.into_iter().map(|it| Action::Orphan(it.id)).collect())?;
+        }
+
+        self.fetcher.detached.lock().clone_from(&all.sessions);
+        if let Some(store) = self.fetcher.store.get()
+            && let Err(error) = store.set_orphans(self.link.name(), &orphans(&all))
+        {
+            warn!("{}", failed_in(store)(error));
+        }
+        Ok(all)
+    }
+
+    /// Moves the node's finished files for this machine into the store. If the user `has_asked`, moves those for others too.
+    fn fetch(&self, has_asked: bool) -> Result<Leftovers, FetchError> {
+        let (fetcher, name) = (&self.fetcher, self.link.name());
+        let turn = Arc::clone(TURNS.lock().entry(name.to_owned()).or_default());
+        let _turn = turn.lock();
+        fetcher.is_queued.store(false, Ordering::SeqCst);
+
+        let mut all = self.survey(has_asked)?;
+        let Some(store) = fetcher.store.get() else {
+            return Ok(all);
+        };
+        for kept in all
+            .files
+            .clone()
+            .iter()
+            .filter(|kept| has_asked || kept.machine == origin::OURS.machine)
+        {
+            let read = |offset| {
+                if offset > 0 {
+                    *fetcher.delay.lock() = Some("they are being fetched".to_owned());
+                }
+                let chunk = self
+                    .link
+                    .node()
+                    .read_kept(kept.name.clone(), offset)
+                    .map_err(io::Error::other)?;
+                chunk
+                    .map(|chunk| chunk.0)
+                    .map_err(|why| io::Error::other(presentable(&why)))
+            };
+            let saved = store
+                .fetch(name, kept, fetcher.is_restricted.load(Ordering::SeqCst), read)
+                .and_then(|path| self.report_saved(store, path))
+                .map_err(failed_in(store));
+            *fetcher.delay.lock() = saved.as_ref().err().map(ToString::to_string);
+            saved?;
+
+            all = self.act(vec![Action::Remove(kept.name.clone())])?;
+        }
+        *fetcher.delay.lock() = None;
+        Ok(all)
+    }
+
+    fn report_saved(&self, store: &Store, path: PathBuf) -> io::Result<()> {
+        let mut contents = Contents::default();
+        contents.add(self.link.name(), path);
+
+        let mut jobs: BTreeMap<Pid, u64> = BTreeMap::new();
+        for saved in contents.saved.values() {
+            *jobs.entry(saved.description.job.pid).or_default() += saved.bytes();
+        }
+        for (job, bytes) in jobs.into_iter().take(LISTED_MAX) {
+            let text = format!(
+                "saved {bytes} undelivered bytes from node {}: see `afield recover`",
+                self.link.name()
+            );
+            self.reports.journal().record(Kind::Link, job, text);
+        }
+
+        let mut is_news = false;
+        for saved in contents.saved.values() {
+            is_news |= match KILLED
+                .lock()
+                .iter_mut()
+                .find(|(job, _)| *job == saved.description.job.pid)
+            {
+                Some((_, is_announced)) => !std::mem::replace(is_announced, true),
+                None => saved.description.is_overdue,
+            };
+        }
+        match is_news {
+            true => store.announce(self.link.name()),
+            false => Ok(()),
+        }
     }
 }
 
@@ -82,148 +301,8 @@ fn failed_in(store: &Store) -> impl Fn(io::Error) -> FetchError {
     |error| FetchError::Store(store.path().to_owned(), error)
 }
 
-fn await_fetch(session: &Arc<Session>) {
-    if fetch_later(session).recv_timeout(FETCH_WAIT_MAX) == Err(RecvTimeoutError::Timeout) {
-        tracing::debug!("still fetching from {}", session.name);
-    }
-}
-
-/// Fetches in the background. The channel is closed afterwards.
-pub(crate) fn fetch_later(session: &Arc<Session>) -> Receiver<()> {
-    let ((running, done), shared) = (channel(), Arc::clone(session));
-    let work = move || {
-        if let Err(error) = fetch(&shared, false) {
-            warn!("fetching undelivered writes from {}: {error}", shared.name);
-        }
-        drop(running);
-    };
-    if !session.fetcher.is_queued.swap(true, Ordering::SeqCst)
-        && let Err(error) = spawn("fetch", work)
-    {
-        session.fetcher.is_queued.store(false, Ordering::SeqCst);
-        warn!("fetching undelivered writes: {error}");
-    }
-    done
-}
-
-fn act(session: &Session, actions: Vec<Action>) -> Result<Leftovers, FetchError> {
-    let mut all = session
-        .node
-        .leftovers(actions)?
-        .map_err(|why| FetchError::Refused(presentable(&why)))?;
-    all.files.truncate(LISTED_MAX);
-    all.sessions.truncate(LISTED_MAX);
-    all.sessions.retain(|it| it.origin != *origin::OURS);
-    all.sessions
-        .iter_mut()
-        .for_each(|it| it.jobs.truncate(LISTED_MAX));
-    Ok(all)
-}
-
 fn is_own_orphan(session: &Detached) -> bool {
     session.is_orphan && session.origin.machine == origin::OURS.machine
-}
-
-/// Tells the sessions whose agent is gone, and records those that continue. If it `repeats` that, they offer their latest writes.
-fn survey(session: &Session, repeats: bool) -> Result<Leftovers, FetchError> {
-    let orphans = |all: &Leftovers| {
-        Vec::from_iter(
-            all.sessions
-                .iter()
-                .filter(|it| origin::is_gone(it, all.now_ms) || is_own_orphan(it))
-                .cloned(),
-        )
-    };
-    let mut all = act(session, Vec::new())?;
-
-    let mut new = orphans(&all);
-    new.retain(|it| repeats || !it.is_orphan);
-    if !new.is_empty() {
-        all = act(session, new.into_iter().map(|it| Action::Orphan(it.id)).collect())?;
-    }
-
-    session.fetcher.detached.lock().clone_from(&all.sessions);
-    if let Some(store) = session.fetcher.store.get()
-        && let Err(error) = store.set_orphans(&session.name, &orphans(&all))
-    {
-        warn!("{}", failed_in(store)(error));
-    }
-    Ok(all)
-}
-
-/// Moves the node's finished files for this machine into the store. If the user `has_asked`, moves those for others too.
-fn fetch(session: &Session, has_asked: bool) -> Result<Leftovers, FetchError> {
-    let (fetcher, name) = (&session.fetcher, &session.name);
-    let turn = Arc::clone(TURNS.lock().entry(name.clone()).or_default());
-    let _turn = turn.lock();
-    fetcher.is_queued.store(false, Ordering::SeqCst);
-
-    let mut all = survey(session, has_asked)?;
-    let Some(store) = fetcher.store.get() else {
-        return Ok(all);
-    };
-    for kept in all
-        .files
-        .clone()
-        .iter()
-        .filter(|kept| has_asked || kept.machine == origin::OURS.machine)
-    {
-        let read = |offset| {
-            if offset > 0 {
-                *fetcher.delay.lock() = Some("they are being fetched".to_owned());
-            }
-            let chunk = session
-                .node
-                .read_kept(kept.name.clone(), offset)
-                .map_err(io::Error::other)?;
-            chunk
-                .map(|chunk| chunk.0)
-                .map_err(|why| io::Error::other(presentable(&why)))
-        };
-        let saved = store
-            .fetch(name, kept, fetcher.is_restricted.load(Ordering::SeqCst), read)
-            .and_then(|path| report(session, store, path))
-            .map_err(failed_in(store));
-        *fetcher.delay.lock() = saved.as_ref().err().map(ToString::to_string);
-        saved?;
-
-        all = act(session, vec![Action::Remove(kept.name.clone())])?;
-    }
-    *fetcher.delay.lock() = None;
-    Ok(all)
-}
-
-fn report(session: &Session, store: &Store, path: PathBuf) -> io::Result<()> {
-    let mut contents = Contents::default();
-    contents.add(&session.name, path);
-
-    let mut jobs: BTreeMap<Pid, u64> = BTreeMap::new();
-    for saved in contents.saved.values() {
-        *jobs.entry(saved.description.job.pid).or_default() += saved.bytes();
-    }
-    for (job, bytes) in jobs.into_iter().take(LISTED_MAX) {
-        let text = format!(
-            "saved {bytes} undelivered bytes from node {}: see `afield recover`",
-            session.name
-        );
-        session.journal.record(Kind::Link, job, text);
-    }
-
-    let mut is_news = false;
-    for saved in contents.saved.values() {
-        is_news |= match KILLED
-            .lock()
-            .iter_mut()
-            .find(|(job, _)| *job == saved.description.job.pid)
-        {
-            Some((_, is_announced)) => !std::mem::replace(is_announced, true),
-            None => saved.description.is_overdue,
-        };
-    }
-    match is_news {
-        true => store.announce(&session.name),
-        false => Ok(()),
-    }
 }
 
 pub(crate) fn note_kill(job: Pid) {
@@ -231,81 +310,4 @@ pub(crate) fn note_kill(job: Pid) {
     killed.retain(|(other, _)| *other != job);
     killed.push_front((job, false));
     killed.truncate(LISTED_MAX);
-}
-
-/// Leaves a message for the user's next command.
-pub(crate) fn announce_failure(session: &Session, text: &str) {
-    if let Some(store) = session.fetcher.store.get()
-        && let Err(error) = store.announce_failure(&session.name, text)
-    {
-        warn!("{text}; {}", failed_in(store)(error));
-    }
-}
-
-/// Serves a command's request, and returns what remains on the node.
-pub(crate) fn recover(session: &Session, request: Recovery) -> Result<Leftovers, FetchError> {
-    if let Recovery::Fetch { ends: Some(pid) } = request {
-        let find = |all: Leftovers| {
-            Vec::from_iter(
-                all.sessions
-                    .into_iter()
-                    .filter(|it| it.jobs.iter().any(|job| job.pid == pid)),
-            )
-        };
-        let mut found = find(survey(session, false)?);
-        if found.len() > 1 {
-            found.retain(is_own_orphan);
-        }
-        let Some(Detached { id, .. }) = found.pop() else {
-            return Err(FetchError::Refused(format!(
-                "{pid} does not identify a job without contact there"
-            )));
-        };
-
-        if find(act(session, vec![Action::End(id.clone(), pid)])?)
-            .iter()
-            .any(|it| it.id == id)
-        {
-            return Err(FetchError::Refused(format!(
-                "job {pid} has not ended yet: see `afield ps`"
-            )));
-        }
-    }
-    fetch(session, request != Recovery::FetchOwn)
-}
-
-/// Returns what the user must know before a job starts in this session.
-pub(crate) fn notices(session: &Arc<Session>) -> Vec<String> {
-    let (fetcher, name) = (&session.fetcher, &session.name);
-    if fetcher.delay.lock().is_some() {
-        await_fetch(session);
-    }
-    let mut all = fetcher
-        .store
-        .get()
-        .map(Store::take_announcements)
-        .unwrap_or_default();
-    all.extend(fetcher.delay.lock().iter().map(|why| {
-        format!(
-            "node {name} has undelivered writes of earlier jobs ({why}): see `afield recover --on {name}`"
-        )
-    }));
-
-    let ours = session.confinement.view().resources.writable_directories();
-    for other in fetcher.detached.lock().iter() {
-        let overlaps = |ours: &&String| {
-            other
-                .directories
-                .iter()
-                .any(|theirs| Path::new(ours).starts_with(theirs) || Path::new(theirs).starts_with(ours))
-        };
-        let Some(directory) = ours.iter().find(overlaps) else {
-            continue;
-        };
-        all.extend(other.jobs.iter().map(|job| {
-            let (pid, command) = (job.pid, presentable(&job.command));
-            format!("job {pid} ({command}) has lost its home, but still runs on node {name} and can write to {directory}; `afield recover --on {name} --end {pid}` ends it")
-        }));
-    }
-    all
 }

@@ -1,5 +1,72 @@
-//! Outages of the link.
+//! What happens at home while the node is unreachable, and what an outage leaves behind.
+//!
+//! Owns the state of contact, the signals that may not have arrived, the fetching of writes that the node has kept, and the
+//! list of stale reads. It informs users and acts on their signals. Giving up on a guest is the task of `deaths`.
 
+pub(crate) mod catching_up;
 pub(crate) mod leftovers;
 pub(crate) mod reachability;
 pub(crate) mod stale_reads;
+
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use afield_link::outage::uptime;
+use afield_undelivered::stale_reads::StaleReads;
+
+use self::leftovers::Fetcher;
+use self::reachability::Reachability;
+use crate::session::export::Export;
+use crate::session::guests::Guests;
+use crate::session::link::NodeLink;
+use crate::session::reports::Reports;
+
+/// One session's contact with its node, now and in earlier outages.
+#[derive(Debug)]
+pub(crate) struct Outages {
+    contact: Reachability,
+    is_catching_up: AtomicBool,
+    /// The [`uptime`] at the start of the session.
+    began: Duration,
+    fetcher: Fetcher,
+    stale_reads: OnceLock<StaleReads>,
+    link: Arc<NodeLink>,
+    export: Arc<Export>,
+    guests: Arc<Guests>,
+    reports: Arc<Reports>,
+}
+
+impl Outages {
+    pub(super) fn new(
+        link: &Arc<NodeLink>,
+        export: &Arc<Export>,
+        guests: &Arc<Guests>,
+        reports: &Arc<Reports>,
+    ) -> Self {
+        Self {
+            contact: Reachability::new(link, guests, reports.journal()),
+            is_catching_up: AtomicBool::new(false),
+            began: uptime(),
+            fetcher: Fetcher::default(),
+            stale_reads: OnceLock::new(),
+            link: Arc::clone(link),
+            export: Arc::clone(export),
+            guests: Arc::clone(guests),
+            reports: Arc::clone(reports),
+        }
+    }
+
+    /// Keeps the list of stale reads in `store`. Until then, none is reported.
+    pub fn record_stale_reads_in(&self, store: &Path) {
+        self.stale_reads.get_or_init(|| StaleReads::new(store));
+    }
+}
+
+/// The components that the parts above use directly.
+impl Outages {
+    pub fn contact(&self) -> &Reachability {
+        &self.contact
+    }
+}

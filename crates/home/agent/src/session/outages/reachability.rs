@@ -20,12 +20,12 @@ use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
 use afield_sync::Mutex;
 
+use super::Outages;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
-use crate::session::deaths::fencing::Recovery;
-use crate::session::guests::channels::Channels;
-use crate::session::guests::deputy_table::DeputyTable;
-use crate::session::{Session, SessionError};
+use crate::session::error::SessionError;
+use crate::session::guests::Guests;
+use crate::session::link::NodeLink;
 
 /// Time without a connection after which a node counts as unreachable.
 const DOWN_MAX: Duration = Duration::from_secs(2);
@@ -69,12 +69,9 @@ pub(crate) struct Reachability {
     /// The signals that home forwarded to guests in the last few seconds. Home handles them itself if the
     /// node turns out to be unreachable, since they may not have arrived.
     signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
-    name: String,
-    writer: Writer,
+    link: Arc<NodeLink>,
+    guests: Arc<Guests>,
     journal: Arc<Journal>,
-    deputies: Arc<DeputyTable>,
-    channels: Channels,
-    recovery: Arc<Recovery>,
 }
 
 /// Points in time, by [`uptime`].
@@ -110,14 +107,7 @@ impl Times {
 }
 
 impl Reachability {
-    pub(crate) fn new(
-        name: &str,
-        writer: &Writer,
-        journal: &Arc<Journal>,
-        deputies: &Arc<DeputyTable>,
-        channels: &Channels,
-        recovery: &Arc<Recovery>,
-    ) -> Self {
+    pub(crate) fn new(link: &Arc<NodeLink>, guests: &Arc<Guests>, journal: &Arc<Journal>) -> Self {
         Self {
             is_lost: AtomicBool::default(),
             is_long: AtomicBool::default(),
@@ -127,12 +117,9 @@ impl Reachability {
             times: Mutex::default(),
             interrupted: Mutex::default(),
             signals: Mutex::default(),
-            name: name.to_owned(),
-            writer: writer.clone(),
+            link: Arc::clone(link),
+            guests: Arc::clone(guests),
             journal: Arc::clone(journal),
-            deputies: Arc::clone(deputies),
-            channels: channels.clone(),
-            recovery: Arc::clone(recovery),
         }
     }
 
@@ -154,18 +141,19 @@ impl Reachability {
     /// Returns how long the node has been silent, if it has been reported as unreachable.
     pub(crate) fn silence(&self) -> Option<Duration> {
         self.is_lost()
-            .then(|| self.writer.status().map(|status| status.silent))
+            .then(|| self.link.writer().status().map(|status| status.silent))
             .flatten()
     }
 
     /// Returns whether the link is connected and has recently received data.
     pub(crate) fn is_connected(&self) -> bool {
-        is_up(&self.writer)
+        is_up(self.link.writer())
     }
 
     /// Returns whether the node has been out of contact for longer than a routine reconnect takes.
     pub(crate) fn is_unreachable(&self) -> bool {
-        self.writer
+        self.link
+            .writer()
             .status()
             .is_some_and(|status| is_without_contact(&status))
     }
@@ -173,7 +161,7 @@ impl Reachability {
     /// Checks whether the node is reachable and notifies its jobs of any change. If it has just been lost, returns
     /// when it was last heard.
     fn update(&self, is_catching_up: bool) -> Result<Option<Instant>, SessionError> {
-        let Some(status) = self.writer.status() else {
+        let Some(status) = self.link.writer().status() else {
             return Ok(None);
         };
         let is_lost = is_without_contact(&status);
@@ -185,7 +173,7 @@ impl Reachability {
         // The first report of an outage names the cause anyway.
         if !self.has_asked.swap(status.needs_login, Ordering::Relaxed) && status.needs_login && self.is_lost()
         {
-            let text = format!("node {}: no contact{}", self.name, cause(&status));
+            let text = format!("node {}: no contact{}", self.link.name(), cause(&status));
             self.journal.record(Kind::Link, Pid::NONE, text.clone());
             self.notify_jobs(|_| ToDeputy::Outage(text.clone()))?;
             self.notify_jobs(|_| ToDeputy::TerminalNotice(text.clone()))?;
@@ -201,7 +189,7 @@ impl Reachability {
         if !is_lost {
             let text = format!(
                 "node {}: in contact again after {}",
-                self.name,
+                self.link.name(),
                 format_duration(away)
             );
             self.journal.record(Kind::Link, Pid::NONE, text.clone());
@@ -214,7 +202,7 @@ impl Reachability {
         }
 
         let heard = now.checked_sub(status.silent).unwrap_or(now);
-        let text = format!("node {}: no contact{}", self.name, cause(&status));
+        let text = format!("node {}: no contact{}", self.link.name(), cause(&status));
         self.journal.record(Kind::Link, Pid::NONE, text);
         self.notify_jobs(|job| ToDeputy::TerminalNotice(self.unreachable_message(&status, job)))?;
         Ok(Some(heard))
@@ -230,7 +218,7 @@ impl Reachability {
             lines
                 .iter()
                 .flatten()
-                .map(|line| format!("node {}: reconnecting: {line}", self.name)),
+                .map(|line| format!("node {}: reconnecting: {line}", self.link.name())),
         );
         let shown = std::mem::replace(&mut *self.shown_prompt.lock(), texts.clone());
 
@@ -252,7 +240,7 @@ impl Reachability {
     }
 
     fn unreachable_message(&self, status: &Status, job: Pid) -> String {
-        let (name, seconds, cause) = (&self.name, status.silent.as_secs(), cause(status));
+        let (name, seconds, cause) = (self.link.name(), status.silent.as_secs(), cause(status));
         let when = if status.needs_login {
             "once you have logged in"
         } else {
@@ -268,7 +256,8 @@ impl Reachability {
     /// Notifies a newly started job if its node is currently unreachable.
     pub(crate) fn notify_if_unreachable(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         match self
-            .writer
+            .link
+            .writer()
             .status()
             .filter(|status| self.is_lost() && is_without_contact(status))
         {
@@ -278,12 +267,12 @@ impl Reachability {
                     true => ToDeputy::Outage(text),
                     false => ToDeputy::TerminalNotice(text),
                 };
-                self.channels.tell(deputy, &message)?;
+                self.guests.channels().tell(deputy, &message)?;
 
                 let prompt = self.shown_prompt.lock().clone();
                 prompt
                     .into_iter()
-                    .try_for_each(|text| self.channels.tell(deputy, &ToDeputy::Outage(text)))
+                    .try_for_each(|text| self.guests.channels().tell(deputy, &ToDeputy::Outage(text)))
             }
             None => Ok(()),
         }
@@ -293,14 +282,15 @@ impl Reachability {
     /// prints the message. Skips jobs that would restart on another machine, since they print their own message.
     fn notify_jobs(&self, message: impl Fn(Pid) -> ToDeputy) -> Result<(), SessionError> {
         let waits =
-            |job: &Job| self.is_waking() && job.supervisor.is_none() || !self.recovery.is_recoverable(job);
+            |job: &Job| self.is_waking() && job.supervisor.is_none() || !self.guests.is_recoverable(job);
         for deputy in self
-            .deputies
+            .guests
+            .deputies()
             .all()
             .iter()
             .filter(|deputy| deputy.pid == deputy.job && waits(&deputy.job_record))
         {
-            self.channels.tell(deputy, &message(deputy.job))?;
+            self.guests.channels().tell(deputy, &message(deputy.job))?;
         }
         Ok(())
     }
@@ -315,90 +305,113 @@ fn is_up(link: &Writer) -> bool {
         .is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
 }
 
-/// Updates the node's reachability. At the start of an outage, acts on the signals that may not have arrived.
-pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
-    session.contact.show_prompt()?;
-    let Some(heard) = session.contact.update(session.spool.is_arriving())? else {
-        return Ok(());
-    };
-
-    let signals = std::mem::take(&mut *session.contact.signals.lock());
-    for (sent, deputy, signal) in signals {
-        if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
-            act_on_signal(session, &deputy, signal)?;
-        }
-    }
-    Ok(())
-}
-
 /// Formats the cause of an outage, if it is known, for the end of a sentence.
 fn cause(status: &Status) -> String {
     let cause = status.cause.as_deref().map(afield_link::wire::presentable);
     cause.map(|cause| format!(" ({cause})")).unwrap_or_default()
 }
 
-/// Handles a terminating or stopping signal at home if the guest's node is unreachable. The signal's default
-/// action is then applied to the deputy. Returns `false` if the caller must forward the signal to the guest
-/// instead.
-pub(crate) fn handle_signal_if_unreachable(
-    session: &Session,
-    deputy: &Arc<DeputyEntry>,
-    signal: i32,
-) -> Result<bool, SessionError> {
-    // The deputy ignores the signals that were ignored when its job started.
-    let ignored = || afield_linux::proc::Status::of(deputy.pid).ok()?.mask("SigIgn");
-    if !JOB_CONTROL_SIGNALS.contains(&signal)
-        || ignored().is_some_and(|set| set & afield_home_sys::signals::only(signal) != 0)
-    {
-        return Ok(false);
-    }
-
-    if session.contact.is_lost() {
-        // The last check may be a second old, and a guest that is reachable again handles its own
-        // signals.
-        check(session)?;
-    }
-    if session.contact.is_lost() {
-        act_on_signal(session, deputy, signal)?;
-        return Ok(true);
-    }
-
-    // The guest gets the signal at once, but its response is queued behind the spooled writes.
-    if signal == libc::SIGINT && session.spool.is_arriving() {
-        if !session.contact.interrupted.lock().insert(deputy.pid) {
-            act_on_signal(session, deputy, signal)?;
-            return Ok(true);
-        }
-        // A terminal signals a whole process group.
-        if deputy.pid == deputy.job || afield_home_sys::process::group(deputy.pid) == deputy.pid.to_rustix() {
-            let text = "writes from the outage are still arriving; another Ctrl-C ends the job without them";
-            session.notices.on_terminal(deputy, text.to_owned())?;
-        }
-    }
-
-    let mut signals = session.contact.signals.lock();
-    let now = Instant::now();
-    signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
-    if signals.len() < SIGNALS_MAX {
-        signals.push_back((now, Arc::downgrade(deputy), signal));
-    }
-    Ok(false)
-}
-
-/// Applies a signal's default action (terminate or stop) to a deputy.
-fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
-    if signal != libc::SIGTSTP {
-        deputy.status.lock().sent.fatal_signal.get_or_insert(signal);
-        // The guest is killed when the node learns of the deputy's exit.
-        return session.channels.tell(deputy, &ToDeputy::Exit { status: signal });
-    }
-
-    session.life_cycle().stop(deputy, signal as u32, true)
-}
-
 /// The signals with which users terminate or stop jobs. `SIGHUP` waits for the node, because home cannot tell whether
 /// the guest has run `nohup`.
 const JOB_CONTROL_SIGNALS: [i32; 4] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGTSTP];
+
+impl Outages {
+    /// Formats the message that tells users that this node is gone, and `why`.
+    pub fn gone(&self, why: &str) -> String {
+        format!(
+            "node {} is gone: {why}{}",
+            self.link.name(),
+            self.contact.overslept(self.link.welcome()).unwrap_or_default()
+        )
+    }
+
+    /// Returns a message for the user that explains why the connection to the node ended.
+    pub fn close_message(&self) -> String {
+        let why = self.guests.ending().reason().cloned().map(|reason| reason.why);
+        self.gone(&why.unwrap_or_default())
+    }
+
+    /// Updates the node's reachability. At the start of an outage, acts on the signals that may not have arrived.
+    pub(crate) fn check_contact(&self) -> Result<(), SessionError> {
+        self.contact.show_prompt()?;
+        let Some(heard) = self.contact.update(self.is_catching_up())? else {
+            return Ok(());
+        };
+
+        let signals = std::mem::take(&mut *self.contact.signals.lock());
+        for (sent, deputy, signal) in signals {
+            if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
+                self.act_on_signal(&deputy, signal)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a terminating or stopping signal at home if the guest's node is unreachable. The signal's default
+    /// action is then applied to the deputy. Returns `false` if the caller must forward the signal to the guest
+    /// instead.
+    pub(crate) fn handle_signal_if_unreachable(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        signal: i32,
+    ) -> Result<bool, SessionError> {
+        // The deputy ignores the signals that were ignored when its job started.
+        let ignored = || afield_linux::proc::Status::of(deputy.pid).ok()?.mask("SigIgn");
+        if !JOB_CONTROL_SIGNALS.contains(&signal)
+            || ignored().is_some_and(|set| set & afield_home_sys::signals::only(signal) != 0)
+        {
+            return Ok(false);
+        }
+
+        if self.contact.is_lost() {
+            // The last check may be a second old, and a guest that is reachable again handles its own
+            // signals.
+            self.check_contact()?;
+        }
+        if self.contact.is_lost() {
+            self.act_on_signal(deputy, signal)?;
+            return Ok(true);
+        }
+
+        // The guest gets the signal at once, but its response is queued behind the spooled writes.
+        if signal == libc::SIGINT && self.is_catching_up() {
+            if !self.contact.interrupted.lock().insert(deputy.pid) {
+                self.act_on_signal(deputy, signal)?;
+                return Ok(true);
+            }
+            // A terminal signals a whole process group.
+            if deputy.pid == deputy.job
+                || afield_home_sys::process::group(deputy.pid) == deputy.pid.to_rustix()
+            {
+                let text =
+                    "writes from the outage are still arriving; another Ctrl-C ends the job without them";
+                self.guests.notices().on_terminal(deputy, text.to_owned())?;
+            }
+        }
+
+        let mut signals = self.contact.signals.lock();
+        let now = Instant::now();
+        signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
+        if signals.len() < SIGNALS_MAX {
+            signals.push_back((now, Arc::downgrade(deputy), signal));
+        }
+        Ok(false)
+    }
+
+    /// Applies a signal's default action (terminate or stop) to a deputy.
+    fn act_on_signal(&self, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
+        if signal != libc::SIGTSTP {
+            deputy.status.lock().sent.fatal_signal.get_or_insert(signal);
+            // The guest is killed when the node learns of the deputy's exit.
+            return self
+                .guests
+                .channels()
+                .tell(deputy, &ToDeputy::Exit { status: signal });
+        }
+
+        self.guests.life_cycle().stop(deputy, signal as u32, true)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -7,9 +7,9 @@ use afield_linux::Pid;
 use afield_proto::reports::Explained;
 use afield_sync::Mutex;
 
+use super::Reports;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
-use crate::session::Session;
 use crate::stats::now_ms;
 
 /// Maximum number of finished jobs whose statistics are retained.
@@ -67,50 +67,52 @@ impl EndedJobs {
     }
 }
 
-/// Returns the round-trip statistics of process `pid` and its job. Returns `None` if `session`, a connection
-/// to one node, has no record of `pid`.
-pub(crate) fn in_session(session: &Session, pid: Pid) -> Option<Explained> {
-    let link = session.writer.status();
-    // No deputy is removed while the table is locked, so each is counted exactly once.
-    let deputies = session.deputies.lock();
-    let entry = deputies.get(pid);
-    let same_job = |job: Pid| deputies.iter().filter(move |other| other.job == job);
-    let member = entry.or_else(|| same_job(pid).next());
-    let (job, ended_ms) = match member {
-        Some(member) => (Arc::clone(&member.job_record), None),
-        None => {
-            let (job, ended_ms) = session.ended_jobs.find(pid)?;
-            (job, Some(ended_ms))
+impl Reports {
+    /// Returns the round-trip statistics of process `pid` and its job. Returns `None` if this session has no
+    /// record of `pid`.
+    pub(crate) fn explain(&self, pid: Pid) -> Option<Explained> {
+        let link = self.link.writer().status();
+        // No deputy is removed while the table is locked, so each is counted exactly once.
+        let deputies = self.guests.deputies().lock();
+        let entry = deputies.get(pid);
+        let same_job = |job: Pid| deputies.iter().filter(move |other| other.job == job);
+        let member = entry.or_else(|| same_job(pid).next());
+        let (job, ended_ms) = match member {
+            Some(member) => (Arc::clone(&member.job_record), None),
+            None => {
+                let (job, ended_ms) = self.ended_jobs.find(pid)?;
+                (job, Some(ended_ms))
+            }
+        };
+
+        let left = job.exited.lock();
+        let mut all = left.tally.clone();
+        let mut processes = left.processes;
+        for other in same_job(job.pid) {
+            all.merge(&other.tally.lock());
+            processes += u32::from(!other.phase().is_hidden());
         }
-    };
 
-    let left = job.exited.lock();
-    let mut all = left.tally.clone();
-    let mut processes = left.processes;
-    for other in same_job(job.pid) {
-        all.merge(&other.tally.lock());
-        processes += u32::from(!other.phase().is_hidden());
+        Some(Explained {
+            pid,
+            job: job.pid,
+            command: entry.map_or_else(|| left.command.clone(), |entry| entry.command()),
+            node: self.link.name().to_owned(),
+            exited_cpu: left.cpu,
+            pinned: self.export.device_obstacle(),
+            job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
+            ended: ended_ms.is_some(),
+            processes,
+            round_trip: link
+                .and_then(|status| status.round_trip)
+                .map(|(smoothed, _)| smoothed),
+            moves: entry.map_or_else(
+                || left.moves.clone(),
+                |entry| entry.status.lock().mobility.history.clone(),
+            ),
+            own: entry.map(|entry| entry.tally.lock().lines()),
+            all: all.lines(),
+            paths: job.paths.lock().clone(),
+        })
     }
-
-    Some(Explained {
-        pid,
-        job: job.pid,
-        command: entry.map_or_else(|| left.command.clone(), |entry| entry.command()),
-        node: session.name.clone(),
-        exited_cpu: left.cpu,
-        pinned: session.device_obstacle(),
-        job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
-        ended: ended_ms.is_some(),
-        processes,
-        round_trip: link
-            .and_then(|status| status.round_trip)
-            .map(|(smoothed, _)| smoothed),
-        moves: entry.map_or_else(
-            || left.moves.clone(),
-            |entry| entry.status.lock().mobility.history.clone(),
-        ),
-        own: entry.map(|entry| entry.tally.lock().lines()),
-        all: all.lines(),
-        paths: job.paths.lock().clone(),
-    })
 }

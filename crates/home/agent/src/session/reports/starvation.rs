@@ -4,31 +4,34 @@ use afield_linux::Pid;
 use afield_proto::messages::ToSupervisor;
 use afield_proto::place::{Place, is_ssh};
 
-use crate::session::{Session, SessionError};
+use super::Reports;
+use crate::session::error::SessionError;
 
-/// Handles a node's report that guest `pid` gets no CPU time. Each job is notified once for each node.
-pub(crate) fn report(session: &Session, pid: Pid) -> Result<(), SessionError> {
-    let Some(guest) = session.deputy(pid) else {
-        return Ok(());
-    };
-    let name = &session.name;
-    let text = format!(
-        "node {name} is busy, and this job gets only its idle time; to let new jobs compete for its CPUs, {}",
-        remedy(name, session.peers.place_of(session.number).as_ref())
-    );
+impl Reports {
+    /// Handles a node's report that guest `pid` gets no CPU time. Each job is notified once for each node.
+    pub(crate) fn report_starvation(&self, pid: Pid) -> Result<(), SessionError> {
+        let Some(guest) = self.guests.deputy(pid) else {
+            return Ok(());
+        };
+        let name = self.link.name();
+        let text = format!(
+            "node {name} is busy, and this job gets only its idle time; to let new jobs compete for its CPUs, {}",
+            remedy(name, self.guests.peers().place_of(self.link.number()).as_ref())
+        );
 
-    // The programs of a spread job have a job record each, and their standard error may be parsed.
-    match &guest.job_record.supervisor {
-        Some(supervisor) => {
-            if supervisor.notices.lock().admit_text(&text) {
-                supervisor.send(&ToSupervisor::Notice(text));
+        // The programs of a spread job have a job record each, and their standard error may be parsed.
+        match &guest.job_record.supervisor {
+            Some(supervisor) => {
+                if supervisor.notices.lock().admit_text(&text) {
+                    supervisor.send(&ToSupervisor::Notice(text));
+                }
+                Ok(())
             }
-            Ok(())
+            None => self.guests.notices().notice_once(
+                pid,
+                format!("{text}; `afield move --job {} home` moves this one", guest.job),
+            ),
         }
-        None => session.notices.notice_once(
-            pid,
-            format!("{text}; `afield move --job {} home` moves this one", guest.job),
-        ),
     }
 }
 

@@ -13,8 +13,9 @@ use afield_sync::Mutex;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use tracing::debug;
 
+use super::Writes;
 use super::syncing::{self, Location, Syncer, Written};
-use crate::session::{Session, SessionError};
+use crate::session::error::SessionError;
 
 /// Maximum number of inodes with a loss. A node asks for receipts long before it has written to as many files.
 const FILES_MAX: usize = 1 << 16;
@@ -51,119 +52,124 @@ impl Receipts {
     }
 }
 
-fn name(session: &Session, handle: u64, find: impl FnOnce() -> Option<Location>) {
-    let receipts = &session.receipts;
-    let is_new = receipts.keeps_writes && !receipts.handles.lock().contains_key(&handle);
-    let Some(location) = is_new.then(find).flatten() else {
-        return;
-    };
-    let path = location.path.as_os_str().as_bytes().to_vec();
+impl Writes {
+    /// Answers a request for receipts. Call before handling the node's next frame.
+    pub(crate) fn issue_receipts(
+        &self,
+        targets: &[Target],
+        answer: Answer<Vec<Receipt>>,
+    ) -> Result<(), SessionError> {
+        if targets.len() > TARGETS_MAX {
+            return Err(SessionError::Violation(format!(
+                "a request for {} receipts",
+                targets.len()
+            )));
+        }
+        let receipts = targets.iter().map(|target| match *target {
+            Target::Inode(inode) => self.receipt_of_inode(inode),
+            Target::File(handle) => self.guests.streams().receipt(handle, true),
+            Target::Stream(handle) => self.guests.streams().receipt(handle, false),
+        });
+        let Some(syncer) = &self.receipts.syncer else {
+            return syncing::answer(answer, receipts);
+        };
 
-    let mut handles = receipts.handles.lock();
-    if handles.len() >= HANDLES_MAX {
-        handles.pop_first();
+        let with_file = |(receipt, target): (Receipt, &Target)| {
+            let file = match *target {
+                Target::Stream(_) => None,
+                Target::Inode(inode) => Some(Written::Inode(inode)),
+                Target::File(handle) => Some(Written::Handle(self.locate(handle, &receipt.path))),
+            };
+            (receipt, file)
+        };
+        syncer.queue(answer, receipts.zip(targets).map(with_file).collect())
     }
-    handles.insert(handle, location);
-    drop(handles);
-    session.end_on_error(session.writer.holding(|| session.node.name_file(handle, path)));
-}
 
-pub(crate) fn note_inherited(session: &Session, spawn: &Spawn) {
-    for descriptor in &spawn.descriptors {
-        if let Inherited::Handle {
-            handle,
-            flags,
-            stream: false,
-            ..
-        } = descriptor.object
-            && flags & libc::O_ACCMODE as u32 != 0
-        {
-            name(session, handle, || {
-                let entry = format!("{}/fd/{}", spawn.pid, descriptor.number);
-                let file = afield_linux::proc::open(&entry, OFlags::PATH);
-                Location::of(file.inspect_err(|error| debug!("{entry}: {error}")).ok()?)
-            });
+    pub(crate) fn note_inherited(&self, spawn: &Spawn) {
+        for descriptor in &spawn.descriptors {
+            if let Inherited::Handle {
+                handle,
+                flags,
+                stream: false,
+                ..
+            } = descriptor.object
+                && flags & libc::O_ACCMODE as u32 != 0
+            {
+                self.name_file(handle, || {
+                    let entry = format!("{}/fd/{}", spawn.pid, descriptor.number);
+                    let file = afield_linux::proc::open(&entry, OFlags::PATH);
+                    Location::of(file.inspect_err(|error| debug!("{entry}: {error}")).ok()?)
+                });
+            }
         }
     }
-}
 
-/// Records what `handle` refers to, if that is a regular file.
-pub(crate) fn note_file(session: &Session, handle: u64, file: &OwnedFd) {
-    name(session, handle, || Location::of(file).filter(|it| it.is_stored));
-}
-
-pub(crate) fn note_reopened(session: &Session, old: u64, new: u64) {
-    name(session, new, || {
-        session.receipts.handles.lock().get(&old).cloned()
-    });
-}
-
-fn of_inode(session: &Session, inode: u64) -> Receipt {
-    let mut receipt = Receipt {
-        pending_bytes: session.spool.executing_bytes(inode),
-        has_loss: session.receipts.failed.lock().remove(&inode),
-        ..Receipt::default()
-    };
-    if let Some(file) = session.files.tree.cached_path_descriptor(inode) {
-        receipt.path = shown_path(file.as_fd()).into_os_string().into_encoded_bytes();
-        let status = statx(
-            &file,
-            "",
-            AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
-            StatxFlags::SIZE,
-        );
-        receipt.end = status.ok().map(|status| status.stx_size);
-    } else if receipt.has_loss {
-        receipt.path = session
-            .files
-            .tree
-            .shown_path(inode, None)
-            .into_os_string()
-            .into_encoded_bytes();
+    /// Records what `handle` refers to, if that is a regular file.
+    pub(crate) fn note_file(&self, handle: u64, file: &OwnedFd) {
+        self.name_file(handle, || Location::of(file).filter(|it| it.is_stored));
     }
-    receipt
-}
 
-/// Answers a request for receipts. Call before handling the node's next frame.
-pub(crate) fn issue(
-    session: &Session,
-    targets: &[Target],
-    answer: Answer<Vec<Receipt>>,
-) -> Result<(), SessionError> {
-    if targets.len() > TARGETS_MAX {
-        return Err(SessionError::Violation(format!(
-            "a request for {} receipts",
-            targets.len()
-        )));
+    pub(crate) fn note_reopened(&self, old: u64, new: u64) {
+        self.name_file(new, || self.receipts.handles.lock().get(&old).cloned());
     }
-    let receipts = targets.iter().map(|target| match *target {
-        Target::Inode(inode) => of_inode(session, inode),
-        Target::File(handle) => session.streams.receipt(handle, true),
-        Target::Stream(handle) => session.streams.receipt(handle, false),
-    });
-    let Some(syncer) = &session.receipts.syncer else {
-        return syncing::answer(answer, receipts);
-    };
 
-    let with_file = |(receipt, target): (Receipt, &Target)| {
-        let file = match *target {
-            Target::Stream(_) => None,
-            Target::Inode(inode) => Some(Written::Inode(inode)),
-            Target::File(handle) => Some(Written::Handle(locate(session, handle, &receipt.path))),
+    fn name_file(&self, handle: u64, find: impl FnOnce() -> Option<Location>) {
+        let receipts = &self.receipts;
+        let is_new = receipts.keeps_writes && !receipts.handles.lock().contains_key(&handle);
+        let Some(location) = is_new.then(find).flatten() else {
+            return;
         };
-        (receipt, file)
-    };
-    syncer.queue(answer, receipts.zip(targets).map(with_file).collect())
-}
+        let path = location.path.as_os_str().as_bytes().to_vec();
 
-/// `path` is the file's current one, or empty.
-fn locate(session: &Session, handle: u64, path: &[u8]) -> Location {
-    let (mut handles, mut unknown) = (session.receipts.handles.lock(), Location::unknown());
-    let location = handles.get_mut(&handle).unwrap_or(&mut unknown);
-    if !path.is_empty() {
-        location.path = OsStr::from_bytes(path).into();
-        // `/proc` marks the path of a removed file.
-        location.is_stored &= !path.ends_with(b" (deleted)") || location.path.exists();
+        let mut handles = receipts.handles.lock();
+        if handles.len() >= HANDLES_MAX {
+            handles.pop_first();
+        }
+        handles.insert(handle, location);
+        drop(handles);
+        self.guests.end_on_error(
+            self.link
+                .writer()
+                .holding(|| self.link.node().name_file(handle, path)),
+        );
     }
-    location.clone()
+
+    fn receipt_of_inode(&self, inode: u64) -> Receipt {
+        let mut receipt = Receipt {
+            pending_bytes: self.spool.executing_bytes(inode),
+            has_loss: self.receipts.failed.lock().remove(&inode),
+            ..Receipt::default()
+        };
+        if let Some(file) = self.export.files().tree.cached_path_descriptor(inode) {
+            receipt.path = shown_path(file.as_fd()).into_os_string().into_encoded_bytes();
+            let status = statx(
+                &file,
+                "",
+                AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+                StatxFlags::SIZE,
+            );
+            receipt.end = status.ok().map(|status| status.stx_size);
+        } else if receipt.has_loss {
+            receipt.path = self
+                .export
+                .files()
+                .tree
+                .shown_path(inode, None)
+                .into_os_string()
+                .into_encoded_bytes();
+        }
+        receipt
+    }
+
+    /// `path` is the file's current one, or empty.
+    fn locate(&self, handle: u64, path: &[u8]) -> Location {
+        let (mut handles, mut unknown) = (self.receipts.handles.lock(), Location::unknown());
+        let location = handles.get_mut(&handle).unwrap_or(&mut unknown);
+        if !path.is_empty() {
+            location.path = OsStr::from_bytes(path).into();
+            // `/proc` marks the path of a removed file.
+            location.is_stored &= !path.ends_with(b" (deleted)") || location.path.exists();
+        }
+        location.clone()
+    }
 }

@@ -4,34 +4,24 @@
 //! outage. Home may have executed any part of these, so it completes each before it handles the next frame.
 
 use std::collections::HashMap;
-use std::ffi::CString;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader, WriteReply, WriteRequest, write_flag};
-use afield_coordination::events::Kind;
 use afield_file_service::files::status_reply;
-use afield_link::outage::{WaitingCall, format_duration, uptime};
-use afield_link::wire::{HandleHeader, presentable};
+use afield_link::wire::HandleHeader;
 use afield_linux::Errno;
-use afield_proto::messages::ToDeputy;
 use afield_sync::Mutex;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::Writes;
 use super::failed_writes::{FailedWrites, Failure, Fate};
-use super::lost_writes;
-use crate::process::refusals::call_name;
-use crate::session::outages::reachability::LONG_SILENCE;
-use crate::session::{Session, SessionError, requests};
+use crate::session::error::SessionError;
 
 /// The interval at which an interrupted write is checked for completion.
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Spool {
-    /// The [`uptime`] at the start of the session.
-    began: Duration,
-    is_arriving: AtomicBool,
     /// The inode and size of the synchronous writes to files that are being executed, by ID.
     executing: Mutex<HashMap<u64, (u64, u32)>>,
     failed: Mutex<FailedWrites>,
@@ -44,24 +34,6 @@ fn parse_write(request: &[u8]) -> Option<(RequestHeader, WriteRequest, &[u8])> {
 }
 
 impl Spool {
-    pub(crate) fn new() -> Self {
-        Self {
-            began: uptime(),
-            is_arriving: AtomicBool::new(false),
-            executing: Mutex::default(),
-            failed: Mutex::default(),
-        }
-    }
-
-    /// Returns whether home is catching up with the node.
-    pub(crate) fn is_arriving(&self) -> bool {
-        self.is_arriving.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_arriving(&self, is_arriving: bool) {
-        self.is_arriving.store(is_arriving, Ordering::Release);
-    }
-
     /// Records that a FUSE request is about to run concurrently with later ones.
     pub(crate) fn begin(&self, request: &[u8]) {
         if let Some((header, write, _)) = parse_write(request) {
@@ -112,90 +84,55 @@ impl Spool {
     }
 }
 
-/// If `request` says that the node has [answered](write_flag::ANSWERED) a write to a file, waits for that write, and
-/// treats its failure like that of an asynchronous one.
-pub(crate) fn settle_answered(session: &Session, request: &[u8]) -> Result<(), SessionError> {
-    let (header, unique) = match parse_write(request) {
-        Some((header, write, _)) if write.write_flags & write_flag::ANSWERED != 0 => {
-            (header, write.lock_owner)
+impl Writes {
+    /// If `request` says that the node has [answered](write_flag::ANSWERED) a write to a file, waits for that write, and
+    /// treats its failure like that of an asynchronous one.
+    pub(crate) fn settle_answered(&self, request: &[u8]) -> Result<(), SessionError> {
+        let (header, unique) = match parse_write(request) {
+            Some((header, write, _)) if write.write_flags & write_flag::ANSWERED != 0 => {
+                (header, write.lock_owner)
+            }
+            _ => return Ok(()),
+        };
+        while self.spool.executing.lock().contains_key(&unique) && !self.guests.is_over() {
+            std::thread::sleep(POLL_PERIOD);
         }
-        _ => return Ok(()),
-    };
-    while session.spool.executing.lock().contains_key(&unique) && !session.is_over() {
-        std::thread::sleep(POLL_PERIOD);
-    }
 
-    let fate = session.spool.failed.lock().fate(header.inode, unique);
-    match fate {
-        Fate::Written => Ok(()),
-        Fate::Failed(failure) => {
-            lost_writes::check_file(session, &failure.rest, &status_reply(unique, failure.errno))
-        }
-        Fate::Unknown(errno) => {
-            let path = session.files.tree.shown_path(header.inode, None);
-            let text = format!("a write to {path:?} may be among many that have failed with {errno:?}");
-            session.receipts.note_loss(header.inode);
-            lost_writes::end_job(session, header.pid, &text);
-            Ok(())
+        let fate = self.spool.failed.lock().fate(header.inode, unique);
+        match fate {
+            Fate::Written => Ok(()),
+            Fate::Failed(failure) => self.check_file(&failure.rest, &status_reply(unique, failure.errno)),
+            Fate::Unknown(errno) => {
+                let path = self.export.files().tree.shown_path(header.inode, None);
+                let text = format!("a write to {path:?} may be among many that have failed with {errno:?}");
+                self.receipts.note_loss(header.inode);
+                self.end_job(header.pid, &text);
+                Ok(())
+            }
         }
     }
-}
 
-/// Ends the write that an `Append` [repeats](afield_link::wire::Variant::Repeated), and returns the part of `data` that
-/// remains to be written.
-pub(crate) fn settle_repeated<'a>(
-    session: &Session,
-    header: &HandleHeader,
-    data: &'a [u8],
-) -> Result<&'a [u8], SessionError> {
-    let id = header.offset.get() as u64;
-    requests::cancel(session, id)?;
-    session.channels.send_queued();
+    /// Ends the write that an `Append` [repeats](afield_link::wire::Variant::Repeated), and returns the part of `data` that
+    /// remains to be written.
+    pub(crate) fn settle_repeated<'a>(
+        &self,
+        header: &HandleHeader,
+        data: &'a [u8],
+    ) -> Result<&'a [u8], SessionError> {
+        let id = header.offset.get() as u64;
+        self.guests.cancel(id)?;
+        self.guests.channels().send_queued();
 
-    loop {
-        if let Some(rest) = session.streams.unwritten(header.handle.get(), id, data) {
-            return Ok(rest);
+        loop {
+            if let Some(rest) = self.guests.streams().unwritten(header.handle.get(), id, data) {
+                return Ok(rest);
+            }
+            // A write that is killed may be incomplete.
+            if self.guests.is_over() || self.guests.deputy(header.pid.get()).is_none() {
+                self.guests.streams().refuse(header.handle.get(), data.len());
+                return Ok(&[]);
+            }
+            std::thread::sleep(POLL_PERIOD);
         }
-        // A write that is killed may be incomplete.
-        if session.is_over() || session.deputy(header.pid.get()).is_none() {
-            session.streams.refuse(header.handle.get(), data.len());
-            return Ok(&[]);
-        }
-        std::thread::sleep(POLL_PERIOD);
     }
-}
-
-/// Tells the user which call has held a job up during an outage.
-pub(crate) fn report_wait(session: &Session, call: &WaitingCall) -> Result<(), SessionError> {
-    let Some(deputy) = session.deputy(call.pid) else {
-        return Ok(());
-    };
-
-    let mut what = call.number.map_or_else(|| "a page fault".to_owned(), call_name);
-    let is_blocked_write = call.is_spool_full && what.contains("write");
-    if let Some((inode, name)) = &call.file {
-        let name = CString::new(&name[..]).ok().filter(|name| !name.is_empty());
-        let path = session.files.tree.shown_path(*inode, name.as_deref());
-        what += &format!(" on {}", presentable(&path.to_string_lossy()));
-    }
-    if is_blocked_write {
-        what += ", because the node's spool was full";
-    }
-
-    let waited = uptime()
-        .saturating_sub(session.spool.began)
-        .saturating_sub(call.since);
-    let program = presentable(deputy.command().split(' ').next().unwrap_or_default());
-    let text = format!(
-        "{program} ({}) waited {} for home in {what}",
-        call.pid,
-        format_duration(waited)
-    );
-    session.journal.record(Kind::Link, call.pid, text.clone());
-
-    if let Some(first) = session.deputy(deputy.job).filter(|_| waited >= LONG_SILENCE) {
-        session.channels.tell(&first, &ToDeputy::Outage(text.clone()))?;
-        session.notices.on_terminal(&first, text)?;
-    }
-    Ok(())
 }

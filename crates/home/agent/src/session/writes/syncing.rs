@@ -30,7 +30,8 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, fsync, makedev, op
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
-use crate::session::SessionError;
+use crate::session::error::SessionError;
+use crate::session::guests::ending::Flush;
 
 /// Maximum number of requests that wait for the disk. Any further one stops the session's reader, and so its writers.
 const WAITING_MAX: usize = 32;
@@ -169,15 +170,6 @@ impl Syncer {
         self.requests
             .send(Request::Receipts(answer, receipts))
             .map_err(|_| SessionError::Stopped)
-    }
-
-    /// Sends the queued receipts, unless the disk is slow.
-    pub fn flush(&self) {
-        let (running, done) = channel();
-        if self.requests.try_send(Request::Flush(running)).is_ok() {
-            let result = done.recv_timeout(FLUSH_TIME_MAX);
-            debug!(?result, "waited for the last receipts");
-        }
     }
 
     /// Call before a FUSE request is executed.
@@ -394,5 +386,16 @@ impl Worker {
                 }
             }
         })
+    }
+}
+
+impl Flush for Syncer {
+    /// Sends the queued receipts, unless the disk is slow.
+    fn flush(&self) {
+        let (running, done) = channel();
+        if self.requests.try_send(Request::Flush(running)).is_ok() {
+            let result = done.recv_timeout(FLUSH_TIME_MAX);
+            debug!(?result, "waited for the last receipts");
+        }
     }
 }

@@ -24,6 +24,7 @@ use afield_linux::kcmp::{is_watched, same_open_file};
 use afield_linux::owner::{self, Owner};
 use afield_linux::proc::{self, FdInfo, FileClass, Holders};
 use afield_linux::{Pid, pidfd};
+use holders::Others;
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use rustix::net::AddressFamily;
@@ -32,7 +33,6 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use crate::migration::MoveError;
 use crate::migration::removed::leads_to;
 use crate::session::Session;
-use holders::Others;
 
 /// `statfs` magic numbers of mqueue and secretmem. Their regular files need more than `read` and `write`, so
 /// a process with one open cannot migrate.
@@ -149,7 +149,7 @@ impl Open {
 
         // A fork rarely uses what it has inherited. If it does, it must be able to come home.
         let may_return =
-            |target: &Session| target.confinement.view().is_plain() && target.device_obstacle().is_none();
+            |target: &Session| target.export.view().is_plain() && target.export.device_obstacle().is_none();
         let parent = proc::parent(pid).filter(|_| is_alone && target.is_some_and(may_return));
         let (mut ties, mut inherited) = (Vec::new(), Vec::new());
 

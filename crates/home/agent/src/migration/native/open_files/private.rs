@@ -33,7 +33,7 @@ pub(super) fn private_files(
     holders: &Others,
 ) -> std::io::Result<(Vec<Descriptor>, Vec<Offer>)> {
     let (mut descriptors, mut offers) = (Vec::new(), Vec::new());
-    if !target.confinement.view().is_plain()
+    if !target.export.view().is_plain()
         || undo::recorder_of(pid).is_some()
         || Rights::of(pid) != Rights::of(Pid::current())
         || entries.iter().any(|entry| entry.queued_count() > 0)
@@ -54,7 +54,7 @@ pub(super) fn private_files(
     }
 
     let is_private = |((device, inode), all): &((u64, u64), Vec<&Entry>)| {
-        target.files.tree.inode_shown(*device, *inode) == *inode
+        target.export.files().tree.inode_shown(*device, *inode) == *inode
             && !image
                 .files
                 .iter()
@@ -84,7 +84,13 @@ pub(super) fn private_files(
             };
             descriptors.push(Descriptor { number, object });
             if entry.has_flag(libc::O_ACCMODE) {
-                offers.push(target.files.open_files.offer(pid, entry.copy.try_clone()?)?);
+                offers.push(
+                    target
+                        .export
+                        .files()
+                        .open_files
+                        .offer(pid, entry.copy.try_clone()?)?,
+                );
             }
         }
     }

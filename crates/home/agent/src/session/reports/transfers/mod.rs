@@ -19,9 +19,9 @@ use zerocopy::FromBytes;
 
 use self::meter::Meter;
 use self::screen::Screen;
+use super::Reports;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
-use crate::session::Session;
 use crate::session::guests::deputy_table::DeputyTable;
 
 pub(crate) use self::meter::{Direction, PERIOD};
@@ -174,47 +174,49 @@ impl Transfers {
     }
 }
 
-/// Ends a period of all meters, and updates the terminals. Call every [`PERIOD`].
-pub(crate) fn tick(session: &Session) {
-    let (now, mut shown) = (Instant::now(), Vec::new());
-    let mut jobs = session.transfers.jobs.lock();
-    jobs.retain(|_, entry| entry.job.strong_count() > 0);
-    // The embedded node has no link to wait for.
-    if session.embedded_pid.is_none() {
-        jobs.values_mut().for_each(|entry| entry.meter.tick(now));
-    }
-
-    // Every job waits for the spool.
-    let spooled = jobs
-        .values()
-        .filter(|_| session.spool.is_arriving())
-        .filter_map(|entry| entry.meter.transfer());
-    let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
-    let prefix = if spooled.is_some() { "catching up, " } else { "" };
-    for (job, entry) in jobs.iter_mut() {
-        match (
-            &mut entry.screen,
-            entry.meter.transfer().or_else(|| spooled.clone()),
-        ) {
-            (Some(_), Some(transfer)) => shown.push((*job, transfer)),
-            (Some(screen), None) => screen.hide(),
-            (None, _) => {}
+impl Reports {
+    /// Ends a period of all meters, and updates the terminals. Call every [`PERIOD`].
+    pub(crate) fn tick_transfers(&self, is_catching_up: bool) {
+        let (now, mut shown) = (Instant::now(), Vec::new());
+        let mut jobs = self.transfers.jobs.lock();
+        jobs.retain(|_, entry| entry.job.strong_count() > 0);
+        // The embedded node has no link to wait for.
+        if self.link.embedded_pid().is_none() {
+            jobs.values_mut().for_each(|entry| entry.meter.tick(now));
         }
-    }
-    drop(jobs);
 
-    for (job, transfer) in shown {
-        let is_member = |pid| session.deputy(pid).is_some_and(|deputy| deputy.job == job);
-        let terminal = is_member(job)
-            .then(|| screen::foreground_terminal(job, is_member))
-            .flatten();
-        session.transfers.with_screen(job, |screen| match terminal {
-            Some(terminal) => screen.show(
-                terminal,
-                &format!("afield: node {}: {prefix}{transfer}", session.name),
-                now,
-            ),
-            None => screen.hide(),
-        });
+        // Every job waits for the spool.
+        let spooled = jobs
+            .values()
+            .filter(|_| is_catching_up)
+            .filter_map(|entry| entry.meter.transfer());
+        let spooled = spooled.max_by_key(|transfer| transfer.bytes_per_second);
+        let prefix = if spooled.is_some() { "catching up, " } else { "" };
+        for (job, entry) in jobs.iter_mut() {
+            match (
+                &mut entry.screen,
+                entry.meter.transfer().or_else(|| spooled.clone()),
+            ) {
+                (Some(_), Some(transfer)) => shown.push((*job, transfer)),
+                (Some(screen), None) => screen.hide(),
+                (None, _) => {}
+            }
+        }
+        drop(jobs);
+
+        for (job, transfer) in shown {
+            let is_member = |pid| self.guests.deputy(pid).is_some_and(|deputy| deputy.job == job);
+            let terminal = is_member(job)
+                .then(|| screen::foreground_terminal(job, is_member))
+                .flatten();
+            self.transfers.with_screen(job, |screen| match terminal {
+                Some(terminal) => screen.show(
+                    terminal,
+                    &format!("afield: node {}: {prefix}{transfer}", self.link.name()),
+                    now,
+                ),
+                None => screen.hide(),
+            });
+        }
     }
 }

@@ -1,0 +1,60 @@
+//! The interfaces through which the file service, the access rules and the lock service ask about a session.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use afield_file_service::files::Occupancy;
+use afield_linux::Pid;
+
+use super::Session;
+use super::export::confinement::Owner;
+
+impl Occupancy for Session {
+    fn has_guests(&self) -> bool {
+        self.guests.deputies().count() > 0
+    }
+
+    fn owns(&self, pid: Pid, directory: &dyn Fn() -> Option<PathBuf>) -> bool {
+        let deputy = self.guests.deputy(pid);
+        let holdings = deputy
+            .as_ref()
+            .filter(|deputy| !deputy.job_record.has_returned_trees.load(Ordering::SeqCst))
+            .and_then(|deputy| deputy.job_record.holdings.get());
+        let trees = holdings.map_or(&[][..], |holdings| &holdings.directories);
+        !trees.is_empty() && directory().is_some_and(|path| trees.iter().any(|tree| path.starts_with(tree)))
+    }
+}
+
+impl afield_hub::Session for Session {
+    fn has_guest(&self, pid: Pid) -> bool {
+        self.guests.deputy(pid).is_some()
+    }
+
+    fn is_down(&self) -> bool {
+        self.link_report()
+            .transport
+            .is_some_and(|transport| transport.down.is_some())
+            && !self.outages.contact().is_waking()
+    }
+
+    fn grant(&self, pid: Pid) {
+        // No fence covers the node's own files, network and devices.
+        if self.export.view().is_pinned() {
+            self.guests.end_on_error(self.link.node().leased(pid));
+        }
+    }
+
+    fn fence(&self, pid: Pid) {
+        self.deaths.fencing().lock_lost(pid);
+    }
+
+    fn unfence(&self, pid: Pid) {
+        self.deaths.fencing().lock_renewed(pid);
+    }
+}
+
+impl Owner for Session {
+    fn is_member(&self, pid: Pid) -> bool {
+        self.guests.deputy(pid).is_some()
+    }
+}

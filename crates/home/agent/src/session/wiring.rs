@@ -1,0 +1,172 @@
+//! Builds the parts of a session from the bottom up.
+
+use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
+
+use afield_dial::nodes::Connection;
+use afield_file_service::coherence::Coherence;
+use afield_file_service::files::FileService;
+use afield_file_service::files::prefetch::PrefetchBudget;
+use afield_hub::Journal;
+use afield_link::shared_reader::SharedReader;
+use afield_link::shortcuts::Shortcut;
+use afield_linux::Pid;
+use afield_proto::runtime::RuntimeDir;
+use afield_streams::table::Streams;
+
+use super::calls::Calls;
+use super::deaths::Deaths;
+use super::deaths::fencing::Fencing;
+use super::export::Export;
+use super::export::confinement::Confinement;
+use super::files::FileRequests;
+use super::guests::Guests;
+use super::guests::poller::Poller;
+use super::link::NodeLink;
+use super::outages::Outages;
+use super::peers::Peers;
+use super::piggyback::LinkPiggyback;
+use super::reports::Reports;
+use super::table::Sessions;
+use super::writes::Writes;
+use super::{Session, SessionError};
+
+/// What the agent gives to each of its sessions.
+pub(crate) struct Resources<'a> {
+    pub runtime: RuntimeDir,
+    /// Absent if nodes may cache nothing.
+    pub coherence: Option<&'a Arc<Coherence>>,
+    pub budget: PrefetchBudget,
+    pub journal: Arc<Journal>,
+    pub sessions: Weak<Sessions>,
+}
+
+impl Session {
+    /// Creates home's state for a new connection to a node. The handshake on `connection` must be complete.
+    pub(crate) fn new(
+        name: String,
+        connection: Connection,
+        embedded_pid: Option<Pid>,
+        confinement: Confinement,
+        resources: Resources<'_>,
+    ) -> Result<Self, SessionError> {
+        let Resources {
+            runtime,
+            coherence,
+            mut budget,
+            journal,
+            sessions,
+        } = resources;
+        let Connection {
+            reader,
+            writer,
+            welcome,
+            skew,
+            announced_mounts,
+        } = connection;
+        let link = Arc::new(NodeLink::new(name, embedded_pid, writer, welcome, skew)?);
+        let (poller, deputies) = (Poller::new()?, Arc::default());
+
+        // File contents travel in frames, whose buffers are worth reusing.
+        afield_linux::process::keep_freed_memory();
+        let fencing = Fencing::new(&deputies);
+        let chain = fencing.record(confinement.layers()?);
+        let service = FileService::new(Path::new("/"), coherence, chain, file_options(&link, &budget))?;
+        let export = Arc::new(Export::new(&link, service, confinement, announced_mounts));
+
+        // The node's disk is not encrypted.
+        let keeps_writes = link.welcome().outage.keeps_writes && export.view().encrypt.is_empty();
+        // A job could otherwise remove its source while the only copy is in the node's memory.
+        let writers_wait = export.changes_node() && !keeps_writes && embedded_pid.is_none();
+        if writers_wait {
+            let is_off = |it: &Shortcut| *it == Shortcut::WriteBehind || budget.disabled.contains(*it);
+            budget.disabled = Shortcut::ALL.iter().copied().filter(is_off).collect();
+        }
+        if keeps_writes {
+            link.node().keep_writes()?;
+        }
+        let streams = Streams::new()?.buffering_inherited(embedded_pid.is_none() && !writers_wait);
+        for source in streams.event_fds() {
+            poller.add_streams(source)?;
+        }
+
+        let guests = Arc::new(Guests::new(
+            &link,
+            &export,
+            deputies,
+            poller,
+            streams,
+            runtime,
+            Peers::new(&sessions),
+        ));
+        let reports = Arc::new(Reports::new(&link, &export, &guests, journal));
+        let outages = Arc::new(Outages::new(&link, &export, &guests, &reports));
+        let deaths = Arc::new(Deaths::new(
+            &link,
+            &export,
+            &guests,
+            &reports,
+            &outages,
+            fencing,
+            Peers::new(&sessions),
+        ));
+        let writes = Arc::new(Writes::new(
+            &link,
+            &export,
+            &guests,
+            &reports,
+            &deaths,
+            keeps_writes,
+        )?);
+        let files = Arc::new(FileRequests::new(
+            &link, &export, &guests, &reports, &deaths, &writes, budget,
+        ));
+        let calls = Arc::new(Calls::new(
+            &link, &export, &guests, &reports, &outages, &deaths, &writes, &files,
+        ));
+
+        let coherence = export.files().cache.coherence();
+        link.writer().set_piggyback(Arc::new(LinkPiggyback {
+            replies: Arc::clone(files.queued_replies()),
+            facts: Arc::clone(calls.facts()),
+            files: coherence.map(|it| it.piggyback()),
+            streams: Arc::clone(guests.streams()),
+        }));
+        if let Some(coherence) = coherence {
+            let teller = link.writer().clone();
+            // Errors surface on the next regular frame write.
+            coherence.set_notifier(move || drop(teller.try_flush_piggyback()));
+        }
+        if budget.disabled != Default::default() {
+            link.node().disable_shortcuts(budget.disabled)?;
+        }
+
+        Ok(Self {
+            link,
+            export,
+            guests,
+            reports,
+            outages,
+            deaths,
+            writes,
+            files,
+            calls,
+            turns: SharedReader::new(reader)?,
+            reader_count: AtomicUsize::new(0),
+        })
+    }
+}
+
+fn file_options(link: &NodeLink, budget: &PrefetchBudget) -> afield_file_service::files::Options {
+    // The embedded node's files are local, and its round trips are cheap.
+    let (welcome, is_remote) = (link.welcome(), link.embedded_pid().is_none());
+    afield_file_service::files::Options {
+        content_cache: welcome.caches_contents && is_remote,
+        is_cache_warm: welcome.is_cache_warm,
+        direct: welcome.direct.clone(),
+        node_page_bytes: welcome.platform.page_bytes,
+        speculates: budget.answers_max > 0 && is_remote,
+        kernel_files: !budget.disabled.contains(Shortcut::KernelFiles),
+    }
+}
