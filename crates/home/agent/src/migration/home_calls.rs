@@ -52,12 +52,12 @@ pub(crate) fn call_home(
     session: &Arc<Session>,
     call: HomeCall,
 ) -> Result<(), SessionError> {
-    let (pid, id, refusal) = (call.guest.pid, call.id, (call.number, call.errno));
+    let (pid, id, number, errno) = (call.guest.pid, call.id, call.number, call.errno);
     let (migrator, source) = (Arc::clone(migrator), Arc::clone(session));
 
     let started = small_thread("home call").spawn(move || bring(&source, &migrator, &call));
     if started.is_err() && session.guests.pending().remove(id).is_some() {
-        return session.calls.refuse(pid, id, refusal);
+        return session.calls.refuse(pid, id, number, errno);
     }
     Ok(())
 }
@@ -123,7 +123,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
         record_refusal(guest, number, errno, Obstacle::Move(why.to_string()));
         session
             .guests
-            .end_on_error(session.calls.refuse(guest.pid, id, (number, errno)));
+            .end_on_error(session.calls.refuse(guest.pid, id, number, errno));
     }
 }
 

@@ -116,7 +116,7 @@ impl EventLoop {
                 None => session.deaths.confirm(&WeakPart::new(session)),
             }
             let mut debts = session.guests.unlocks().owed();
-            debts.extend(session.writes.owed());
+            debts.extend(session.writes.owed_writebacks());
             session.deaths.watch_debts(debts)?;
             session
                 .guests

@@ -10,6 +10,7 @@ use afield_proto::channel::{ChannelError, Incoming, Received};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_streams::table::{JobTerminal, canonical};
 
+use super::deaths::Deaths;
 use super::guests::pending::Outstanding;
 use super::{Session, SessionError};
 use crate::process::deputies::DeputyEntry;
@@ -27,7 +28,7 @@ pub(crate) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
     deputy.has_reported.store(true, Ordering::Release);
     let received = match receive(deputy, &mut incoming) {
         Ok(received) => received,
-        Err(error) => return drop_deputy(session, deputy, &error),
+        Err(error) => return drop_deputy(&session.deaths, deputy, &error),
     };
     if received == Received::End {
         return session.deaths.remove_dead(deputy);
@@ -37,7 +38,7 @@ pub(crate) fn read_deputy(session: &Arc<Session>, deputy: &Arc<DeputyEntry>) -> 
         match handle_next(session, deputy, &mut incoming) {
             Ok(Some(handled)) => handled?,
             Ok(None) => return Ok(()),
-            Err(error) => return drop_deputy(session, deputy, &error),
+            Err(error) => return drop_deputy(&session.deaths, deputy, &error),
         }
     }
 }
@@ -78,13 +79,9 @@ pub(crate) fn handle_next(
 }
 
 /// Drops a deputy that sent invalid data, which indicates tampering.
-fn drop_deputy(
-    session: &Session,
-    deputy: &Arc<DeputyEntry>,
-    error: &ChannelError,
-) -> Result<(), SessionError> {
+fn drop_deputy(deaths: &Deaths, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
     tracing::warn!(pid = %deputy.pid, %error, "dropping a deputy");
-    session.deaths.remove_dead(deputy)
+    deaths.remove_dead(deputy)
 }
 
 pub(crate) fn handle_message(

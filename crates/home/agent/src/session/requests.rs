@@ -103,21 +103,8 @@ fn next_file_request(session: &Arc<Session>) -> Option<Frame> {
 /// order. If the frame is a FUSE request that may run out of order, it is returned for the caller to
 /// serve concurrently.
 fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, SessionError> {
-    let awaits_deputies = match frame.kind {
-        Kind::Call => true,
-        Kind::File | Kind::Handle | Kind::Streams => session.guests.exiting().take_published(),
-        _ => false,
-    };
+    await_predecessors(session, &frame);
 
-    // A request may depend on what is queued for deputies, and the waits below do.
-    let is_report = frame.kind == Kind::Control || is_close(&frame) && !awaits_deputies;
-    if !is_report || session.guests.unlocks().is_pending() {
-        session.guests.channels().send_queued();
-    }
-    session.guests.unlocks().settle(|| deputy_of(&frame));
-    if awaits_deputies {
-        session.deaths.await_children();
-    }
     match frame.kind {
         Kind::File => return session.files.receive(frame),
         Kind::Call => session.calls.pass_call(&frame)?,
@@ -147,8 +134,27 @@ fn handle_frame(session: &Arc<Session>, frame: Frame) -> Result<Option<Frame>, S
     Ok(None)
 }
 
-/// Returns the pid of the deputy that will execute the node's request in `frame`. Returns `None` if home's
-/// daemon executes any part of the request itself.
+/// Waits until the deputies have executed the earlier frames whose effects `frame` could observe.
+fn await_predecessors(session: &Session, frame: &Frame) {
+    let awaits_deputies = match frame.kind {
+        Kind::Call => true,
+        Kind::File | Kind::Handle | Kind::Streams => session.guests.exiting().take_published(),
+        _ => false,
+    };
+
+    // A request may depend on what is queued for deputies, and the waits below do.
+    let is_report = frame.kind == Kind::Control || is_close(frame) && !awaits_deputies;
+    if !is_report || session.guests.unlocks().is_pending() {
+        session.guests.channels().send_queued();
+    }
+    session.guests.unlocks().settle(|| deputy_of(frame));
+    if awaits_deputies {
+        session.deaths.await_children();
+    }
+}
+
+/// Returns the pid of the deputy that will execute the node's request in `frame`. Returns `None` if the agent
+/// executes any part of the request itself.
 fn deputy_of(frame: &Frame) -> Option<Pid> {
     match frame.kind {
         Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")

@@ -11,6 +11,7 @@ use afield_proto::channel::Incoming;
 use afield_proto::messages::{LossCause, RunRequest, ToDeputy};
 use afield_rpc::CallError;
 
+use super::export::Export;
 use super::guests::descriptors;
 use super::guests::handles::new_handles;
 use super::parts::PartRef;
@@ -141,29 +142,7 @@ pub fn start_job(
         return Ok(());
     }
 
-    // A spread job has these already. The command that has started the node must not have them.
-    for (name, value) in request
-        .view
-        .cache_variables()
-        .filter(|_| request.supervisor.is_none())
-    {
-        let prefix = format!("{name}=").into_bytes();
-        request.spawn.environment.retain(|old| !old.starts_with(&prefix));
-        request
-            .spawn
-            .environment
-            .push([&prefix, value.as_encoded_bytes()].concat());
-    }
-
-    if request.view.has_own_files() {
-        let spawn = &mut request.spawn;
-        spawn.program = afield_confine::program::find(
-            session.export.files(),
-            &spawn.program,
-            &spawn.environment,
-            &spawn.directory,
-        );
-    }
+    adapt_to_view(&session.export, &mut request);
 
     match session.files.prefetch().for_spawn(&request.spawn) {
         Ok(program) => entry.status.lock().program.tracker = program,
@@ -189,8 +168,45 @@ pub fn start_job(
         session.outages.remind_of_stale_reads(pid)?;
     }
 
+    send_start(session, &entry, request)
+}
+
+/// Adapts the environment and the program of a job to its view.
+fn adapt_to_view(export: &Export, request: &mut RunRequest) {
+    // A spread job has these already. The command that has started the node must not have them.
+    for (name, value) in request
+        .view
+        .cache_variables()
+        .filter(|_| request.supervisor.is_none())
+    {
+        let prefix = format!("{name}=").into_bytes();
+        request.spawn.environment.retain(|old| !old.starts_with(&prefix));
+        request
+            .spawn
+            .environment
+            .push([&prefix, value.as_encoded_bytes()].concat());
+    }
+
+    if request.view.has_own_files() {
+        let spawn = &mut request.spawn;
+        spawn.program = afield_confine::program::find(
+            export.files(),
+            &spawn.program,
+            &spawn.environment,
+            &spawn.directory,
+        );
+    }
+}
+
+/// Asks the node to start the guest of a registered deputy.
+fn send_start(
+    session: &Arc<Session>,
+    entry: &Arc<DeputyEntry>,
+    mut request: RunRequest,
+) -> Result<(), SessionError> {
+    let pid = entry.pid;
     session.export.announce_mounts()?;
-    let (weak, deputy) = (Arc::downgrade(session), Arc::clone(&entry));
+    let (weak, deputy) = (Arc::downgrade(session), Arc::clone(entry));
     request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
     request.spawn.cpus = afield_image::affinity::restriction(pid);
     request.spawn.is_spread = entry.job_record.supervisor.is_some();
@@ -216,10 +232,10 @@ pub fn start_job(
             other?;
             // The deputy may have died since it was registered, and that kill may have reached the node
             // before the guest existed.
-            if !session.guests.deputies().contains(&entry) {
+            if !session.guests.deputies().contains(entry) {
                 session.link.node().kill(pid)?;
             }
-            session.outages.contact().notify_if_unreachable(&entry)
+            session.outages.contact().notify_if_unreachable(entry)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Recognizes the system calls that work only at home.
 //!
 //! A call that cannot lead to a move is answered in order with the node's other requests. Any other is recorded
-//! as pending before its [`Event`] is emitted, so that a cancellation in the next frame finds it.
+//! as pending before its event is emitted, so that a cancellation in the next frame finds it.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
 
 use super::Calls;
+use super::system_calls::Call;
 use crate::process::deputies::DeputyEntry;
 use crate::process::refusals::Obstacle;
 use crate::process::supervisor::SharingCall;
@@ -45,13 +46,15 @@ pub(crate) const SEE_VERBOSE: &str = "`-v` says why";
 
 impl Calls {
     /// Handles a system call that only works at home: asks for a move, or fails the call with `errno`.
-    pub(crate) fn call_home(
+    pub(super) fn call_home(
         &self,
         deputy: &Arc<DeputyEntry>,
-        id: u64,
-        (header, context): (&CallHeader, CallContext),
+        call: &Call<'_>,
         errno: Errno,
     ) -> Result<(), SessionError> {
+        let Call {
+            id, header, context, ..
+        } = *call;
         let number = header.number.get();
         // At home, performance counters for another guest would only measure its deputy.
         let counts_guest = number == nr::PERF_EVENT_OPEN
@@ -78,7 +81,7 @@ impl Calls {
                 true => errno,
                 false => Errno::ENOMEM,
             };
-            return self.refuse(deputy.pid, id, (number, errno));
+            return self.refuse(deputy.pid, id, number, errno);
         }
 
         self.guests
@@ -148,12 +151,7 @@ impl Calls {
 
     /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
     /// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
-    pub(crate) fn refuse(
-        &self,
-        pid: Pid,
-        id: u64,
-        (number, errno): (u32, Errno),
-    ) -> Result<(), SessionError> {
+    pub(crate) fn refuse(&self, pid: Pid, id: u64, number: u32, errno: Errno) -> Result<(), SessionError> {
         if matches!(number, nr::EXECVE | nr::EXECVEAT) {
             if self
                 .guests
@@ -185,13 +183,14 @@ impl Calls {
     }
 
     /// Handles a call that would start sharing: asks for the guest to come home, or refuses at once.
-    pub(crate) fn share_at_home(
+    pub(super) fn share_at_home(
         &self,
         deputy: &Arc<DeputyEntry>,
-        id: u64,
-        header: &CallHeader,
-        context: CallContext,
+        call: &Call<'_>,
     ) -> Result<(), SessionError> {
+        let Call {
+            id, header, context, ..
+        } = *call;
         let (pid, number) = (deputy.pid, header.number.get());
         let name = match number {
             nr::MMAP => "shared memory",

@@ -9,6 +9,7 @@ use afield_proto::trips::Operation;
 use afield_sync::Mutex;
 
 use super::Calls;
+use super::system_calls::Call;
 use crate::process::deputies::DeputyEntry;
 use crate::session::error::SessionError;
 use crate::session::guests::events::{Event, Sharing, Subject};
@@ -36,13 +37,18 @@ impl Calls {
         }
     }
 
-    /// Handles call `id` if it asks for permission to share something. `name` follows its header.
-    pub(crate) fn ask_to_share(
+    /// Handles a call if it asks for permission to share something.
+    pub(super) fn ask_to_share(
         &self,
         guest: &Arc<DeputyEntry>,
-        id: u64,
-        (header, context, name): (&CallHeader, CallContext, &[u8]),
+        call: &Call<'_>,
     ) -> Option<Result<(), SessionError>> {
+        let Call {
+            id,
+            header,
+            context,
+            data: name,
+        } = *call;
         let file = |inode| MappedFile::new(self.export.files(), inode).map_err(Errno::from);
         // With the result 0 the node makes the call.
         let subject = match context {

@@ -4,9 +4,11 @@
 //! applies the access rules, starts buffered streams, and recognizes the calls for which a guest must come home.
 
 pub(crate) mod admission;
+mod buffered_io;
 pub(crate) mod group_signals;
 pub(crate) mod home_calls;
 pub(crate) mod mappings;
+mod opening;
 pub(crate) mod operations;
 pub(crate) mod results;
 pub(crate) mod shared;

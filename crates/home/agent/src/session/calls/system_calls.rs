@@ -15,24 +15,41 @@ use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
 use crate::session::guests::pending::Outstanding;
 
+/// A system call that a node has forwarded.
+#[derive(Clone, Copy)]
+pub(super) struct Call<'a> {
+    pub id: u64,
+    pub header: &'a CallHeader,
+    pub context: CallContext,
+    /// What follows the header.
+    pub data: &'a [u8],
+}
+
 impl Calls {
     pub(crate) fn pass_call(&self, frame: &Frame) -> Result<(), SessionError> {
         let (header, data) = wire::split::<CallHeader>(&frame.payload, "call")?;
         let (number, context) = (header.number.get(), header.context.get()?);
+        let call = Call {
+            id: frame.id,
+            header,
+            context,
+            data,
+        };
+
         // The deputy may just have been killed. Kill the guest first, so that the reply does not resume it.
         let Some(deputy) = self.guests.deputy(header.pid.get()) else {
             self.link.node().kill(header.pid.get())?;
             return self.guests.replies().fail_call(frame.id, Errno::EINTR);
         };
-        if let Some(result) = self.ask_to_share(&deputy, frame.id, (header, context, data)) {
+        if let Some(result) = self.ask_to_share(&deputy, &call) {
             return result;
         }
         if home_calls::is_sharing(header) {
-            return self.share_at_home(&deputy, frame.id, header, context);
+            return self.share_at_home(&deputy, &call);
         }
 
         if let Some(errno) = home_calls::refusal(header) {
-            return self.call_home(&deputy, frame.id, (header, context), errno);
+            return self.call_home(&deputy, &call, errno);
         }
 
         let operation = Operation::call(number);
@@ -45,6 +62,33 @@ impl Calls {
         }
 
         deputy.count_home_call(operation, frame.payload.len());
+        self.note_effects(&deputy, &call)?;
+        if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
+            && let Some(errno) = refuse_group(self.guests.deputies(), &deputy, header)
+        {
+            return self.guests.replies().fail_call(frame.id, errno);
+        }
+
+        let arguments = header.arguments.map(|argument| argument.get());
+        self.lend_arguments(&deputy, number, arguments)?;
+
+        self.facts.watch_call(deputy.pid, number, arguments);
+        self.guests
+            .pending()
+            .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
+        match self.admission.admit(&deputy, frame)? {
+            Some(payload) => self
+                .guests
+                .channels()
+                .deliver(&deputy, Kind::Call, frame.id, &payload),
+            None => Ok(()),
+        }
+    }
+
+    /// Records what a call is about to change, where the agent's shortcuts depend on it.
+    fn note_effects(&self, deputy: &DeputyEntry, call: &Call<'_>) -> Result<(), SessionError> {
+        let Call { header, context, .. } = *call;
+        let number = header.number.get();
         let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
         if changes_rights(number) && !is_harmless(number, first) {
             /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
@@ -71,33 +115,25 @@ impl Calls {
         if number == nr::INOTIFY_ADD_WATCH {
             self.export.files().cache.watch(header.arguments[2].get() as u32);
         }
-        if (number, context) == (nr::SETPGID, CallContext::TargetHasExecuted)
-            && let Some(errno) = refuse_group(self.guests.deputies(), &deputy, header)
-        {
-            return self.guests.replies().fail_call(frame.id, errno);
-        }
+        Ok(())
+    }
 
-        let arguments = header.arguments.map(|argument| argument.get());
+    /// Gives the deputy the descriptors among a call's arguments that its guest has received from another.
+    fn lend_arguments(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        number: u32,
+        arguments: [u64; 6],
+    ) -> Result<(), SessionError> {
         if !self.shared.is_empty() {
             let shape = syscalls::row(number).map(|row| row.shape(&arguments));
             for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
                 if *argument == Arg::Fd {
-                    self.shared.lend(&deputy, handle)?;
+                    self.shared.lend(deputy, handle)?;
                 }
             }
         }
-
-        self.facts.watch_call(deputy.pid, number, arguments);
-        self.guests
-            .pending()
-            .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
-        match self.admission.admit(&deputy, frame)? {
-            Some(payload) => self
-                .guests
-                .channels()
-                .deliver(&deputy, Kind::Call, frame.id, &payload),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 

@@ -34,6 +34,7 @@ impl FileRequests {
 
     fn serve_in_order(&self, frame: &Frame) -> Result<(), SessionError> {
         self.writes.settle_answered(&frame.payload)?;
+
         let mut reply = Vec::new();
         self.guests.serving().begin();
         let validity = self.export.files().cache.begin();
@@ -43,6 +44,7 @@ impl FileRequests {
                 self.execute(&frame.payload, &mut reply)
             })?;
         self.guests.serving().finish();
+
         self.writes.check_file(&frame.payload, &reply)?;
         self.wal_readers.note_lock(&outcome);
         count_file(self.guests.deputies(), self.export.files(), frame, &reply);
@@ -87,6 +89,7 @@ impl FileRequests {
             .open_files
             .update_validity(&request.payload, validity);
         self.guests.serving().finish();
+
         self.writes.spool().finish(&request.payload, reply);
         self.writes.check_file(&request.payload, reply)?;
         count_file(self.guests.deputies(), self.export.files(), &request, reply);
@@ -102,37 +105,41 @@ impl FileRequests {
         self.prefetch.for_request(&request.payload, reply)?;
 
         let (id, asker) = (request.id, requester_pid(&request.payload));
-        if let Some((program, why)) = self
-            .export
-            .files()
-            .open_files
-            .unusable_program(&request.payload, reply)
-        {
-            let may_come = self.guests.deputy(asker).is_some_and(|deputy| {
-                let status = deputy.status.lock();
-                // A program of a spread job that cannot move may still start again at home.
-                let is_spread = deputy.job_record.supervisor.is_some();
-                deputy.phase().has_started()
-                    && (is_spread || !status.mobility.stays && !self.link.has_other_page_size())
-                    && self.export.view().is_plain()
-            });
-            match ReplyHeader::read_from_prefix(reply) {
-                Ok((mut header, _)) if may_come => {
-                    header.error = -afield_abi::rendezvous::EXECUTE_AT_HOME.as_raw();
-                    *reply = header.as_bytes().to_vec();
-                }
-                _ => self.guests.notices().report_unusable(asker, &program, why)?,
-            }
-        }
+        self.redirect_unusable_program(&request.payload, reply)?;
         drop(request);
         self.finish(id, job.unwrap_or(asker), outcome, validity, reply)
+    }
+
+    /// If `request` opens a program that cannot run on the node, has the guest come home for it, or tells the user.
+    fn redirect_unusable_program(&self, request: &[u8], reply: &mut Vec<u8>) -> Result<(), SessionError> {
+        let Some((program, why)) = self.export.files().open_files.unusable_program(request, reply) else {
+            return Ok(());
+        };
+
+        let asker = requester_pid(request);
+        let may_come = self.guests.deputy(asker).is_some_and(|deputy| {
+            let status = deputy.status.lock();
+            // A program of a spread job that cannot move may still start again at home.
+            let is_spread = deputy.job_record.supervisor.is_some();
+            deputy.phase().has_started()
+                && (is_spread || !status.mobility.stays && !self.link.has_other_page_size())
+                && self.export.view().is_plain()
+        });
+        match ReplyHeader::read_from_prefix(reply) {
+            Ok((mut header, _)) if may_come => {
+                header.error = -afield_abi::rendezvous::EXECUTE_AT_HOME.as_raw();
+                *reply = header.as_bytes().to_vec();
+            }
+            _ => self.guests.notices().report_unusable(asker, &program, why)?,
+        }
+        Ok(())
     }
 
     /// Executes a node's FUSE request at home.
     ///
     /// A request to change a file fails with `EIO` if the guest is fenced. Home fences a guest that it presumes
     /// dead, or that held a distributed lock whose lease has expired.
-    pub(crate) fn execute(&self, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
+    fn execute(&self, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
         self.writes.note_request(request);
 
         if let Some((header, opcode, first)) = fence::parse(request) {

@@ -1,6 +1,6 @@
 //! A report from a session to the layers above it.
 //!
-//! Any thread may emit an event. The thread that drives the [event loop](super::event_loop::EventLoop) receives
+//! Any thread may emit an event. The thread that drives the [event loop](crate::session::event_loop::EventLoop) receives
 //! the events in order, and forwards no deputy's message while it handles one. A handler that has to wait for a
 //! deputy or the node must therefore start a thread.
 

@@ -32,7 +32,7 @@ const SALVAGES_MAX: usize = 16;
 
 impl Writes {
     /// Returns the deputy and the id of each write-back in progress.
-    pub(crate) fn owed(&self) -> Vec<(Pid, u64)> {
+    pub(crate) fn owed_writebacks(&self) -> Vec<(Pid, u64)> {
         let owed = |&(_, id): &(Pid, u64)| Some((debtor(self.guests.pending(), id)?, id));
         self.writebacks.lock().iter().filter_map(owed).collect()
     }
