@@ -7,7 +7,7 @@ use afield_home_sys::proc::{self, ProcessTree};
 use afield_life::table::Activity;
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
-use afield_supervisor::parent;
+use afield_linux::proc::parent;
 
 use super::driver::{Failure, Source};
 use crate::process::lives::{Claim, YIELD_TIME_MAX};

@@ -10,9 +10,9 @@ use std::sync::{Arc, mpsc};
 use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_home_sys::thread::spawn;
 use afield_image::ExitWatch;
-use afield_linux::{Pid, pidfd, proc};
+use afield_linux::proc::{self, parent};
+use afield_linux::{Pid, pidfd};
 use afield_proto::text::lost_workers;
-use afield_supervisor::parent;
 use afield_sync::Mutex;
 
 use super::Migrator;

@@ -70,13 +70,12 @@ use afield_life::table::Activity;
 use afield_link::migration::Refusal;
 use afield_link::wire::presentable;
 use afield_linux::Pid;
-use afield_linux::proc::Status;
+use afield_linux::proc::{Status, parent};
 use afield_proto::place::Place;
 use afield_proto::reports::{Moved, Progress};
 use afield_rpc::CallError;
 use afield_sched::Loss;
 use afield_streams::readers::is_afield;
-use afield_supervisor::parent;
 use afield_text::counted;
 use afield_view::View;
 use error::UnusableFile;
@@ -449,7 +448,7 @@ impl Migrator {
             .sessions
             .find_guest(pid)
             .map(|Located { deputy, .. }| deputy.job);
-        let lineage = std::iter::successors(Some(pid), |&pid| afield_supervisor::parent(pid));
+        let lineage = std::iter::successors(Some(pid), |&pid| parent(pid));
         if lineage
             .take(ANCESTORS_MAX)
             .chain(job)

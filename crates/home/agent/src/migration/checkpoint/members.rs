@@ -10,10 +10,9 @@ use afield_home_sys::{proc, process};
 use afield_life::table::Activity;
 use afield_link::migration::Refusal;
 use afield_linux::Pid;
-use afield_linux::proc::ProcessTree;
+use afield_linux::proc::{ProcessTree, parent};
 use afield_proto::checkpoint::SaveRequest;
 use afield_streams::readers::is_afield;
-use afield_supervisor::parent;
 
 use crate::migration::driver::{Sink, Source};
 use crate::migration::guest::Guests;

@@ -25,10 +25,10 @@ use afield_image::{Image, Pages, StoppedProcess, Throttle, Tracking};
 use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::wire::DESCRIPTORS_MAX;
 use afield_linux::Pid;
+use afield_linux::proc::parent;
 use afield_proto::channel::Incoming;
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_sharing::{Object, Survey, may_share};
-use afield_supervisor::parent;
 
 use self::describe::Captured;
 use self::process::{Process, refuse_foreign};
