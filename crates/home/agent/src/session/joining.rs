@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{JoinError, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
-use crate::process::lives::{Effect, LifeEvent};
+use crate::process::lives::{Effect, Life, LifeEvent};
 
 impl Session {
     /// Registers a deputy whose guest runs on this node. If the connection to the node has already ended,
@@ -16,6 +16,7 @@ impl Session {
                 return Ok(Some(reason.why));
             }
             entry.life.record(LifeEvent::Assigned(self.link.number()));
+            self.assert_owns(entry);
             let old = deputies.insert(entry);
             self.guests.streams().joined(entry);
             self.deaths.fencing().joined(entry, self.export.view());
@@ -87,6 +88,8 @@ impl Session {
             .life
             .handle(LifeEvent::Commit)
             .map_err(|_| JoinError::Ended)?;
+
+        self.assert_owns(entry);
         deputies.insert(entry);
         self.guests.streams().joined(entry);
         self.deaths.fencing().joined(entry, self.export.view());
@@ -100,6 +103,16 @@ impl Session {
         drop(deputies);
         self.guests.poller().wake();
         Ok(effects)
+    }
+
+    /// Call under the lock of the table, before entering a deputy.
+    fn assert_owns(&self, entry: &DeputyEntry) {
+        debug_assert!(!self.guests.is_over(), "nothing would dismiss the deputy");
+        debug_assert_eq!(
+            entry.life.get(Life::owner),
+            Some(self.link.number()),
+            "a guest belongs to one session"
+        );
     }
 
     /// Unregisters a deputy from this session after its guest has migrated to another node.

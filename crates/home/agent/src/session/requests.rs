@@ -13,6 +13,7 @@ use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
 use afield_linux::Pid;
 
 use super::files::headers::{opcode_of, requester_pid};
+use super::link::turn;
 use super::server::Server;
 use super::{Session, SessionError};
 
@@ -77,7 +78,7 @@ fn next_file_request(session: &Arc<Session>) -> Option<Frame> {
 
         match frame
             .map_err(SessionError::from)
-            .and_then(|frame| handle_frame(session, frame))
+            .and_then(|frame| turn::hold(|| handle_frame(session, frame)))
         {
             Ok(None) => Next::More,
             Ok(Some(request)) => {

@@ -31,7 +31,7 @@ use crate::session::error::SessionError;
 use crate::session::export::Export;
 use crate::session::files::FileRequests;
 use crate::session::guests::Guests;
-use crate::session::link::NodeLink;
+use crate::session::link::{NodeLink, turn};
 use crate::session::outages::Outages;
 use crate::session::reports::Reports;
 use crate::session::writes::Writes;
@@ -103,6 +103,11 @@ impl Calls {
     /// needed to complete them, and would deadlock. Those that preceded the guest's call are already
     /// complete.
     pub(crate) fn pass_on(&self, kind: Kind, id: u64, payload: Vec<u8>) -> Result<(), SessionError> {
+        debug_assert!(
+            !turn::is_held(),
+            "only the event loop passes on postponed requests"
+        );
+
         let frame = Frame { kind, id, payload };
         match kind {
             Kind::Call => self.pass_call(&frame),

@@ -172,6 +172,10 @@ impl Drains {
                 streams.begin_drain(deputy.pid);
             }
             leftovers::note_kill(deputy.job);
+            debug_assert!(
+                !state.draining.iter().any(|(other, _)| Arc::ptr_eq(other, deputy)),
+                "a guest drains twice"
+            );
             state.draining.push((Arc::clone(deputy), 0));
             self.changed.notify_one();
         }
@@ -303,6 +307,10 @@ impl Drains {
                 self.fence.exclude(pid);
             }
             Step::Release { has_exited } => {
+                debug_assert!(
+                    has_exited || deputy.life.get(Life::is_fenced),
+                    "the guest could still change files after its death is reported"
+                );
                 if self.fence.is_changing(pid) {
                     tracing::warn!(%pid, "its death is reported, but one of its writes is stalled and may still take effect");
                 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use afield_life::home::Phase;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
 use afield_proto::messages::ToDeputy;
@@ -272,6 +273,11 @@ impl Deaths {
 
 /// Makes a deputy exit like its guest.
 fn dismiss(channels: &Channels, deputy: &Arc<DeputyEntry>, status: i32) -> Result<(), SessionError> {
+    debug_assert!(
+        !matches!(deputy.phase(), Phase::Starting | Phase::Running),
+        "a deputy must not exit before its guest"
+    );
+
     deputy.open_exit_gate();
 
     if let Some(node) = deputy.job_record.lost_with.get()

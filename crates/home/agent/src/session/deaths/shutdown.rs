@@ -34,6 +34,11 @@ impl Deaths {
     /// see an unfinished write.
     pub(crate) fn close_files(&self, deadline: Instant) {
         debug_assert!(self.guests.is_over(), "guests still use the files");
+        debug_assert!(
+            self.guests.ending().is_closed(),
+            "file requests still wait for deputies"
+        );
+
         self.guests.serving().wait_idle(deadline);
         // Closing the files releases locks, which waiting requests must not acquire.
         self.guests.pending().interrupt_lock_waits();
@@ -44,6 +49,9 @@ impl Deaths {
 
     /// Tells the deputies of an ended session to exit.
     pub(crate) fn dismiss_all(&self, deadline: Instant) {
+        debug_assert!(self.guests.is_over(), "deputies can still join");
+        debug_assert!(self.drains().count() == 0, "the files must be closed first");
+
         for deputy in self.guests.all_deputies() {
             self.guests.streams().discard(deputy.pid);
         }
@@ -63,6 +71,11 @@ impl Deaths {
         for deputy in self.guests.all_deputies() {
             self.unregister(deputy.pid);
         }
+        debug_assert_eq!(
+            self.guests.deputies().count(),
+            0,
+            "a deputy has joined an ended session"
+        );
 
         // Pending requests keep their deputies' channels open, and thereby those of newly forked children that
         // are not registered yet and would wait forever.

@@ -17,6 +17,7 @@ use crate::session::guests::notices::Notices;
 use crate::session::guests::pending::{Outstanding, PendingRequests};
 use crate::session::guests::pending_locks::PendingLock;
 use crate::session::guests::write_errors::Target;
+use crate::session::link::turn;
 use crate::session::writes::lost_writes;
 use crate::stats::file_trips::cause_of_file;
 
@@ -24,6 +25,11 @@ impl FileRequests {
     /// Handles a FUSE request during the turn in which it was read. Returns it if it may run out of order, for the caller
     /// to [serve](Self::serve_concurrently) after that turn.
     pub fn receive(&self, frame: Frame) -> Result<Option<Frame>, SessionError> {
+        debug_assert!(
+            turn::is_held(),
+            "the next frame could overtake or cancel this request"
+        );
+
         note_lock_request(self.guests.pending(), &frame)?;
         if !self.export.files().is_in_order(&frame.payload) {
             self.writes.spool().begin(&frame.payload);
@@ -72,6 +78,8 @@ impl FileRequests {
     /// Executes and answers a FUSE request from the node, while another thread reads the node's next frames.
     /// `reply` is a reusable buffer in which the answer is built.
     pub(crate) fn serve_concurrently(&self, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
+        debug_assert!(!turn::is_held(), "a request that blocks would stop the link");
+
         if opcode_of(&request) == Some(Opcode::Lookup) {
             self.deaths.await_children();
         }

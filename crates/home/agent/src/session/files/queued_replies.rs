@@ -11,6 +11,8 @@ use afield_link::piggyback::PiggybackFrames;
 use afield_link::stream::{LinkError, Writer};
 use afield_sync::Mutex;
 
+use crate::session::link::turn;
+
 /// Maximum size of a queued reply. Piggybacked frames do not wait for free space on the link.
 pub(crate) const BYTES_MAX: usize = 1024;
 
@@ -30,6 +32,15 @@ impl QueuedReplies {
     }
 
     pub(crate) fn push(&self, id: u64, payload: Vec<u8>, validity: Option<Validity>) {
+        debug_assert!(
+            turn::is_held(),
+            "replies must be queued in the order of their requests"
+        );
+        debug_assert!(
+            payload.len() <= BYTES_MAX,
+            "the reply would not wait for free space"
+        );
+
         let kind = Kind::FileReply;
         self.replies.lock().push((Frame { kind, id, payload }, validity));
     }

@@ -73,6 +73,11 @@ impl Events {
     }
 
     pub(crate) fn emit(&self, event: Event) -> Result<(), SessionError> {
+        debug_assert!(
+            !matches!(event, Event::Ended { .. }),
+            "only the event loop reports the end"
+        );
+
         let mut events = self.queue.lock();
         if events.len() >= QUEUED_MAX {
             return Err(SessionError::Violation("too many requests at a time".to_owned()));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use afield_file_service::files::{FileService, Validity, status_reply};
-use afield_link::frame::{Frame, Kind};
+use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::piggyback::ReplyContext;
 use afield_link::stream::Writer;
 use afield_link::wire::{self, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
@@ -124,6 +124,8 @@ impl Replies {
         reply: &[u8],
         validity: Option<Validity>,
     ) -> Result<(), SessionError> {
+        debug_assert!(id & FILE_ID != 0, "{id:#x} is not a file request");
+
         self.pending.remove(id);
         let answer = ReplyContext {
             file: validity.and_then(|validity| validity.hot_inode()),
@@ -135,6 +137,8 @@ impl Replies {
     }
 
     pub(crate) fn reply_file(&self, id: u64, reply: &[u8]) -> Result<(), SessionError> {
+        debug_assert!(id & FILE_ID != 0, "{id:#x} is not a file request");
+
         self.pending.remove(id);
         Ok(self.writer.write_frame(Kind::FileReply, id, &[reply])?)
     }

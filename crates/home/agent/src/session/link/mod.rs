@@ -7,6 +7,7 @@ pub(crate) mod load_cache;
 pub(crate) mod memory;
 pub(crate) mod page_size;
 pub(crate) mod sent_pages;
+pub(crate) mod turn;
 pub(crate) mod wall_clock;
 
 use std::sync::Arc;

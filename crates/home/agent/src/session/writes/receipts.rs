@@ -16,6 +16,7 @@ use tracing::debug;
 use super::Writes;
 use super::syncing::{self, Location, Syncer, Written};
 use crate::session::error::SessionError;
+use crate::session::link::turn;
 
 /// Maximum number of inodes with a loss. A node asks for receipts long before it has written to as many files.
 const FILES_MAX: usize = 1 << 16;
@@ -59,6 +60,8 @@ impl Writes {
         targets: &[Target],
         answer: Answer<Vec<Receipt>>,
     ) -> Result<(), SessionError> {
+        debug_assert!(turn::is_held(), "the receipts could cover later writes");
+
         if targets.len() > TARGETS_MAX {
             return Err(SessionError::Violation(format!(
                 "a request for {} receipts",

@@ -16,6 +16,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::Writes;
 use super::failed_writes::{FailedWrites, Failure, Fate};
 use crate::session::error::SessionError;
+use crate::session::link::turn;
 
 /// The interval at which an interrupted write is checked for completion.
 const POLL_PERIOD: Duration = Duration::from_millis(1);
@@ -88,6 +89,11 @@ impl Writes {
     /// If `request` says that the node has [answered](write_flag::ANSWERED) a write to a file, waits for that write, and
     /// treats its failure like that of an asynchronous one.
     pub(crate) fn settle_answered(&self, request: &[u8]) -> Result<(), SessionError> {
+        debug_assert!(
+            turn::is_held(),
+            "later frames could overtake the interrupted write"
+        );
+
         let (header, unique) = match parse_write(request) {
             Some((header, write, _)) if write.write_flags & write_flag::ANSWERED != 0 => {
                 (header, write.lock_owner)
