@@ -109,7 +109,7 @@ impl Target for Node<'_> {
         if self.fill_in(&mut guest)?.is_some() {
             return Err(MoveError::NoWorkingDirectory);
         }
-        self.mappings.expect(self.session, &guest)?;
+        self.mappings.expect(&self.session.export, &guest)?;
         self.copies.push(guest.spawn.pid);
         self.waiter(check)
             .reply(self.session.link.node().begin_prepare(guest))
@@ -121,7 +121,7 @@ impl Target for Node<'_> {
         Snapshot { mut guest, .. }: Snapshot,
         check: &Check<'_>,
     ) -> Result<(), Failure> {
-        self.mappings.expect(self.session, &guest)?;
+        self.mappings.expect(&self.session.export, &guest)?;
         self.waiter(check).capacity(guest.image.len() + FRAME_BYTES_MAX)?;
 
         let (session, directory) = (self.session, self.fill_in(&mut guest)?);

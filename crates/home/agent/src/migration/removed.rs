@@ -18,6 +18,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::{MoveError, UnusableFile};
 use crate::session::Session;
+use crate::session::export::Export;
 
 pub(crate) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
@@ -86,7 +87,7 @@ pub(super) fn guests_file(
 ) -> Result<OwnedFd, UnusableFile> {
     let removed = || UnusableFile::Replaced(as_path(path).to_owned());
     match node {
-        0 => mapped_file(session, path, inode).ok_or_else(removed),
+        0 => mapped_file(&session.export, path, inode).ok_or_else(removed),
         node => session
             .export
             .files()
@@ -98,24 +99,17 @@ pub(super) fn guests_file(
 
 /// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
 /// `/proc/PID/maps`.
-pub(crate) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
-    let inode = session.export.files().tree.resolve_placeholder(inode);
-    if !session.export.view().is_plain() {
-        return session.export.files().tree.find_mapped(as_path(path), inode);
+pub(crate) fn mapped_file(export: &Export, path: &[u8], inode: u64) -> Option<OwnedFd> {
+    let inode = export.files().tree.resolve_placeholder(inode);
+    if !export.view().is_plain() {
+        return export.files().tree.find_mapped(as_path(path), inode);
     }
     let is_it = |file: &OwnedFd| {
-        rustix::fs::fstat(file).is_ok_and(|status| {
-            session
-                .export
-                .files()
-                .tree
-                .inode_shown(status.st_dev, status.st_ino)
-                == inode
-        })
+        rustix::fs::fstat(file)
+            .is_ok_and(|status| export.files().tree.inode_shown(status.st_dev, status.st_ino) == inode)
     };
     let by_number = || {
-        session
-            .export
+        export
             .files()
             .tree
             .find_in_use(directory_above(as_path(path))?.1, inode)

@@ -6,6 +6,7 @@ use afield_linux::Pid;
 
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::session::Session;
+use crate::session::link::NodeLink;
 use crate::session::peers::Located;
 use crate::threads::small_thread;
 
@@ -26,7 +27,7 @@ pub(crate) fn rescue(migrator: &Arc<Migrator>, session: &Arc<Session>, pid: Pid,
             "it has to stay".to_owned()
         } else {
             match migrator.bring_home(pid, ReturnReason::BusyDatabase, RetryPolicy::for_one()) {
-                Ok(_) => return announce(&migrator, &session, pid),
+                Ok(_) => return announce(&migrator, &session.link, pid),
                 Err(why) => why.to_string(),
             }
         };
@@ -45,12 +46,12 @@ pub(crate) fn rescue(migrator: &Arc<Migrator>, session: &Arc<Session>, pid: Pid,
 }
 
 /// Tells the user of a move that has ended on the embedded node. Any other move home announces itself.
-fn announce(migrator: &Migrator, source: &Session, pid: Pid) {
+fn announce(migrator: &Migrator, source: &NodeLink, pid: Pid) {
     if let Some(Located { session, .. }) = migrator.sessions.find_guest(pid) {
         let why = ReturnReason::BusyDatabase.text();
         let text = format!(
             "process {pid} has moved from {} to {}{why}",
-            source.link.name(),
+            source.name(),
             session.link.name()
         );
         session

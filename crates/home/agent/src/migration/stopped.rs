@@ -12,6 +12,7 @@ use crate::process::deputies::{DeputyEntry, foreign_tracer};
 use crate::process::lives::{Life, LifeEvent};
 use crate::process::runner::await_settled;
 use crate::session::Session;
+use crate::session::guests::Guests;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -67,18 +68,13 @@ impl<'a> Awake<'a> {
 
 impl Drop for Awake<'_> {
     fn drop(&mut self) {
-        detach(self.session, &self.deputy);
+        detach(&self.session.guests, &self.deputy);
     }
 }
 
 /// Lets a deputy return to its stop, so that another thread can trace it.
-pub(super) fn detach(session: &Session, deputy: &DeputyEntry) {
-    session.guests.end_on_error(
-        session
-            .guests
-            .life_cycle()
-            .apply(deputy, LifeEvent::Needed(false)),
-    );
+pub(super) fn detach(guests: &Guests, deputy: &DeputyEntry) {
+    guests.end_on_error(guests.life_cycle().apply(deputy, LifeEvent::Needed(false)));
 }
 
 /// Holds the guest of a stopped process that has left home, and runs its new deputy until that shows the guest's `name`.

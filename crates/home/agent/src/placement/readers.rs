@@ -80,7 +80,7 @@ fn with_writers(session: &Session, mut pids: Vec<Pid>) -> Vec<(Pid, String)> {
         .read_mappings(pids.clone())
         .unwrap_or_default();
     for mapping in mappings.iter().take(ReadMapping::COUNT_MAX) {
-        if let Some(file) = mapped_file(session, &mapping.path, mapping.inode) {
+        if let Some(file) = mapped_file(&session.export, &mapping.path, mapping.inode) {
             let is_affected = |pid: &mut Pid| {
                 mapping.pids.contains(pid) && session.export.files().cache.may_have_writer(file.as_fd(), *pid)
             };

@@ -35,28 +35,28 @@
 
 pub(crate) mod calls;
 pub(crate) mod deaths;
-pub(crate) mod error;
+mod error;
 pub(crate) mod event_loop;
 pub(crate) mod export;
-pub(crate) mod files;
+mod files;
 pub(crate) mod from_deputies;
 pub(crate) mod guests;
-pub(crate) mod joining;
+mod joining;
 pub(crate) mod link;
-pub(crate) mod listing;
+mod listing;
 pub(crate) mod outages;
 pub(crate) mod parts;
 pub(crate) mod peers;
-pub(crate) mod piggyback;
+mod piggyback;
 pub(crate) mod readers;
 pub(crate) mod reports;
 pub(crate) mod requests;
-pub(crate) mod roles;
-pub(crate) mod server;
+mod roles;
+mod server;
 pub(crate) mod start;
 pub(crate) mod table;
 pub(crate) mod wiring;
-pub(crate) mod writes;
+mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

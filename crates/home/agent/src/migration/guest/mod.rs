@@ -196,7 +196,7 @@ impl Source for Guests<'_> {
         let mut files = sharers
             .posix_objects
             .iter()
-            .filter_map(|(path, inode)| removed::mapped_file(source, path, *inode));
+            .filter_map(|(path, inode)| removed::mapped_file(&source.export, path, *inode));
         Ok((sharers.pids, files.any(|file| has_name(&file))))
     }
 

@@ -132,7 +132,7 @@ impl Migration<'_> {
                 restore_spec.watches.push((number, std::mem::take(watched)));
             }
 
-            let opened = shared.open(self.source, (self.deputy.pid, number), object);
+            let opened = shared.open(&self.source.export, (self.deputy.pid, number), object);
             let mut opened = opened.map_err(MoveError::system("its shared memory"))?;
             if opened.is_none() && number < first_mapped {
                 opened = written_file(self.source.export.files(), object, &restore_spec.locked)

@@ -254,7 +254,7 @@ impl Target for Home<'_, '_> {
         }
 
         for (&pid, (member, _)) in &self.group.completed {
-            stopped::detach(self.session, &member.deputy);
+            stopped::detach(&self.session.guests, &member.deputy);
             self.group.seized.insert(pid, Seized::new(&member.deputy)?);
         }
 

@@ -14,7 +14,7 @@ use afield_linux::Pid;
 use afield_sharing::MemoryFiles;
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 
-use crate::session::Session;
+use crate::session::export::Export;
 
 /// The pid of a migrating process and one of its descriptor numbers.
 type Slot = (Pid, u32);
@@ -57,7 +57,7 @@ impl SharedFiles {
     /// process's deputy provides itself.
     pub(super) fn open(
         &mut self,
-        source: &Session,
+        export: &Export,
         slot: Slot,
         object: &Inherited,
     ) -> io::Result<Option<OwnedFd>> {
@@ -72,8 +72,7 @@ impl SharedFiles {
             Inherited::File {
                 node, flags, offset, ..
             } if is_wanted => {
-                let path = source
-                    .export
+                let path = export
                     .files()
                     .tree
                     .path_descriptor(*node)

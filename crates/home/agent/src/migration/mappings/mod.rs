@@ -27,6 +27,7 @@ use afield_sync::Mutex;
 use self::watchlist::{Entry, Watchlist};
 use super::{Migrator, MoveError, RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
+use crate::session::guests::Guests;
 use crate::session::guests::events::{Sharing, Subject};
 use crate::session::{Session, SessionError};
 
@@ -79,18 +80,17 @@ pub(crate) fn share(
         let errno = request
             .decide(&subject)
             .unwrap_or_else(|error| Errno::from(&error));
-        source.guests.end_on_error(answer(&source, id, errno));
+        source.guests.end_on_error(answer(&source.guests, id, errno));
     };
-    spawn("sharing", work).or_else(|_| answer(session, id, Errno::ENOMEM))
+    spawn("sharing", work).or_else(|_| answer(&session.guests, id, Errno::ENOMEM))
 }
 
 /// Answers a call, unless a move has interrupted it. With the result 0 the node makes the call.
-fn answer(session: &Session, id: u64, errno: Errno) -> Result<(), SessionError> {
-    session
-        .guests
+fn answer(guests: &Guests, id: u64, errno: Errno) -> Result<(), SessionError> {
+    guests
         .pending()
         .remove(id)
-        .map_or(Ok(()), |_| session.guests.replies().fail_call(id, errno))
+        .map_or(Ok(()), |_| guests.replies().fail_call(id, errno))
 }
 
 /// A call that waits for permission.
@@ -114,12 +114,12 @@ impl Request<'_> {
             Subject::Locks(file) if file.is_data() => return Ok(Errno::SUCCESS),
             Subject::Locks(file) if self.is_in_other_container(file)? => format!(
                 "the lock memory {}, which another contained job maps",
-                watchlist::name(session, file)
+                watchlist::name(&session.export, file)
             ),
             Subject::Locks(file) if self.claim(file)? => return Ok(Errno::SUCCESS),
             Subject::Locks(file) => format!(
                 "the lock memory {}, which is open on another machine",
-                watchlist::name(session, file)
+                watchlist::name(&session.export, file)
             ),
             Subject::Unknown(file) => {
                 session.calls.announce_split();

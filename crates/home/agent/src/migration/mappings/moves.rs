@@ -19,6 +19,7 @@ use super::recall::flush_time;
 use crate::migration::removed::mapped_file;
 use crate::migration::{MoveError, flatten_refusal};
 use crate::session::Session;
+use crate::session::export::Export;
 use crate::session::guests::events::Subject;
 
 /// Returns the path and inode number of each file that a moving process can store to.
@@ -40,15 +41,15 @@ pub(in crate::migration) struct Arrivals {
 
 impl Arrivals {
     /// Call before `target` opens the files of `guest`.
-    pub fn expect(&mut self, target: &Session, guest: &MovedGuest) -> Result<(), Refusal> {
+    pub fn expect(&mut self, export: &Export, guest: &MovedGuest) -> Result<(), Refusal> {
         self.files.retain(|(pid, ..)| *pid != guest.spawn.pid);
 
         for (path, number) in written(guest) {
             let name = || presentable(&String::from_utf8_lossy(path));
             // A job with layers has nowhere else to go when its node drains.
-            if target.export.files().open_files.lock_memory.classify(path) == Use::Locks
+            if export.files().open_files.lock_memory.classify(path) == Use::Locks
                 && !path.starts_with(semaphore::PATH_PREFIX)
-                && target.export.view().is_plain()
+                && export.view().is_plain()
             {
                 return Err(format!(
                     "it maps the lock memory {}, with which it can only move home",
@@ -57,9 +58,9 @@ impl Arrivals {
                 .into());
             }
 
-            for description in descriptions(|(device, inode)| {
-                target.export.files().tree.inode_shown(device, inode) == number
-            }) {
+            for description in
+                descriptions(|(device, inode)| export.files().tree.inode_shown(device, inode) == number)
+            {
                 let transit = description.begin_move_to_node();
                 self.transits.push(
                     transit.ok_or_else(|| {
@@ -78,7 +79,8 @@ impl Arrivals {
         let files = target.export.files();
 
         for (pid, path, number) in self.files {
-            let inode = mapped_file(target, &path, number).and_then(|file| files.tree.inode_id_of(file));
+            let inode =
+                mapped_file(&target.export, &path, number).and_then(|file| files.tree.inode_id_of(file));
             let guest = target
                 .guests
                 .deputy(pid)

@@ -75,7 +75,7 @@ fn check(migrator: &Arc<Migrator>, entry: &Entry) -> io::Result<()> {
 
     let recall = Recall {
         migrator: Arc::clone(migrator),
-        path: name(&session, &entry.file),
+        path: name(&session.export, &entry.file),
         session,
         entry: entry.clone(),
         description: Arc::clone(&description),

@@ -22,6 +22,7 @@ use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::process::supervisor::ANCESTORS_MAX;
 use crate::session::Session;
+use crate::session::link::NodeLink;
 
 /// The pause between two searches is this multiple of their CPU time, but at least `PERIOD`.
 const PAUSE_FACTOR: u32 = 50;
@@ -49,10 +50,10 @@ impl User {
     }
 
     /// Says where it runs, as seen from `ours`.
-    fn place(&self, ours: &Session) -> String {
+    fn place(&self, ours: &NodeLink) -> String {
         match &self.session {
             None => "at home".to_owned(),
-            Some(session) if session.link.name() == ours.link.name() => {
+            Some(session) if session.link.name() == ours.name() => {
                 format!("in another session with {}", session.link.name())
             }
             Some(session) => format!("on {}", session.link.name()),
@@ -91,7 +92,7 @@ pub(super) fn admit(
     if entry.file.has_name() && is_partly_at_home(migrator, &guest.job_record) {
         let purpose = format!(
             "mapping {}, which its job may use at home,",
-            name(session, &entry.file)
+            name(&session.export, &entry.file)
         );
         if let Err(why) = bring_home(migrator, session, guest.pid, &purpose) {
             tracing::debug!(%guest.pid, "{purpose} {why}");
@@ -107,7 +108,7 @@ fn gather(migrator: &Migrator, session: &Session, guest: &DeputyEntry, entry: &E
         .collect();
     let Some(first) = own.first() else { return };
 
-    let purpose = format!("sharing {} with its job", name(session, &entry.file));
+    let purpose = format!("sharing {} with its job", name(&session.export, &entry.file));
     let guests = own
         .iter()
         .filter_map(|user| Some((user.session.as_deref()?, user.pid)));
@@ -125,9 +126,9 @@ fn warn(session: &Session, guest: &DeputyEntry, entry: &Entry, other: &User) {
         let text = format!(
             "{} is mapped for writing on {} and {}, and atomic operations do not work between them; \
              name it in `files.lock_memory` if it holds locks or counters, or else in `files.mapped_data`",
-            name(session, &entry.file),
+            name(&session.export, &entry.file),
             session.link.name(),
-            other.place(session)
+            other.place(&session.link)
         );
         tell(session, guest.pid, text);
     }
@@ -171,8 +172,8 @@ fn check(migrator: &Migrator, session: &Session, entry: &Entry) -> io::Result<()
             let text = format!(
                 "process {} {} also maps the lock memory {}, which has no lease; check the files that it protects, and run all of its users on one machine",
                 other.pid,
-                other.place(session),
-                name(session, &entry.file)
+                other.place(&session.link),
+                name(&session.export, &entry.file)
             );
             session.deaths.end_job_of(guest.pid, &text);
         } else {

@@ -56,7 +56,7 @@ impl<'a> Homecoming<'a> {
         let mut found = Vec::new();
         for entry in self.migrator.mappings.unleased.entries() {
             if candidates.is_empty()
-                || !entry.is_in(self.source)
+                || !entry.is_in(&self.source.link)
                 || !entry.jobs().any(|job| is_ours(&job))
                 || !entry.file.has_name()
             {

@@ -14,6 +14,8 @@ use afield_sync::Mutex;
 use crate::process::deputies::DeputyEntry;
 use crate::process::job::Job;
 use crate::session::Session;
+use crate::session::export::Export;
+use crate::session::link::NodeLink;
 
 /// A file that the guests of one session map. It keeps nothing open.
 #[derive(Clone)]
@@ -58,8 +60,8 @@ impl Entry {
         self.jobs.iter().filter_map(Weak::upgrade)
     }
 
-    pub fn is_in(&self, session: &Session) -> bool {
-        self.key.0 == session.link.number()
+    pub fn is_in(&self, link: &NodeLink) -> bool {
+        self.key.0 == link.number()
     }
 
     /// Returns whether `other` is the same file in another page cache.
@@ -76,15 +78,8 @@ impl Entry {
 }
 
 /// Returns a file's path for use in a message.
-pub(super) fn name(session: &Session, file: &MappedFile) -> String {
-    presentable(
-        &session
-            .export
-            .files()
-            .tree
-            .shown_path(file.inode, None)
-            .to_string_lossy(),
-    )
+pub(super) fn name(export: &Export, file: &MappedFile) -> String {
+    presentable(&export.files().tree.shown_path(file.inode, None).to_string_lossy())
 }
 
 /// The thread runs exactly while the list is not empty.

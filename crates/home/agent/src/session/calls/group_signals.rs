@@ -23,7 +23,7 @@ const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
 
 impl Calls {
     /// Forwards a signal received by a deputy to its guest.
-    pub(crate) fn forward_signal(
+    pub(super) fn forward_signal(
         &self,
         deputy: &Arc<DeputyEntry>,
         info: Vec<u8>,

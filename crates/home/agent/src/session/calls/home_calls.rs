@@ -299,7 +299,7 @@ fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
 /// mapping or an IPC call.
-pub(crate) fn is_sharing(header: &CallHeader) -> bool {
+pub(super) fn is_sharing(header: &CallHeader) -> bool {
     match header.number.get() {
         nr::MMAP => {
             header.arguments[3].get() as i32 & (libc::MAP_SHARED | libc::MAP_ANONYMOUS) == libc::MAP_SHARED

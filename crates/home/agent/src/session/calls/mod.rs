@@ -3,18 +3,18 @@
 //! Owns the descriptors that guests pass to each other, the facts that the node has cached and the state of shared mappings. It
 //! applies the access rules, starts buffered streams, and recognizes the calls for which a guest must come home.
 
-pub(crate) mod admission;
+mod admission;
 mod buffered_io;
-pub(crate) mod group_signals;
+mod group_signals;
 pub(crate) mod home_calls;
-pub(crate) mod mappings;
+mod mappings;
 mod opening;
-pub(crate) mod operations;
-pub(crate) mod results;
-pub(crate) mod shared;
-pub(crate) mod signals;
-pub(crate) mod streams;
-pub(crate) mod system_calls;
+mod operations;
+mod results;
+mod shared;
+mod signals;
+mod streams;
+mod system_calls;
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ impl Calls {
     /// This function must not wait for pending process exits or file unlocks: the current thread may be
     /// needed to complete them, and would deadlock. Those that preceded the guest's call are already
     /// complete.
-    pub(crate) fn pass_on(&self, kind: Kind, id: u64, payload: Vec<u8>) -> Result<(), SessionError> {
+    pub fn pass_on(&self, kind: Kind, id: u64, payload: Vec<u8>) -> Result<(), SessionError> {
         debug_assert!(
             !turn::is_held(),
             "only the event loop passes on postponed requests"

@@ -170,7 +170,7 @@ impl SharedObjects {
 
     /// Sends `deputy` a duplicate of the open file `handle`. The deputy needs one if its guest has received the
     /// file from another guest. Does nothing if no guest has passed the file, or if the deputy already has it.
-    pub(crate) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+    pub(super) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         match self.try_lend(deputy, handle) {
             // Only this operation fails. The next one tries again.
             Err(SessionError::Io(error)) => self.notices.notice_once(

@@ -36,12 +36,12 @@ impl Buffering {
 
     /// Asks a deputy for a duplicate of its open file `handle`, so that the agent can read ahead and buffer
     /// writes on it for the guest.
-    pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+    pub(super) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         self.want(deputy, handle, &ToDeputy::ReadAhead { handle })
     }
 
     /// Like [`want_stream`](Self::want_stream), with the given message.
-    pub(crate) fn want(
+    pub(super) fn want(
         &self,
         deputy: &Arc<DeputyEntry>,
         handle: u64,
@@ -98,7 +98,7 @@ impl Buffering {
 
     /// Delays writes to `handle` until `deputy` has executed the requests for which its guest did not wait. Returns
     /// true if there are any.
-    pub(crate) fn delay_writes(&self, handle: u64, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
+    pub(super) fn delay_writes(&self, handle: u64, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
         let order = self
             .guests
             .streams()
@@ -113,7 +113,7 @@ impl Buffering {
     }
 
     /// Waits for the end of such a delay. Returns false if it lasts for [`DEBT_TIME_MAX`].
-    pub(crate) fn await_confirmation(&self, handle: u64, deputy: &DeputyEntry) -> bool {
+    pub(super) fn await_confirmation(&self, handle: u64, deputy: &DeputyEntry) -> bool {
         (0..DEBT_TIME_MAX.as_secs()).any(|_| {
             self.guests
                 .streams()

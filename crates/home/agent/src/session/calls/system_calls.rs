@@ -139,7 +139,7 @@ impl Calls {
 
 /// Returns whether system call `number` can change a guest's credentials, and thus its file access. `prctl`
 /// counts because its capability options are forwarded to home.
-pub(crate) fn changes_rights(number: u32) -> bool {
+pub(super) fn changes_rights(number: u32) -> bool {
     matches!(
         number,
         nr::SETUID

@@ -36,7 +36,7 @@ impl Deaths {
     /// Asks the node for the pids of its guests, and returns whether the query was sent. The callback `answered`
     /// receives the pids, or `None` on failure. It runs only after all earlier messages from the node have been
     /// handled.
-    pub(crate) fn ask_guests(
+    pub(super) fn ask_guests(
         &self,
         this: &WeakPart<Self>,
         answered: impl FnOnce(&Self, Option<Vec<Pid>>) + Send + 'static,

@@ -97,7 +97,7 @@ impl Drains {
     }
 
     /// Returns whether guest `pid` is exempt from the fences of other guests.
-    pub(crate) fn is_served(&self, pid: Pid) -> bool {
+    pub(super) fn is_served(&self, pid: Pid) -> bool {
         self.live_or_draining(pid)
             .is_some_and(|deputy| !deputy.life.get(Life::is_fenced))
     }
@@ -111,7 +111,7 @@ impl Drains {
     }
 
     /// Returns whether the kernel has released the record locks of guest `pid`, which may still be running.
-    pub(crate) fn has_lost_locks(&self, pid: Pid) -> bool {
+    pub(super) fn has_lost_locks(&self, pid: Pid) -> bool {
         self.is_dead_and(pid, EntryStatus::has_unkept_locks)
     }
 
@@ -365,7 +365,7 @@ impl Deaths {
 
     /// Asks the node whether it still has the guests that home has killed. It reports no exit for one that has never
     /// started. Call periodically.
-    pub(crate) fn confirm_drains(&self, this: &WeakPart<Self>) {
+    pub(super) fn confirm_drains(&self, this: &WeakPart<Self>) {
         let drains = self.drains();
         let mut asked = drains.all();
         asked.retain(|deputy| !self.guests.deputies().contains(deputy));

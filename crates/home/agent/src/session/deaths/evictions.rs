@@ -104,7 +104,7 @@ impl Deaths {
     }
 
     /// Tells the user `why` the job of `guest` is about to be ended, if its first process is no longer a guest.
-    pub(crate) fn report_without_first(&self, guest: &Arc<DeputyEntry>, why: &str) {
+    pub(super) fn report_without_first(&self, guest: &Arc<DeputyEntry>, why: &str) {
         let job = &guest.job_record;
         let first = self.guests.find_deputy(job.pid);
         if first.is_some_and(|first| first.pid == guest.pid || !first.phase().is_ending())

@@ -4,13 +4,13 @@
 //! session only through this part, unless it moves to another node. The parts above ask it whether a guest may still change
 //! files, and have it end a job.
 
-pub(crate) mod confirmations;
-pub(crate) mod debts;
-pub(crate) mod drains;
-pub(crate) mod evictions;
-pub(crate) mod exits;
+mod confirmations;
+mod debts;
+mod drains;
+mod evictions;
+mod exits;
 pub(crate) mod fencing;
-pub(crate) mod removal;
+mod removal;
 pub(crate) mod shutdown;
 
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl Deaths {
     }
 
     /// Returns the number of guests that need the session, including killed ones whose writes are still arriving.
-    pub(crate) fn guest_count(&self) -> usize {
+    pub fn guest_count(&self) -> usize {
         self.guests.deputies().count() + self.drains().count()
     }
 }

@@ -5,9 +5,9 @@
 
 pub(crate) mod confinement;
 pub(crate) mod delegation;
-pub(crate) mod mounts;
+mod mounts;
 pub(crate) mod node_directories;
-pub(crate) mod volume_projects;
+mod volume_projects;
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ impl Export {
     }
 
     /// Sets the rules for shared mappings, and sends them to the node if they have changed.
-    pub(crate) fn set_mapped_files(&self, table: &MappedFiles) -> Result<(), CallError> {
+    pub fn set_mapped_files(&self, table: &MappedFiles) -> Result<(), CallError> {
         if self.files.open_files.lock_memory.set_table(table) {
             return self.link.node().mapped_files(table.clone());
         }

@@ -3,13 +3,13 @@
 //! Owns the replies that wait for the end of a turn, the requests for file locks, prefetching, the write protection of running
 //! programs and the watch on SQLite's readers. The file service itself belongs to `export`.
 
-pub(crate) mod executing;
+mod executing;
 pub(crate) mod headers;
-pub(crate) mod outcomes;
-pub(crate) mod prefetch;
+mod outcomes;
+mod prefetch;
 pub(crate) mod queued_replies;
-pub(crate) mod record_locks;
-pub(crate) mod wal_readers;
+mod record_locks;
+mod wal_readers;
 
 use std::sync::Arc;
 

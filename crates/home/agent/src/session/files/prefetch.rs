@@ -43,7 +43,7 @@ impl Prefetch {
 
     /// Prefetches the replies to a guest's likely next FUSE requests. The prediction is based on the current
     /// `request` and its `reply`. Called before home sends that reply to the node.
-    pub(crate) fn for_request(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+    pub(super) fn for_request(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
         let deputy = self.deputies.get(requester_pid(request));
         let program = self.prefetcher.executed(request, reply);
         let asking = deputy.and_then(|deputy| {
@@ -62,7 +62,7 @@ impl Prefetch {
     }
 
     /// Like [`Self::for_request`] for a request that home executes in order. Called after home has replied.
-    pub(crate) fn after_ordered_request(&self, request: &[u8]) -> Result<(), SessionError> {
+    pub(super) fn after_ordered_request(&self, request: &[u8]) -> Result<(), SessionError> {
         let send = |answers: PrefetchBatch| self.send_batch(&answers);
         Ok(self.prefetcher.prefetch_spent_directory(request, send)?)
     }

@@ -67,7 +67,7 @@ pub(crate) struct WalReaders(Mutex<VecDeque<((Pid, u64), Reader)>>);
 
 impl WalReaders {
     /// Follows a FUSE request if it is for a record lock.
-    pub(crate) fn note_lock(&self, outcome: &Outcome) {
+    pub(super) fn note_lock(&self, outcome: &Outcome) {
         let &Outcome::RecordLock {
             pid,
             inode,
@@ -94,7 +94,7 @@ impl WalReaders {
     }
 
     /// Follows a FUSE request if it reads a header. Returns a guest that is starved, and its index.
-    pub(crate) fn note_read(&self, request: &[u8], reply: &[u8]) -> Option<(Pid, u64)> {
+    pub(super) fn note_read(&self, request: &[u8], reply: &[u8]) -> Option<(Pid, u64)> {
         let (request, body) = RequestHeader::read_from_prefix(request).ok()?;
         let (read, _) = ReadRequest::read_from_prefix(body).ok()?;
         let header: &Header = reply.get(size_of::<ReplyHeader>()..)?.first_chunk()?;

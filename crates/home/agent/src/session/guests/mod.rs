@@ -4,22 +4,22 @@
 //! above the session, and the reason for the session's end. It executes no request, and does not decide what follows from a
 //! death or an outage.
 
-pub(crate) mod cancellation;
+mod cancellation;
 pub(crate) mod channels;
 pub(crate) mod deputy_table;
 pub(crate) mod descriptors;
 pub(crate) mod ending;
 pub(crate) mod events;
 pub(crate) mod handles;
-pub(crate) mod life_cycle;
+mod life_cycle;
 pub(crate) mod notices;
 pub(crate) mod pending;
 pub(crate) mod pending_locks;
 pub(crate) mod poller;
 pub(crate) mod replies;
-pub(crate) mod reruns;
-pub(crate) mod serving;
-pub(crate) mod stops;
+mod reruns;
+mod serving;
+mod stops;
 pub(crate) mod write_errors;
 
 use std::sync::Arc;
@@ -116,7 +116,7 @@ impl Guests {
     }
 
     /// Returns whether guest `pid` is a compiler driver in a spread job.
-    pub(crate) fn is_compiler(&self, pid: Pid) -> bool {
+    pub fn is_compiler(&self, pid: Pid) -> bool {
         self.deputy(pid).is_some_and(|deputy| {
             deputy.job_record.supervisor.is_some()
                 && Role::CompilerDriver.includes(afield_proto::activity::program_name(
@@ -141,7 +141,7 @@ impl Guests {
         self.deputies.all()
     }
 
-    pub(crate) fn end_on_error(&self, result: Result<(), impl Into<SessionError>>) {
+    pub fn end_on_error(&self, result: Result<(), impl Into<SessionError>>) {
         self.ending.end_on_error(result);
     }
 

@@ -4,11 +4,11 @@
 //! It knows nothing of guests. The receiving side belongs to the dispatchers, so no part can read a frame out of order.
 
 pub(crate) mod load_cache;
-pub(crate) mod memory;
-pub(crate) mod page_size;
+mod memory;
+mod page_size;
 pub(crate) mod sent_pages;
 pub(crate) mod turn;
-pub(crate) mod wall_clock;
+mod wall_clock;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,10 +3,10 @@
 //! Owns the state of contact, the signals that may not have arrived, the fetching of writes that the node has kept, and the
 //! list of stale reads. It informs users and acts on their signals. Giving up on a guest is the task of `deaths`.
 
-pub(crate) mod catching_up;
+mod catching_up;
 pub(crate) mod leftovers;
 pub(crate) mod reachability;
-pub(crate) mod stale_reads;
+mod stale_reads;
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;

@@ -36,7 +36,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// How long a node must be silent before jobs without a terminal report the outage. The report goes to
 /// standard error. Routine reconnects take less time, so they leave no message in a job's redirected output.
-pub(crate) const LONG_SILENCE: Duration = Duration::from_secs(10);
+pub(super) const LONG_SILENCE: Duration = Duration::from_secs(10);
 
 /// Maximum number of recently forwarded signals that home remembers. If the node turns out to be unreachable,
 /// home handles these signals itself.
@@ -230,7 +230,7 @@ impl Reachability {
     }
 
     /// Returns the end of a sentence that explains the loss of a node, if home has slept beyond its grace period.
-    pub(crate) fn overslept(&self, welcome: &Welcome) -> Option<String> {
+    pub(super) fn overslept(&self, welcome: &Welcome) -> Option<String> {
         let times = self.times.lock();
         let (away, grace) = (times.woke?.saturating_sub(times.heard), welcome.outage.grace?);
         (away > grace).then(|| {

@@ -3,12 +3,12 @@
 //! Owns the event log, the statistics of ended jobs and the meters of long transfers. It only observes: no guest's result
 //! depends on it.
 
-pub(crate) mod clock_skew;
-pub(crate) mod denials;
+mod clock_skew;
+mod denials;
 pub(crate) mod event_log;
-pub(crate) mod explain;
+mod explain;
 pub(crate) mod refusals;
-pub(crate) mod starvation;
+mod starvation;
 pub(crate) mod transfers;
 
 use std::sync::Arc;

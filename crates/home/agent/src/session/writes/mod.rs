@@ -3,11 +3,11 @@
 //! Owns the receipts and their syncing, the writes that an outage has interrupted, the write-backs of mapped pages and the
 //! data saved for failed jobs. A failure that no guest can receive ends the job, through `deaths`.
 
-pub(crate) mod failed_writes;
+mod failed_writes;
 pub(crate) mod lost_writes;
-pub(crate) mod receipts;
-pub(crate) mod spool;
-pub(crate) mod syncing;
+mod receipts;
+mod spool;
+mod syncing;
 
 use std::collections::{HashSet, VecDeque};
 use std::io;

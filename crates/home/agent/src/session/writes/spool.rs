@@ -44,7 +44,7 @@ impl Spool {
         }
     }
 
-    pub(crate) fn executing_bytes(&self, inode: u64) -> u64 {
+    pub(super) fn executing_bytes(&self, inode: u64) -> u64 {
         self.executing
             .lock()
             .values()

@@ -17,7 +17,7 @@ use rustix::fs::{Access, FileType, OFlags};
 use super::{Entry, Others};
 use crate::migration::removed::{as_path, leads_to};
 use crate::process::undo;
-use crate::session::Session;
+use crate::session::export::Export;
 
 /// Each file prolongs the pause by a few round trips, and takes two of the agent's descriptors.
 const FILES_MAX: Limit = Limit::new(32, 1);
@@ -27,13 +27,13 @@ const NODE_TREES: [&[u8]; 3] = [b"/dev/", b"/proc/", b"/sys/"];
 
 /// Returns the first descriptor of each open file that `target` can open, and offers the written ones to its file service.
 pub(super) fn private_files(
-    target: &Session,
+    export: &Export,
     (pid, image): (Pid, &Image),
     entries: &[Entry],
     holders: &Others,
 ) -> std::io::Result<(Vec<Descriptor>, Vec<Offer>)> {
     let (mut descriptors, mut offers) = (Vec::new(), Vec::new());
-    if !target.export.view().is_plain()
+    if !export.view().is_plain()
         || undo::recorder_of(pid).is_some()
         || Rights::of(pid) != Rights::of(Pid::current())
         || entries.iter().any(|entry| entry.queued_count() > 0)
@@ -54,7 +54,7 @@ pub(super) fn private_files(
     }
 
     let is_private = |((device, inode), all): &((u64, u64), Vec<&Entry>)| {
-        target.export.files().tree.inode_shown(*device, *inode) == *inode
+        export.files().tree.inode_shown(*device, *inode) == *inode
             && !image
                 .files
                 .iter()
@@ -84,13 +84,7 @@ pub(super) fn private_files(
             };
             descriptors.push(Descriptor { number, object });
             if entry.has_flag(libc::O_ACCMODE) {
-                offers.push(
-                    target
-                        .export
-                        .files()
-                        .open_files
-                        .offer(pid, entry.copy.try_clone()?)?,
-                );
+                offers.push(export.files().open_files.offer(pid, entry.copy.try_clone()?)?);
             }
         }
     }
