@@ -5,37 +5,33 @@ use std::sync::mpsc::{self, Receiver};
 
 use afield_home_sys::thread::spawn;
 use afield_jobs::Freezer;
-use afield_proto::place::Place;
 
-use crate::connect::MainRequest;
+use crate::connect::{MainRequest, OpenedSession};
 use crate::migration::{Migrator, cpu, home_calls, pressure, starved_readers, vacate};
 use crate::placement::{rendezvous, renewal, successor};
 use crate::recovery;
-use crate::session::event_loop::EventLoop;
 use crate::session::guests::events::Event;
 use crate::session::{Session, SessionError};
 
 /// Starts a thread for each session that is opened.
-pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Receiver<(Place, EventLoop)>) {
-    for events in opened {
+pub(crate) fn serve(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, opened: Receiver<OpenedSession>) {
+    for new in opened {
         // The event loop is handed over afterwards, because a failed `spawn` would drop it.
         let (sender, receiver) = mpsc::sync_channel(1);
         let shared = (Arc::clone(migrator), Arc::clone(freezer));
         let started = spawn("event loop", move || {
-            receiver
-                .iter()
-                .for_each(|events| run(&shared.0, &shared.1, events))
+            receiver.iter().for_each(|new| run(&shared.0, &shared.1, new))
         });
-        events.1.session.guests.end_on_error(started);
+        new.events.session.guests.end_on_error(started);
 
         // Without a thread the session has ended, and only has to dismiss its deputies.
-        if let Err(unsent) = sender.send(events) {
+        if let Err(unsent) = sender.send(new) {
             run(migrator, freezer, unsent.0);
         }
     }
 }
 
-fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, (place, mut events): (Place, EventLoop)) {
+fn run(migrator: &Arc<Migrator>, freezer: &Arc<Freezer>, OpenedSession { place, mut events }: OpenedSession) {
     renewal::schedule(migrator, &place, &events.session);
     while let Some(event) = events.next() {
         if let Event::Drains(_) = event {

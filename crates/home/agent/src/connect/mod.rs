@@ -67,6 +67,12 @@ pub(crate) enum MainRequest {
     Stop,
 }
 
+/// A new session, whose event loop the layers above have to run.
+pub(crate) struct OpenedSession {
+    pub place: Place,
+    pub events: EventLoop,
+}
+
 /// The sessions, and what it takes to open one.
 pub(crate) struct Connections {
     /// The configuration at startup. Values that can be reloaded are read from `configuration` instead.
@@ -86,7 +92,7 @@ pub(crate) struct Connections {
     pub journal: Arc<Journal>,
     pub main_thread: Sender<MainRequest>,
     /// Takes the event loop of each new session to the layer that handles its events.
-    opened: SyncSender<(Place, EventLoop)>,
+    opened: SyncSender<OpenedSession>,
     coherence: OnceLock<Option<Arc<Coherence>>>,
 }
 
@@ -95,7 +101,7 @@ impl Connections {
         options: Options,
         reload: Loader,
         main_thread: Sender<MainRequest>,
-        opened: SyncSender<(Place, EventLoop)>,
+        opened: SyncSender<OpenedSession>,
     ) -> io::Result<Self> {
         Ok(Self {
             configuration: Configuration::new(options.clone(), reload),
@@ -223,7 +229,7 @@ impl Connections {
         };
 
         let session = self
-            .begin_session(connection, (place, name), embedded, view)
+            .begin_session(connection, place, name, embedded, view)
             .map_err(NodeError::Home)?;
         session.outages.contact().prompt.get_or_init(|| prompt);
         if let Some(old) = slot.session().filter(|old| !is_current(old)) {
@@ -289,7 +295,8 @@ impl Connections {
     fn begin_session(
         &self,
         connection: Connection,
-        (place, name): (&Place, &str),
+        place: &Place,
+        name: &str,
         embedded: Option<Pid>,
         view: &View,
     ) -> io::Result<Arc<Session>> {
@@ -315,7 +322,10 @@ impl Connections {
         session.outages.record_stale_reads_in(&self.options.store);
         session.deaths.watch_drains()?;
         readers::start(&session, self.configuration.current().readers.max(1))?;
-        let opened = self.opened.send((place.clone(), EventLoop::new(&session)));
+        let opened = self.opened.send(OpenedSession {
+            place: place.clone(),
+            events: EventLoop::new(&session),
+        });
         opened.map_err(|_| io::Error::other("the agent is shutting down"))?;
 
         session.export.attach(&session);

@@ -13,6 +13,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use afield_linux::Pid;
 use afield_sync::{Condvar, Mutex};
 
+/// A request that a deputy has yet to complete, and for which others wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Debt {
+    pub deputy: Pid,
+    pub id: u64,
+}
+
 /// Tracks the POSIX record locks that guests have unlocked but their deputies have yet to release.
 #[derive(Debug, Default)]
 pub(crate) struct Unlocks {
@@ -58,12 +65,12 @@ impl Unlocks {
         self.update(|_| self.is_closed.store(true, Ordering::Release));
     }
 
-    /// Returns the deputy and the id of each pending request.
-    pub fn owed(&self) -> Vec<(Pid, u64)> {
+    /// Returns the pending requests.
+    pub fn owed(&self) -> Vec<Debt> {
         self.pending
             .lock()
             .iter()
-            .map(|(id, deputy)| (*deputy, *id))
+            .map(|(&id, &deputy)| Debt { deputy, id })
             .collect()
     }
 

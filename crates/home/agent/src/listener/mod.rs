@@ -27,11 +27,11 @@ use afield_view::View;
 
 use crate::connect::{Connections, MainRequest};
 use crate::freezing;
-use crate::migration::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason, Watcher};
+use crate::migration::{Destination, Migrator, MoveError, Purpose, RetryPolicy, ReturnReason};
 use crate::placement::advice;
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
-use crate::process::supervisor::Supervisor;
+use crate::process::supervisor::{Supervisor, SupervisorOptions};
 use crate::session::export::node_directories;
 use crate::session::{Session, start};
 use crate::stats::{measure, now_ms};
@@ -268,7 +268,10 @@ impl Listener {
                     &nodes,
                     &environment,
                     jail,
-                    (verbose, python_module),
+                    SupervisorOptions {
+                        verbose,
+                        python_module,
+                    },
                 );
                 Ok(())
             }
@@ -335,23 +338,24 @@ impl Listener {
                     None => (Purpose::Required, RetryPolicy::for_one()),
                 };
                 self.migrator.supervisors.adopt_orphan(named, pid);
-                let how = (retries, &mut watcher as &mut Watcher<'_>);
+
                 let pid = self.migrator.resolve_pid(named);
                 let moved = match &place {
                     Some(place) => self
-                        .await_allocation(pid, (place, &place_name), &environment, &socket)
+                        .await_allocation(pid, place, &place_name, &environment, &socket)
                         .and_then(|()| {
                             self.migrator.migrate(
                                 pid,
                                 Destination::Node(place, &place_name, &environment, purpose),
                                 force,
-                                how,
+                                retries,
+                                &mut watcher,
                             )
                         }),
                     None => {
                         let why = loss.map_or(ReturnReason::Asked, ReturnReason::Waits);
                         self.migrator
-                            .migrate(pid, Destination::Home(why, None), force, how)
+                            .migrate(pid, Destination::Home(why, None), force, retries, &mut watcher)
                     }
                 };
                 reply(&socket, Answer::Moved(as_text(moved)))
@@ -365,7 +369,8 @@ impl Listener {
     fn await_allocation(
         self: &Arc<Self>,
         pid: Pid,
-        (place, name): (&Place, &str),
+        place: &Place,
+        name: &str,
         environment: &[Vec<u8>],
         socket: &UnixStream,
     ) -> Result<(), MoveError> {

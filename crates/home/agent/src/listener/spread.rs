@@ -21,7 +21,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use super::Listener;
 use crate::placement::sampling;
 use crate::process::jailed::JailedJob;
-use crate::process::supervisor::Supervisor;
+use crate::process::supervisor::{Supervisor, SupervisorOptions};
 use crate::threads::small_thread;
 
 impl Listener {
@@ -34,7 +34,7 @@ impl Listener {
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
         jail: Option<Jail>,
-        options: (bool, Option<Vec<u8>>),
+        options: SupervisorOptions,
     ) {
         let view = jail.as_ref().map(|jail| jail.view.clone()).unwrap_or_default();
         let jailed = jail.map(|jail| JailedJob {

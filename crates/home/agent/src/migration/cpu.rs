@@ -270,7 +270,7 @@ impl Migrator {
             // Only the user may hand a process to a restricted node.
             result = match self.connections.would_restrict(&self.view_of(pid), &place) {
                 true => Err(MoveError::RestrictedTarget(session.link.name().to_owned())),
-                false => self.migrate(pid, to, false, (RetryPolicy::for_one(), &mut |_| Ok(()))),
+                false => self.migrate(pid, to, false, RetryPolicy::for_one(), &mut |_| Ok(())),
             };
         }
         result.map(drop)

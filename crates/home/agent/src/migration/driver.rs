@@ -41,17 +41,34 @@ pub(super) struct Snapshot {
 /// A callback that receives each chunk of a migrating process's memory. It may take ownership of the buffer.
 pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), MoveError> + 'a;
 
+/// The processes that must migrate together.
+pub(crate) struct Sharers {
+    pub pids: Vec<Pid>,
+    /// Whether any of them uses a named POSIX semaphore or shared memory object.
+    pub has_names: bool,
+}
+
+/// A running process whose dirty pages are tracked.
+pub(crate) struct Tracked {
+    pub snapshot: Snapshot,
+    /// How long the process was paused to start the tracking.
+    pub pause: Duration,
+}
+
+/// A stopped process whose state has been captured.
+pub(crate) struct Described {
+    pub deputy: Arc<DeputyEntry>,
+    pub snapshot: Snapshot,
+}
+
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
     /// Returns the pids that must migrate together: `seeds` and all processes that share memory with them.
     /// Only processes on the migration's source machine are included.
-    ///
-    /// The returned flag is `true` if any of them uses a named POSIX semaphore or shared memory object.
-    fn sharers(&mut self, seeds: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal>;
-    /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
-    /// and how long the process was paused to start the tracking.
-    fn track(&mut self, pid: Pid) -> Result<(Snapshot, Duration), Refusal>;
+    fn sharers(&mut self, seeds: &[Pid]) -> Result<Sharers, Refusal>;
+    /// Starts dirty-page tracking for the running process `pid`.
+    fn track(&mut self, pid: Pid) -> Result<Tracked, Refusal>;
     /// Starts another pre-copy pass over a migrating process's dirty pages. The next `read` supplies those
     /// pages. Returns how long the process was paused to start the pass.
     ///
@@ -69,7 +86,7 @@ pub(super) trait Source {
     fn stop(&mut self, pid: Pid) -> Result<bool, Failure>;
     /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
     /// pids in the order in which the target creates them.
-    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal>;
+    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<Described, Refusal>;
     /// Returns the path of a file that a [`Snapshot`] identifies by its FUSE inode.
     fn path_of(&self, _inode: u64) -> PathBuf {
         PathBuf::new()
@@ -342,7 +359,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
             Step::Precopy => self.precopy = self.precopy()?,
             Step::Stop => {
                 self.watch.check(Progress::Stopping)?;
-                self.order = group::stop(self.source, (self.pid, self.found.clone()), &mut self.claims)?;
+                self.order = group::stop(self.source, self.pid, self.found.clone(), &mut self.claims)?;
                 return Ok(Outcome::Stopped(self.order.len()));
             }
             Step::Backoff => self
@@ -439,7 +456,7 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
         let check = || self.watch.check(Progress::Precopy(0));
         check()?;
         let prepared = match self.source.track(self.pid) {
-            Ok((snapshot, pause)) => match self.check(&snapshot) {
+            Ok(Tracked { snapshot, pause }) => match self.check(&snapshot) {
                 Err(refusal) if !refusal.is_temporary => return Err(refusal.into()),
                 _ => self.target.prepare(snapshot, &check).map(|()| pause),
             },
@@ -498,7 +515,8 @@ impl<S: Source, T: Target> Attempt<'_, '_, S, T> {
         let mut lenders = Lenders::default();
         for (index, &pid) in self.order.iter().enumerate() {
             let name_it = |refusal: Refusal| blame(self.pid, pid, refusal);
-            let (deputy, mut snapshot) = self.source.describe(pid, &self.order).map_err(name_it)?;
+            let Described { deputy, mut snapshot } =
+                self.source.describe(pid, &self.order).map_err(name_it)?;
             self.check(&snapshot).map_err(name_it)?;
             if self.retry_policy.is_for_balancing() {
                 kernel_text::check(&snapshot, |inode| self.source.path_of(inode))?;

@@ -9,7 +9,7 @@ use afield_link::migration::Refusal;
 use afield_linux::Pid;
 use afield_linux::proc::parent;
 
-use super::driver::{Failure, Source};
+use super::driver::{Failure, Sharers, Source};
 use crate::process::lives::{Claim, YIELD_TIME_MAX};
 
 /// Maximum number of memory-sharing processes that one migration tries to stop.
@@ -22,9 +22,11 @@ const MEMBERS_MAX: usize = 4096;
 /// descendant may be about to open the object: for example, a worker that is still starting, or a fork
 /// server's next child.
 pub(super) fn members(source: &mut impl Source, seeds: &[Pid]) -> Result<Vec<Pid>, Refusal> {
-    let (mut pids, has_names) = source.sharers(seeds)?;
+    let Sharers { mut pids, has_names } = source.sharers(seeds)?;
     if has_names {
-        (pids, _) = source.sharers(&ProcessTree::snapshot()?.descendants(&pids, |_| true))?;
+        pids = source
+            .sharers(&ProcessTree::snapshot()?.descendants(&pids, |_| true))?
+            .pids;
     }
 
     pids.extend(seeds);
@@ -42,7 +44,8 @@ pub(super) fn members(source: &mut impl Source, seeds: &[Pid]) -> Result<Vec<Pid
 /// Parents are stopped first, because a parent in `vfork` cannot stop while its child is stopped.
 pub(super) fn stop(
     source: &mut impl Source,
-    (pid, mut found): (Pid, Vec<Pid>),
+    pid: Pid,
+    mut found: Vec<Pid>,
     reserved: &mut Vec<Claim>,
 ) -> Result<Vec<Pid>, Failure> {
     let (mut tried, mut stopped) = (Vec::new(), Vec::new());
@@ -77,7 +80,7 @@ pub(super) fn stop(
                 Ok(_) => stopped.push(other),
                 Err(failure) if is_alone => return Err(failure),
                 // It has ended.
-                Err(_) if other != pid && !source.sharers(&[other])?.0.contains(&other) => {}
+                Err(_) if other != pid && !source.sharers(&[other])?.pids.contains(&other) => {}
                 Err(failure) => return Err(blame(pid, other, failure).into()),
             }
         }

@@ -199,7 +199,7 @@ impl Migrator {
         why: ReturnReason<'_>,
         retry: RetryPolicy,
     ) -> Result<Moved, MoveError> {
-        self.migrate(pid, Destination::Home(why, None), false, (retry, &mut |_| Ok(())))
+        self.migrate(pid, Destination::Home(why, None), false, retry, &mut |_| Ok(()))
     }
 
     /// Migrates a guest home for `call`, which works only there.
@@ -211,7 +211,7 @@ impl Migrator {
         hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, MoveError> {
         let to = Destination::Home(ReturnReason::Call(call), hook);
-        self.migrate(pid, to, force, (RetryPolicy::for_each(), &mut |_| Ok(())))
+        self.migrate(pid, to, force, RetryPolicy::for_each(), &mut |_| Ok(()))
     }
 
     /// Migrates a process, and those that share memory with it, retrying as `retry_policy` allows. With
@@ -221,7 +221,8 @@ impl Migrator {
         pid: Pid,
         mut to: Destination<'_, '_>,
         force: bool,
-        (retry_policy, watcher): (RetryPolicy, &mut Watcher<'_>),
+        retry_policy: RetryPolicy,
+        watcher: &mut Watcher<'_>,
     ) -> Result<Moved, MoveError> {
         if let Some(why) = self
             .sessions
@@ -256,7 +257,7 @@ impl Migrator {
             let reserved = Claim::new(pid, Activity::Move, timeout);
             let result = reserved.and_then(|_reserved| match &mut to {
                 Destination::Node(place, name, environment, purpose) => {
-                    self.drive_to_node(&mut driver, (*place, *name), environment, *purpose)
+                    self.drive_to_node(&mut driver, place, name, environment, *purpose)
                 }
                 // Nothing would enforce the view of a native process.
                 Destination::Home(..)
@@ -266,12 +267,7 @@ impl Migrator {
                             .find_guest(pid)
                             .is_some_and(|Located { session, .. }| session.link.embedded_pid().is_none()) =>
                 {
-                    self.drive_to_node(
-                        &mut driver,
-                        (&Place::Embedded, "embedded"),
-                        &[],
-                        Purpose::Required,
-                    )
+                    self.drive_to_node(&mut driver, &Place::Embedded, "embedded", &[], Purpose::Required)
                 }
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
             });
@@ -293,7 +289,8 @@ impl Migrator {
     fn drive_to_node(
         &self,
         driver: &mut Driver<'_, '_>,
-        (place, name): (&Place, &str),
+        place: &Place,
+        name: &str,
         environment: &[Vec<u8>],
         purpose: Purpose,
     ) -> Result<Moved, Refusal> {
@@ -429,7 +426,7 @@ impl Migrator {
         }
 
         // The embedded node has home's CPUs, and translates the numbers.
-        match self.drive_to_node(driver, (&Place::Embedded, "embedded"), &[], Purpose::Required) {
+        match self.drive_to_node(driver, &Place::Embedded, "embedded", &[], Purpose::Required) {
             Ok(moved) => Ok(moved),
             Err(_) if matches!(why, ReturnReason::Drained) => attempt(driver, RecordedFiles::Ignore)?.0,
             Err(other) if other.is_temporary => Err(other),

@@ -18,7 +18,7 @@ use super::MoveError;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::mappings::moves::Arrivals;
 use super::memory::MemoryWriter;
-use super::removed::{is_replaced, path_for};
+use super::removed::{GuestPath, is_replaced, path_for};
 use super::waiting::{Answer, Check, Waiter, check_reachable};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
@@ -83,7 +83,10 @@ impl<'a> Node<'a> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, place.as_str(), flags, Mode::empty());
         let directory = directory.map_err(MoveError::system("its working directory"))?;
-        let (path, there) = path_for(self.session.export.files(), &directory);
+        let GuestPath {
+            path,
+            is_linked: there,
+        } = path_for(self.session.export.files(), &directory);
         guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         guest.spawn.cpus = afield_image::affinity::restriction(pid);

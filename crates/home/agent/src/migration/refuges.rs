@@ -162,7 +162,7 @@ impl<'a> Refuges<'a> {
 
         Ok(self
             .migrator
-            .migrate(pid, to, false, (retry.without_precopy(), &mut watcher))?
+            .migrate(pid, to, false, retry.without_precopy(), &mut watcher)?
             .to)
     }
 }

@@ -36,15 +36,24 @@ pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
     (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
 }
 
-/// Returns the path of `file` as seen by the node's guests. The returned flag is `true` if that path still
-/// refers to the file. For an unlinked file, returns the last known path and `false`.
-pub(super) fn path_for(files: &FileService, file: &OwnedFd) -> (PathBuf, bool) {
+pub(super) struct GuestPath {
+    /// For an unlinked file, its last known path.
+    pub path: PathBuf,
+    /// Whether the path still refers to the file.
+    pub is_linked: bool,
+}
+
+/// Returns the path of `file` as seen by the node's guests.
+pub(super) fn path_for(files: &FileService, file: &OwnedFd) -> GuestPath {
     if let Some(shown) = files.tree.shown_as(file) {
-        return (shown.path, shown.is_linked);
+        return GuestPath {
+            path: shown.path,
+            is_linked: shown.is_linked,
+        };
     }
     let path = fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
     let is_linked = leads_to(&path, file);
-    (path, is_linked)
+    GuestPath { path, is_linked }
 }
 
 /// Returns whether `path` has ceased to name the file for which a node [expects](Aliases::expected_inode) `inode`.
@@ -59,12 +68,12 @@ pub(super) fn is_replaced(files: &FileService, path: &[u8], inode: u64) -> bool 
     }
 }
 
-/// Returns the nearest existing ancestor directory of `path`, with its device number.
-pub(super) fn directory_above(path: &Path) -> Option<(&Path, u64)> {
+/// Returns the device number of the nearest existing ancestor directory of `path`.
+pub(super) fn device_above(path: &Path) -> Option<u64> {
     let status = |path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir);
     path.ancestors()
         .skip(1)
-        .find_map(|path| Some((path, status(path)?.dev())))
+        .find_map(|path| Some(status(path)?.dev()))
 }
 
 pub(super) fn has_name(file: &OwnedFd) -> bool {
@@ -112,7 +121,7 @@ pub(crate) fn mapped_file(export: &Export, path: &[u8], inode: u64) -> Option<Ow
         export
             .files()
             .tree
-            .find_in_use(directory_above(as_path(path))?.1, inode)
+            .find_in_use(device_above(as_path(path))?, inode)
     };
     open_path(as_path(path)).filter(is_it).or_else(by_number)
 }
@@ -194,7 +203,7 @@ impl Aliases {
     /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
     /// temporary name.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, UnusableFile> {
-        let (mut path, is_linked) = path_for(self.target.export.files(), &file);
+        let GuestPath { mut path, is_linked } = path_for(self.target.export.files(), &file);
         if !is_linked {
             let nameless = || UnusableFile::Unlinked(path.clone());
             let is_regular =

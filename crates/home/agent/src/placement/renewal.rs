@@ -89,7 +89,7 @@ impl Renewal {
                 let watch = &mut |_| Ok(());
                 if old.guests.deputy(deputy.pid).is_some()
                     && let Err(why) =
-                        (self.migrator).migrate(deputy.pid, to, false, (RetryPolicy::for_each(), watch))
+                        (self.migrator).migrate(deputy.pid, to, false, RetryPolicy::for_each(), watch)
                 {
                     debug!(pid = %deputy.pid, "not moved to the successor: {why}");
                 }

@@ -229,7 +229,7 @@ impl Succession {
             let to = Destination::Node(&self.place, self.old.link.name(), environment, Purpose::Required);
             if self.is_at_home(pid)
                 && let Err(why) =
-                    (self.migrator).migrate(pid, to, false, (RetryPolicy::for_each(), &mut |_| Ok(())))
+                    (self.migrator).migrate(pid, to, false, RetryPolicy::for_each(), &mut |_| Ok(()))
                 && is_running(pid)
             {
                 (self.migrator).notify_job(job, &format!("process {pid} stays at home: {why}"));

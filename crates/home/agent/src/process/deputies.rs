@@ -34,6 +34,12 @@ use crate::stats::now_ms;
 /// flight.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
+/// How the kernel schedules a deputy.
+pub struct RunState {
+    pub is_stopped: bool,
+    pub nice: i8,
+}
+
 /// The record that the agent keeps for each deputy.
 #[derive(Debug)]
 pub struct DeputyEntry {
@@ -387,7 +393,7 @@ impl DeputyEntry {
     }
 
     /// Reads from `/proc` whether the deputy is stopped, and its nice value.
-    pub fn read_state(&self) -> Option<(bool, i8)> {
+    pub fn read_state(&self) -> Option<RunState> {
         // A process has to run in order to stop. Most deputies sleep, and `stat` costs far more than these calls.
         let cpu = afield_home_sys::process::cpu_time(self.pid);
         let mut last_running = self.last_running.lock();
@@ -395,7 +401,10 @@ impl DeputyEntry {
             && cpu == Some(last_cpu)
             && rustix::process::getpriority_process(self.pid.to_rustix()) == Ok(nice.into())
         {
-            return Some((false, nice));
+            return Some(RunState {
+                is_stopped: false,
+                nice,
+            });
         }
 
         // The pid of a dead deputy may have been reused.
@@ -404,7 +413,7 @@ impl DeputyEntry {
             .filter(|_| !self.is_dead())?;
         let (is_stopped, nice) = (stat.is_in("T"), stat.field(19)?);
         *last_running = cpu.filter(|_| !is_stopped).map(|cpu| (cpu, nice));
-        Some((is_stopped, nice))
+        Some(RunState { is_stopped, nice })
     }
 }
 

@@ -11,12 +11,17 @@ use super::deputies::DeputyEntry;
 /// Maximum number of killed deputies remembered until the node reports their guests' resource usage.
 const KILLED_MAX: usize = 1024;
 
+#[derive(Debug)]
+pub struct Killed {
+    pub parent: Pid,
+    /// The resource usage of the children that its guest had reaped.
+    pub children: Usage,
+}
+
 /// The killed deputies whose guests' resource usage the node has yet to report. When a report arrives, home
 /// uses this table to charge the usage to the guest's parent.
-///
-/// The key is the deputy's pid. The value is the parent's pid and the usage of the guest's reaped children.
 #[derive(Debug, Default)]
-pub struct KilledDeputies(Mutex<HashMap<Pid, (Pid, Usage)>>);
+pub struct KilledDeputies(Mutex<HashMap<Pid, Killed>>);
 
 impl KilledDeputies {
     /// Remembers a killed deputy until the node reports its guest's resource usage. Saves the parent's pid
@@ -30,7 +35,13 @@ impl KilledDeputies {
             if killed.len() >= KILLED_MAX {
                 killed.clear();
             }
-            killed.insert(entry.pid, (parent, status.usage.children));
+            killed.insert(
+                entry.pid,
+                Killed {
+                    parent,
+                    children: status.usage.children,
+                },
+            );
         }
     }
 
@@ -38,9 +49,8 @@ impl KilledDeputies {
         self.0.lock().contains_key(&pid)
     }
 
-    /// Removes the record of the killed deputy `pid`. Returns its parent's pid and the resource usage of the
-    /// children that it had reaped.
-    pub fn take(&self, pid: Pid) -> Option<(Pid, Usage)> {
+    /// Removes and returns the record of the killed deputy `pid`.
+    pub fn take(&self, pid: Pid) -> Option<Killed> {
         self.0.lock().remove(&pid)
     }
 }

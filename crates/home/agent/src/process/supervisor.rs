@@ -30,6 +30,12 @@ pub(crate) const ANCESTORS_MAX: usize = 256;
 /// reading. Messages beyond the limit are dropped.
 const PENDING_MAX: usize = 256 << 10;
 
+/// The settings with which a supervisor has introduced itself.
+pub(crate) struct SupervisorOptions {
+    pub verbose: bool,
+    pub python_module: Option<Vec<u8>>,
+}
+
 /// A connection to the supervisor of a `--spread` job, the process that decides where each of the job's
 /// programs runs.
 #[derive(Debug)]
@@ -70,7 +76,10 @@ impl Supervisor {
         socket: UnixStream,
         views: HashMap<Place, View>,
         jailed: Option<JailedJob>,
-        (verbose, python_module): (bool, Option<Vec<u8>>),
+        SupervisorOptions {
+            verbose,
+            python_module,
+        }: SupervisorOptions,
     ) -> Self {
         Self {
             // Only the module restores `PYTHONPATH`, and a layer may hide it.

@@ -10,9 +10,15 @@ use afield_link::deferred::is_deferred;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
+/// A FUSE request for which a guest has waited.
+pub struct FileTrip {
+    pub cause: Cause,
+    pub operation: Operation,
+}
+
 /// Classifies a FUSE request for the round-trip statistics. Returns why the node had to ask home, and for
 /// which operation. Returns `None` if no guest waits for the reply.
-pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
+pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<FileTrip> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
     let opcode = Opcode::from_wire(header.opcode).filter(|_| !is_deferred(header))?;
     let mut facts = RequestDetails::default();
@@ -59,5 +65,8 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         Cause::Miss | Cause::Revalidation if files.cache.is_uncacheable(header.inode) => Cause::HomeCall,
         cause => cause,
     };
-    Some((cause, Operation::File(header.opcode)))
+    Some(FileTrip {
+        cause,
+        operation: Operation::File(header.opcode),
+    })
 }

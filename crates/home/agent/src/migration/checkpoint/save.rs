@@ -80,7 +80,7 @@ impl Output<'_, '_> {
                 (Location::Home(native), _) => native.round(dirty_bytes).map_err(MoveError::from),
                 (Location::Node(guest, _), None) => guest
                     .track(pid)
-                    .map(|(_, pause)| Some(pause))
+                    .map(|tracked| Some(tracked.pause))
                     .map_err(MoveError::from),
                 (Location::Node(guest, _), Some(_)) => guest.next_round(pid, dirty_bytes),
             };

@@ -9,7 +9,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
 
 use afield_checkpoint::{Checkpoint, Process};
 use afield_deputy::run::descriptors::Inventory;
@@ -23,7 +22,7 @@ use afield_proto::channel::Incoming;
 use afield_proto::checkpoint::{NewDeputy, RestoreRequest};
 use afield_view::View;
 
-use crate::migration::driver::{Driver, Failure, Sink, Snapshot, Source};
+use crate::migration::driver::{Described, Driver, Failure, Sharers, Sink, Snapshot, Source, Tracked};
 use crate::migration::native::describe::with_handles;
 use crate::migration::node::Node;
 use crate::migration::{Migrator, MoveError, RetryPolicy, Watcher};
@@ -112,11 +111,14 @@ impl Source for Stored<'_> {
         "a checkpoint"
     }
 
-    fn sharers(&mut self, _: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal> {
-        Ok((self.members.keys().copied().collect(), false))
+    fn sharers(&mut self, _: &[Pid]) -> Result<Sharers, Refusal> {
+        Ok(Sharers {
+            pids: self.members.keys().copied().collect(),
+            has_names: false,
+        })
     }
 
-    fn track(&mut self, _: Pid) -> Result<(Snapshot, Duration), Refusal> {
+    fn track(&mut self, _: Pid) -> Result<Tracked, Refusal> {
         Err("it is not running".into())
     }
 
@@ -124,7 +126,7 @@ impl Source for Stored<'_> {
         Ok(false)
     }
 
-    fn describe(&mut self, pid: Pid, _: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+    fn describe(&mut self, pid: Pid, _: &[Pid]) -> Result<Described, Refusal> {
         let (target, (process, new, channel)) =
             (self.target, *self.members.get(&pid).ok_or(MoveError::NOT_SAVED)?);
         let inventory: Inventory = wire::decode(&new.inventory).map_err(MoveError::from)?;
@@ -189,7 +191,10 @@ impl Source for Stored<'_> {
         };
         self.described.insert(pid, (Arc::clone(&deputy), handoff));
         image.restore_nice(deputy.pid);
-        Ok((deputy, Snapshot { guest, image }))
+        Ok(Described {
+            deputy,
+            snapshot: Snapshot { guest, image },
+        })
     }
 
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {

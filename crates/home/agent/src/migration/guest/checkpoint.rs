@@ -10,7 +10,7 @@ use afield_linux::Pid;
 
 use super::Guests;
 use crate::migration::checkpoint::Resolver;
-use crate::migration::driver::{Snapshot, Source};
+use crate::migration::driver::{Described, Snapshot, Source};
 use crate::migration::{MoveError, removed};
 
 /// Maximum number of attempts to flush a guest's buffered output to its reader before a checkpoint.
@@ -42,7 +42,7 @@ impl Guests<'_> {
         pid: Pid,
         order: &[Pid],
     ) -> Result<(Snapshot, Resolver<'_>), Refusal> {
-        let (deputy, mut snapshot) = self.describe(pid, order)?;
+        let Described { deputy, mut snapshot } = self.describe(pid, order)?;
         super::refuse_semaphores(&snapshot.image)?;
         snapshot.image.save_nice(pid)?;
         let (guest, session) = (&mut snapshot.guest, self.source);

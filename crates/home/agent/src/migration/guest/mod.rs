@@ -19,7 +19,7 @@ use afield_link::wire::{Descriptor, Inherited, Usage};
 use afield_linux::Pid;
 
 use self::deputy::Migration;
-use super::driver::{Failure, Sink, Snapshot, Source};
+use super::driver::{Described, Failure, Sharers, Sink, Snapshot, Source, Tracked};
 use super::mappings::split_jobs::Homecoming;
 use super::memory::MemoryReader;
 use super::removed::{self, Aliases, has_name};
@@ -185,7 +185,7 @@ impl Source for Guests<'_> {
         self.source.link.name()
     }
 
-    fn sharers(&mut self, seeds: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal> {
+    fn sharers(&mut self, seeds: &[Pid]) -> Result<Sharers, Refusal> {
         let source = self.source;
         let companions = self.homecoming.iter().flat_map(Homecoming::companions);
         let sharers = source
@@ -197,10 +197,13 @@ impl Source for Guests<'_> {
             .posix_objects
             .iter()
             .filter_map(|(path, inode)| removed::mapped_file(&source.export, path, *inode));
-        Ok((sharers.pids, files.any(|file| has_name(&file))))
+        Ok(Sharers {
+            pids: sharers.pids,
+            has_names: files.any(|file| has_name(&file)),
+        })
     }
 
-    fn track(&mut self, pid: Pid) -> Result<(Snapshot, Duration), Refusal> {
+    fn track(&mut self, pid: Pid) -> Result<Tracked, Refusal> {
         let (source, deputy) = (
             self.source,
             self.source.guests.deputy(pid).ok_or(MoveError::Ended)?,
@@ -223,7 +226,10 @@ impl Source for Guests<'_> {
         self.tracked = Some(pid);
         let (guest, pause_ns) = flatten_refusal(source.link.name(), source.link.node().precopy(pid))?;
         flatten_reply(source.link.name(), source.link.node().round(pid))?;
-        Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
+        Ok(Tracked {
+            snapshot: self.snapshot(&deputy, guest)?,
+            pause: Duration::from_nanos(pause_ns),
+        })
     }
 
     fn next_round(
@@ -277,7 +283,7 @@ impl Source for Guests<'_> {
                 .is_some_and(|it| !it.companions().is_empty()))
     }
 
-    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<Described, Refusal> {
         let mut guest = self.departed.remove(&pid).ok_or(MoveError::NOT_STOPPED)?;
         let member @ Migration { source, deputy } = self.member(pid)?;
         source.calls.placeholders().check(pid)?;
@@ -296,7 +302,7 @@ impl Source for Guests<'_> {
         let deputy = Arc::clone(deputy);
         self.offers.extend(offers);
         self.usages.insert(pid, snapshot.image.local_usage);
-        Ok((deputy, snapshot))
+        Ok(Described { deputy, snapshot })
     }
 
     fn path_of(&self, inode: u64) -> std::path::PathBuf {

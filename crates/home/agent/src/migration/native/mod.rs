@@ -33,7 +33,7 @@ use afield_sharing::{Object, Survey, may_share};
 use self::describe::Captured;
 use self::process::{Process, refuse_foreign};
 use self::sharing::{SharedObjects, changing_path, depart, find_by_name, reachable_path};
-use super::driver::{Failure, Sink, Snapshot, Source};
+use super::driver::{Described, Failure, Sharers, Sink, Snapshot, Source, Tracked};
 use super::group::check_address_space;
 use super::removed::Aliases;
 use super::{HOME, Migrator, MoveError, Purpose, stopped};
@@ -191,7 +191,7 @@ impl Source for Natives<'_> {
         HOME
     }
 
-    fn sharers(&mut self, seeds: &[Pid]) -> Result<(Vec<Pid>, bool), Refusal> {
+    fn sharers(&mut self, seeds: &[Pid]) -> Result<Sharers, Refusal> {
         // A node intercepts futex calls only in spread jobs.
         let is_spread = |&pid: &Pid| {
             self.migrator.supervisors.above(pid).is_some() && afield_home_sys::proc::has_added_filter(pid)
@@ -202,10 +202,13 @@ impl Source for Natives<'_> {
         // This also runs once the group has stopped, so it covers mappings that are newer than the request.
         self.check_spread_sharing()?;
         let is_named = |object: &&Object| object.is_posix() && find_by_name(object).is_some();
-        Ok((self.survey.members(), self.survey.objects().iter().any(is_named)))
+        Ok(Sharers {
+            pids: self.survey.members(),
+            has_names: self.survey.objects().iter().any(is_named),
+        })
     }
 
-    fn track(&mut self, pid: Pid) -> Result<(Snapshot, Duration), Refusal> {
+    fn track(&mut self, pid: Pid) -> Result<Tracked, Refusal> {
         let shared = self.shared_objects(&[pid])?;
         let (process, begun) = (Process::stop(pid)?, Instant::now());
         // The survey was taken while it ran, so what fails here may still work in the final stop.
@@ -224,13 +227,13 @@ impl Source for Natives<'_> {
         drop(process);
         self.start_throttle(pid);
 
-        Ok((
-            Snapshot {
+        Ok(Tracked {
+            snapshot: Snapshot {
                 guest,
                 image: captured.image,
             },
-            begun.elapsed(),
-        ))
+            pause: begun.elapsed(),
+        })
     }
 
     fn next_round(
@@ -266,7 +269,7 @@ impl Source for Natives<'_> {
         Ok(may_share(pid))
     }
 
-    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+    fn describe(&mut self, pid: Pid, order: &[Pid]) -> Result<Described, Refusal> {
         let shared = self.shared_objects(order)?;
         if order.first() == Some(&pid) {
             shared.check_hidden_users()?;
@@ -325,7 +328,10 @@ impl Source for Natives<'_> {
         self.stopped.insert(pid, process);
         self.pages.insert(pid, pages);
         self.shared = Some(shared);
-        Ok((deputy, Snapshot { guest, image }))
+        Ok(Described {
+            deputy,
+            snapshot: Snapshot { guest, image },
+        })
     }
 
     fn hand_over(&mut self, pid: Pid) -> Result<(), MoveError> {

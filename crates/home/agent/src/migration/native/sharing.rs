@@ -17,7 +17,7 @@ use afield_linux::Pid;
 use afield_linux::proc::Census;
 use afield_sharing::{Object, Process, Survey};
 
-use crate::migration::removed::{as_path, directory_above, open_path};
+use crate::migration::removed::{as_path, device_above, open_path};
 use crate::migration::{Migrator, MoveError, UnusableFile};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::process::supervisor::Sharers;
@@ -49,7 +49,7 @@ fn find_on_nodes(migrator: &Migrator, object: &Object, device: u64) -> Option<Ow
 pub(super) fn reachable_path(migrator: &Migrator, survey: &Survey) -> Option<String> {
     let find_file = |object: &Object| {
         find_by_name(object).or_else(|| {
-            let (_, device) = directory_above(as_path(&object.path))?;
+            let device = device_above(as_path(&object.path))?;
             find_on_nodes(migrator, object, device)
         })
     };
@@ -82,7 +82,7 @@ impl SharedObjects {
         let mut paths = HashMap::new();
         for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
             let find_open = || {
-                let (_, device) = directory_above(as_path(&object.path))?;
+                let device = device_above(as_path(&object.path))?;
                 let is_it =
                     |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|status| status.st_dev == device);
                 let mut open = survey.open_files(object.id).filter_map(|file| {

@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use afield_life::home::DEBT_TIME_MAX;
-use afield_linux::Pid;
 
 use super::Deaths;
+use crate::files::unlocks::Debt;
 use crate::process::lives::{Life, LifeEvent};
 use crate::session::error::SessionError;
 
@@ -18,9 +18,9 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl Deaths {
     /// Call periodically, with everything that deputies owe.
-    pub(crate) fn watch_debts(&self, mut debts: Vec<(Pid, u64)>) -> Result<(), SessionError> {
+    pub(crate) fn watch_debts(&self, mut debts: Vec<Debt>) -> Result<(), SessionError> {
         debts.sort_unstable();
-        let oldest: HashMap<_, _> = debts.into_iter().rev().collect();
+        let oldest: HashMap<_, _> = debts.iter().rev().map(|debt| (debt.deputy, debt.id)).collect();
 
         // A request may have been registered just after its deputy left.
         for &pid in oldest.keys().filter(|pid| self.guests.deputy(**pid).is_none()) {

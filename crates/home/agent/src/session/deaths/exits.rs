@@ -13,6 +13,7 @@ use tracing::debug;
 use super::Deaths;
 use super::fencing::KILL_TIME;
 use crate::process::deputies::DeputyEntry;
+use crate::process::killed::Killed;
 use crate::process::lives::LifeEvent;
 use crate::session::error::SessionError;
 use crate::session::guests::Guests;
@@ -69,7 +70,7 @@ impl Deaths {
         let Exit { pid, status, usage } = exit;
         let Some(deputy) = self.guests.deputy(pid) else {
             // The deputy is already gone, but its parent may be waiting for the resource usage.
-            if let Some((parent, children)) = self.killed.take(pid) {
+            if let Some(Killed { parent, children }) = self.killed.take(pid) {
                 self.send_usage(parent, pid, usage, &children)?;
             }
             self.drains().exited(&self.link, self.export.files(), pid, status);

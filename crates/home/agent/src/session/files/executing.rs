@@ -9,6 +9,7 @@ use afield_rerun::fence;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::headers::{opcode_of, requester_pid};
+use super::wal_readers::Starved;
 use super::{FileRequests, queued_replies};
 use crate::session::error::SessionError;
 use crate::session::guests::deputy_table::DeputyTable;
@@ -19,7 +20,7 @@ use crate::session::guests::pending_locks::PendingLock;
 use crate::session::guests::write_errors::Target;
 use crate::session::link::turn;
 use crate::session::writes::lost_writes;
-use crate::stats::file_trips::cause_of_file;
+use crate::stats::file_trips::{FileTrip, cause_of_file};
 
 impl FileRequests {
     /// Handles a FUSE request during the turn in which it was read. Returns it if it may run out of order, for the caller
@@ -106,7 +107,7 @@ impl FileRequests {
             .transfers()
             .count_file(self.export.files(), &request.payload, reply);
         self.wal_readers.note_lock(&outcome);
-        if let Some((pid, index)) = self.wal_readers.note_read(&request.payload, reply) {
+        if let Some(Starved { pid, index }) = self.wal_readers.note_read(&request.payload, reply) {
             self.guests.events().emit(Event::Starves(pid, index))?;
         }
         report_uncacheable(self.guests.notices(), self.export.files(), &request.payload)?;
@@ -195,7 +196,7 @@ fn count_file(deputies: &DeputyTable, files: &FileService, request: &Frame, repl
     let Some(deputy) = deputies.get(requester_pid(&request.payload)) else {
         return;
     };
-    if let Some((cause, operation)) = cause_of_file(files, &request.payload, reply) {
+    if let Some(FileTrip { cause, operation }) = cause_of_file(files, &request.payload, reply) {
         let bytes = request.payload.len() + reply.len();
         let path = files.tree.path_of_request(&request.payload);
         tracing::trace!(pid = %deputy.pid, ?cause, ?path, bytes, "waits: {}", operation.name());

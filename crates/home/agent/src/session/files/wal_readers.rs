@@ -61,6 +61,13 @@ impl Reader {
     }
 }
 
+/// A guest that keeps failing to begin a transaction.
+pub(super) struct Starved {
+    pub pid: Pid,
+    /// The inode of its WAL index.
+    pub index: u64,
+}
+
 /// The guests that have locked a read mark, each with the inode of its index.
 #[derive(Debug, Default)]
 pub(crate) struct WalReaders(Mutex<VecDeque<((Pid, u64), Reader)>>);
@@ -93,8 +100,8 @@ impl WalReaders {
         }
     }
 
-    /// Follows a FUSE request if it reads a header. Returns a guest that is starved, and its index.
-    pub(super) fn note_read(&self, request: &[u8], reply: &[u8]) -> Option<(Pid, u64)> {
+    /// Follows a FUSE request if it reads a header. Returns a guest that is starved.
+    pub(super) fn note_read(&self, request: &[u8], reply: &[u8]) -> Option<Starved> {
         let (request, body) = RequestHeader::read_from_prefix(request).ok()?;
         let (read, _) = ReadRequest::read_from_prefix(body).ok()?;
         let header: &Header = reply.get(size_of::<ReplyHeader>()..)?.first_chunk()?;
@@ -109,6 +116,8 @@ impl WalReaders {
         let starved = readers
             .iter()
             .position(|(_, reader)| reader.failures >= ATTEMPTS_MAX)?;
-        readers.remove(starved).map(|(key, _)| key)
+        readers
+            .remove(starved)
+            .map(|((pid, index), _)| Starved { pid, index })
     }
 }

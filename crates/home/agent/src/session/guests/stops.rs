@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use afield_linux::Pid;
 
 use super::life_cycle::LifeCycle;
-use crate::process::deputies::DeputyEntry;
+use crate::process::deputies::{DeputyEntry, RunState};
 use crate::process::lives::{Life, LifeEvent};
 use crate::session::error::SessionError;
 
@@ -46,7 +46,7 @@ impl LifeCycle<'_> {
         // The state must not be read while the deputy is traced, and used afterwards.
         let (node, mut runner) = (self.number, deputy.life.lock_effects());
         let is_polled = deputy.life.get(|life| life.is_polled_by(node));
-        let Some((is_stopped, nice)) = is_polled.then(|| deputy.read_state()).flatten() else {
+        let Some(RunState { is_stopped, nice }) = is_polled.then(|| deputy.read_state()).flatten() else {
             return Ok(false);
         };
 

@@ -16,7 +16,7 @@ use crate::stats::now_ms;
 const ENDED_JOBS_MAX: usize = 32;
 
 /// A finished job and its end time.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Ended {
     job: Arc<Job>,
     ended_ms: u64,
@@ -58,12 +58,10 @@ impl EndedJobs {
         }
     }
 
-    /// Looks up a finished job by the pid of its first process. Returns the job and the time at which it
-    /// ended.
-    fn find(&self, pid: Pid) -> Option<(Arc<Job>, u64)> {
+    /// Looks up a finished job by the pid of its first process.
+    fn find(&self, pid: Pid) -> Option<Ended> {
         let jobs = self.0.lock();
-        let ended = jobs.iter().find(|ended| ended.job.pid == pid)?;
-        Some((Arc::clone(&ended.job), ended.ended_ms))
+        jobs.iter().find(|ended| ended.job.pid == pid).cloned()
     }
 }
 
@@ -80,7 +78,7 @@ impl Reports {
         let (job, ended_ms) = match member {
             Some(member) => (Arc::clone(&member.job_record), None),
             None => {
-                let (job, ended_ms) = self.ended_jobs.find(pid)?;
+                let Ended { job, ended_ms } = self.ended_jobs.find(pid)?;
                 (job, Some(ended_ms))
             }
         };

@@ -22,6 +22,7 @@ use afield_rerun::salvage::Salvage;
 use zerocopy::FromBytes;
 
 use super::Writes;
+use crate::files::unlocks::Debt;
 use crate::session::error::SessionError;
 use crate::session::export::delegation::named_trees;
 use crate::session::guests::pending::{Outstanding, PendingRequests};
@@ -31,9 +32,14 @@ use crate::session::guests::write_errors::Target;
 const SALVAGES_MAX: usize = 16;
 
 impl Writes {
-    /// Returns the deputy and the id of each write-back in progress.
-    pub(crate) fn owed_writebacks(&self) -> Vec<(Pid, u64)> {
-        let owed = |&(_, id): &(Pid, u64)| Some((debtor(self.guests.pending(), id)?, id));
+    /// Returns the write-backs in progress.
+    pub(crate) fn owed_writebacks(&self) -> Vec<Debt> {
+        let owed = |&(_, id): &(Pid, u64)| {
+            Some(Debt {
+                deputy: debtor(self.guests.pending(), id)?,
+                id,
+            })
+        };
         self.writebacks.lock().iter().filter_map(owed).collect()
     }
 

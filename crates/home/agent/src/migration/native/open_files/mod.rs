@@ -144,7 +144,7 @@ impl Open {
         let closed_on_execve = numbers(|entry| entry.has_flag(libc::O_CLOEXEC));
         let mut recreated = private_pipes(tid, &entries, &holders);
         let private =
-            target.map(|target| private::private_files(&target.export, (pid, image), &entries, &holders));
+            target.map(|target| private::private_files(&target.export, pid, image, &entries, &holders));
         let (files, offers) = private.transpose().map_err(failed)?.unwrap_or_default();
         recreated.extend(files);
 

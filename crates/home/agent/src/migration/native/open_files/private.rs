@@ -28,7 +28,8 @@ const NODE_TREES: [&[u8]; 3] = [b"/dev/", b"/proc/", b"/sys/"];
 /// Returns the first descriptor of each open file that `target` can open, and offers the written ones to its file service.
 pub(super) fn private_files(
     export: &Export,
-    (pid, image): (Pid, &Image),
+    pid: Pid,
+    image: &Image,
     entries: &[Entry],
     holders: &Others,
 ) -> std::io::Result<(Vec<Descriptor>, Vec<Offer>)> {
