@@ -1,7 +1,7 @@
 //! Decides which jobs start again when their node is unreachable or gone.
 //!
 //! After a few seconds without contact, the agent abandons the guests of restartable jobs, and their deputies
-//! start the jobs again. Other jobs wait for the node. [`fencing`] is the mechanism.
+//! start the jobs again. Other jobs wait for the node. [`Deaths`](crate::session::deaths::Deaths) is the mechanism.
 //!
 //! If home has slept, the node has probably computed on, so home first waits for its own network.
 

@@ -20,7 +20,8 @@
 //! 7. `guests`: the deputies, their channels and the unanswered requests.
 //! 8. `export`: the file service and the access rules.
 //! 9. `link`: the sending side of the link, and facts about the node.
-//! 10. `error`, `parts`, `peers`: types that any part may use.
+//! 10. `peers`: a part's counterparts in the other sessions.
+//! 11. `error`, `parts`: the session's errors, and references to one of its parts.
 //!
 //! The other modules see the whole session. `wiring` builds it, and `start` and `joining` add deputies to it. The dispatchers call
 //! the parts in the right order: `requests` and `server` for the node's frames, `event_loop` and `from_deputies` for those of
@@ -82,6 +83,10 @@ pub use self::error::SessionError;
 /// There is no lock on the whole struct: each component of a part has its own synchronization.
 #[derive(Debug)]
 pub struct Session {
+    /// The receiving side of the link.
+    turns: SharedReader,
+    /// The number of threads that take turns.
+    reader_count: AtomicUsize,
     pub(crate) link: Arc<NodeLink>,
     pub(crate) export: Arc<Export>,
     pub(crate) guests: Arc<Guests>,
@@ -91,10 +96,6 @@ pub struct Session {
     pub(crate) writes: Arc<Writes>,
     pub(crate) files: Arc<FileRequests>,
     pub(crate) calls: Arc<Calls>,
-    /// The receiving side of the link.
-    turns: SharedReader,
-    /// The number of threads that take turns.
-    reader_count: AtomicUsize,
 }
 
 macro_rules! has_parts {

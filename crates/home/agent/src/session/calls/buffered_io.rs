@@ -17,7 +17,7 @@ impl Calls {
             if let Some(pipe) = self.guests.streams().take_conflict(handle) {
                 let why = format!(
                     "process {pid} was ended, because another process has read the same data from {}; \
-                         run all readers of that pipe in one job, or at home",
+                     run all readers of that pipe in one job, or at home",
                     pipe.display()
                 );
                 self.deaths.end_job_of(pid, &why);
@@ -51,7 +51,7 @@ impl Calls {
         {
             let why = format!(
                 "process {pid} is blocked at home, and was ended because its later calls would overtake its output; \
-                     check for a debugger or a stalled file system"
+                 check for a debugger or a stalled file system"
             );
             self.deaths.end_job_of(pid, &why);
             self.guests.streams().refuse(handle, data.len());

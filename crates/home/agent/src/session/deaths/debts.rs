@@ -42,7 +42,7 @@ impl Deaths {
             {
                 let why = format!(
                     "process {pid} has not completed an unlock, a setting or a store to a mapped file at home for {} s, \
-                 and was ended because other processes wait for it; check for a debugger or a stalled file system",
+                     and was ended because other processes wait for it; check for a debugger or a stalled file system",
                     DEBT_TIME_MAX.as_secs()
                 );
                 self.end_job_of(pid, &why);

@@ -7,7 +7,8 @@ use afield_linux::Pid;
 use super::Reports;
 
 impl Reports {
-    /// Gives the [warning](crate::session::link::NodeLink::clock_warning) to the job of a guest that has just been moved or restored to the node.
+    /// Gives the [warning](crate::session::link::NodeLink::clock_warning) to the job of a guest that has just been
+    /// moved or restored to the node.
     pub(crate) fn warn_arrival(&self, pid: Pid) {
         let Some(guest) = self.guests.deputy(pid) else {
             return;
